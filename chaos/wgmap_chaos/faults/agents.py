@@ -3,7 +3,9 @@
 import asyncio
 import os
 import resource
+import shutil
 import socket
+import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -14,16 +16,17 @@ from wgmap.errors import WgmapError
 from wgmap.lisp.records import DEFAULT_PORT
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
 from wgmap_agent.host.text import request
-from wgmap_chaos.faults import processes
+from wgmap_chaos.faults import processes, wallclock
 from wgmap_chaos.faults.effect import until
 from wgmap_chaos.faults.kind import Effect, Kind
 from wgmap_chaos.faults.servers import kill_all
 from wgmap_chaos.faults.site import AGENT_ROLES, Site, wireguard_pids
 from wgmap_chaos.flow import socket_in
-from wgmap_chaos.lab import observation, shell
+from wgmap_chaos.lab import observation, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry
 
 WIREGUARD = "wireguard"
+YEAR_S = 365 * 86_400.0
 
 
 @asynccontextmanager
@@ -120,6 +123,65 @@ async def restore(site: Site, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
+async def boot_in_the_past(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Reboot an agent's machine, which has no battery for its clock; the time is set later."""
+    name = rng.choice(site.agents)
+    clock = wallclock.of(topology.paths(site.directory), name)
+    await _lose(site, name)
+    clock.jump(-YEAR_S)
+    try:
+        await site.start_agents([name])
+        await until(partial(_complains, site.agent(name), "clock"), f"{name} names its clock")
+        yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
+    finally:
+        clock.jump(0.0)
+    await _registered(site, name)
+
+
+@asynccontextmanager
+async def clone(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Boot a copy of one agent's disk on the machine of another, until the servers name it."""
+    original, host = map(site.agent, rng.sample(site.agents, 2))
+    own, copied = host.config.read_text(), original.config.read_text()
+    with tempfile.TemporaryDirectory(prefix="wgmap-clone-") as disk:
+        copied = copied.replace(f'"{original.state_dir}"', f'"{disk}"')
+        for field in ("socket", "tun", "control_interface", "data_interface"):
+            copied = copied.replace(f'"{getattr(original, field)}"', f'"{getattr(host, field)}"')
+        pids = [_pid(original)]
+        await processes.stop(pids)
+        try:
+            shutil.copytree(original.state_dir, disk, dirs_exist_ok=True)
+        finally:
+            await processes.resume(pids)
+        await _reboot_with(site, host, copied)
+        await until(partial(_is_named_clone, site, original.name), "the servers name the clone")
+        yield Effect((original.name, host.name), (*AGENT_ROLES, WIREGUARD), data=True)
+        await _reboot_with(site, host, own)
+    await _registered(site, host.name)
+
+    async def is_back() -> bool:
+        return not await site.misplaced(original.name)
+
+    await until(is_back, f"{original.name} has its mapping again")
+
+
+async def _reboot_with(site: Site, agent: AgentEntry, config: str) -> None:
+    await _lose(site, agent.name)
+    agent.config.write_text(config)
+    await site.start_agents([agent.name])
+
+
+async def _is_named_clone(site: Site, name: str) -> bool:
+    views = await asyncio.gather(*(site.ask(one, f"/v1/peers/{name}") for one in site.servers))
+    return any(view and view["cloned"] for view in views)
+
+
+async def _complains(agent: AgentEntry, word: str) -> bool:
+    status = await asyncio.to_thread(observation.agent_status, agent.socket)
+    return status is not None and any(word in one["what"] for one in status["problems"])
+
+
+@asynccontextmanager
 async def suspend(site: Site, rng: Random) -> AsyncIterator[Effect]:
     """Have an agent and its WireGuard stand still."""
     agent = site.agent(rng.choice(site.agents))
@@ -212,6 +274,8 @@ KINDS = (
     Kind("an agent's host sleeps", "agents", suspend, servers=1, agents=1, hold_s=60.0),
     Kind("an agent's port is in use", "agents", reboot_without_port, servers=1, agents=1),
     Kind("an agent's files are empty", "agents", lose_power, servers=1, agents=1),
+    Kind("an agent's clock is behind", "agents", boot_in_the_past, servers=1, agents=1),
+    Kind("an agent is cloned", "agents", clone, servers=1, agents=2),
     Kind("an agent's disk is read-only", "agents", read_only_disk, servers=1, agents=1),
     Kind("an agent's disk is full", "agents", full_disk, servers=1, agents=1),
 )

@@ -1,12 +1,16 @@
 """Other programs change the host of an agent or a map server, which has to cope by itself."""
 
 import asyncio
+import os
+import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from random import Random
 
 from wgmap.addresses import IPAddress
 from wgmap.net.rtnetlink import PROTOCOL
+from wgmap_agent.host.desired import RULES
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until
 from wgmap_chaos.faults.kind import Effect, Kind
@@ -17,6 +21,7 @@ from wgmap_chaos.lab.topology import UNDERLAY4
 from wgmap_cluster.interfaces.firewall import TABLES
 
 ELSEWHERE = UNDERLAY4[254]  # where a server moves to: no other host ever has it
+MARK = 30583  # any would do
 
 # What network managers, other VPNs and scripts were seen to do. $0 is the TUN, $1 the data and $2
 # the control interface.
@@ -32,6 +37,7 @@ DONE_TO_HOSTS = (
     "wg set $1 listen-port 0 private-key /dev/null",
     "for one in $0 $1 $2; do sysctl -qw net.ipv4.conf.$one.rp_filter=1; done",
 )
+_LAST_RULES = f"for one in -4 -6; do ip $one rule show priority {RULES + 1}; done"
 # Without what comes and goes with peers.
 _SHOWN = (
     "for one in $0 $1 $2; do ip -o link show $one; ip -o addr show $one; done; "
@@ -64,6 +70,33 @@ async def meddled(site: Site, rng: Random) -> AsyncIterator[Effect]:
         return await _sh(agent, _SHOWN) == before
 
     await until(look, f"{agent.name} has set everything again")
+
+
+@asynccontextmanager
+async def remove_rules(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Reconfigure an agent so that it needs policy rules, and remove them."""
+    agent = site.agent(rng.choice(site.agents))
+    pid = observation.agent_pid(agent.netns, agent.config)
+    assert pid is not None, f"{agent.name} runs"
+
+    async def has_rules(count: int) -> bool:
+        return len(await _sh(agent, _LAST_RULES)) == count
+
+    config = agent.config.read_text()
+    agent.config.write_text(f"{config}\n[underlay]\nfwmark = {MARK}\n")
+    os.kill(pid, signal.SIGHUP)
+    await until(partial(has_rules, 2), f"{agent.name} has policy rules of both families")
+    await processes.stop([pid])
+    try:
+        await _sh(agent, f"for one in -4 -6; do ip $one rule flush protocol {PROTOCOL}; done")
+        assert await has_rules(0), "they are gone"
+    finally:
+        await processes.resume([pid])
+    yield Effect((agent.name,), data=True)
+    await until(partial(has_rules, 2), f"{agent.name} has set its policy rules again")
+    agent.config.write_text(config)
+    os.kill(pid, signal.SIGHUP)
+    await until(partial(has_rules, 0), f"{agent.name} needs no policy rules")
 
 
 async def _sh(agent: AgentEntry, script: str) -> list[str]:
@@ -122,6 +155,7 @@ async def _run(server: ServerEntry, *argv: str) -> str:
 
 KINDS = (
     Kind("other programs change an agent's host", "agents", meddled, servers=1, agents=1),
+    Kind("an agent's policy rules are removed", "agents", remove_rules, servers=1, agents=1),
     Kind("a server's firewall is flushed", "servers", flush_firewall, servers=1),
     Kind("a server's address changes", "servers", move_server),
 )

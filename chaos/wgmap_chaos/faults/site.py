@@ -98,6 +98,19 @@ class Site:
             return await asyncio.to_thread(observation.admin_get, path, resource, **query)
         return None
 
+    async def misplaced(self, name: str) -> str:
+        """Say which server does not know an agent where it is; "" where all do."""
+        wanted = {str(address) for address in self.seen(name)}
+        for server in self.servers:
+            for eid in self.agent(name).eids:
+                found = await self.ask(server, "/v1/resolve", eid=str(eid))
+                if found is None or not found["authoritative"]:
+                    return f"{server} is not sure of {eid}"
+                places = {locator["address"] for locator in found["endpoints"]}
+                if places != wanted:
+                    return f"{server}: {eid} at {sorted(places)}, not {sorted(wanted)}"
+        return ""
+
     async def leader(self) -> str:
         """Wait until one leads that a majority knows of; raises LabError."""
         found: list[str] = []

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
@@ -42,12 +43,9 @@ def _wanted(site: Site) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
     """Yield what must become true; each says what is missing, or nothing."""
     yield "the servers are authoritative and hold the same", lambda: _same(site)
     for name in site.agents:
-        yield f"{name} is known where it is", lambda name=name: _known(site, name)  # type: ignore[misc]
+        yield f"{name} is known where it is", partial(site.misplaced, name)
     for source, target in itertools.permutations(site.agents, 2):
-        yield (
-            f"{source} reaches {target}",
-            lambda source=source, target=target: _reaches(site, source, target),  # type: ignore[misc]
-        )
+        yield f"{source} reaches {target}", partial(_reaches, site, source, target)
 
 
 async def _same(site: Site) -> str:
@@ -59,20 +57,6 @@ async def _same(site: Site) -> str:
         return f"not all are authoritative: {status[0]['servers']}"
     states = {(view["applied_index"], view["digest"]) for view in views}
     return "" if len(states) == 1 else f"states {states}"
-
-
-async def _known(site: Site, name: str) -> str:
-    agent = site.agent(name)
-    wanted = {str(address) for address in site.seen(name)}
-    for server in site.servers:
-        for eid in agent.eids:
-            found = await site.ask(server, "/v1/resolve", eid=str(eid))
-            if found is None or not found["authoritative"]:
-                return f"{server} is not sure of {eid}"
-            places = {locator["address"] for locator in found["endpoints"]}
-            if places != wanted:
-                return f"{server}: {eid} at {sorted(places)}, not {sorted(wanted)}"
-    return ""
 
 
 async def _reaches(site: Site, source: str, target: str) -> str:
