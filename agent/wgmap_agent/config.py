@@ -5,11 +5,12 @@ thing the file counts.
 """
 
 import ipaddress
+import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from wgmap.addresses import PRIVATE, IPNetwork
 from wgmap.config import (
@@ -37,6 +38,17 @@ ROUTED: tuple[IPNetwork, ...] = (*PRIVATE, ipaddress.IPv6Network("fc00::/7"))
 Port = Annotated[int, Field(gt=0, lt=65536)]
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 DomainField = Annotated[str, Field(max_length=180, pattern=rf"^{_LABEL}(\.{_LABEL})*$")]
+
+
+def _pattern(text: str) -> str:
+    try:
+        re.compile(text)
+    except re.error as error:
+        raise ValueError(f"not a regular expression: {error}") from error
+    return text
+
+
+PatternField = Annotated[str, Field(max_length=1024), AfterValidator(_pattern)]
 
 
 class AgentSection(Described):
@@ -77,6 +89,9 @@ class TunSection(Described):
     """Name of the interface."""
     mtu: int = Field(default=1420, ge=1280, le=65535)
     """MTU of all interfaces of the agent; less where the underlay's is less."""
+    masquerade: PatternField = "docker0|br-[0-9a-f]{12}|podman[0-9]+"
+    """Regular expression for the interfaces of containers. Their packets reach the overlay with the
+    address of this host; empty: none."""
 
 
 class ControlSection(Described):

@@ -52,6 +52,8 @@ def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
             fleet.settle()
         assert watched.unhurt, watched
         assert fleet.agent(HOST)["problems"] == []
+        if neighbour == "docker":  # the unit's sandbox lets the agent run nft
+            assert '"docker0"' in fleet.on(HOST, "nft list table inet wgmap_wgm-tun")
     finally:
         fleet.on(PEER, "systemctl stop big")
         fleet.on(HOST, end)

@@ -21,6 +21,7 @@ CALLED = {
     Kind.LINK: "the state and MTU of the {0} interface",
     Kind.ADDRESS: "the address {1} of the {0} interface",
     Kind.RULE: "the policy rule with priority {0.priority}",
+    Kind.NAT: "the nftables table {0}",
     Kind.PEER: "the WireGuard peer {1} of the {0} interface",
     Kind.ROUTE: "the route to {0}",
 }

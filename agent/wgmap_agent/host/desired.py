@@ -6,6 +6,7 @@ tunnels.
 """
 
 import ipaddress
+import re
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -35,6 +36,7 @@ from wgmap_agent.core.types import (
     ServerInfo,
     State,
 )
+from wgmap_agent.host import containers
 from wgmap_agent.host.kernel import DUMMY, FAMILIES, RUNNING, UP, Address, Kernel, Link
 
 RULES = 4342  # priority of our policy rules: before the main table
@@ -168,6 +170,10 @@ def look(
     for prefix in who.overlay:
         state[Kind.ROUTE, prefix] = Route(Interface.TUN, preferred.get(prefix.version))
     state |= {(Kind.RULE, rule): True for rule in _rules(config, there.networks, relays)}
+    bridges = [one.name for one in links.values() if re.fullmatch(config.tun.masquerade, one.name)]
+    outputs = config.tun.interface, config.data.interface
+    if rules := containers.rules(bridges, outputs, preferred, who.prefixes):
+        state[Kind.NAT, kernel.nat.name] = rules
     return there.addresses, state
 
 

@@ -1,8 +1,8 @@
-"""What the kernel has of ours: links, addresses, policy rules and routes.
+"""What the kernel has of ours: links, addresses, policy rules, routes and NAT rules.
 
 It is read, compared (``core.reconcile``) and changed one difference at a time. Ours, and nothing
-else is ever removed: all addresses of our interfaces, the routes over them and the policy rules
-that carry our protocol number.
+else is ever removed: all addresses of our interfaces, the routes over them, the policy rules
+that carry our protocol number, and our own table of nftables.
 """
 
 import contextlib
@@ -23,8 +23,9 @@ from wgmap.net import rtnetlink as rtnl
 from wgmap.net.errors import NetworkError
 from wgmap.net.rtnetlink import ADDRESS, LINK, PROTOCOL, ROUTE, attribute, message, number
 from wgmap_agent.core.types import Change, Interface, Kind, Route, State
+from wgmap_agent.host import containers
 
-KINDS: Final = frozenset((Kind.LINK, Kind.ADDRESS, Kind.RULE, Kind.ROUTE))
+KINDS: Final = frozenset((Kind.LINK, Kind.ADDRESS, Kind.RULE, Kind.NAT, Kind.ROUTE))
 METRIC = 4342  # behind the routes of the kernel and of others: they are never replaced by ours
 # RFC 7600, section 4.8: an address that stands for none. Of link scope: nothing is sent from it.
 DUMMY = IPv4Network("192.0.0.8/32")
@@ -78,14 +79,12 @@ class Kernel:
         self.names, self._table = names, table
         self._own: dict[int, Interface] = {}  # by index, as they were read last
         self._reading, self._changing = rtnl.Netlink(), rtnl.Netlink()  # two threads may be at it
-        self.events = socket.socket(
-            socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE
-        )
-        self.events.bind((0, _GROUPS))
+        self.nat = containers.Table(names[Interface.TUN])
+        self.events = rtnl.listen(socket.NETLINK_ROUTE, _GROUPS), *self.nat.events
 
     def close(self) -> None:
         """Close the sockets."""
-        for one in (self._reading, self._changing, self.events):
+        for one in (self._reading, self._changing, *self.events):
             one.close()
 
     def read(self) -> State:
@@ -106,6 +105,8 @@ class Kernel:
         for header, found in self._reading.dump(rtnl.RTM_GETRULE, ROUTE):
             if number(found.get(_FRA_PROTOCOL)) == PROTOCOL and header[7] == _TO_TABLE:
                 state[Kind.RULE, _rule(header, found)] = True
+        if rules := self.nat.read():
+            state[Kind.NAT, self.nat.name] = rules
         state.update(((Kind.ROUTE, name), route) for name, route in self._routes(own))
         return state
 
@@ -174,22 +175,31 @@ class Kernel:
 
     def changed(self) -> Changed:
         """Take what ``events`` has; what we changed ourselves is left out."""
+        return max(map(self._changed, self.events))
+
+    def _changed(self, events: socket.socket) -> Changed:
         changed = Changed.NOTHING
         while True:
             try:
-                data = self.events.recv(rtnl.RECEIVE_BYTES)
+                data = events.recv(rtnl.RECEIVE_BYTES)
             except BlockingIOError:
                 return changed
             except OSError:  # ENOBUFS: some are lost
                 return Changed.STATE
             for (_, kind, _, _, port), body in rtnl.parts(data, rtnl.HEADER):
-                if port != self._changing.port:
+                if events.proto == rtnl.NETLINK_NETFILTER:
+                    if self.nat.name.encode() in body:  # each event names its table
+                        changed = Changed.STATE
+                elif port != self._changing.port:
                     is_route = kind in {rtnl.RTM_NEWROUTE, rtnl.RTM_DELROUTE}
                     is_theirs = is_route and body[5] != PROTOCOL
                     changed = max(changed, Changed.WAY if is_theirs else Changed.STATE)
 
     def apply(self, change: Change) -> None:
         """Have the kernel follow one difference; raises NetworkError (ENODEV: no interface)."""
+        if change.kind is Kind.NAT:
+            self.nat.write(None if change.new is None else str(change.new))
+            return
         try:
             self._changing.ask(self._request(change))
         except NetworkError as error:

@@ -28,7 +28,7 @@ from wgmap.wg.device import DeviceError
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
-from wgmap_agent.core.types import Change, Common, Device, Interface, Replies
+from wgmap_agent.core.types import Change, Common, Device, Interface, Kind, Replies
 from wgmap_agent.host import desired
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.kernel import FAMILIES, KINDS, Changed, Kernel
@@ -113,7 +113,7 @@ class Loop:
         readers: dict[Any, Callable[[], None]] = {
             self.tun: partial(self._read, self.tun.take, agent.packet),
             self._control: partial(self._read, take, self._datagram, is_remote=True),
-            self._kernel.events: self._note_changes,
+            **dict.fromkeys(self._kernel.events, self._note_changes),
         }
         for port in self._data_ports.values():
             readers[port.socket] = partial(
@@ -317,7 +317,9 @@ class Loop:
 
     async def _change(self, change: Change) -> None:
         with self._trying(change):
-            if change.kind in KINDS:
+            if change.kind is Kind.NAT:  # it runs a program
+                await asyncio.to_thread(self._kernel.apply, change)
+            elif change.kind in KINDS:
                 self._kernel.apply(change)
             else:
                 await self._wireguard.apply(change)

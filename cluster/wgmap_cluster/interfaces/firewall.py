@@ -13,19 +13,17 @@ from asyncio.subprocess import PIPE
 from contextlib import suppress
 from typing import NamedTuple
 
-from pyroute2.netlink import NETLINK_NETFILTER
-
 from wgmap.addresses import relay_prefix
 from wgmap.errors import WgmapError
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.names import DNS_PORT
 from wgmap.net.changes import RECEIVE_BYTES
+from wgmap.net.rtnetlink import NETLINK_NETFILTER, NFTABLES_GROUP, listen
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import TunnelSpec
 
 TABLES = "netdev wgmap_control", "inet wgmap_ports"  # family and name
 MAX_SENDERS = 262_144  # that are limited one by one; of more nothing is relayed
-_GROUP = 1 << 6  # NFNLGRP_NFTABLES (linux/netfilter/nfnetlink.h)
 
 
 class FirewallError(WgmapError):
@@ -81,10 +79,7 @@ class Firewall:
     def __init__(self, wanted: str) -> None:
         """``wanted``: by ``rules``. Listens to changes from now on."""
         self._wanted, self._applied = wanted, ""  # the latter as nft lists it
-        self._changes = socket.socket(
-            socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_NETFILTER
-        )
-        self._changes.bind((0, _GROUP))
+        self._changes = listen(NETLINK_NETFILTER, NFTABLES_GROUP)
         self.close = self._changes.close
 
     async def apply(self) -> None:

@@ -24,6 +24,7 @@ RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 IFLA_IFNAME, IFLA_MTU, IFLA_TXQLEN, IFLA_LINKINFO = 3, 4, 13, 18
 RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_PREFSRC, RTA_METRICS, RTA_TABLE = 1, 4, 6, 7, 8, 15
+NETLINK_NETFILTER, NFTABLES_GROUP = 12, 1 << 6  # the latter as a mask (netfilter/nfnetlink.h)
 IFLA_INFO_KIND, RTAX_MTU = 1, 2  # inside IFLA_LINKINFO, and inside RTA_METRICS
 SCOPE_UNIVERSE, SCOPE_LINK = 0, 253
 IPV6_DEFAULT_METRIC = 1024
@@ -47,9 +48,9 @@ _ATTRIBUTE = struct.Struct("=HH")  # rtattr: length, type
 class Netlink:
     """A socket of the calling thread's network namespace; the kernel answers while we ask."""
 
-    def __init__(self) -> None:
+    def __init__(self, protocol: int = socket.NETLINK_ROUTE) -> None:
         """Open it; raises OSError."""
-        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
         self._socket.setsockopt(_SOL_NETLINK, _STRICT, 1)  # dumps hold only what is asked for
         self._socket.bind((0, 0))
         self.port: int = self._socket.getsockname()[0]  # by which the kernel knows our changes
@@ -84,6 +85,13 @@ class Netlink:
                         return self.ask(write, again - 1) if changed and again else bodies
         except OSError as error:
             raise NetworkError("netlink", error.errno or errno.EIO) from error
+
+
+def listen(protocol: int, groups: int) -> socket.socket:
+    """Open a non-blocking socket for the events of a mask of groups; raises OSError."""
+    events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
+    events.bind((0, groups))
+    return events
 
 
 def replace_route(route: Route, index: int, protocol: int, sequence: int) -> bytes:

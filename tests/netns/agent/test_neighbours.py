@@ -13,7 +13,7 @@ import pytest
 from support.agents import AgentHost
 from support.eventually import eventually
 from support.fleet import fleet
-from support.flows import exchange, flow, transfer
+from support.flows import flow, transfer
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
 OTHER_LINK = (
@@ -31,7 +31,9 @@ class Neighbour(NamedTuple):
 
 NEIGHBOURS = {
     "containers": Neighbour(
-        "ip addr add 172.17.0.1/16 dev $(ip -o addr show to 10.77.1.1 | cut -d' ' -f2);"
+        "outer=$(ip -o addr show to 10.77.1.1 | cut -d' ' -f2);"
+        " ip link add docker0 up type bridge; ip link set $outer master docker0;"
+        " ip addr add 172.17.0.1/16 dev docker0;"
         " ip -n $1 -4 addr flush scope global;"
         " inner=$(ip -n $1 -o addr show to fd88:1::2 | cut -d' ' -f2);"
         " ip -n $1 addr add 172.17.0.2/16 dev $inner;"
@@ -71,10 +73,11 @@ async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name
         source = one.lan if neighbour.is_behind else one.namespace
         targets = two.eids[:1] if neighbour.is_behind else two.eids
         for target in targets:
-            assert (await exchange(source, two.namespace, target, 1)).lost == []
-            # Masquerading forgets a connection whose route changes (docs/troubleshooting.md).
-            await eventually(partial(is_routed, one, target), "the tunnel is in use")
-            await transfer(source, two.namespace, target)
+            async with flow(source, two.namespace, target) as first:
+                await transfer(source, two.namespace, target)
+                await eventually(partial(is_routed, one, target), "the tunnel is in use")
+                await transfer(source, two.namespace, target)
+            assert first.lost == []
         for target in one.eids:
             await transfer(two.namespace, one.namespace, target)
         async with flow(source, two.namespace, targets[0]) as meanwhile:

@@ -66,6 +66,8 @@ class Host:
                 run("wg", "set", self.names[one], "listen-port", "0", "private-key", "/dev/null")
             case Kind.PEER, (device, key):
                 run("wg", "set", self.names[device], "peer", str(key), "remove")
+            case Kind.NAT, _:
+                run("nft", "flush", "ruleset")
             case _:
                 with self.agent.namespace.entered():
                     self.kernel.apply(Change(*entry, value, None))
@@ -86,11 +88,13 @@ async def contact(bed: Fleet) -> None:
 @pytest.mark.parametrize("each", [False, *slow(True)])
 async def test_what_others_remove_is_set_again(tmp_path: Path, each: bool) -> None:
     async with fleet(tmp_path, 0, sections=MARKED) as bed:
+        bed.one.namespace.ip("link", "add", "docker0", "type", "bridge")  # for NAT rules
         await contact(bed)
         host = Host(bed.one)
         with closing(host.kernel):
             routes = {(Kind.ROUTE, prefix) for prefix in bed.two.prefixes}
-            await eventually(lambda: routes <= host.state().keys(), "the tunnel is in use")
+            late = {*routes, (Kind.NAT, host.kernel.nat.name)}
+            await eventually(lambda: late <= host.state().keys(), "the tunnel is in use")
             before = host.state()
             assert {kind for kind, _ in before} == set(Kind), "a kind that nothing here removes"
             for entry, value in chosen(before, each=each):

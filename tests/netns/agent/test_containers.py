@@ -1,0 +1,60 @@
+"""Who behind a host reaches the overlay, and with which address."""
+
+import asyncio
+import socket
+from pathlib import Path
+
+import pytest
+
+from support.eventually import eventually
+from support.fleet import Fleet, fleet
+from support.flows import PORT
+
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
+# $0 is the LAN's namespace. Its host gets one more address of each family, outside of the overlay.
+FOREIGN = "172.17.0.2", "fd17::2"
+ROUTED = "10.77.1.2", "fd88:1::2"
+MORE_ADDRESSES = (
+    "inner=$(ip -n $0 -o addr show to 10.77.1.2 | cut -d' ' -f2);"
+    " ip -n $0 addr add 172.17.0.2/32 dev $inner; ip -n $0 addr add fd17::2/128 dev $inner nodad;"
+    " ip route add 172.17.0.2 via 10.77.1.2; ip route add fd17::2 via fd88:1::2"
+)
+
+
+async def first_seen(bed: Fleet, target: str, *sources: str) -> tuple[str, str]:
+    """Send from each source in turn; return who arrived first, and with which address."""
+    family = socket.AF_INET6 if ":" in target else socket.AF_INET
+    with bed.two.namespace.entered():
+        receiver = socket.socket(family, socket.SOCK_DGRAM)
+    with receiver:
+        receiver.bind((target, PORT))
+        receiver.settimeout(20)
+        for source in sources:
+            with bed.one.lan.entered(), socket.socket(family, socket.SOCK_DGRAM) as sender:
+                sender.bind((source, 0))
+                sender.sendto(source.encode(), (target, PORT))
+        data, (seen, *_) = await asyncio.to_thread(receiver.recvfrom, 64)
+    return data.decode(), seen
+
+
+async def test_only_foreign_addresses_of_containers_are_translated(tmp_path: Path) -> None:
+    async with fleet(tmp_path, 0) as bed:
+        host = bed.one.namespace
+        host.run("sh", "-ec", MORE_ADDRESSES, bed.one.lan.name)
+        families = list(zip(bed.two.eids, bed.one.eids, FOREIGN, ROUTED, strict=True))
+        assert host.run("nft", "list", "tables") == "", "no container, no connection tracking"
+        host.ip("link", "add", "docker0", "type", "bridge")
+        await eventually(lambda: host.run("nft", "list", "tables"), "the agent has a table")
+        for target, _, foreign, routed in families:  # the LAN is not that bridge
+            assert await first_seen(bed, target, foreign, routed) == (routed, routed)
+
+        lan = host.ip("-o", "addr", "show", "to", "10.77.1.1").split()[1]
+        await asyncio.to_thread(bed.one.terminate)
+        bed.one.write_config([bed.server], {"tun": {"masquerade": lan}})
+        await asyncio.to_thread(bed.one.start)
+        for target, own, foreign, routed in families:
+            assert await first_seen(bed, target, foreign) == (foreign, own)
+            assert await first_seen(bed, target, routed) == (routed, routed)
+
+        await asyncio.to_thread(bed.one.ask, "down", "--config", str(bed.one.config))
+        assert host.run("nft", "list", "tables") == ""
