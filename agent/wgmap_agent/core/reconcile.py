@@ -26,7 +26,7 @@ CALLED = {
     Kind.ROUTE: "the route to {0}",
 }
 OTHERS = "another program changes it again and again"
-LEAVE_IT = "find that program (`ip monitor` shows what it does) and have it leave this alone"
+LEAVE_IT = "find that program (with `ip monitor` or `nft monitor`) and have it leave this alone"
 AGAIN = "the agent tries again; remove the cause"
 
 
@@ -77,7 +77,8 @@ class Kernel:
 
     def failed(self, now: float, change: Change, error: str) -> None:
         """Take in that a change could not be applied."""
-        is_there = change.old if change.new is None else None
+        # A table is replaced in one transaction: the old one has stayed.
+        is_there = change.old if change.new is None or change.kind is Kind.NAT else None
         self._differs(now, (change.kind, change.name), is_there, error)
 
     def _differs(self, now: float, entry: Entry, value: object, error: str = "") -> None:

@@ -8,7 +8,7 @@ the TUN and the data interface. A translation to a fixed address survives that, 
 import errno
 import re
 import subprocess
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from functools import partial
 
@@ -18,30 +18,32 @@ from wgmap.net.errors import NetworkError
 from wgmap.net.rtnetlink import NETLINK_NETFILTER, NFTABLES_GROUP
 
 OTHER_RULES = "# not written by this agent"
-NFT_S = 10.0  # a run of nft takes milliseconds
+NFT_S = 3.0  # a run of nft takes milliseconds
 
+_PLAIN = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
 _GETRULE, _RULE_TABLE = 10 << 8 | 7, 1  # linux/netfilter/nf_tables.h
 _INET = bytes((1, 0, 0, 0))  # nfgenmsg; in an answer it counts the changes of all tables
 
 
 def rules(
-    bridges: Collection[str],
+    bridges: Iterable[str],
     outputs: Iterable[str],
-    sources: Mapping[int, IPAddress],
+    sources: Iterable[IPAddress],
     own: Collection[IPNetwork],
 ) -> str:
-    """Return the rules that translate to ``sources``, by IP version; "" where none is needed.
+    """Return the rules that translate to ``sources``, one of each family; "" where none is needed.
 
     Addresses in ``own`` are left alone: peers accept them as they are.
     """
-    if not bridges:
+    inputs = sorted(filter(_PLAIN.fullmatch, bridges))
+    if not inputs:
         return ""
-    passing = f"iifname {_set(sorted(bridges))} oifname {_set(outputs)}"
+    passing = f"iifname {_set(inputs)} oifname {_set(outputs)}"
     lines = []
-    for version, source in sorted(sources.items()):
-        family = "ip" if version == 4 else "ip6"
-        kept = " ".join(f"{family} saddr != {one}" for one in own if one.version == version)
-        lines.append(f"{passing} {kept} snat {family} to {source}\n")
+    for source in sources:
+        family = "ip" if source.version == 4 else "ip6"
+        kept = ", ".join(str(one) for one in own if one.version == source.version)
+        lines.append(f"{passing} {family} saddr != {{ {kept} }} snat {family} to {source}\n")
     return "".join(lines)
 
 

@@ -172,7 +172,7 @@ def look(
     state |= {(Kind.RULE, rule): True for rule in _rules(config, there.networks, relays)}
     bridges = [one.name for one in links.values() if re.fullmatch(config.tun.masquerade, one.name)]
     outputs = config.tun.interface, config.data.interface
-    if rules := containers.rules(bridges, outputs, preferred, who.prefixes):
+    if rules := containers.rules(bridges, outputs, preferred.values(), who.prefixes):
         state[Kind.NAT, kernel.nat.name] = rules
     return there.addresses, state
 

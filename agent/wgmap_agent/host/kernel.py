@@ -84,7 +84,9 @@ class Kernel:
 
     def close(self) -> None:
         """Close the sockets."""
-        for one in (self._reading, self._changing, *self.events):
+        self._reading.close()
+        self._changing.close()
+        for one in self.events:
             one.close()
 
     def read(self) -> State:

@@ -14,6 +14,8 @@ from random import Random
 
 from wgmap.errors import WgmapError
 from wgmap.lisp.records import DEFAULT_PORT
+from wgmap_agent.core.settings import Settings
+from wgmap_agent.host.service import CLOCK_S
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
 from wgmap_agent.host.text import request
 from wgmap_chaos.faults import processes, wallclock
@@ -26,6 +28,7 @@ from wgmap_chaos.lab import observation, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry
 
 WIREGUARD = "wireguard"
+RENEWED_S = Settings().renew_s + 60  # a host that its clone cannot reach finds out when it renews
 YEAR_S = 365 * 86_400.0
 
 
@@ -154,7 +157,9 @@ async def clone(site: Site, rng: Random) -> AsyncIterator[Effect]:
         finally:
             await processes.resume(pids)
         await _reboot_with(site, host, copied)
-        await until(partial(_is_named_clone, site, original.name), "the servers name the clone")
+        await _registered(site, host.name)  # as the original, whose mapping it has taken
+        is_named = partial(_is_named_clone, site, original.name)
+        await until(is_named, "the servers name the clone", RENEWED_S)
         yield Effect((original.name, host.name), (*AGENT_ROLES, WIREGUARD), data=True)
         await _reboot_with(site, host, own)
     await _registered(site, host.name)
@@ -162,7 +167,7 @@ async def clone(site: Site, rng: Random) -> AsyncIterator[Effect]:
     async def is_back() -> bool:
         return not await site.misplaced(original.name)
 
-    await until(is_back, f"{original.name} has its mapping again")
+    await until(is_back, f"{original.name} has its mapping again", RENEWED_S)
 
 
 async def _reboot_with(site: Site, agent: AgentEntry, config: str) -> None:
@@ -274,7 +279,7 @@ KINDS = (
     Kind("an agent's host sleeps", "agents", suspend, servers=1, agents=1, hold_s=60.0),
     Kind("an agent's port is in use", "agents", reboot_without_port, servers=1, agents=1),
     Kind("an agent's files are empty", "agents", lose_power, servers=1, agents=1),
-    Kind("an agent's clock is behind", "agents", boot_in_the_past, servers=1, agents=1),
+    Kind("an agent's clock is behind", "agents", boot_in_the_past, 1, 1, hold_s=CLOCK_S + 10),
     Kind("an agent is cloned", "agents", clone, servers=1, agents=2),
     Kind("an agent's disk is read-only", "agents", read_only_disk, servers=1, agents=1),
     Kind("an agent's disk is full", "agents", full_disk, servers=1, agents=1),

@@ -44,7 +44,7 @@ async def test_only_foreign_addresses_of_containers_are_translated(tmp_path: Pat
         families = list(zip(bed.two.eids, bed.one.eids, FOREIGN, ROUTED, strict=True))
         assert host.run("nft", "list", "tables") == "", "no container, no connection tracking"
         host.ip("link", "add", "docker0", "type", "bridge")
-        await eventually(lambda: host.run("nft", "list", "tables"), "the agent has a table")
+        await eventually(lambda: "wgmap" in host.run("nft", "list", "tables"), "a table")
         for target, _, foreign, routed in families:  # the LAN is not that bridge
             assert await first_seen(bed, target, foreign, routed) == (routed, routed)
 
