@@ -77,7 +77,7 @@ async def test_without_descriptors_nothing_is_lost_and_afterwards_all_connect_ag
             connection.abort("test")  # dialling and accepting must fail now, for a while
         await asyncio.gather(*(leader.propose(b"%d" % number) for number in range(20)))
         assert not leader.status().others[name].connected
-    await eventually(lambda: leader.status().others[name].connected, 20)
+    await eventually(lambda: leader.status().others[name].connected)
     assert (await three.logs[name].propose(b"after", 10.0)).outcome is Outcome.APPLIED
     await three.settled()
     assert three.failures == {}

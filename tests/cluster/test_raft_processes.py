@@ -34,11 +34,13 @@ async def busy(tmp_path: Path) -> AsyncIterator[ProcessCluster]:
 
 
 @contextlib.asynccontextmanager
-async def writing(cluster: ProcessCluster, each: int = 4) -> AsyncIterator[None]:
-    """Keep clients writing to every server."""
+async def writing(
+    cluster: ProcessCluster, each: int = 4, only: ServerProcess | None = None
+) -> AsyncIterator[None]:
+    """Keep clients writing to every server, or only to one."""
     stop = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
-        for server in cluster.servers:
+        for server in [only] if only else cluster.servers:
             for _ in range(each):
                 tasks.create_task(cluster.write_until(stop, server))
         try:
@@ -49,7 +51,7 @@ async def writing(cluster: ProcessCluster, each: int = 4) -> AsyncIterator[None]
 
 async def more(cluster: ProcessCluster, count: int) -> None:
     goal = len(cluster.acknowledged) + count
-    await eventually(lambda: len(cluster.acknowledged) >= goal, 20)
+    await eventually(lambda: len(cluster.acknowledged) >= goal)
 
 
 async def test_kill_9_one_after_another_and_all_at_once(busy: ProcessCluster) -> None:
@@ -198,8 +200,10 @@ async def test_a_disk_that_fails_in_a_snapshot_or_a_compaction_ends_the_server_a
         await victim.kill()
         path = victim.state_dir / helper
         await victim.start(*STRACE, "-P", str(path), "-e", f"inject={call}:error={error}")
-        async with writing(cluster):
+        # It sets the pace: one that lags is sent snapshots, and never writes one of its own.
+        async with writing(cluster, 12, only=victim):
             code, output = await victim.wait()
+        async with writing(cluster):
             await more(cluster, 50)
             await victim.start()
         await cluster.require_nothing_lost()

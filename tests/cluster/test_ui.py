@@ -117,8 +117,10 @@ def search(window: Browser, text: str) -> None:
     window.keys(text)
 
 
-def loading_ms(window: Browser) -> float:
-    """Load the web UI again where it shows peers; returns the ms until its first rows are drawn."""
+def loading_ms(window: Browser, address: str) -> float:
+    """Load the web UI where it shows peers; returns the ms until its first rows are drawn."""
+    window.open(address)
+    go(window, "peers")
     window.driver.refresh()
     script = "return window.rowsAt ?? null"
     took: float = window.until(lambda: window.driver.execute_script(script), "rows")
@@ -126,20 +128,29 @@ def loading_ms(window: Browser) -> float:
 
 
 def test_it_loads_as_fast_with_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
-    """With all rows at once it would take a thousand times as long; ten times is noise."""
+    """With all rows at once it would take a thousand times as long; ten times is noise.
+
+    Both are measured in turn: the machine may be idle now and busy a few seconds later.
+    """
+    small, large = tmp_path / "few.sock", tmp_path / "many.sock"
     noting = window.driver.execute_cdp_cmd(
         "Page.addScriptToEvaluateOnNewDocument", {"source": NOTING}
     )
-    try:
-        with opened(window, tmp_path, FEW):
-            go(window, "peers")
-            few = min(loading_ms(window) for _ in range(3))
-        with opened(window, tmp_path, MANY):
-            go(window, "peers")
-            window.until(lambda: loading_ms(window) < 10 * few, "the first rows come in time")
+    with (
+        ui_server(small, FEW),
+        ui_server(large, MANY),
+        proxied(small) as few,
+        proxied(large) as many,
+    ):
+        try:
+            assert any(
+                10 * loading_ms(window, few.address) > loading_ms(window, many.address)
+                for _ in range(5)
+            )
             window.says("#count", "100,005 peers")
-    finally:
-        window.driver.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", noting)
+        finally:
+            window.driver.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", noting)
+            window.open("about:blank")
 
 
 def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgpack
 
+from support.eventually import TIMEOUT_S
 from wgmap_cluster.raft.interface import LogError, Member, Role
 from wgmap_cluster.raft.log import RaftLog
 from wgmap_cluster.raft.settings import Settings
@@ -53,7 +54,7 @@ def loopback_members(count: int) -> tuple[Member, ...]:
     return tuple(Member(f"ms{i + 1}", f"127.0.0.1:{port}") for i, port in enumerate(ports))
 
 
-async def eventually(condition: Callable[[], bool], timeout_s: float = 10.0) -> None:
+async def eventually(condition: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:
     """Wait until a condition holds; fails after the deadline."""
     async with asyncio.timeout(timeout_s):
         while not condition():  # noqa: ASYNC110  # conditions of any kind

@@ -86,7 +86,7 @@ class ServerProcess:
                 self._process.kill()
             await self.wait()
 
-    async def wait(self, timeout_s: float = 20.0) -> tuple[int, str]:
+    async def wait(self, timeout_s: float = TIMEOUT_S) -> tuple[int, str]:
         """Wait for its end; return the exit code and what it printed."""
         process = self._process
         if process is None or process.stderr is None or self._reading is None:
