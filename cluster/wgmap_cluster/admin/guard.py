@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from http import HTTPStatus
 from ssl import SSLContext
 from typing import NoReturn
@@ -25,6 +26,7 @@ MAX_CONNECTIONS = 128  # more are closed at once
 HANDSHAKE_S = 5.0
 REST_S = 1.0  # after a client that could not be let in
 TOKEN_S = 10.0  # until a connection must have shown a valid token
+RECHECK_S = 1.0  # between two looks at the token of a request that lasts
 _LOG = Log("admin.guard")
 
 
@@ -75,9 +77,26 @@ class Guard:
 
         @web.middleware
         async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
-            return self._refused(request) or await handler(request)
+            if (refusal := self._refused(request)) is not None:
+                return refusal
+            watch = asyncio.create_task(self._end_when_revoked(request))
+            try:
+                return await handler(request)
+            finally:
+                watch.cancel()
 
         return guarded
+
+    async def _end_when_revoked(self, request: web.Request) -> None:
+        """Break off an answer that lasts, such as a stream of events, when its token is gone."""
+        await asyncio.sleep(RECHECK_S)
+        if CALLER not in request:  # it needed none
+            return
+        with suppress(ConfigError):
+            while self._tokens.check(_token(request)):  # noqa: ASYNC110  # a file
+                await asyncio.sleep(RECHECK_S)
+        if request.transport is not None:
+            request.transport.abort()
 
     def _refused(self, request: web.Request) -> web.Response | None:
         """Return the problem with a request, if there is one, and note who asks."""

@@ -42,7 +42,7 @@ WRITE_S = 30.0  # for one piece, to a client that does not read
 READ_BYTES = 64 * 1024
 READ_S = 60.0  # for one piece of what a client sends
 TOTAL = "Total-Count"
-CALLER = "wgmap.caller"  # of a request whose token is known
+CALLER = web.RequestKey("caller", str)  # of a request whose token is known
 SERVER = web.AppKey("server", str)  # the name of this one
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 

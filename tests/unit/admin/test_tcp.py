@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 
 from support import founded, tls
+from support.eventually import TIMEOUT_S
 from support.operators import Cluster, found, until
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
@@ -101,8 +102,29 @@ async def test_roles(opened: Opened) -> None:
             status, answer = await opened.ask(method, path, token, json=body)
             let_in = Role[name.upper()] >= Role[least.upper()]
             assert (status != 403) == let_in, (method, path, name, answer)
+            assert status != 500, answer
             if not let_in:
                 assert least in answer["detail"]
+
+
+async def test_a_stream_of_events_ends_when_its_token_is_revoked(opened: Opened) -> None:
+    connector = aiohttp.TCPConnector(ssl=opened.trusting)
+    async with aiohttp.ClientSession(opened.url, connector=connector) as session:
+        streams = {
+            name: await session.get(
+                "/v1/events?follow=true", headers={"Authorization": f"Bearer {token}"}
+            )
+            for name, token in opened.tokens.items()
+        }
+        lines = opened.file.read_text().splitlines(keepends=True)
+        opened.file.write_text("".join(one for one in lines if not one.startswith("read")))
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await asyncio.wait_for(streams["read"].read(), TIMEOUT_S)
+        await opened.ask("POST", "/v1/peers", opened.tokens["admin"], json=A1)
+        async for line in streams["operate"].content:
+            if b"a1" in line:
+                return
+        pytest.fail("the stream of another token has ended too")
 
 
 async def test_unauthenticated_clients_get_nothing(opened: Opened) -> None:
