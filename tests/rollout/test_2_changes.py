@@ -121,6 +121,32 @@ def test_a_rollback_wants_to_know_where_to_after_half_an_upgrade(
     fleet.settle()
 
 
+def test_a_rollback_revives_a_server_whose_release_does_not_start(
+    fleet: Fleet, wheelhouses: tuple[Path, Path]
+) -> None:
+    fleet.wheelhouse = wheelhouses[1]
+    fleet.play("upgrade", "--limit", "ms1")
+    fleet.wheelhouse = wheelhouses[0]
+    program = f"/opt/wgmap/releases/{releases.NEXT}/bin/wgmap-server"
+    fleet.on("ms1", f"chmod -x {program} && systemctl restart --no-block wgmap-server")
+    fleet.until(lambda: fleet.property("ms1", "wgmap-server", "MainPID") == "0", "it is down")
+    try:
+        fleet.play("rollback", "--tags", "servers", "-e", f"release={__version__}")
+    finally:
+        fleet.on("ms1", f"chmod +x {program}")
+    assert {fleet.version(name) for name in fleet.servers} == {__version__}
+    fleet.settle()
+
+
+def test_a_deployment_repairs_an_agent_that_cannot_register(fleet: Fleet) -> None:
+    wrong = 's|^prefixes = .*|prefixes = ["10.66.99.1/32"]|'
+    fleet.on("a2", f"sed -i '{wrong}' /etc/wgmap/agent.toml")
+    fleet.on("a2", "systemctl restart --no-block wgmap-agent")
+    fleet.until(lambda: not fleet.agent("a2")["registered"], "the servers refuse it")
+    fleet.play("deploy", "--tags", "agents", "--limit", "a2")
+    assert fleet.agent("a2")["registered"]
+
+
 def test_an_unhealthy_cluster_is_not_touched(fleet: Fleet, wheelhouses: tuple[Path, Path]) -> None:
     fleet.on("ms2", "systemctl stop wgmap-server")
     fleet.wheelhouse = wheelhouses[1]

@@ -1,6 +1,8 @@
 """All servers are lost at once, and come back from their backups with their keys."""
 
 import logging
+import os
+import re
 from pathlib import Path
 
 import pytest
@@ -41,12 +43,17 @@ def test_a_restore_refuses_servers_that_live(fleet: Fleet, backup: tuple[Path, P
 def test_all_servers_are_lost_and_agents_come_back(fleet: Fleet, backup: tuple[Path, Path]) -> None:
     files, secret = backup
     before = fleet.peers()
+    restore = "restore", "-e", f"backup_dir={files}", "-e", f"backup_key={secret}"
+    os.utime(files / "ms1.wgmap", (0, 0))  # it was down when the last backups were taken
     with fleet.watch() as watched:
         for name in fleet.servers:
             fleet.site.kill(name)
             fleet.site.wipe(name)
         fleet.site.boot(fleet.servers)
-        fleet.play("restore", "-e", f"backup_dir={files}", "-e", f"backup_key={secret}")
+        fleet.play("servers")  # by mistake: they get new keys
+        assert "runs with other keys than those of its backup" in fleet.try_play(*restore).output
+        fleet.play("uninstall", "--limit", "map_servers", "-e", "confirm=yes")
+        assert re.search(r"Restore the newest, ms[23]", fleet.play(*restore).output)
         fleet.settle()
     LOG.info("%s", watched)
     assert not watched.lost, watched

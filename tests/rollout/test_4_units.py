@@ -59,6 +59,16 @@ def test_an_agent_reaches_nothing_of_a_server_but_its_answers(fleet: Fleet) -> N
     assert fleet.agent("a1")["registered"]
 
 
+@pytest.mark.parametrize("machine", ["ms1", "a1"])
+def test_the_rules_against_local_users_outlive_the_firewall_service(
+    fleet: Fleet, machine: str
+) -> None:
+    for verb in ("start", "reload", "restart"):  # each begins with `flush ruleset`
+        fleet.on(machine, f"systemctl {verb} nftables")
+        fleet.until(lambda: "skuid" in fleet.on(machine, "nft list ruleset"), f"rules after {verb}")
+    fleet.settle()
+
+
 def test_a_server_is_ready_when_it_answers_authoritatively(fleet: Fleet) -> None:
     others = fleet.servers[1:]
     for name in others:

@@ -12,6 +12,7 @@
     backup_file: /run/wgmap-backup/{{ inventory_hostname }}.wgmap
     # Ansible takes what is relative as relative to the playbook, which is in the collection.
     backup_target: "{{ backup_dir | expanduser | realpath }}/{{ inventory_hostname }}.wgmap"
+    backup_incoming: "{{ backup_target }}.new"
   tasks:
     - name: Validate where to
       ansible.builtin.assert:
@@ -44,10 +45,17 @@
              + (['--encrypt-to', backup_encrypt_to] if backup_encrypt_to is defined else []) }}
       changed_when: true
 
+    - name: Make a directory that nobody else can look into
+      ansible.builtin.command:
+        argv: [mkdir, -p, -m, "700", "{{ backup_incoming }}"]
+        creates: "{{ backup_incoming }}"
+      delegate_to: localhost
+      become: false
+
     - name: Take it to the control host
       ansible.builtin.fetch:
         src: "{{ backup_file }}"
-        dest: "{{ backup_target }}"
+        dest: "{{ backup_incoming }}/backup"
         flat: true
 
     - name: Leave nothing on the server
@@ -56,9 +64,13 @@
         state: absent
       changed_when: false
 
-    - name: Let nobody else read it
-      ansible.builtin.file:
-        path: "{{ backup_target }}"
-        mode: "0600"
+    # In one step: the previous backup stays until this one is complete.
+    - name: Put it in its place, readable for nobody else
+      ansible.builtin.shell:
+        cmd: chmod 600 "$NEW/backup" && mv "$NEW/backup" "$TARGET" && rmdir "$NEW"
+      environment:
+        NEW: "{{ backup_incoming }}"
+        TARGET: "{{ backup_target }}"
+      changed_when: true
       delegate_to: localhost
       become: false

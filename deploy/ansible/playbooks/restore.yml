@@ -62,7 +62,8 @@
       vars:
         map_server_backup: "{{ backup_dir | expanduser | realpath }}/{{ inventory_hostname }}.wgmap"
         map_server_backup_key: "{{ backup_key | expanduser | realpath }}"
-      when: backup_key is defined and not restore_state.stat.exists and not ansible_check_mode
+        map_server_has_state: "{{ restore_state.stat.exists }}"
+      when: backup_key is defined and not ansible_check_mode
 
 - name: Found a new cluster
   import_playbook: servers.yml
@@ -73,11 +74,25 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Restore
+    # The file of a server that was down during the last backups is older than the others.
+    - name: Find the backups
+      ansible.builtin.find:
+        paths: "{{ backup_dir | expanduser | realpath }}"
+        patterns: "{{ groups.map_servers | product(['.wgmap']) | map('join') }}"
+      delegate_to: localhost
+      become: false
+      register: restore_files
+      failed_when: restore_files.matched == 0
+
+    - name: Choose the newest
+      ansible.builtin.set_fact:
+        restore_newest: "{{ (restore_files.files | max(attribute='mtime')).path }}"
+
+    - name: Restore the newest, {{ restore_newest | basename }}
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: restore
       vars:
-        map_server_backup: "{{ backup_dir | expanduser | realpath }}/{{ inventory_hostname }}.wgmap"
+        map_server_backup: "{{ restore_newest }}"
         map_server_revoked: "{{ backup_revoked | expanduser | realpath if backup_revoked is defined else '' }}"
       when: not ansible_check_mode

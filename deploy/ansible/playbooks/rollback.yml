@@ -42,6 +42,13 @@
   any_errors_fatal: true
   tags: [servers]
   tasks:
+    - name: Go back where the release does not run
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: revive
+        apply: {tags: [servers]}
+      tags: [servers]
+
     - name: Refuse a cluster that is not well
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server

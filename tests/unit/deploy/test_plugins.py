@@ -45,6 +45,13 @@ def trouble(*servers: dict[str, Any], leader: str | None = "ms1") -> list[str]:
     return found
 
 
+def test_the_trouble_of_one_server_can_be_asked_for() -> None:
+    servers = server("ms1"), server("ms2", authoritative=False)
+    status = json.dumps({"leader": "ms1", "servers": servers})
+    assert CLUSTER.trouble(status, only="ms1") == []
+    assert CLUSTER.trouble(status, only="ms2") == ["ms2 does not answer authoritatively"]
+
+
 def test_a_cluster_that_is_well_has_no_trouble() -> None:
     assert trouble(server("ms1"), server("ms2", applied=4500)) == []
 

@@ -32,6 +32,9 @@ options:
     description: Releases that servers must run, by their names; of others it does not matter.
     type: dict
     default: {}
+  only:
+    description: The one server whose trouble counts.
+    type: str
 """
 
 EXAMPLES = """
@@ -47,7 +50,10 @@ _value:
 
 
 def trouble(
-    text: str, absent: Sequence[str] = (), expected: Mapping[str, str] | None = None
+    text: str,
+    absent: Sequence[str] = (),
+    expected: Mapping[str, str] | None = None,
+    only: str | None = None,
 ) -> list[str]:
     """Return one sentence for each thing that is wrong."""
     try:
@@ -58,7 +64,7 @@ def trouble(
         return ["the server does not tell its state"]
     found = [] if status["leader"] else ["there is no leader"]
     for one in servers:
-        if one["name"] not in absent:
+        if one["name"] not in absent and only in (None, one["name"]):
             found += _of_server(one, newest, (expected or {}).get(one["name"]))
     return found
 

@@ -7,9 +7,11 @@
     enabled: true
     state: started
     no_block: true
+  register: agent_start
 
-- name: Wait until it is registered
+- name: Wait until one that was started is registered
   ansible.builtin.import_tasks: registered.yml
+  when: agent_start is changed
 
 - name: Know whether it uses what is written
   ansible.builtin.include_role:
@@ -18,3 +20,8 @@
   vars:
     common_service: wgmap-agent
     common_config: "{{ agent_config }}"
+
+# One that is outdated may need the new configuration to register: it is awaited after its restart.
+- name: Wait until one that ran is registered
+  ansible.builtin.import_tasks: registered.yml
+  when: agent_start is not changed and not common_outdated

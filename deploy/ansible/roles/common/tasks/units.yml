@@ -50,7 +50,8 @@
     name: wgmap-firewall.service
     daemon_reload: true
     enabled: true
-    state: "{{ 'reloaded' if common_firewall_rules is changed else 'started' }}"
+    state: reloaded  # always: another program may have removed the rules
+  changed_when: common_firewall_rules is changed or common_firewall_unit is changed
   when: common_firewall | bool and not ansible_check_mode
 
 - name: Start the interfaces' processes

@@ -25,6 +25,9 @@ map_server_control_interface: wgm-ctl
 # the underlay is not protected: give it an address of a network for management.
 map_server_metrics: ""
 
+# The admin API over TLS: listen, certificate, key and tokens, as in the section [admin].
+map_server_admin: {}
+
 # Who the members are: the inventory's group of this name.
 map_server_group: map_servers
 

@@ -70,6 +70,10 @@ argument_specs:
         type: str
         default: ""
         description: Where Prometheus asks, ADDRESS:PORT or the path of a socket; empty, nowhere.
+      map_server_admin:
+        type: dict
+        default: {}
+        description: The keys of the section [admin], for the API over TLS; you provide its files.
       map_server_group:
         type: str
         default: map_servers
@@ -110,6 +114,9 @@ argument_specs:
     options: *options
   upgrade:
     short_description: Bring another release into use.
+    options: *options
+  revive:
+    short_description: Go back to the previous release where the present one does not serve.
     options: *options
   add:
     short_description: Let another server into the cluster (map_server_new).

@@ -66,6 +66,16 @@
         group: "{{ map_server_user }}"
         mode: "0600"
       loop: [mesh.key, control.key]
+      check_mode: "{{ map_server_has_state | default(false) }}"
+      register: map_server_unsealed
+
+    - name: Refuse a cluster that was founded with other keys
+      ansible.builtin.assert:
+        that: not (map_server_has_state | default(false) and map_server_unsealed is changed)
+        fail_msg: >-
+          {{ inventory_hostname }} runs with other keys than those of its backup, so no agent would
+          come back. Run the playbook uninstall with --limit map_servers, and restore again.
+        quiet: true
   always:
     - name: Leave nothing in memory
       ansible.builtin.file:
