@@ -40,7 +40,8 @@ OUTSIDE = {"WGMAP_LAB", "WGMAP_ROLLOUT"}
 _GROUPS = {  # the first prefix that fits counts
     **dict.fromkeys((f"tests/netns/{name}/" for name in ("interfaces", "net", "wg")), ""),
     **dict.fromkeys(
-        ("tests/netns/agent/", "tests/netns/test_chaos", "tests/netns/test_log"), "hosts"
+        (f"tests/netns/{name}" for name in ("agent/", "test_chaos", "test_log", "test_documents")),
+        "hosts",
     ),
     **dict.fromkeys(("tests/netns/", "tests/cluster/test_overload"), "lab"),
 }
