@@ -97,6 +97,8 @@ class RaftNode(Library):
         self._last_leader: str | None = None
         self._housekeeping_due = 0.0
         self._hint_due = 0.0
+        self._known = {member.name: member for member in members}  # those that may connect
+        self._knows_former = False  # whether some of them are not servers by this one's log
         self.applied = wal.first if self.snapshots.meta is None else self.snapshots.meta.index
         if self.snapshots.meta is not None:
             machine.restore(self.snapshots.pieces())
@@ -183,9 +185,8 @@ class RaftNode(Library):
 
     def _handle_inbox(self) -> None:
         inbox, self._inbox = self._inbox, []
-        known = {member.name for member in self.membership.connectable()}
         for name, frame in inbox:
-            if name in known:
+            if name in self._known:
                 self._take(name, frame)
 
     def _take(self, name: str, frame: bytes) -> None:
@@ -204,6 +205,8 @@ class RaftNode(Library):
                 truncated = self.following_side.on_append(name, message)
                 if truncated or any(entry[0][:1] == MEMBERS for entry in message.entries):
                     self._set_members()
+                if self._knows_former and self._has_caught_up(name, message):
+                    self._set_members(is_current=True)
             case messages.AppendReply():
                 self.leading_side.on_reply(name, message)
             case messages.PreVote():
@@ -269,6 +272,8 @@ class RaftNode(Library):
         if self._was_leading and not self.leading:
             self.leading_side.stop_leading()
         self._was_leading = self.leading
+        if self.leading and self._knows_former:
+            self._set_members()
         if self.leader != self._last_leader:
             self._last_leader = self.leader
             self.counters["leader_changes"] += 1
@@ -421,14 +426,24 @@ class RaftNode(Library):
         self.following_side.reply_install(name, message, message.total, done=True)
 
     # Servers.
-    def _set_members(self) -> None:
+    def _set_members(self, *, is_current: bool = False) -> None:
+        """Follow the log; former servers may still connect unless that is known to be current.
+
+        An old part of the log may lack today's leader, from which the rest has to come.
+        """
         self.membership.refresh(self.wal.entries)
         self.membership.committed = self.membership.at(self.wal.entries, self.commit)
         self.set_voters(self.membership.others())
         self.elections.member = any(m.name == self.name for m in self.membership.members)
         self._set_learner()
         self.others.forget_stores()
-        self._wire.set_members(self.membership.connectable())
+        present = {member.name: member for member in self.membership.connectable()}
+        self._known = present if is_current or self.leading else self._known | present
+        self._knows_former = len(self._known) > len(present)
+        self._wire.set_members(tuple(self._known.values()))
+
+    def _has_caught_up(self, name: str, message: messages.AppendEntries) -> bool:
+        return name == self.leader and name in self.voters() and self.commit >= message.commit
 
     def _set_learner(self) -> None:
         learner = self.membership.learner

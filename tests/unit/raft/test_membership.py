@@ -297,3 +297,37 @@ def test_a_server_that_does_not_know_the_leader_learns_of_it() -> None:
     assert names(rig, "c") == set("abc")
     assert rig.members[1] in wire(rig, "c").members
     assert {node.leader for node in rig.nodes.values()} == {"a"}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_new_server_catches_up_through_a_time_when_the_leader_was_no_member(
+    restarts: bool,
+) -> None:
+    """Found by chaos: it dropped the leader on reading of its removal, and never got the rest."""
+    rig = Rig()
+    rig.elect("b")
+    first = rig.members[0]
+    change(rig, "b", add=False, member=first)
+    rig.run(0.2)
+    for _ in range(20):  # more than one message holds
+        rig.propose("b", bytes(rig.settings.window_bytes // 8))
+        rig.run(0.02)
+    for _ in range(5):
+        change(rig, "b", add=True, member=first)
+        rig.run(0.2)
+    rig.elect("a")
+    with_d(rig)
+    change(rig, "a", add=True, member=D)
+    rig.tick("a")
+    for _ in range(100):
+        if "a" not in names(rig, "d"):
+            break
+        rig.time += 0.01
+        rig.deliver("a", "d", 1)
+        rig.deliver("d", "a")
+    assert names(rig, "d") == {"b", "c"}
+    if restarts:
+        rig.boot("d", (*rig.members, D))
+    add_d(rig)
+    rig.run(0.2)
+    assert rig.machines["d"].commands == rig.machines["a"].commands
