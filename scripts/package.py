@@ -99,7 +99,7 @@ class Tree:
         self._render("daemon.conf", f"{UNITS}/{name}.service.d/20-package.conf")
         self._render("wireguard-go.conf", f"{UNITS}/wgmap-wg@.service.d/20-package.conf")
         self._render("firewall.nft.j2", f"{self._library}/firewall.nft")
-        self._render("daemon.conf", f"{UNITS}/nftables.service.d/20-wgmap.conf")
+        self._render("nftables.conf.j2", f"{UNITS}/nftables.service.d/20-wgmap.conf")
         self._render("sysusers.conf.j2", f"usr/lib/sysusers.d/{name}.conf")
 
     def build(self, version: str, directory: Path) -> Path:

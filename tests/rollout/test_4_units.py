@@ -63,9 +63,9 @@ def test_an_agent_reaches_nothing_of_a_server_but_its_answers(fleet: Fleet) -> N
 def test_the_rules_against_local_users_outlive_the_firewall_service(
     fleet: Fleet, machine: str
 ) -> None:
-    for verb in ("start", "reload", "restart"):  # each begins with `flush ruleset`
+    for verb in ("start", "reload", "restart", "stop"):  # each runs `flush ruleset`
         fleet.on(machine, f"systemctl {verb} nftables")
-        fleet.until(lambda: "skuid" in fleet.on(machine, "nft list ruleset"), f"rules after {verb}")
+        assert "skuid" in fleet.on(machine, "nft list ruleset"), verb
     fleet.settle()
 
 

@@ -9,7 +9,7 @@
     no_block: true
   register: agent_start
 
-- name: Wait until one that was started is registered
+- name: Wait until one that was started is registered  # noqa: no-handler
   ansible.builtin.import_tasks: registered.yml
   when: agent_start is changed
 

@@ -10,6 +10,7 @@
     {{ ['/etc/systemd/system/wgmap-wg@.service', '/etc/systemd/system/wgmap-firewall.service',
         '/etc/systemd/system/' ~ common_service ~ '.service',
         '/etc/systemd/system/' ~ common_service ~ '.service.d',
+        '/etc/systemd/system/nftables.service.d/20-wgmap.conf',
         '/etc/modules-load.d/wgmap.conf', '/etc/wgmap', common_root, common_state_dir]
        + (common_shown | map('regex_replace', '^', '/usr/local/')) }}
 

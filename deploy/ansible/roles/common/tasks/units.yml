@@ -45,6 +45,24 @@
   register: common_firewall_unit
   when: common_firewall | bool
 
+- name: Make the directory of the settings of nftables.service
+  ansible.builtin.file:
+    path: /etc/systemd/system/nftables.service.d
+    state: directory
+    owner: root
+    group: root
+    mode: "0755"
+  when: common_firewall | bool
+
+- name: Have nftables.service load it too
+  ansible.builtin.template:
+    src: nftables.conf.j2
+    dest: /etc/systemd/system/nftables.service.d/20-wgmap.conf
+    owner: root
+    group: root
+    mode: "0644"
+  when: common_firewall | bool
+
 - name: Load what the interfaces let in
   ansible.builtin.systemd_service:
     name: wgmap-firewall.service
