@@ -13,7 +13,7 @@ import pytest
 from support.agents import AgentHost
 from support.eventually import eventually
 from support.fleet import fleet
-from support.flows import flow, transfer
+from support.flows import Flow, flow, transfer
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
 OTHER_LINK = (
@@ -62,6 +62,10 @@ def is_routed(agent: AgentHost, target: str) -> bool:
     return agent.data in agent.namespace.ip("route", "get", target)
 
 
+def has_sent(datagrams: Flow, count: int) -> bool:
+    return len(datagrams.sent) >= count
+
+
 @pytest.mark.parametrize("name", NEIGHBOURS)
 async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name: str) -> None:
     neighbour = NEIGHBOURS[name]
@@ -73,11 +77,12 @@ async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name
         source = one.lan if neighbour.is_behind else one.namespace
         targets = two.eids[:1] if neighbour.is_behind else two.eids
         for target in targets:
+            # One after the other: TCP finds its speed by filling queues until packets are lost.
             async with flow(source, two.namespace, target) as first:
-                await transfer(source, two.namespace, target)
                 await eventually(partial(is_routed, one, target), "the tunnel is in use")
-                await transfer(source, two.namespace, target)
+                await eventually(partial(has_sent, first, len(first.sent) + 10), "more are sent")
             assert first.lost == []
+            await transfer(source, two.namespace, target)
         for target in one.eids:
             await transfer(two.namespace, one.namespace, target)
         async with flow(source, two.namespace, targets[0]) as meanwhile:
