@@ -174,6 +174,8 @@ class State:
         places = (place for peer in self._numbers for place in list(self.held.get(peer, ())))
         # A copy of the keys of these tables would cost megabytes for each reader that is stuck.
         large = {Peer: self._numbers, Registration: self._numbers, Mapping: places}
+        if self.cluster.restoring:  # a restore adds peers last: their numbers miss rows until then
+            large = {}
         for kind, table in zip(TABLES, self.tables, strict=True):
             keys: Iterator[Any] = iter(large.get(kind) or list(table) if kind in kinds else ())
             while piece := list(islice(keys, most)):

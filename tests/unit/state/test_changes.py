@@ -3,6 +3,9 @@
 import tracemalloc
 from collections.abc import Sequence
 
+import pytest
+from msgspec.structs import replace
+
 from support.founded import Driver, enrol, register
 from wgmap_cluster.state.changes import Change, Changes
 from wgmap_cluster.state.machine import Machine
@@ -74,6 +77,21 @@ def test_a_machine_keeps_what_each_command_changes() -> None:
 
 def test_tables_are_in_the_order_of_their_numbers_on_the_wire() -> None:
     assert all(table_of(kind) == kind.__struct_config__.tag for kind in TABLES)
+
+
+@pytest.mark.parametrize("peers", [0, 1])
+def test_a_walk_during_a_restore_finds_the_rows_of_peers_that_come_later(peers: int) -> None:
+    state = State()
+    rows: list[Row] = [replace(state.cluster, restoring=b"digest")]
+    for number in (1, 2):
+        address = number.to_bytes(4)
+        rows += [Peer(number, f"p{number}", b"", address, 0, ())] * (number <= peers)
+        rows.append(Registration(number, 1, b"", 0.0, 1))
+        rows.append(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
+    for row in rows:
+        state.put(row)
+    walked = [row for piece in state.walk(TABLES, 256) for row in piece]
+    assert [row for row in rows if row not in walked] == []
 
 
 def test_a_walk_that_is_stuck_holds_no_copy_of_a_large_table() -> None:
