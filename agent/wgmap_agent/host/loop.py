@@ -68,6 +68,7 @@ class Loop:
         self._timer: asyncio.TimerHandle | None = None
         self._due = asyncio.Event()  # effects are to be taken
         self._applying = asyncio.Lock()
+        self._routes: dict[object, Change] = {}  # new ones that wait until the devices are changed
         self._changed, self._looked_at = Changed.NOTHING, 0.0
         self._compare_at = self._read_at = now() + COMPARE_S  # the next look; the next at all of it
 
@@ -220,6 +221,7 @@ class Loop:
     def _send(self, replies: Replies) -> bool:
         """Send what somebody waits for; return whether there was anything."""
         for change in replies.lost:
+            self._routes.pop(change.name, None)  # or it would come after its own removal
             with self._trying(change):
                 self._kernel.apply(change)
         for packet in replies.deliver:
@@ -295,11 +297,12 @@ class Loop:
         """Apply the core's pending output to the kernel, the devices and the disk."""
         async with self._applying:
             effects = self.agent.effects(now())
+            self._routes = {change.name: change for change in effects.routes}
             for change in effects.changes:
                 await self._change(change)
             for packet in effects.packets:
                 self._try("tunnel_packets", self._packets.send_packet, packet)
-            for change in effects.routes:
+            for change in tuple(self._routes.values()):
                 await self._change(change)
             if effects.save is not None:
                 self._store.save(effects.save)

@@ -9,7 +9,9 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 from io import FileIO
+from ipaddress import ip_network
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,7 +24,17 @@ from wgmap.errors import ConfigError, ConflictError, ExitCode, UnavailableError,
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Common, Replies, Saved, State
+from wgmap_agent.core.types import (
+    Change,
+    Common,
+    Effects,
+    Interface,
+    Kind,
+    Replies,
+    Route,
+    Saved,
+    State,
+)
 from wgmap_agent.host import desired, operator, service, store
 from wgmap_agent.host.kernel import UP, Changed, Kernel, Link
 from wgmap_agent.host.loop import End, Loop
@@ -273,6 +285,30 @@ async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Se
             assert kernels.recv(2000) == b"ping"
             loop.end(End.RELOADED)
         assert tun.take() == b"second"
+
+
+async def test_a_route_that_waits_for_the_device_is_not_set_once_its_session_is_lost(
+    waiting: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would lead to a device that drops the packets, and the core would not know of it."""
+    route, applied = Route(Interface.DATA, None), list[Change]()
+    lost, kept = (Change(Kind.ROUTE, ip_network(f"10.66.{n}.1"), None, route) for n in (2, 3))
+    removal = lost._replace(old=route, new=None)
+    effects = Effects([Change(Kind.PEER, "another peer", None, None)], routes=[lost, kept])
+    async with AsyncExitStack() as stack:
+        tun: Any = stack.enter_context(NoTun(""))
+        loop = NoDevices(waiting.config, waiting.store, tun)
+        await loop.open(stack)
+
+        async def meanwhile(_: Change) -> None:
+            loop._send(Replies(lost=[removal]))
+
+        loop._servers = ()
+        monkeypatch.setattr(loop, "_wireguard", SimpleNamespace(apply=meanwhile), raising=False)
+        monkeypatch.setattr(loop._kernel, "apply", applied.append)
+        monkeypatch.setattr(loop.agent, "effects", lambda _: effects)
+        await Loop.apply(loop)
+    assert applied == [removal, kept]
 
 
 @pytest.mark.usefixtures("alone")
