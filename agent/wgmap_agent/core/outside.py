@@ -75,11 +75,20 @@ class Outside:
 
     def _search(self, now: float) -> None:
         """Search all paths again after a move: only now can peers open their NATs for us."""
-        for tunnel in self._tunnels.all() if self._has_moved else ():
-            tunnel.search(now)
+        if self._has_moved:
+            self._has_moved = False
+            self._search_paths(now, 0)
+
+    def _search_paths(self, now: float, tries: int) -> None:
+        """Search, and repeat that for the peers that have not answered: greetings get lost."""
+        settings = self._common.settings
+        for tunnel in self._tunnels.all():
+            if tries == 0 or tunnel.path.is_searching:
+                tunnel.search(now)
             if tunnel.todo:
                 self._tunnels.note(now, tunnel)
-        self._has_moved = False
+        if tries < settings.repeats:
+            self._due.set((self._search_paths, tries + 1), now + settings.repeat_s * 2**tries)
 
     def _ask(self, now: float) -> None:
         """Send a probe to the preferred server that has an IPv4 address."""

@@ -66,9 +66,9 @@ class Path:
             self.received_at, self.is_settled = None, False
 
     def try_all(self) -> None:
-        """Start a search by writing to every endpoint."""
+        """Start a search by writing to every endpoint, a relay that was just left included."""
         self.search()
-        self.untried = self._all()
+        self.untried, self.left = self._all(), None
 
     def _all(self) -> tuple[Endpoint, ...]:
         known = (self.received_at, self.endpoint, *self.endpoints)

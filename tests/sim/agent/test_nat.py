@@ -138,6 +138,28 @@ def test_a_relay_is_left_as_soon_as_there_is_a_direct_path() -> None:
     assert path(one, other) == path(other, one) == "direct", "packets on the way change nothing"
 
 
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_a_move_back_to_the_relay_that_was_just_left(delay: float) -> None:
+    net = NatNet(delay)
+    one, other = talking(net, "symmetric", "change")
+    router_of(net, one).kind = "keep"
+    while "relay" in {path(one, other), path(other, one)}:
+        assert net.now < 120, "no direct path is found"
+        gap(net, one, other, 0.1)
+    one.move(net.network(3, "symmetric"))
+    assert gap(net, one, other, 6) < 1.0
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.02])
+def test_a_search_after_a_move_is_repeated(delay: float) -> None:
+    net = NatNet(delay)
+    one, other = talking(net, "keep", "change")
+    net.relays = False
+    net.after(0.25, setattr, net, "relays", True)
+    one.move(net.network(3, "symmetric"))
+    assert gap(net, one, other, 6) < 1.0
+
+
 def test_without_early_packets_the_path_is_found_as_well() -> None:
     net = NatNet(0.02)
     one, other = talking(net, "keep", "change", early=False)
