@@ -353,8 +353,9 @@ def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
     with serving(tmp_path, Role.READ) as api, browser(1280, 900, INSECURE) as window:
         assert wgmap(["--socket", str(tmp_path / "admin.sock"), *ENROL]) == 0
         window.open(api.url)
-        for token in ("wrong", api.token):
-            window.one("dialog[open] #token").send_keys(token + "\ue007")
+        window.one("dialog[open] #token").send_keys(ESCAPE)  # it is asked for again
+        window.one("dialog[open] #token").send_keys("wrong\ue007")
+        window.one("dialog[open] #token").send_keys(api.token + "\ue007")
         window.says("#health", "healthy")
         window.one(".server[data-server=ms1]")
         go(window, "peers")

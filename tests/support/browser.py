@@ -9,6 +9,7 @@ from typing import TypeVar
 
 import pytest
 from selenium import webdriver
+from selenium.common.exceptions import TimeoutException
 from selenium.webdriver import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
@@ -52,7 +53,11 @@ class Browser:
     def until(self, condition: Callable[[], T | None], what: str) -> T:
         """Wait for a condition and return its value."""
         wait = WebDriverWait(self.driver, DEADLINE_S, poll_frequency=0.05)
-        value = wait.until(lambda _: condition(), f"not in time: {what}")
+        try:
+            value = wait.until(lambda _: condition())
+        except TimeoutException:
+            page = self.text("body")[:300]
+            pytest.fail(f"not in time: {what}\npage: {page}\nconsole: {self.troubles()[-10:]}")
         assert value is not None, "it was waited for"
         return value
 
@@ -74,6 +79,7 @@ def browser(width: int = 1280, height: int = 900, *arguments: str) -> Iterator[B
     options = webdriver.ChromeOptions()
     for argument in (
         *("--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"),
+        "--disable-component-update",  # a new list of certificates ends TLS handshakes
         *(f"--window-size={width},{height}", "--force-device-scale-factor=1", *arguments),
     ):
         options.add_argument(argument)

@@ -6,13 +6,14 @@ from aiohttp import web
 
 FOLDER = Path(__file__).parent / "static"
 FILES = {f"/{path.name}": path for path in FOLDER.iterdir()} | {"/": FOLDER / "index.html"}
+TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 HEADERS = {
     # Nothing from outside, no inline script or style, in nobody's frame.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self';"
     " img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none';"
     " frame-ancestors 'none'",
     "Referrer-Policy": "no-referrer",
-    "Cache-Control": "no-cache",  # browsers ask each time whether it is still the same
+    "Cache-Control": "no-cache",  # after an upgrade browsers get the new files
 }
 
 
@@ -21,6 +22,8 @@ def routes() -> list[web.RouteDef]:
     return [web.get(path, show) for path in FILES]
 
 
-async def show(request: web.Request) -> web.FileResponse:
-    """Send a file."""
-    return web.FileResponse(FILES[request.path], headers=HEADERS)
+async def show(request: web.Request) -> web.Response:
+    """Send a file in one piece: a connection without a token may be closed at any moment."""
+    path = FILES[request.path]
+    kind = TYPES[path.suffix]
+    return web.Response(body=path.read_bytes(), content_type=kind, charset="utf-8", headers=HEADERS)

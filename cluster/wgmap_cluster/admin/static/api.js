@@ -31,7 +31,8 @@ async function ask(path, options = {}) {
     throw new Problem(0, "this server does not answer");
   }
   if (response.status === 401 && response.headers.has("WWW-Authenticate")) {
-    if (await signIn()) return ask(path, options);
+    // The answer may be late, and about a token that has been replaced since.
+    if (sessionStorage.getItem(KEPT) !== token || (await signIn())) return ask(path, options);
   }
   if (!response.ok) throw await problem(response);
   return response;

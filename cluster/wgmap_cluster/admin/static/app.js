@@ -133,9 +133,10 @@ function signIn() {
       input,
       make("div", { class: "actions" }, make("button", {}, "Sign in")),
     );
+    dialog.oncancel = () => resolve(false);
     dialog.replaceChildren(form);
     dialog.showModal();
-  }).finally(() => (asking = null));
+  }).finally(() => (asking = dialog.oncancel = null));
   return asking;
 }
 
