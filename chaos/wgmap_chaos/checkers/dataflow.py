@@ -47,9 +47,9 @@ def _runs(times: Sequence[float], apart_s: float) -> Iterator[list[float]]:
 
 
 def _rotations(history: History, flow: Flow) -> list[tuple[float, float]]:
-    """Return when the key of one of its ends rotated, or may have."""
+    """Return when the key of one of its ends rotated, or may have, until the other end had it."""
     return [
-        (turn.begun - WAY_S, math.inf if turn.ended is None else turn.ended)
+        (turn.begun - WAY_S, math.inf if turn.ended is None else turn.ended + LEARNT_S)
         for turn in history.of(Op.ROTATE, Outcome.OK, Outcome.UNKNOWN)
         if turn.key in (flow.source, flow.target)
     ]

@@ -4,6 +4,7 @@ import asyncio
 import re
 import statistics
 import subprocess
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -170,11 +171,18 @@ class Ground:
         return all(_reaches_all_servers(agent) for agent in self.lab.agents)
 
     def _heard_twice(self, agent: AgentEntry, server: ServerEntry) -> tuple[float, float]:
-        """Read twice how long ago a server responded, a second and more apart."""
-        first = last_response_s(agent, server)
-        end = now() + 1.0
-        Deadline(5.0).wait(lambda: now() > end, lambda: "a second has gone by")
-        return first, last_response_s(agent, server)
+        """Read twice how long ago a server responded, a second and more apart.
+
+        Its WireGuard device outlives it, and a handshake counts as a response. There is one for a
+        new session and one when the agent resets the tunnel, so of three seconds one is without.
+        """
+        first = later = last_response_s(agent, server)
+        for _ in range(3):
+            time.sleep(1.0)  # the interval that is measured
+            first, later = later, last_response_s(agent, server)
+            if later >= first + 1.0:
+                break
+        return first, later
 
 
 def contacts_ms(initiator: AgentEntry, target: AgentEntry, count: int) -> list[float | None]:

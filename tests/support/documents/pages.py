@@ -15,6 +15,8 @@ _BLOCK = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
 _PROMPT = re.compile(r"^(?:\$|([a-z0-9,]+)#) ", re.MULTILINE)
 _COMMAND = re.compile(r".*<<END\n(?:.*\n)*?END\n|(?:.*\\\n)*.*\n")
 _VALUE = re.compile(r"<[a-z][a-z0-9 ]*>")
+# Of ping. On a busy machine a first packet is repeated before its acknowledgement comes.
+_DUPLICATE = re.compile(r"^.* icmp_seq=1 .*\(DUP!\)\n", re.MULTILINE)
 _PIECE = re.compile(
     rf"(?P<lines>^\.\.\.\n)|(?P<text>\.\.\.)|(?P<space> +)|(?P<value>{_VALUE.pattern})"
     r"|(?P<figure>(?<![\w.])[\d.]+(?= ?(?:ms|s|peers|mappings)\b))|.",
@@ -60,7 +62,7 @@ def compare(shown: str, printed: str) -> dict[str, str] | None:
     ``...`` matches any text within a line; alone on a line, it matches any number of lines.
     """
     pattern = _PIECE.sub(lambda it: _PATTERNS.get(it.lastgroup, re.escape(it[0])), f"{shown}\n")
-    found = re.fullmatch(pattern, f"{printed}\n")
+    found = re.fullmatch(pattern, _DUPLICATE.sub("", f"{printed}\n"))
     return dict(zip(_VALUE.findall(shown), found.groups(), strict=True)) if found else None
 
 

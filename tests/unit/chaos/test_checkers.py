@@ -279,11 +279,13 @@ def test_a_moment_of_silence_while_the_key_of_one_end_rotates(who: str) -> None:
     assert dataflow.check(history).held
     history.calls[0] = rotated(who, 40.9, None)  # nobody knows when it was over
     assert dataflow.check(history).held
+    history.calls[0] = rotated(who, 40.5, 40.8)  # the peer's handshake comes after that
+    assert dataflow.check(history).held
 
 
 @pytest.mark.parametrize(
     ("turn", "packets"),
-    [(rotated("a1", 40.9, 42.0), 12), (rotated("a3", 40.9, 42.0), 3), (rotated("a1", 30, 40), 3)],
+    [(rotated("a1", 40.9, 42.0), 12), (rotated("a3", 40.9, 42.0), 3), (rotated("a1", 30, 39), 3)],
     ids=["for too long", "of somebody else", "over before"],
 )
 def test_a_silence_that_no_rotation_excuses(turn: Call, packets: int) -> None:

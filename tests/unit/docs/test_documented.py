@@ -37,6 +37,8 @@ def test_a_block_is_split_into_hosts_commands_and_output() -> None:
         ("see ...", "see this", {}),
         ("see ...", "see this\nand this", None),
         ("", "a warning", None),
+        ("1 received", "64 bytes: icmp_seq=1 ttl=64 (DUP!)\n1 received", {}),
+        ("1 received", "64 bytes: icmp_seq=2 ttl=64 (DUP!)\n1 received", None),
         ("1 received", "0 received", None),
         ("at 10.66.0.1", "at 10.66.0.2", None),
     ],
