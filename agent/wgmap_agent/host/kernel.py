@@ -237,7 +237,8 @@ class Kernel:
                 route: Any = new or old
                 place: Any = entry if isinstance(entry, tuple) else (entry, METRIC, self._table)
                 name = self.names[route.interface]
-                there = routes.Route(place[0], name, route.source, place[1], place[2], route.mtu)
+                mtu = route.mtu if new else 0  # a route is removed whatever its MTU is by now
+                there = routes.Route(place[0], name, route.source, place[1], place[2], mtu)
                 write = rtnl.replace_route if new else rtnl.delete_route
                 return partial(write, there, _index(name), PROTOCOL)
             case _:

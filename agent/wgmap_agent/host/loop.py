@@ -285,8 +285,9 @@ class Loop:
                 self.turned()
             if is_whole:
                 # In a thread: a host with thousands of routes has packets that wait.
-                state = await asyncio.to_thread(self._kernel.read)
-                self.agent.found(now(), state, KINDS)
+                async with self._applying:
+                    state = await asyncio.to_thread(self._kernel.read)
+                    self.agent.found(now(), state, KINDS)
         except NetworkError as error:
             log.warning("the kernel's state cannot be read", reason=error)
             self._compare_at = self._read_at = now() + ROUTES_S
@@ -296,7 +297,8 @@ class Loop:
     async def apply(self) -> None:
         """Apply the core's pending output to the kernel, the devices and the disk."""
         async with self._applying:
-            effects = self.agent.effects(now())
+            asked = now()  # for dumps too: they show nothing that the core decides after this
+            effects = self.agent.effects(asked)
             self._routes = {change.name: change for change in effects.routes}
             for change in effects.changes:
                 await self._change(change)
@@ -313,7 +315,6 @@ class Loop:
                 if effects.wake:
                     await self._wireguard.wake(effects.wake)
                 for interface in effects.poll:
-                    asked = now()
                     state = await self._wireguard.devices[interface].read()
                     self.agent.polled(now(), asked, interface, state)
                     self.turned()

@@ -13,6 +13,7 @@ from ipaddress import ip_network
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -309,6 +310,30 @@ async def test_a_route_that_waits_for_the_device_is_not_set_once_its_session_is_
         monkeypatch.setattr(loop.agent, "effects", lambda _: effects)
         await Loop.apply(loop)
     assert applied == [removal, kept]
+
+
+async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
+    waiting: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A reset that is decided meanwhile is not on the device: its old session would count."""
+    times = dict[str, float]()
+    effects = Effects([Change(Kind.PEER, "a peer", None, None)], poll={Interface.DATA: None})
+
+    async def meanwhile(_: Change) -> None:
+        times["decided"] = now()
+
+    async with AsyncExitStack() as stack:
+        tun: Any = stack.enter_context(NoTun(""))
+        loop = NoDevices(waiting.config, waiting.store, tun)
+        await loop.open(stack)
+        loop._servers, devices = (), {Interface.DATA: SimpleNamespace(read=AsyncMock())}
+        wireguard = SimpleNamespace(apply=meanwhile, devices=devices)
+        monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)
+        monkeypatch.setattr(loop, "turned", lambda: None)
+        monkeypatch.setattr(loop.agent, "effects", lambda _: effects)
+        monkeypatch.setattr(loop.agent, "polled", lambda _, at, *__: times.update(asked=at))
+        await Loop.apply(loop)
+    assert times["asked"] < times["decided"]
 
 
 @pytest.mark.usefixtures("alone")
