@@ -10,6 +10,7 @@ import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from dataclasses import asdict
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -34,7 +35,7 @@ from wgmap_agent.core.servers import BLOCKED
 from wgmap_agent.host import desired, text
 from wgmap_agent.host.kernel import FAMILIES, Kernel
 from wgmap_agent.host.names import LISTEN
-from wgmap_agent.host.store import wall_time
+from wgmap_agent.host.store import learnt_servers, wall_time
 
 TRIES, TRY_S = 3, 0.7  # of a probe
 TUNNEL_S = 5.0  # until a map server answers through its tunnel
@@ -54,6 +55,9 @@ def check(path: Path) -> list[Finding]:
     except WgmapError as error:
         advice = "`wgmap invite` on a map server, and `wgmap-agent join` here"
         return [failed("configuration", str(error), advice)]
+    if learnt := learnt_servers(config.agent.state_dir):  # servers were added or replaced
+        servers = tuple(ServerEntry.model_construct(**asdict(one)) for one in learnt)
+        config = config.model_copy(update={"server": servers})
     found = [*_ipv6(config), *_agent(config)]
     own = {"op": "resolve", "eid": str(config.agent.prefixes[0].network_address)}
     try:

@@ -25,7 +25,7 @@ from wgmap.log import Log
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.types import Saved
+from wgmap_agent.core.types import Saved, ServerInfo
 
 CONTROL_KEY, DATA_KEY, NEXT_KEY, STATE = "control.key", "data.key", "data-next.key", "state.json"
 READER = TypeAdapter(Saved)
@@ -43,6 +43,13 @@ def make_keys(directory: Path) -> dict[str, str]:
     return {
         name: str(keyfile.load_or_create(directory / file).public) for name, file in files.items()
     }
+
+
+def learnt_servers(directory: Path) -> tuple[ServerInfo, ...]:
+    """Return the map servers that the agent uses in place of those in its configuration, if any."""
+    with contextlib.suppress(OSError, ValueError):
+        return READER.validate_python(json.loads((directory / STATE).read_bytes())).servers
+    return ()
 
 
 class Store:

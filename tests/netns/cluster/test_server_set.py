@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 
 from support.lab import Lab, execute, program, running_lab, wait_until
+from support.netns import Namespace
 from wgmap.errors import UnavailableError
+from wgmap_agent.host import doctor
 from wgmap_chaos.lab import observation, removal, shell, toml, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
@@ -145,6 +147,9 @@ def test_a_server_is_replaced_by_one_with_an_empty_disk_under_load(four: Lab) ->
         # Nobody touched the agents: the server set brought them the new key.
         wait_until(lambda: reachable(four, fourth) == 2, "their tunnels to it are up", FOLLOW_S)
     assert shown(four, fourth)["ms4"]["mesh_key"] == keys["mesh_key"]
+    with Namespace(four.file.agents[0].netns).entered():
+        findings = doctor.check(four.file.agents[0].config)
+    assert sum(one.detail.startswith("it answers at") for one in findings) == 4, findings
 
 
 def reachable(lab: Lab, server: ServerEntry) -> int | None:
