@@ -1,10 +1,11 @@
 ---
-# Three map servers, and two agents. Everything else has a default, see the
-# `defaults` of the roles.
+# Three map servers, and two agents. Everything else has a default:
+# see docs/reference/ansible.md.
 all:
   vars:
-    common_wheelhouse: dist/wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar
-    common_overlay: [10.66.0.0/16, "fd66::/32"]
+    # ansible_user: admin
+    common_wheelhouse: /path/to/dist/wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar
+    common_overlay: [10.66.0.0/16, "fd66::/64"]
   children:
     map_servers:
       hosts:
@@ -13,7 +14,7 @@ all:
         ms3: {ansible_host: 198.51.100.3}
     agents:
       hosts:
-        a1: {ansible_host: 203.0.113.11}  # gets the next free addresses
-        a2:
+        web1: {ansible_host: 203.0.113.11}  # gets the next free addresses
+        web2:
           ansible_host: 203.0.113.12
-          agent_prefixes: [10.66.2.1/32, "fd66:0:2::1/128"]
+          agent_prefixes: [10.66.2.1/32, "fd66::2:1/128"]

@@ -60,7 +60,8 @@ def summary(cluster: Cluster, problems: list[ProblemView]) -> HealthView:
     count = len(cluster.servers)
     if not problems:
         subject = f"all {count} servers answer" if count > 1 else "the server answers"
-        return {"state": "healthy", "text": f"{subject} authoritatively", "advice": ""}
+        warning = "; two tolerate no failure" if count == 2 else ""
+        return {"state": "healthy", "text": f"{subject} authoritatively{warning}", "advice": ""}
     text, advice = problems[0]["what"], problems[0]["fix"]
     if cluster.leader is None:
         return {"state": "unavailable", "text": text, "advice": advice}
@@ -86,7 +87,7 @@ def _problems(cluster: Cluster) -> Iterator[Problem]:
     lost = [server["name"] for server in cluster.servers if server["state"] == "unreachable"]
     notes = {name: note for name, note in cluster.notes.items() if note is not None}
     for name in lost:
-        yield Problem(f"{name} is unreachable", f"run wgmap doctor on {name}")
+        yield Problem(f"{name} is unreachable", f"run wgmap doctor on {name}, or replace it")
     yield from filter(None, (disk_problem(name, note.free_bytes) for name, note in notes.items()))
     connected = {name: note for name, note in notes.items() if name not in lost}
     if cluster.leader is not None:  # else no server is authoritative, and the reason is known

@@ -175,7 +175,7 @@ def _restored(view: "RestoredView") -> str:
 def _unknown(view: "RestoredView") -> str:
     lines = [
         f"what was enrolled, changed or revoked after {view['backup_time']} is not known here;"
-        " look for it in shipped events or audit trails",
+        " your own records or the old servers' logs may show it",
     ]
     for text, names in (
         ("to be revoked, but not in the backup", view["not_in_backup"]),

@@ -33,6 +33,7 @@ def cluster(state: str = "follower", **of_ms5: Any) -> Cluster:
     [
         (cluster(wall_s=5002, applied=89), "all 5 servers answer authoritatively"),
         (cluster("unreachable"), "ms5 is unreachable; cluster tolerates 1 more failure"),
+        (cluster()._replace(servers=cluster().servers[:2]), "two tolerate no failure"),
         (cluster(wall_s=4000), "the clock of ms5 is 1000 s behind"),
         (cluster(free_bytes=9 << 20), "the disk of ms5 is almost full (9 MiB free)"),
         (cluster(applied=7, authoritative=False), "its data is out of date (entry 7 of 90)"),

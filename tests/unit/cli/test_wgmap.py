@@ -226,7 +226,7 @@ async def test_status(cluster: Cluster) -> None:
     health = {
         "state": "degraded",
         "text": "ms3 is unreachable; cluster tolerates no further failure",
-        "advice": "run wgmap doctor on ms3",
+        "advice": "run wgmap doctor on ms3, or replace it",
     }
     status = await json_of(cluster, "status")
     assert status["problems"][0].pop("since_s") >= 0

@@ -25,5 +25,7 @@
 - name: Validate that the wheelhouse is there
   ansible.builtin.assert:
     that: common_wheelhouse_file.stat.exists
-    fail_msg: "common_wheelhouse: there is no {{ common_wheelhouse }} on the control host"
+    fail_msg: >-
+      common_wheelhouse: there is no {{ common_wheelhouse }} on the control host;
+      give the absolute path that `make wheelhouse` printed
     quiet: true
