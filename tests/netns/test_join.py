@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-from support.lab import Lab, execute, program, running_lab, wait_until
+from support.lab import COMMAND_S, Lab, execute, program, running_lab, wait_until
 from wgmap import joining
 from wgmap_agent import config
 from wgmap_agent.core.registration import CLONE
@@ -24,7 +24,6 @@ from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.observation import agent_status
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
-ANSWER_S = 60.0
 CLONE_FOUND_S = 15.0  # guaranteed
 
 
@@ -53,7 +52,7 @@ def join(host: BareHost, line: str, *arguments: str) -> Ended:
         input=line,
         capture_output=True,
         text=True,
-        timeout=ANSWER_S,
+        timeout=COMMAND_S,  # only against a hang: twelve at once take a minute on a busy machine
         check=False,
     )
     return Ended(done.returncode, done.stdout, done.stderr)
