@@ -51,12 +51,17 @@ def _set(names: Iterable[str]) -> str:
     return "{ " + ", ".join(f'"{name}"' for name in names) + " }"
 
 
+def table_name(tun: str) -> str:
+    """Return the name of the table of the agent with this TUN."""
+    return "wgmap_" + re.sub("[=+]", "_", tun)  # nft takes neither in a name
+
+
 class Table:
     """Our table in the calling thread's network namespace; nft runs only to change it."""
 
     def __init__(self, tun: str) -> None:
         """Listen to changes; ``tun``: the name by which the agents of one host differ."""
-        self.name = "wgmap_" + re.sub("[=+]", "_", tun)  # nft takes neither in a name
+        self.name = table_name(tun)
         self._written: tuple[list[bytes], str] = [], ""  # as the kernel has it, and as we wrote it
         try:
             self.events = [rtnl.listen(NETLINK_NETFILTER, NFTABLES_GROUP)]

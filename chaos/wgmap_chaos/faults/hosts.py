@@ -10,6 +10,7 @@ from random import Random
 
 from wgmap.addresses import IPAddress
 from wgmap.net.rtnetlink import PROTOCOL
+from wgmap_agent.host.containers import table_name
 from wgmap_agent.host.desired import RULES
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until
@@ -22,6 +23,7 @@ from wgmap_cluster.interfaces.firewall import TABLES
 
 ELSEWHERE = UNDERLAY4[254]  # where a server moves to: no other host ever has it
 MARK = 30583  # any would do
+ROUTES = 5000  # of a routing daemon
 
 # What network managers, other VPNs and scripts were seen to do. $0 is the TUN, $1 the data and $2
 # the control interface.
@@ -99,6 +101,72 @@ async def remove_rules(site: Site, rng: Random) -> AsyncIterator[Effect]:
     await until(partial(has_rules, 0), f"{agent.name} needs no policy rules")
 
 
+@asynccontextmanager
+async def foreign_routes(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Have a routing daemon fill an agent's table, and empty it again."""
+    agent = site.agent(rng.choice(site.agents))
+    lines = f"seq 0 {ROUTES - 1} | awk '{{ print int($1 / 256) \".\" $1 % 256 }}'"
+    await _sh(agent, f"{lines} | sed 's/.*/route add blackhole 172.20.& proto bgp/' | ip -batch -")
+    assert len(await _sh(agent, "ip route show proto bgp")) == ROUTES, "they are there"
+    yield Effect((agent.name,))
+    await _sh(agent, "ip route flush proto bgp")
+
+
+@asynccontextmanager
+async def containers(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Give an agent's host Docker's bridge, and reload its firewall; other faults' rules stay."""
+    agent = site.agent(rng.choice(site.agents))
+    table = f"table inet {table_name(agent.tun)}"
+
+    async def has_table() -> bool:
+        return table in await _sh(agent, "nft list tables")
+
+    bridge = "ip link add docker0 up type bridge; ip addr add 172.17.0.1/16 dev docker0"
+    await _sh(agent, bridge)
+    await until(has_table, f"{agent.name} has rules for containers")
+    await _sh(agent, f"nft delete {table}")
+    yield Effect((agent.name,))
+    await until(has_table, f"{agent.name} has its rules for containers again")
+    await _sh(agent, "ip link delete docker0")
+
+
+@asynccontextmanager
+async def strict_firewall(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Have an agent's host drop all UDP on the underlay that it did not ask for."""
+    agent = site.agent(rng.choice(site.agents))
+    udp = f'iifname "{agent.underlay_port}" meta l4proto udp'
+    rules = f"{udp} ct state established counter accept; {udp} drop"
+    hook = "type filter hook input priority 100"  # after the cuts, which count what they drop
+    await _sh(agent, f"nft 'table inet strict {{ chain input {{ {hook}; {rules}; }}; }}'")
+
+    async def has_seen_packets() -> bool:
+        return not any(
+            "packets 0 " in one for one in await _sh(agent, "nft list table inet strict")
+        )
+
+    await until(has_seen_packets, f"the firewall of {agent.name} sees packets")
+    yield Effect((agent.name,), data=True)
+    await _sh(agent, "nft delete table inet strict")
+
+
+@asynccontextmanager
+async def unplugged(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Take an agent's only link down."""
+    agent = site.agent(rng.choice(site.agents))
+    link = agent.underlay_port
+    await _sh(
+        agent, f"sysctl -qw net.ipv6.conf.{link}.keep_addr_on_down=1; ip link set {link} down"
+    )
+    assert not await _sh(agent, f"ip route show dev {link}"), "it has no network"
+    yield Effect((agent.name,), data=True)
+    await _sh(agent, f"ip link set {link} up")
+
+    async def is_back() -> bool:
+        return bool(await _sh(agent, f"ip route show dev {link}"))
+
+    await until(is_back, f"{agent.name} has a network again")
+
+
 async def _sh(agent: AgentEntry, script: str) -> list[str]:
     """Run a script on an agent's host; return its lines, in order. Raises LabError."""
     names = agent.tun, agent.data_interface, agent.control_interface
@@ -156,6 +224,10 @@ async def _run(server: ServerEntry, *argv: str) -> str:
 KINDS = (
     Kind("other programs change an agent's host", "agents", meddled, servers=1, agents=1),
     Kind("an agent's policy rules are removed", "agents", remove_rules, servers=1, agents=1),
+    Kind("an agent's host has foreign routes", "agents", foreign_routes, servers=1, agents=1),
+    Kind("an agent's host has containers", "agents", containers, servers=1, agents=1),
+    Kind("an agent's firewall is strict", "agents", strict_firewall, 1, 2, also="underlay"),
+    Kind("an agent has no network", "agents", unplugged, 1, 1, also="underlay"),
     Kind("a server's firewall is flushed", "servers", flush_firewall, servers=1),
     Kind("a server's address changes", "servers", move_server),
 )
