@@ -13,6 +13,7 @@ from wgmap.progress import Progress
 from wgmap_agent.host import text
 
 CONFIG = "configuration file (%(default)s)"
+MAX_LOG = "if standard error is a file, empty it at this size"
 STATE = "in place of the usual paths: has state, agent.toml and socket"
 CONTROL_PORT = "the only UDP port that this network allows; saved as agent.control_port"
 # Of a running agent: a request is named as the function that writes its answer.
@@ -52,6 +53,7 @@ def parser() -> argparse.ArgumentParser:
 
     run = command("run", _run, "Run the agent in the foreground.")
     run.add_argument("--verbose", action="store_true", help="log details")
+    run.add_argument("--max-log-bytes", type=int, default=0, metavar="N", help=MAX_LOG)
     run.add_argument("--config", type=Path, default=text.CONFIG, help=CONFIG)
     join = command("join", _join, "Join a cluster by an invitation, read from standard input.")
     join.add_argument("--new", action="store_true", help="forget who this host was, as on a clone")
@@ -86,7 +88,7 @@ def parser() -> argparse.ArgumentParser:
 def _run(options: argparse.Namespace) -> ExitCode:
     from wgmap_agent.host import service  # noqa: PLC0415  # slow to import: not for `status`
 
-    log.setup("wgmap-agent", verbose=options.verbose)
+    log.setup("wgmap-agent", verbose=options.verbose, max_bytes=options.max_log_bytes)
     asyncio.run(service.run(options.config))
     return ExitCode.OK
 

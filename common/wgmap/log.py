@@ -10,6 +10,7 @@ import logging
 import os
 import re
 import sys
+from contextlib import suppress
 from typing import Any, TextIO
 
 from wgmap.wg.keys import PublicKey
@@ -19,17 +20,33 @@ _PLAIN = re.compile(r"[A-Za-z0-9_.:/@%+,\[\]<>=-]+")
 _PRIORITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6), (0, 7))
 
 
-def setup(program: str, *, verbose: bool = False, stream: TextIO | None = None) -> None:
-    """Send all log lines of this process to ``stream`` (stderr); ``program`` names it in them."""
+def setup(
+    program: str, *, verbose: bool = False, stream: TextIO | None = None, max_bytes: int = 0
+) -> None:
+    """Send all log lines of this process to ``stream`` (stderr); ``program`` names it in them.
+
+    With ``max_bytes``, a stream that is a file is emptied when it has grown to that size.
+    """
     out = stream if stream is not None else sys.stderr
     handler = logging.StreamHandler(out)
     handler.setFormatter(_Formatter(program, journal="JOURNAL_STREAM" in os.environ))
+    if max_bytes and out.seekable():
+        handler.addFilter(lambda _: _make_room(out, max_bytes))
     root = logging.getLogger()
     for old in root.handlers[:]:
         root.removeHandler(old)
     root.addHandler(handler)
     root.setLevel(logging.WARNING)  # libraries
     logging.getLogger("wgmap").setLevel(logging.DEBUG if verbose else logging.INFO)
+
+
+def _make_room(file: TextIO, max_bytes: int) -> bool:
+    # Not rotated by name: root would open a path in a directory that another user owns.
+    with suppress(OSError):
+        if file.tell() >= max_bytes:
+            file.seek(0)
+            file.truncate()
+    return True
 
 
 class Log:

@@ -27,6 +27,7 @@ from wgmap_agent.host import invited, service, store, text
 
 UNIT = "wgmap-agent.service"
 LOG = "agent.log"  # in the state directory; of an agent that no service manager has
+LOG_LIMIT = "--max-log-bytes", "10000000"
 NEW_KEY = "control-new.key"  # of a host that is about to join as another one
 OWN = store.CONTROL_KEY, store.DATA_KEY, store.NEXT_KEY, store.STATE, IDENTITY  # who a host is
 START_S = 30.0  # for the agent to be registered
@@ -186,7 +187,11 @@ def _start(path: Path, place: Place) -> str:
             text.request(place.socket, {"op": "stop"})
         with _create(place.state_dir / LOG) as log:
             subprocess.Popen(  # noqa: S603  # ourselves
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                [*command, *LOG_LIMIT],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
         done = f"The agent runs and is registered. After a reboot: {' '.join(command)}"
     end = now() + START_S

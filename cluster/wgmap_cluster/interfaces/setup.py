@@ -9,7 +9,6 @@ import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from ipaddress import ip_interface
-from pathlib import Path
 from typing import NoReturn
 
 from wgmap.addresses import IPAddress, IPNetwork, control_address, host_prefix
@@ -86,9 +85,9 @@ def _own_key(config: ServerConfig, name: str, wanted: bytes | None) -> PrivateKe
     return key
 
 
-async def open_interface(name: str, log_dir: Path | None = None) -> Device:
+async def open_interface(name: str) -> Device:
     """Open an interface whose peers are kept or looked at; raises DeviceError, ConfigError."""
-    return await (await probe.choose(log_dir)).open(name)
+    return await (await probe.choose()).open(name)
 
 
 async def ensure(backend: Backend, network: Network, spec: TunnelSpec) -> Device:

@@ -30,12 +30,12 @@ async def opened(
 
     async with Network() as network:
         if not config.control.insecure_listen:
-            opening = partial(open_interface, config.control.interface, directory)
+            opening = partial(open_interface, config.control.interface)
             control = ControlPeers(opening, machine, directory / ENDPOINTS, relay_key(config))
         if spec is not None:
 
             async def open_mesh() -> Device:
-                return await ensure(await probe.choose(directory), network, spec)
+                return await ensure(await probe.choose(), network, spec)
 
             await (await open_mesh()).close()  # the log binds its port to it
             mesh = MeshPeers(spec, network, open_mesh, machine)

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import ctypes
 import errno
+import fcntl
 import os
 import re
 import select
@@ -35,7 +36,7 @@ RECEIVE_BYTES = 64 * 1024
 MORE_BYTES = 256 * 1024  # of a long answer in one turn of the loop: what a unix socket holds
 PROMPT_BYTES = 4096  # a change of this size is waited for, for at most
 PROMPT_MS = 2
-LOG_TAIL_BYTES = 400
+OUTPUT_BYTES, LOG_TAIL_BYTES = 4096, 400  # of a process: what is kept, and shown if it fails
 # Go's scheduler looks after its threads every 20 us while one of them was busy a moment ago, and
 # each look takes the processor from whoever has it. The kernel may put looks off by so much; beyond
 # 0.5 ms packets themselves wait for them.
@@ -260,15 +261,11 @@ class Connection:
 
 
 class UserspaceBackend:
-    """Interfaces by wireguard-go.
-
-    ``log_dir``: where NAME.log takes the processes' errors; None: nowhere.
-    """
+    """Interfaces by wireguard-go."""
 
     name = "userspace"
 
-    def __init__(self, log_dir: Path | None = None, program: str = "wireguard-go") -> None:
-        self._log_dir = log_dir
+    def __init__(self, program: str = "wireguard-go") -> None:
         self._program = program
 
     async def open(self, interface: str) -> UserspaceDevice:
@@ -285,8 +282,9 @@ class UserspaceBackend:
             what = "another program renamed, moved or removed it; its process is ended"
             raise DeviceError(interface, errno.ENODEV, what)
         if connection is None:
-            await self._start(interface)
-            connection = await self._await_start(interface)
+            with _first_output() as output:
+                await self._start(interface, output)
+                connection = await self._await_start(interface, output)
         _check_namespace(interface, connection)
         return UserspaceDevice(interface, connection)
 
@@ -304,14 +302,14 @@ class UserspaceBackend:
         _remove_socket(interface)
         await _check_absent(interface)
 
-    async def _start(self, interface: str) -> None:
+    async def _start(self, interface: str, output: int) -> None:
         program = shutil.which(self._program)
         if program is None:
             raise DeviceError(interface, errno.ENOENT, f"no program {self._program}")
         await _check_absent(interface)
         # setsid --fork: the process is nobody's child, so it neither ends with us nor becomes a
         # zombie. -f: it must listen itself, because the listener's pid is how it is found.
-        with self._output(interface) as output, _slack(SLACK_NS):
+        with _slack(SLACK_NS):
             launcher = await asyncio.create_subprocess_exec(
                 *("setsid", "--fork", program, "-f", interface),
                 env={"PATH": os.environ.get("PATH", os.defpath), "LOG_LEVEL": "error"},
@@ -322,42 +320,31 @@ class UserspaceBackend:
             )
             await launcher.wait()
 
-    async def _await_start(self, interface: str) -> Connection:
+    async def _await_start(self, interface: str, output: int) -> Connection:
         try:
             async with asyncio.timeout(START_S):
                 # Polled: a socket that appears in a shared directory is no event.
                 while (connection := await _adopt(interface)) is None:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
         except TimeoutError as error:
-            what = f"{self._program} does not start {self._log_tail(interface)}".rstrip()
+            text = os.pread(output, OUTPUT_BYTES, 0).rstrip(b"\0").decode(errors="replace")
+            why = " / ".join(text[-LOG_TAIL_BYTES:].splitlines()) or "no output"
+            what = f"{self._program} does not start ({why})"
             raise DeviceError(interface, errno.ETIMEDOUT, what) from error
         return connection
 
-    @contextmanager
-    def _output(self, interface: str) -> Iterator[int]:
-        path = Path(os.devnull) if self._log_dir is None else self._log_path(interface)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-        try:
-            descriptor = os.open(path, flags, 0o600)
-        except OSError as error:
-            code = error.errno or errno.EIO
-            raise DeviceError(interface, code, f"cannot write {path}") from error
-        try:
-            yield descriptor
-        finally:
-            os.close(descriptor)
 
-    def _log_path(self, interface: str) -> Path:
-        return (self._log_dir or Path("/")) / f"{interface}.log"
-
-    def _log_tail(self, interface: str) -> str:
-        if self._log_dir is None:
-            return ""
-        try:
-            data = self._log_path(interface).read_bytes()[-LOG_TAIL_BYTES:]
-        except OSError:
-            return ""
-        return f"({' / '.join(data.decode(errors='replace').split(chr(10))).strip(' /')})"
+@contextmanager
+def _first_output() -> Iterator[int]:
+    """Open a file in memory that cannot grow: wireguard-go may log an error for every packet."""
+    descriptor = os.memfd_create("wireguard-go", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    try:
+        with contextlib.suppress(OSError):  # a limit on the size of files: then nothing is kept
+            os.ftruncate(descriptor, OUTPUT_BYTES)
+        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 @contextmanager

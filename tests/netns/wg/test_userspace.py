@@ -16,7 +16,7 @@ import pytest_asyncio
 from support.netns import Namespace, Netbed, alive, netbed, paused, wait_until
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap.wg.userspace import UserspaceBackend, UserspaceDevice, exists, socket_path
+from wgmap.wg.userspace import OUTPUT_BYTES, UserspaceBackend, UserspaceDevice, exists, socket_path
 
 pytestmark = pytest.mark.netns
 
@@ -225,9 +225,17 @@ async def test_a_program_that_does_not_start_is_reported_with_its_words(
     program.chmod(0o755)
     monkeypatch.setattr("wgmap.wg.userspace.START_S", 0.3)
     with pytest.raises(DeviceError, match=r"does not start .*no TUN today"):
-        await UserspaceBackend(tmp_path, str(program)).open(bed.name("w"))
+        await UserspaceBackend(str(program)).open(bed.name("w"))
     with pytest.raises(DeviceError, match="no program nowhere-to-be-found"):
         await UserspaceBackend(program="nowhere-to-be-found").open(bed.name("w"))
+
+
+def test_the_output_of_a_process_cannot_grow(device: UserspaceDevice) -> None:
+    """On a host without a route, wireguard-go logs an error for every packet."""
+    with Path(f"/proc/{device.carrier_pid}/fd/2").open("ab", buffering=0) as output:
+        with pytest.raises(PermissionError):
+            output.write(b"one more line")
+        assert os.fstat(output.fileno()).st_size == OUTPUT_BYTES
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "sixteen-letters-"])

@@ -3,6 +3,7 @@
 import io
 import logging
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -31,6 +32,17 @@ def test_one_event_is_one_line_of_key_and_value(monkeypatch: pytest.MonkeyPatch)
     (line,) = lines(stream)
     assert line.endswith('info replica: register taken peer=a1 detail="two\\nlines here" ttl=3')
     assert "wgmap-server[" in line
+
+
+def test_a_file_is_emptied_at_its_limit(tmp_path: Path) -> None:
+    path = tmp_path / "agent.log"
+    with path.open("w") as file:
+        log.setup("wgmap-agent", stream=file, max_bytes=1000)
+        for number in range(100):
+            log.Log("agent").info("event", number=number)
+            assert path.stat().st_size < 1200
+    assert path.read_text().endswith("event number=99\n")
+    assert "\0" not in path.read_text()
 
 
 def test_under_journald_the_priority_leads_and_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
