@@ -55,9 +55,6 @@ def check(path: Path) -> list[Finding]:
     except WgmapError as error:
         advice = "`wgmap invite` on a map server, and `wgmap-agent join` here"
         return [failed("configuration", str(error), advice)]
-    if learnt := learnt_servers(config.agent.state_dir):  # servers were added or replaced
-        servers = tuple(ServerEntry.model_construct(**asdict(one)) for one in learnt)
-        config = config.model_copy(update={"server": servers})
     found = [*_ipv6(config), *_agent(config)]
     own = {"op": "resolve", "eid": str(config.agent.prefixes[0].network_address)}
     try:
@@ -65,6 +62,10 @@ def check(path: Path) -> list[Finding]:
         is_connected = True
     except WgmapError:
         is_connected = False
+    # Without a connection the agent also tries the configured servers, which people can correct.
+    if is_connected and (learnt := learnt_servers(config.agent.state_dir)):
+        servers = tuple(ServerEntry.model_construct(**asdict(one)) for one in learnt)
+        config = config.model_copy(update={"server": servers})
     found += _servers(config, is_connected=is_connected)
     with closing(Kernel(desired.names(config), config.table)) as kernel:
         found += _routes(config, kernel)

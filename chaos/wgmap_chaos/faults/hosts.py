@@ -153,13 +153,14 @@ async def strict_firewall(site: Site, rng: Random) -> AsyncIterator[Effect]:
 async def unplugged(site: Site, rng: Random) -> AsyncIterator[Effect]:
     """Take an agent's only link down."""
     agent = site.agent(rng.choice(site.agents))
-    link = agent.underlay_port
+    link, defaults = agent.underlay_port, await _sh(agent, "ip route show default")  # behind a NAT
     await _sh(
         agent, f"sysctl -qw net.ipv6.conf.{link}.keep_addr_on_down=1; ip link set {link} down"
     )
     assert not await _sh(agent, f"ip route show dev {link}"), "it has no network"
     yield Effect((agent.name,), data=True)
-    await _sh(agent, f"ip link set {link} up")
+    restored = (f"ip route add {one}" for one in defaults)
+    await _sh(agent, "; ".join((f"ip link set {link} up", *restored)))
 
     async def is_back() -> bool:
         return bool(await _sh(agent, f"ip route show dev {link}"))

@@ -86,8 +86,9 @@ def _problems(cluster: Cluster) -> Iterator[Problem]:
         yield Problem(NO_LEADER, f"start and connect at least {quorum} of the servers")
     lost = [server["name"] for server in cluster.servers if server["state"] == "unreachable"]
     notes = {name: note for name, note in cluster.notes.items() if note is not None}
+    otherwise = "" if cluster.leader is None else ", or replace it"  # which takes a quorum
     for name in lost:
-        yield Problem(f"{name} is unreachable", f"run wgmap doctor on {name}, or replace it")
+        yield Problem(f"{name} is unreachable", f"run wgmap doctor on {name}{otherwise}")
     yield from filter(None, (disk_problem(name, note.free_bytes) for name, note in notes.items()))
     connected = {name: note for name, note in notes.items() if name not in lost}
     if cluster.leader is not None:  # else no server is authoritative, and the reason is known

@@ -24,7 +24,7 @@ from wgmap_cluster.cli.commands import Report
 HOST = "127.0.0.1"
 COOKIE = "wgmap-ui"
 ONCE = "once"
-PASSED_ON = ("Content-Type", "If-Match", "If-None-Match")
+PASSED_ON = ("Content-Type", "If-Match")
 PASSED_BACK = (
     *("Content-Type", "ETag", "Link", "Total-Count", "Content-Security-Policy"),
     *("Cache-Control", "Referrer-Policy", "X-Content-Type-Options", "Allow", "Retry-After"),
