@@ -222,7 +222,10 @@ class Flows:
             if known is not None or nonce & AGE == self._newest.get(key):
                 return  # a map server repeats its notification, maybe long after the contact
             if nonce & AGE <= self._newest.get(key, 0):  # its clock was set back, or a replay
-                self._tunnels.on(event, now, tunnel)
+                # A server that was stopped announces old lookups. Who has lost a session sends
+                # nothing through it, and asks again.
+                if event is not Event.CONTACT or not tunnel.is_receiving:
+                    self._tunnels.on(event, now, tunnel)
                 return
             self._newest[key] = nonce & AGE
         contact = known or self._add(now, tunnel, nonce, asked=asked)

@@ -108,6 +108,12 @@ class Tunnel:
         self.path.has_nat = self._has_nat()
         self.deadline = self.since + settings.idle_timeout_s
 
+    @property
+    def is_receiving(self) -> bool:
+        """Whether the peer was sending through the session at the last device dump."""
+        is_recent = self.read_at - self.received_at < self.common.settings.pause_s
+        return self.phase is Phase.UP and is_recent
+
     def on(self, event: Event, now: float) -> None:
         """Take in an event."""
         settings, counters = self.common.settings, self.common.counters

@@ -14,7 +14,7 @@ from support.lanes import slow
 from wgmap.addresses import Endpoint
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify
-from wgmap_agent.core.lookups import DOUBT
+from wgmap_agent.core.lookups import CONTACT, DOUBT
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.tunnel import Phase
 from wgmap_agent.core.types import Kind
@@ -202,6 +202,25 @@ def test_a_notification_that_is_repeated_much_later_changes_nothing(swap: bool) 
     event("datagram", *notification)
     net.run(1)
     assert is_up(one, other)
+    assert one.resets + other.resets == 0
+
+
+@each_delay
+@each_order
+def test_an_old_lookup_that_a_stopped_server_announces(delay: float, swap: bool) -> None:
+    """The one who asked has a session by then and uses it: it makes no handshake."""
+    net, one, other = pair(delay, swap)
+    old = one.agent._flows.new_id(net.now, CONTACT)
+    assert reply(net, one, other, 10**6) < 1
+    numbers = stream(net, one, other, 20, 0.05)
+    net.run(2)
+    net.server.why = old
+    net.server.push(other.control, net.server.log.of(one.control))
+    net.server.why = 0
+    net.run(2)
+    assert is_up(one, other)
+    net.run(20)
+    assert quality(one, numbers, PONG) == (0, 0, 0)
     assert one.resets + other.resets == 0
 
 
