@@ -1,14 +1,17 @@
 """Agents that move, die, or lose their machine, and what is wrong with it or its disk."""
 
 import asyncio
+import json
 import os
 import resource
 import shutil
 import socket
 import tempfile
+import tomllib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
+from ipaddress import IPv4Network
 from pathlib import Path
 from random import Random
 
@@ -24,11 +27,12 @@ from wgmap_chaos.faults.kind import Effect, Kind
 from wgmap_chaos.faults.servers import kill_all
 from wgmap_chaos.faults.site import AGENT_ROLES, Site, wireguard_pids
 from wgmap_chaos.flow import socket_in
-from wgmap_chaos.lab import observation, shell, topology
+from wgmap_chaos.lab import observation, shell, toml, topology
 from wgmap_chaos.lab.inventory import AgentEntry
 
 WIREGUARD = "wireguard"
 RENEWED_S = Settings().renew_s + 60  # a host that its clone cannot reach finds out when it renews
+LAN = IPv4Network("10.66.100.0/24")  # in the overlay, above the agents, below simulated clients
 YEAR_S = 365 * 86_400.0
 
 
@@ -103,6 +107,8 @@ async def lose_power(site: Site, rng: Random) -> AsyncIterator[Effect]:
     await _lose(site, name)
     for file in rng.sample((STATE, DATA_KEY, NEXT_KEY), rng.randint(1, 3)):
         _write(site.agent(name).state_dir / file, b"")
+    if site.new_keys.keys() == set(site.servers):  # without its state it would know none of them
+        _update_servers(site, site.agent(name))
     await site.start_agents([name])
     yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
     await _registered(site, name)
@@ -123,6 +129,57 @@ async def restore(site: Site, rng: Random) -> AsyncIterator[Effect]:
     await site.start_agents([name])
     yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
     await _registered(site, name)
+
+
+@asynccontextmanager
+async def reinstall(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Give an agent an empty disk and new keys; the operator enters its new control key."""
+    agent = site.agent(rng.choice(site.agents))
+    await _lose(site, agent.name)
+    for file in agent.state_dir.iterdir():
+        file.unlink()
+    argv = [shell.program("wgmap-agent"), "keygen", "--dir", str(agent.state_dir), "--json"]
+    key = json.loads(await asyncio.to_thread(shell.run, argv))["control_key"]
+    await site.change("PATCH", f"/v1/peers/{agent.name}", {"control_key": key})
+    _update_servers(site, agent)
+    await site.start_agents([agent.name])
+    yield Effect((agent.name,), (*AGENT_ROLES, WIREGUARD), data=True)
+    await _registered(site, agent.name)
+
+
+def _update_servers(site: Site, agent: AgentEntry) -> None:
+    """Write the keys of replaced servers into an agent's configuration, as an operator does."""
+    document = tomllib.loads(agent.config.read_text())
+    for server in document["server"]:
+        server["control_key"] = site.new_keys.get(server["name"], server["control_key"])
+    agent.config.write_text(toml.dumps(document))
+
+
+@asynccontextmanager
+async def route_own_network(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Have an agent announce a network in which the other end of its flow sits, and stays."""
+    host, router = map(site.agent, rng.sample(site.agents[:2], 2))
+    ip, config = ["ip", "-n", host.netns], router.config.read_text()
+    document = tomllib.loads(config)
+    own = document["agent"]["prefixes"]
+    document["agent"]["prefixes"] = more = [*own, str(LAN)]
+    await asyncio.to_thread(shell.run, [*ip, "link", "add", "lan0", "up", "type", "bridge"])
+    await asyncio.to_thread(shell.run, [*ip, "address", "add", f"{LAN[1]}/24", "dev", "lan0"])
+    await site.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": more})
+    await _reboot_with(site, router, toml.dumps(document))
+
+    async def has_heard() -> bool:
+        argv = shell.inside(host.netns, ["wg", "show", host.data_interface, "allowed-ips"])
+        return str(LAN) in await asyncio.to_thread(shell.run, argv)
+
+    await until(has_heard, f"{host.name} knows that {router.name} routes its network")
+    yield Effect((host.name, router.name), (*AGENT_ROLES, WIREGUARD), data=True)
+    route = await asyncio.to_thread(shell.run, [*ip, "route", "get", str(LAN[2])])
+    assert "dev lan0" in route, f"{host.name} keeps its own network: {route}"
+    await _reboot_with(site, router, config)
+    await site.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": own})
+    await asyncio.to_thread(shell.run, [*ip, "link", "delete", "lan0"])
+    await _registered(site, router.name)
 
 
 @asynccontextmanager
@@ -276,6 +333,8 @@ KINDS = (
     Kind("reboot an agent", "agents", reboot_agent, servers=1, agents=1),
     Kind("reboot an agent, no server lives", "servers", reboot_agent_alone, 1, 1, also="agents"),
     Kind("an agent is put back to a snapshot", "agents", restore, servers=1, agents=1),
+    Kind("an agent is reinstalled", "agents", reinstall, servers=1, agents=1),
+    Kind("a peer routes an agent's own network", "agents", route_own_network, 1, 2),
     Kind("an agent's host sleeps", "agents", suspend, servers=1, agents=1, hold_s=60.0),
     Kind("an agent's port is in use", "agents", reboot_without_port, servers=1, agents=1),
     Kind("an agent's files are empty", "agents", lose_power, servers=1, agents=1),

@@ -4,21 +4,17 @@ import asyncio
 import json
 import shutil
 import tomllib
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from random import Random
-from typing import Any
 
-from wgmap.errors import UnavailableError, WgmapError
-from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until
 from wgmap_chaos.faults.kind import Effect, Kind
-from wgmap_chaos.faults.servers import WIREGUARD
-from wgmap_chaos.faults.site import SERVER_ROLES, Site, wireguard_pids
+from wgmap_chaos.faults.servers import WIREGUARD, lose
+from wgmap_chaos.faults.site import SERVER_ROLES, Site
 from wgmap_chaos.lab import daemons, shell, toml, topology
 from wgmap_chaos.lab.inventory import ServerEntry
 from wgmap_cluster.admin.views import ServerSetView
-from wgmap_cluster.cli.client import Client
 
 
 @asynccontextmanager
@@ -26,43 +22,19 @@ async def replace_server(site: Site, rng: Random) -> AsyncIterator[Effect]:
     """Remove a server, throw its machine away, and add one with the same name and new keys."""
     name = rng.choice(site.servers)
     server = site.server(name)
-    left: ServerSetView = await _asked(
-        site, name, lambda client: client.change("DELETE", f"/v1/servers/{name}"), "removed"
-    )
-    interfaces = (server.control_interface, server.mesh_interface)
-    await processes.kill([*site.pids(name), *wireguard_pids(interfaces)])
-    await site.gone(server.netns, interfaces)
+    left: ServerSetView = await site.change("DELETE", f"/v1/servers/{name}", but=name)
+    await lose(site, name)
     site.replaced.append(name)
     try:
         yield Effect((name,), (*SERVER_ROLES, WIREGUARD))
     finally:
         keys = await asyncio.to_thread(_wipe, server, left)
+        site.new_keys[name] = keys["control_key"]
         daemons.start(topology.paths(site.directory), name, server.netns, "wgmap-server")
         await until(lambda: _answers(site, name), f"the new {name} answers")
-        body = _body(server, keys)
-        await _asked(site, name, lambda client: client.change("POST", "/v1/servers", body), "added")
+        await site.change("POST", "/v1/servers", _body(server, keys), but=name)
         await site.start_servers([name])  # it runs: this waits until it knows a leader
         site.servers_changed()
-
-
-async def _asked(site: Site, name: str, work: Callable[[Client], Any], what: str) -> Any:
-    """Ask the other servers in turns until one has done it; raises LabError."""
-    others = [site.server(other) for other in site.servers if other != name]
-    answers = []
-
-    async def done() -> bool:
-        for other in others:
-            try:
-                answers.append(await asyncio.to_thread(work, Client(other.admin_socket)))
-            except UnavailableError:
-                continue
-            except WgmapError:
-                return False
-            return True
-        return False
-
-    await until(done, f"{name} is {what}", 180.0)
-    return answers[0]
 
 
 def _wipe(server: ServerEntry, others: ServerSetView) -> dict[str, str]:

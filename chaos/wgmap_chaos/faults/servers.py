@@ -1,16 +1,20 @@
 """Map servers whose processes die, stand still, or lose their machine."""
 
+import asyncio
+import shutil
 import signal
+import tempfile
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from random import Random
 
 from wgmap_chaos.faults import processes
-from wgmap_chaos.faults.effect import until_true
+from wgmap_chaos.faults.effect import until, until_true
 from wgmap_chaos.faults.kind import Effect, Kind
 from wgmap_chaos.faults.site import SERVER_ROLES, Site, replaced, wireguard_pids
 
 WIREGUARD = "wireguard"
+LATER = 20  # entries; more than a log has beyond what is applied
 
 
 @asynccontextmanager
@@ -137,14 +141,60 @@ async def stop_any(site: Site, rng: Random) -> AsyncIterator[Effect]:
 async def reboot_one(site: Site, rng: Random) -> AsyncIterator[Effect]:
     """Lose a server's machine: processes and interfaces."""
     name = rng.choice(site.servers)
-    server = site.server(name)
-    interfaces = (server.control_interface, server.mesh_interface)
-    await processes.kill([*site.pids(name), *wireguard_pids(interfaces)])
-    await site.gone(server.netns, interfaces)
+    await lose(site, name)
     try:
         yield Effect((name,), (*SERVER_ROLES, WIREGUARD))
     finally:
         await site.start_servers([name])
+
+
+@asynccontextmanager
+async def restore(site: Site, rng: Random) -> AsyncIterator[Effect]:
+    """Put a server's machine back to a snapshot: its log ends before entries that it confirmed.
+
+    It boots when the others have a leader without it, as docs/servers.md asks of operators.
+    """
+    name = rng.choice(site.servers)
+    directory = site.server(name).state_dir
+    with tempfile.TemporaryDirectory(prefix="wgmap-snapshot-") as snapshot:
+        async with _stopped(site, name, SERVER_ROLES):
+            sockets = shutil.ignore_patterns("*.sock")
+            shutil.copytree(directory, snapshot, ignore=sockets, dirs_exist_ok=True)
+        await _applies_more(site, name)
+        await lose(site, name)
+        shutil.rmtree(directory)
+        shutil.copytree(snapshot, directory)
+
+    async def has_other_leader() -> bool:
+        return await site.leader() != name
+
+    await until(has_other_leader, f"a leader that is not {name}")
+    await site.start_servers([name])
+    yield Effect((name,), (*SERVER_ROLES, WIREGUARD))
+    await _applies_more(site, name)
+
+
+async def _applies_more(site: Site, name: str) -> None:
+    """Wait until a server has applied entries that no server has applied now; raises LabError."""
+
+    async def applied(server: str) -> int:
+        view = await site.ask(server, "/v1/digest")
+        return view["applied_index"] if view else 0
+
+    wanted = max(await asyncio.gather(*map(applied, site.servers))) + LATER
+
+    async def look() -> bool:
+        return await applied(name) >= wanted
+
+    await until(look, f"{name} applies entry {wanted}")
+
+
+async def lose(site: Site, name: str) -> None:
+    """End a server's processes and interfaces, as a loss of its machine does; raises LabError."""
+    server = site.server(name)
+    interfaces = (server.control_interface, server.mesh_interface)
+    await processes.kill([*site.pids(name), *wireguard_pids(interfaces)])
+    await site.gone(server.netns, interfaces)
 
 
 @asynccontextmanager
@@ -182,5 +232,6 @@ KINDS = (
     Kind("stop a replica", "servers", stop_replica, servers=1),
     Kind("stop a process for a minute", "servers", stop_any, hold_s=60.0),
     Kind("reboot a server", "servers", reboot_one),
+    Kind("a server is put back to a snapshot", "servers", restore, also="mesh"),
     Kind("rolling restart", "servers", rolling_restart),
 )

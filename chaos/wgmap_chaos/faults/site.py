@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from wgmap.addresses import IPAddress
-from wgmap.errors import UnavailableError
+from wgmap.errors import UnavailableError, WgmapError
 from wgmap_chaos.faults.effect import until, until_true
 from wgmap_chaos.lab import commands, inventory, observation, removal, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory, ServerEntry
 from wgmap_chaos.moves.mover import Mover
+from wgmap_cluster.cli.client import Client, Values
 
 SERVER_ROLES = observation.SERVER_ROLES
 AGENT_ROLES = ("agent",)
@@ -34,6 +35,7 @@ class Site:
         self.other_release: Path | None = None  # in addition to the one that is here
         self.upgraded = False  # whether servers run the other one, or are to
         self.replaced: list[str] = []  # servers that were thrown away, in their order
+        self.new_keys: dict[str, str] = {}  # the control keys of their successors
         self._tables = 0
 
     # ------------------------------------------------------------------------------- who
@@ -97,6 +99,27 @@ class Site:
         with suppress(UnavailableError):
             return await asyncio.to_thread(observation.admin_get, path, resource, **query)
         return None
+
+    async def change(
+        self, method: str, path: str, body: Values | tuple[()] = (), but: str = ""
+    ) -> Any:
+        """Ask the servers, ``but`` one, in turns until one has made a change; raises LabError."""
+        clients = [Client(one.admin_socket) for one in self.lab.servers if one.name != but]
+        answers = []
+
+        async def is_done() -> bool:
+            for client in clients:
+                try:
+                    answers.append(await asyncio.to_thread(client.change, method, path, body))
+                except UnavailableError:
+                    continue
+                except WgmapError:
+                    return False
+                return True
+            return False
+
+        await until(is_done, f"{method} {path}")
+        return answers[0]
 
     async def misplaced(self, name: str) -> str:
         """Say which server does not know an agent where it is; "" where all do."""
