@@ -30,7 +30,6 @@ from wgmap_agent.core.types import Common, Interface, Mapping, Peer, ServerInfo,
 MAX_SERVERS = 32
 FAR_S = 0.01  # a server that is so much farther than twice the nearest comes behind the others
 HANDSHAKE_S = 210.0  # at rest: a session ends after 180 s, and the next keepalive begins another
-POLL_S = 1.0  # the control device: others may change it, and nobody tells
 RESET_FIRST_S, RESET_S = 1.0, 3.0  # of a control tunnel without answers; then less often
 SELDOM_S = 30.0  # whatever is repeated at rest, or without success
 LIST_S = 900.0  # the list of servers is looked up again; its TTL is 1 hour
@@ -183,7 +182,7 @@ class Servers:
 
     def _poll(self, now: float) -> None:
         self._common.effects.poll[Interface.CONTROL] = None
-        self._due.set((self._poll,), now + POLL_S)
+        self._due.set((self._poll,), now + self._common.settings.poll_s)
 
     def _asked(self, now: float, server: Server) -> None:
         """Note that a server owes an answer."""

@@ -36,7 +36,7 @@ class Settings:
     expires_s: float = 170.0  # WireGuard forgets a session after 180 s
     idle_timeout_s: float = 900.0  # (c) an unused peer stays: it can come back without a server
     poll_min_s: float = 0.01
-    poll_s: float = 1.0
+    poll_s: float = 0.8  # no device tells of changes, and they are to be repaired within a second
     failback_s: float = 60.0  # (c) until a peer's best endpoint is tried again; doubled
     keepalive_s: int = 25  # (c) what NATs need
     max_tunnels: int = 16_384

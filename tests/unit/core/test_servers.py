@@ -194,7 +194,7 @@ def test_a_tunnel_at_rest_is_left_alone_until_its_next_handshake() -> None:
     assert set(resets(control).values()) == {0}
 
 
-def test_the_device_is_read_every_second_for_others_may_change_it() -> None:
+def test_the_device_is_read_within_a_second_for_others_may_change_it() -> None:
     control = Control()
     control.measured()
     polls = 0
@@ -202,7 +202,7 @@ def test_the_device_is_read_every_second_for_others_may_change_it() -> None:
         control.timer(at / 10)
         polls += Interface.CONTROL in control.common.effects.poll
         control.common.effects.poll.clear()
-    assert 590 <= polls <= 600
+    assert 700 <= polls <= 750
 
 
 # --------------------------------------------------------------------------------- which there are
