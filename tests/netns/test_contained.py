@@ -43,18 +43,24 @@ def its_tests_killed(run: subprocess.Popen[str], _: Path) -> None:
     os.kill(tests, signal.SIGKILL)
 
 
+def interrupted(run: subprocess.Popen[str], _: Path) -> None:
+    os.killpg(run.pid, signal.SIGINT)  # as a terminal does at Ctrl-C
+
+
 def cleaned_up(_: subprocess.Popen[str], runs: Path) -> None:
     assert contained.end_all(runs) == 1
     assert list(runs.iterdir()) == []
 
 
-@pytest.mark.parametrize("end", [killed, its_tests_killed, cleaned_up])
+@pytest.mark.parametrize("end", [killed, its_tests_killed, interrupted, cleaned_up])
 def test_nothing_outlives_a_run(
     end: Callable[[subprocess.Popen[str], Path], None], tmp_path: Path
 ) -> None:
     argv = [sys.executable, "-c", RUN, str(tmp_path)]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, env=environment) as run:
+    with subprocess.Popen(
+        argv, stdout=subprocess.PIPE, text=True, env=environment, process_group=0
+    ) as run:
         assert run.stdout is not None
         assert run.stdout.readline() == "it runs\n"
         inside = list(descendants(run.pid))

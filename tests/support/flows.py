@@ -80,8 +80,9 @@ async def exchange(
     return result
 
 
-async def transfer(source: Namespace, target: Namespace, address: str) -> float:
-    """Send a megabyte over a new connection; return how long the connection took to open."""
+async def transfer(source: Namespace, target: Namespace, address: str, megabytes: int = 1) -> float:
+    """Send zeros over a new connection; return how long the connection took to open."""
+    size = megabytes * MEGABYTE
     loop = asyncio.get_running_loop()
     kind = socket.AF_INET6 if ":" in address else socket.AF_INET
     with target.entered():
@@ -98,9 +99,9 @@ async def transfer(source: Namespace, target: Namespace, address: str) -> float:
             took = loop.time() - began
             connection, _ = await accepting
             with connection:
-                sending = asyncio.create_task(loop.sock_sendall(client, bytes(MEGABYTE)))
+                sending = asyncio.create_task(loop.sock_sendall(client, bytes(size)))
                 received = 0
-                while received < MEGABYTE:
+                while received < size:
                     received += len(await loop.sock_recv(connection, 1 << 16))
                 await sending
     return took

@@ -27,6 +27,7 @@ class Neighbour(NamedTuple):
     script: str
     keeps: str = ""  # an address whose packets must still leave by other0
     is_behind: bool = False  # the sender is in the LAN, and has IPv4 only
+    hides: bool = False  # the peer's IPv4 address: it is the LAN's until there is a tunnel
 
 
 NEIGHBOURS = {
@@ -53,6 +54,10 @@ NEIGHBOURS = {
     "a LAN that hides a part of the overlay": Neighbour(
         f"{OTHER_LINK}; ip addr add 10.66.3.9/24 dev other0", keeps="10.66.3.1"
     ),
+    "a LAN that hides the peer": Neighbour(
+        f"{OTHER_LINK}; ip addr add 10.66.2.9/24 dev other0", keeps="10.66.2.8", hides=True
+    ),
+    "DSL's MTU": Neighbour("ip link set $0 mtu 1492"),
     "a phone's MTU": Neighbour("ip link set $0 mtu 1360"),
     "strict rp_filter": Neighbour("sysctl -w net.ipv4.conf.all.rp_filter=1"),
 }
@@ -76,13 +81,16 @@ async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name
         await asyncio.to_thread(one.start)
         source = one.lan if neighbour.is_behind else one.namespace
         targets = two.eids[:1] if neighbour.is_behind else two.eids
+        if neighbour.hides:
+            assert "dev other0" in one.namespace.ip("route", "get", targets[0])
+            targets = targets[::-1]
         for target in targets:
             # One after the other: TCP finds its speed by filling queues until packets are lost.
             async with flow(source, two.namespace, target) as first:
                 await eventually(partial(is_routed, one, target), "the tunnel is in use")
                 await eventually(partial(has_sent, first, len(first.sent) + 10), "more are sent")
             assert first.lost == []
-            await transfer(source, two.namespace, target)
+            await transfer(source, two.namespace, target, megabytes=5)
         for target in one.eids:
             await transfer(two.namespace, one.namespace, target)
         async with flow(source, two.namespace, targets[0]) as meanwhile:

@@ -414,7 +414,7 @@ def test_a_new_key_waits_for_an_address_that_can_be_registered() -> None:
 def test_a_device_without_peers_gets_its_key_back() -> None:
     net, one, other = pair(0.02)
     one.wg.key = other.secret.public
-    net.run(1.1)
+    net.run(0.9)
     assert one.wg.key == one.secret.public
 
 
@@ -586,6 +586,24 @@ def test_recorded_packets_are_rejected(delay: float, restart: bool) -> None:
         net.run(200)
     replay()
     assert reply(net, one, other, 3) <= 2 * delay + 0.001
+
+
+@each_delay
+def test_recorded_packets_are_rejected_though_a_server_names_their_contact(delay: float) -> None:
+    net, one, other = pair(delay)
+    recorded = idle(net, one, other)
+    source, first = recorded[0]
+    reply(net, one, other, 1)
+    net.run(200)
+    other.got.clear()
+    net.server.why = int.from_bytes(first[8:16])
+    net.server.push(other.control, net.server.log.of(one.control))
+    net.server.why = 0
+    net.run(2 * delay)
+    other.early(source, first)
+    net.run(1)
+    assert other.phase(one) is not Phase.IDLE, "the notification was taken in"
+    assert not other.got
 
 
 @each_delay
