@@ -365,3 +365,29 @@ def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
         window.says("dialog .outcome.bad", "needs the role operate")
         assert api.token not in window.driver.current_url
         assert api.token not in api.server.output()
+
+
+# Holds back the answers to one request until the test calls release().
+LATE = """
+const real = fetch, held = new Promise((resolve) => (window.release = resolve));
+window.fetch = async (path, options) => {
+  const answer = await real(path, options);
+  if (path === "/v1/status") await held;
+  return answer;
+};
+"""
+
+
+def test_a_lost_script_and_a_late_refusal_do_not_hinder_signing_in(tmp_path: Path) -> None:
+    with serving(tmp_path, Role.READ) as api, browser(1280, 900, INSECURE) as window:
+        assert wgmap(["--socket", str(tmp_path / "admin.sock"), *ENROL]) == 0
+        command = window.driver.execute_cdp_cmd
+        command("Page.addScriptToEvaluateOnNewDocument", {"source": LATE})
+        command("Network.enable", {})
+        command("Network.setBlockedURLs", {"urls": ["*/dom.js"]})
+        window.open(api.url)
+        command("Network.setBlockedURLs", {"urls": []})
+        window.one("dialog[open] #token").send_keys(api.token + "\ue007")
+        window.driver.execute_script("release()")
+        window.says("#health", "healthy")
+        assert not window.all("dialog[open]")

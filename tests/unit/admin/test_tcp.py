@@ -11,6 +11,7 @@ from typing import Any
 
 import aiohttp
 import pytest
+from aiohttp import web
 
 from support import founded, tls
 from support.eventually import TIMEOUT_S
@@ -19,7 +20,7 @@ from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin import guard, server, tokens
+from wgmap_cluster.admin import guard, server, tokens, ui
 from wgmap_cluster.admin.guard import FAILURES, REQUESTS
 from wgmap_cluster.admin.server import AdminServer
 from wgmap_cluster.admin.tokens import Role
@@ -327,3 +328,20 @@ def test_a_bad_line_is_named_and_not_shown(text: str) -> None:
     assert text not in str(told.value)
     with pytest.raises(ConfigError):
         tokens.make("a b", Role.READ)
+
+
+async def test_a_file_of_the_ui_is_not_cut_off_after_its_headers(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """A browser asks again only where nothing of the answer has come."""
+
+    async def time_is_up(request: web.Request, _: web.StreamResponse) -> None:
+        assert request.transport is not None
+        asyncio.get_running_loop().call_soon(request.transport.abort)  # as the guard does
+
+    monkeypatch.setattr(server, "_harden", time_is_up)  # it runs just before the headers leave
+    async with opening(tmp_path) as opened:
+        connector = aiohttp.TCPConnector(ssl=opened.trusting)
+        async with aiohttp.ClientSession(opened.url, connector=connector) as session:
+            answer = await session.get("/app.js")
+            assert await answer.read() == ui.FILES["/app.js"].read_bytes()
