@@ -17,9 +17,9 @@ from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.requests import Enrolment, Import, PeerChange, Pieces
 from wgmap_cluster.raft.interface import Outcome
 from wgmap_cluster.raft.log import RaftLog
-from wgmap_cluster.replica.notes import ServerNote
 from wgmap_cluster.state.commands import Origin, encode
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.stream.notes import ServerNote
 
 WHO = Origin("ms1", "root", "now")
 

@@ -17,9 +17,9 @@ from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.server import AdminServer
 from wgmap_cluster.cli.main import main
 from wgmap_cluster.raft.interface import Role
-from wgmap_cluster.replica.notes import ServerNote
 from wgmap_cluster.state.commands import Command, encode
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.stream.notes import ServerNote
 from wgmap_cluster.supervisor import keys
 
 STALENESS_S = 0.2

@@ -16,7 +16,6 @@ from wgmap_cluster.admin.views import RestoredView
 from wgmap_cluster.backup import form, sealing
 from wgmap_cluster.backup.restoring import Restoring
 from wgmap_cluster.raft.interface import OperatorsLog
-from wgmap_cluster.replica.proposing import NotReadByAllError
 from wgmap_cluster.state.commands import (
     Command,
     Note,
@@ -28,6 +27,7 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.results import Done, Reason
 from wgmap_cluster.state.rows import Row, pack
+from wgmap_cluster.stream.proposing import NotReadByAllError
 from wgmap_cluster.supervisor import keys
 
 MAX_BACKUPS = 2  # at one time: each holds a copy of the tables while its reader is slow

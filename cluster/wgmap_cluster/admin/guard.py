@@ -18,7 +18,7 @@ from wgmap.log import Log
 from wgmap_cluster.admin.problems import problem
 from wgmap_cluster.admin.routes import CALLER, Route
 from wgmap_cluster.admin.tokens import Role, TokenFile
-from wgmap_cluster.responder.limits import Limit
+from wgmap_cluster.rate_limit import Limit
 
 REQUESTS = (50.0, 200)  # a second and at once, of each token
 FAILURES = (0.5, 10)  # of each source address; then its requests are refused unread

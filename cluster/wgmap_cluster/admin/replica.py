@@ -12,7 +12,6 @@ from wgmap.errors import UnavailableError
 from wgmap.log import Log
 from wgmap_cluster.admin.health import disk_problem
 from wgmap_cluster.raft.interface import LogError, LogStatus, Member, Proposal, RefusedError
-from wgmap_cluster.replica.notes import ServerNote, free_bytes
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.results import Done, Refused
 from wgmap_cluster.stream.link import Link, connect
@@ -29,6 +28,7 @@ from wgmap_cluster.stream.messages import (
     ToReplica,
     no_counters,
 )
+from wgmap_cluster.stream.notes import ServerNote, free_bytes
 
 MORE_S = 2.0  # for an answer, beyond the deadline of what is asked
 LOST = "this server's replica did not confirm {}: check on another server"

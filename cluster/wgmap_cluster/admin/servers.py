@@ -21,6 +21,7 @@ from wgmap.config import NameField, Section
 from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError
 from wgmap_cluster.admin.views import LeaderView, MemberView, ServerSetView, key_text
 from wgmap_cluster.config import BootstrapServer, ServerConfig
+from wgmap_cluster.founding import server_row
 from wgmap_cluster.raft.interface import (
     LogStatus,
     Member,
@@ -29,7 +30,6 @@ from wgmap_cluster.raft.interface import (
     Proposal,
     RefusedError,
 )
-from wgmap_cluster.replica.founding import server_row
 from wgmap_cluster.state.commands import Command, Origin, RemoveServer, SetServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server

@@ -20,12 +20,11 @@ from wgmap.clock import now
 from wgmap.log import Log
 from wgmap.streams import StreamServer
 from wgmap_cluster.raft.interface import LogError, Outcome, RefusedError, ReplicatedLog
-from wgmap_cluster.replica import clones
-from wgmap_cluster.replica.proposing import NotReadByAllError, Proposer
 from wgmap_cluster.state.commands import Join
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.results import Refused
 from wgmap_cluster.state.rows import TABLES, Audit, Past, about
+from wgmap_cluster.stream import clones
 from wgmap_cluster.stream.link import MOST_BYTES, TO_REPLICA, Link
 from wgmap_cluster.stream.messages import (
     CALLS,
@@ -47,6 +46,7 @@ from wgmap_cluster.stream.messages import (
     ToFollower,
     ToReplica,
 )
+from wgmap_cluster.stream.proposing import NotReadByAllError, Proposer
 
 # What a responder answers from.
 FED = tuple(kind for kind in TABLES if kind not in {Audit, Past})

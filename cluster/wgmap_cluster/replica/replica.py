@@ -15,19 +15,19 @@ from wgmap.addresses import IPAddress, prefix_to_bytes
 from wgmap.clock import now
 from wgmap.log import Log
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.founding import bootstrap_command
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.raft.interface import Outcome, ReplicatedLog, Role
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.feeding import Feeder
-from wgmap_cluster.replica.founding import bootstrap_command
-from wgmap_cluster.replica.notes import ServerNote, free_bytes
-from wgmap_cluster.replica.proposing import NotReadByAllError, Proposer
 from wgmap_cluster.state.commands import Command, SetServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.results import Refused
 from wgmap_cluster.stream.link import SOCKET_NAME
 from wgmap_cluster.stream.messages import CountersView, Glance
+from wgmap_cluster.stream.notes import ServerNote, free_bytes
+from wgmap_cluster.stream.proposing import NotReadByAllError, Proposer
 
 BOOTSTRAP_RETRY_S = 0.3
 PUBLISH_S = 0.1

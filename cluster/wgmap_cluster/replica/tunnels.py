@@ -8,10 +8,10 @@ from wgmap.net.netlink import Network
 from wgmap.wg import probe
 from wgmap.wg.device import Device
 from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.founding import server_row
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPeers
 from wgmap_cluster.interfaces.setup import ensure, mesh_tunnel, open_interface, relay_key
-from wgmap_cluster.replica.founding import server_row
 from wgmap_cluster.state.machine import Machine
 
 ENDPOINTS = "control-endpoints"  # in the state directory: where agents were, for after a reboot

@@ -22,8 +22,8 @@ from dns.rdatatype import AAAA, PTR, A, RdataType
 from wgmap.clock import now
 from wgmap.names import DOMAIN, MAX_ADDRESSES, read_query
 from wgmap.udp import SocketAddress, UdpEndpoint
+from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.limits import Limit
 from wgmap_cluster.state.prefixes import host, is_host
 from wgmap_cluster.state.rows import Peer
 

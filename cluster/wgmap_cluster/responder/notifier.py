@@ -14,12 +14,13 @@ from itertools import chain, islice
 from wgmap.addresses import host_prefix, prefix_from_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
+from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.contacts import contacts
 from wgmap_cluster.responder.effects import SERVER_SET, Effects
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.limits import Limit, Settings
+from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.notification import REVOCATIONS, Writer
 from wgmap_cluster.responder.outbox import Outboxes
 from wgmap_cluster.responder.records import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES

@@ -11,7 +11,7 @@ from wgmap import reflection
 from wgmap.clock import now
 from wgmap.net import rawport
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.responder.limits import Limit
+from wgmap_cluster.rate_limit import Limit
 
 ANSWERS = 50_000  # per second, for all agents together
 MAX_A_TURN = 64  # probes that are read before lookups get their turn

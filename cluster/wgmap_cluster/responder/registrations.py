@@ -20,6 +20,7 @@ from wgmap.lisp.sync_token import CLONED, SyncToken
 from wgmap.metrics.families import Histogram
 from wgmap.wg.device import DeviceError
 from wgmap_cluster.interfaces.outer import LAST_S, RECENT_S, Unprotected
+from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, AwaitDump, RefusedError, Send
 from wgmap_cluster.responder.admission import (
     WITHDRAWS,
@@ -30,7 +31,6 @@ from wgmap_cluster.responder.admission import (
     unproven,
 )
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.limits import Limit
 from wgmap_cluster.responder.records import record_bytes
 from wgmap_cluster.responder.repetitions import Answered, Repetitions
 from wgmap_cluster.state.commands import MAX_BATCH, Register, Seen

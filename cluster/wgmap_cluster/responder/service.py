@@ -19,12 +19,13 @@ from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
 from wgmap.log import Log
 from wgmap.metrics.families import FINE_S, Histogram
 from wgmap_cluster.interfaces.outer import Unprotected
+from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.effects import Effects
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.joining import Joining
-from wgmap_cluster.responder.limits import Limit, Settings, weight
+from wgmap_cluster.responder.limits import Settings, weight
 from wgmap_cluster.responder.lookups import Lookups
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.refreshes import Refreshes

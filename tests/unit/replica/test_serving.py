@@ -16,15 +16,15 @@ from support.log import MemoryLog
 from support.replica import Client
 from wgmap.clock import now
 from wgmap_cluster.raft.interface import LogStatus, Member, Role
-from wgmap_cluster.replica import clones, feeding
+from wgmap_cluster.replica import feeding
 from wgmap_cluster.replica.feeding import FED, Feeder
-from wgmap_cluster.replica.proposing import ATTEMPTS, Proposer
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Command, Register, Revoke, SetPeer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.results import Reason
 from wgmap_cluster.state.rows import TABLES
 from wgmap_cluster.state.state import State
+from wgmap_cluster.stream import clones
 from wgmap_cluster.stream.link import SOCKET_NAME, connect
 from wgmap_cluster.stream.messages import (
     Attach,
@@ -35,6 +35,7 @@ from wgmap_cluster.stream.messages import (
     Glance,
     no_counters,
 )
+from wgmap_cluster.stream.proposing import ATTEMPTS, Proposer
 
 PREFIX = "10.66.1.0/24"
 
@@ -226,6 +227,22 @@ async def test_a_restored_state_is_copied_to_everybody(bench: Bench, client: Cli
     await client.until(lambda: client.lease == 5.0)
     assert list(client.state.names) == ["x"], "it comes behind the state that it is about"
     assert client.copies == 2
+
+
+async def test_a_revocation_arrives_after_a_snapshot_that_gave_a_name_to_another_peer(
+    bench: Bench, client: Client
+) -> None:
+    other = Machine()
+    other.restore(iter(list(bench.machine.snapshot())))
+    missed = SetPeer("a1", ORIGIN, new_name="old"), enrol("a1", 2, "10.66.2.0/24")
+    for command in missed:
+        other.apply(other.index + 1, commands.encode(command))
+    bench.machine.restore(iter(list(other.snapshot())))
+    await client.until(lambda: client.copies == 2)
+    bench.machine.apply(other.index + 1, commands.encode(Revoke("old", ORIGIN)))
+    await client.until(lambda: client.index == bench.machine.index)
+    revoked = {peer.name: peer.revoked for peer in client.state.peers.values()}
+    assert revoked == {"old": True, "a1": False}
 
 
 async def test_changes_during_a_copy_are_neither_lost_nor_undone(

@@ -2,11 +2,11 @@
 
 import ipaddress
 
-from wgmap_cluster.replica.proposing import Proposer
 from wgmap_cluster.state.commands import Note
 from wgmap_cluster.state.registration import standing
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import Cloned
+from wgmap_cluster.stream.proposing import Proposer
 
 ACTION = "cloned"
 AGAIN_S = 600.0  # between two notes of one peer

@@ -12,8 +12,8 @@ from datetime import UTC, datetime
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_cluster.raft.interface import Member, MemberStatus, OperatorsLog, Outcome, Proposal
-from wgmap_cluster.replica.notes import ServerNote
 from wgmap_cluster.state.commands import Command, Origin, encode, version_of
+from wgmap_cluster.stream.notes import ServerNote
 
 
 class NotReadByAllError(UnavailableError):
