@@ -35,7 +35,7 @@ class Site:
         self.other_release: Path | None = None  # in addition to the one that is here
         self.upgraded = False  # whether servers run the other one, or are to
         self.replaced: list[str] = []  # servers that were thrown away, in their order
-        self.new_keys: dict[str, str] = {}  # the control keys of their successors
+        self.new_keys: dict[str, str] = {}  # the control keys that these have now
         self._tables = 0
 
     # ------------------------------------------------------------------------------- who

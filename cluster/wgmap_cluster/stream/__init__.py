@@ -2,6 +2,6 @@
 
 ``state.changes`` keeps the newest changes once, and a reader is an index in them. ``following`` has
 the readers inside of a replica. Other processes have a ``link`` to it, with ``messages`` in both
-directions. ``proposing`` is the way back into the log; ``notes`` and ``clones`` are what replica
+directions. ``proposing`` puts commands into the log; ``notes`` and ``clones`` are what replica
 and admin both read and write.
 """
