@@ -53,6 +53,12 @@ class Site:
             f'interface = "{self.interface}"\n',
             ("ip", "netns", "exec", self.server_ns.name),
         )
+        self.name, self.logs = "ms1", [folder / "log"]
+        bed.hosts.append(self)
+
+    def state(self) -> str:
+        """Describe the server where a test fails."""
+        return f"processes {self.server.pids()}"
 
     def _start_agent(self, folder: Path) -> None:
         secret = folder / "agent.key"
