@@ -12,7 +12,9 @@ from wgmap_chaos.history.records import Call, Fault, Op, Sample, Vanished
 GRACE_S = 15.0  # a process that a fault ended may be missed so long after it
 WARM_S = 30.0  # a process that has just started still grows
 ENOUGH = 6  # samples
-WIREGUARD = 2  # times the memory: wireguard-go keeps its buffers, of 64 KiB, 1,024 in each queue
+# Times the memory. wireguard-go has three queues of 1,024 buffers of 64 KiB, and Go collects when
+# the heap has doubled: without any leak its size goes up and down by 400 MB.
+WIREGUARD = 8
 
 
 def check(history: History) -> Result:

@@ -390,7 +390,7 @@ def test_the_buffers_of_wireguard_go_are_no_leak() -> None:
     wireguard = [one.model_copy(update={"role": "wireguard ctl"}) for one in grown]
     assert health.check(told(*wireguard)).held
     assert not health.check(told(*grown)).held
-    leaking = [one.model_copy(update={"rss_mb": one.rss_mb * 3}) for one in wireguard]
+    leaking = [one.model_copy(update={"rss_mb": one.rss_mb * 8}) for one in wireguard]
     assert not health.check(told(*leaking)).held
 
 
