@@ -127,6 +127,7 @@ bench-registrations: setup ## Measure 100,000 peers that renew their registratio
 bench-committed: setup ## Measure committed registrations (6 min)
 	mkdir -p build
 	@scripts/as-root .venv/bin/python bench/committed.py --out build
+	.venv/bin/python bench/applying.py --out build
 
 bench-gaps: setup ## Measure pauses in service when servers are killed (6 min)
 	mkdir -p build
@@ -148,6 +149,10 @@ bench-agent-scale: setup ## Measure one agent with up to 5,000 tunnels (10 min)
 	mkdir -p build
 	@scripts/as-root .venv/bin/python bench/agent_scale.py --out build
 	@scripts/as-root .venv/bin/python bench/agent_limits.py --out build
+
+bench-repairs: setup ## Measure how soon an agent restores what others remove (4 min)
+	mkdir -p build
+	@scripts/as-root .venv/bin/python bench/repairs.py --out build
 
 bench-server-scale: setup ## Measure one server with up to 10,000 agents (15 min)
 	mkdir -p build

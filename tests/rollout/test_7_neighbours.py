@@ -28,6 +28,16 @@ FETCH = (
     f" print(len(urlopen('http://{eid(PEER)}:8000/big', timeout=60).read()))\""
 )
 
+# A namespace on Docker's bridge, as a container has it: the machines have no registry for images.
+INSIDE = "nsenter --net --target $(systemctl show --value -p MainPID box)"
+CONTAINER = (
+    "systemd-run --unit=box -p Type=exec -p PrivateNetwork=yes sleep infinity"
+    " && ip link add box up master docker0 type veth"
+    " peer name eth0 netns $(systemctl show --value -p MainPID box)"
+    f" && {INSIDE} sh -ec 'ip addr add 172.17.0.2/16 dev eth0; ip link set eth0 up;"
+    " ip route add default via 172.17.0.1; ping -c1 -W5 172.17.0.1'"
+)
+
 
 @pytest.mark.parametrize("neighbour", NEIGHBOURS)
 def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
@@ -52,8 +62,25 @@ def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
             fleet.settle()
         assert watched.unhurt, watched
         assert fleet.agent(HOST)["problems"] == []
-        if neighbour == "docker":  # the unit's sandbox lets the agent run nft
-            assert '"docker0"' in fleet.on(HOST, "nft list table inet wgmap_wgm-tun")
+        if neighbour == "docker":
+            check_container(fleet)
     finally:
         fleet.on(PEER, "systemctl stop big")
         fleet.on(HOST, end)
+
+
+def check_container(fleet: Fleet) -> None:
+    """Take the same three steps from behind Docker's masquerading."""
+    # The unit's sandbox lets the agent run nft.
+    assert '"docker0"' in fleet.on(HOST, "nft list table inet wgmap_wgm-tun")
+    try:
+        fleet.on(HOST, CONTAINER)
+        for one, other in ((HOST, PEER), (PEER, HOST)):
+            request(fleet.socket(one), {"op": "forget", "eid": eid(other)})
+        ping = f"{INSIDE} ping -nq -i 0.02 -W 5 {eid(PEER)}"
+        assert " 50 received" in fleet.on(HOST, f"{ping} -c 50")
+        assert fleet.on(HOST, f"{INSIDE} {FETCH}") == str(MEGABYTES << 20)
+        restart = f"{ping} -c 400 & systemctl restart wgmap-agent; wait"
+        assert " 400 received" in fleet.on(HOST, restart)
+    finally:
+        fleet.on(HOST, "systemctl stop box", check=False)
