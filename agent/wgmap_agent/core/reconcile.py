@@ -4,11 +4,13 @@ Links, addresses, routes and peers are all entries of one ``State``. What others
 never there and what could not be applied are the same thing: a difference.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from collections.abc import Mapping as Dict
 from typing import Any
 
-from wgmap.wg.device import DeviceState
+from wgmap.wg.device import DeviceState, PeerState
+from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import Recent, Schedule
 from wgmap_agent.core.types import Change, Device, Entry, Interface, Kind, Peer, State
@@ -39,12 +41,15 @@ class Kernel:
         self._repairs = Recent[Entry, tuple[int, float]](4096)  # how many at a time, and the last
         self._compared: set[Entry] | None = None  # at the next time; None: everything
         self._changed_at = 0.0
+        # The peers of each device at its last dump; None: the belief has changed since.
+        self._dumped: dict[Interface, dict[PublicKey, PeerState | None]] = defaultdict(dict)
 
     def start(self, found: State, devices: Dict[Interface, DeviceState]) -> None:
         """Begin with what is there."""
         self._state = dict(found)
         for interface, device in devices.items():
-            self._state.update(_entries(interface, device))
+            self._state.update(_entries(interface, device, device.peers.values()))
+            self._dumped[interface] = dict.fromkeys(device.peers)
 
     def found(self, now: float, found: State, kinds: frozenset[Kind]) -> None:
         """Correct what is believed by what was found, for the kinds that were read."""
@@ -57,7 +62,10 @@ class Kernel:
         """Take in which peers a device has, unless some were changed since it was asked."""
         if asked < self._changed_at:
             return
-        for entry, value in _entries(device, state):
+        # Of thousands of peers nearly all are the very objects of the last dump, and need no look.
+        former, self._dumped[device] = self._dumped[device], dict(state.peers)
+        new = [peer for key, peer in state.peers.items() if former.get(key) is not peer]
+        for entry, value in _entries(device, state, new):
             known = self._state.get(entry)
             if not (isinstance(known, Peer) and isinstance(value, Peer)):
                 self._correct(now, entry, value)
@@ -67,9 +75,14 @@ class Kernel:
                 self._differs(now, entry, known._replace(keepalive_s=value.keepalive_s))
             elif device is Interface.DATA and known.endpoint != value.endpoint:
                 self._state[entry] = known._replace(endpoint=value.endpoint)  # it has roamed
-        for kind, name in self._state:
-            if kind is Kind.PEER and name[0] is device and name[1] not in state.peers:
-                self._correct(now, (kind, name), None)
+        for key in [key for key in former if key not in state.peers]:
+            self._correct(now, (Kind.PEER, (device, key)), None)
+
+    def _believe(self, entry: Entry, value: object) -> None:
+        self._state[entry] = value
+        if entry[0] is Kind.PEER:
+            device, key = entry[1]
+            self._dumped[device][key] = None
 
     def _correct(self, now: float, entry: Entry, found: object) -> None:
         if self._state.get(entry) != found:
@@ -82,7 +95,7 @@ class Kernel:
         self._differs(now, (change.kind, change.name), is_there, error)
 
     def _differs(self, now: float, entry: Entry, value: object, error: str = "") -> None:
-        self._state[entry] = value
+        self._believe(entry, value)
         times, at = self._repairs.get(entry, (0, now))
         times = 1 if now - at > QUIET_S else times + 1
         wait = FAILED_S if error else 0.0
@@ -119,7 +132,7 @@ class Kernel:
         old = self._state.get(entry)
         if old == new or (self._compare, entry) in self._due:
             return []
-        self._state[entry] = new
+        self._believe(entry, new)
         return [Change(*entry, old, new)]
 
     def _compare(self, _: float, entry: Entry) -> None:
@@ -127,9 +140,12 @@ class Kernel:
             self._compared.add(entry)
 
 
-def _entries(interface: Interface, device: DeviceState) -> Iterator[tuple[Entry, object]]:
-    """Yield a device and its peers as entries of a state; one without a key counts as missing."""
+def _entries(
+    interface: Interface, device: DeviceState, peers: Iterable[PeerState]
+) -> Iterator[tuple[Entry, object]]:
+    """Yield a device and these peers as entries of a state; one without a key counts as missing."""
     own = device.public_key and Device(device.public_key, device.listen_port, device.fwmark)
     yield (Kind.DEVICE, interface), own
-    for key, peer in device.peers.items():
-        yield (Kind.PEER, (interface, key)), Peer(peer.endpoint, peer.allowed_ips, peer.keepalive_s)
+    for peer in peers:
+        value = Peer(peer.endpoint, peer.allowed_ips, peer.keepalive_s)
+        yield (Kind.PEER, (interface, peer.key)), value

@@ -83,6 +83,16 @@ def test_a_peer_that_others_removed_comes_back_and_one_that_moved_does_not() -> 
     assert (change.old, change.new) == (None, PEER._replace(endpoint=elsewhere))
 
 
+def test_a_change_that_others_undid_shows_though_the_dump_is_the_same() -> None:
+    kernel, same = settled(), device(PeerState(KEY, HERE, (PREFIX,), 0, None, 0, 0))
+    entry, new = (Kind.PEER, (Interface.DATA, KEY)), PEER._replace(keepalive_s=25)
+    desired: State = {**DESIRED, entry: new, (Kind.DEVICE, Interface.DATA): Device(OWN, 51820)}
+    kernel.polled(1.0, 0.9, Interface.DATA, same)
+    assert kernel.changes(1.0, desired, [entry]) == [Change(*entry, PEER, new)]
+    kernel.polled(2.0, 1.9, Interface.DATA, same)
+    assert kernel.changes(2.0, desired, ()) == [Change(*entry, PEER, new)]
+
+
 def test_a_dump_from_before_a_change_says_nothing() -> None:
     kernel = settled()
     kernel.changes(5.0, {**DESIRED, (Kind.LINK, Interface.TUN): 1420}, [(Kind.LINK, Interface.TUN)])
