@@ -73,6 +73,7 @@ class Lookups:
         self._heads: dict[tuple[int, bool], bytes] = {}  # of requests: all of a kind begin alike
         self.out: dict[IPNetwork, Lookup] = {}
         self._by_nonce: dict[int, Lookup] = {}
+        self._spent = self._spent_at = 0.0  # of a token bucket
         self._due = common.due
         self._subscriptions: dict[PublicKey, Subscription] = {}
         servers.changed = self._changed
@@ -87,11 +88,20 @@ class Lookups:
         known = self.out.get(prefix)
         if known is not None and known.nonce >> 62 >= nonce >> 62:
             return False  # only one with a better reason replaces it
-        if known is None and len(self.out) >= self._settings.max_lookups:
+        if known is None and (len(self.out) >= self._settings.max_lookups or not self._spend(now)):
             self._counters["lookup_limit_reached"] += 1
             return False
         first, *others = self._servers.order(now)  # who answered last time may not reach the peer
         self._begin(now, prefix, nonce, first, *(others if again else ()))
+        return True
+
+    def _spend(self, now: float) -> bool:
+        """Admit a new lookup or a repeat: ``max_lookups`` at once, then ``lookups_per_s``."""
+        most, rate = self._settings.max_lookups, self._settings.lookups_per_s
+        spent = max(0.0, self._spent - (now - self._spent_at) * rate)
+        if spent > most - 1:
+            return False
+        self._spent, self._spent_at = spent + 1, now
         return True
 
     def answered(self, now: float, server: Server, reply: MapReply) -> None:
@@ -148,9 +158,12 @@ class Lookups:
             self.over(now, lookup)
             return
         lookup.tries += 1
-        self._counters["lookup_hedged" if lookup.tries == 1 else "lookup_retried"] += 1
         everybody = self._servers.order(now)
-        self._send(now, lookup, [one for one in everybody if one not in lookup.asked] or everybody)
+        servers = [one for one in everybody if one not in lookup.asked]
+        if not servers and self._spend(now):  # else it waits for its next turn
+            servers = [*everybody]
+        self._counters["lookup_hedged" if lookup.tries == 1 else "lookup_retried"] += bool(servers)
+        self._send(now, lookup, servers)
 
     def _send(self, now: float, lookup: Lookup, servers: Iterable[Server]) -> None:
         """Ask these servers, and the others when they had time to answer."""

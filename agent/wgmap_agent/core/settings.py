@@ -23,6 +23,8 @@ class Settings:
     staleness_s: float = 1.0  # a later answer or notification says nothing about the present
     negative_s: float = 3.0  # an unknown destination may register soon
     max_lookups: int = 2_048
+    # Half of what a server takes. More would queue in its WireGuard, in front of others' lookups.
+    lookups_per_s: float = 1_000.0
     budget_per_s: float = 100.0  # lookups that no packet waits for; rejections to local senders
 
     # Tunnels.

@@ -26,7 +26,7 @@ COUNTERS = (
     Counted("icmp_unreachable_sent", "ICMP errors to senders whose packets are not carried."),
     Counted("lookup_cache_hits", "Lookups answered by known peers, for no map server did."),
     Counted("lookup_hedged", "Lookups sent to further map servers because the first is slow."),
-    Counted("lookup_limit_reached", "Lookups not begun: too many at one time."),
+    Counted("lookup_limit_reached", "Lookups not begun: too many at one time, or too fast."),
     Counted("lookup_retried", "Lookups sent again."),
     Counted("lookup_sent", "Lookups begun."),
     Counted("lookup_timed_out", "Lookups that no map server answered."),
