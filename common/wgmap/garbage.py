@@ -15,6 +15,8 @@ from wgmap.clock import now
 
 EVERY_S = 10.0
 POLL_INTERVAL_S = 0.05  # how often it is looked whether much is new
+M_MMAP_THRESHOLD = -3  # of mallopt(3)
+LARGE_BYTES = 1 << 20  # larger blocks are returned to the system when they are freed
 
 
 async def collect(
@@ -47,10 +49,14 @@ async def trim() -> None:
     By itself it keeps what lies between blocks in use: 13 MB after an agent has set up 10,000
     tunnels. Returns at once with a C library that has no malloc_trim(3).
     """
-    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    while malloc_trim is not None:
+    libc = ctypes.CDLL(None)
+    if not hasattr(libc, "malloc_trim"):
+        return
+    # Else the threshold rises to the size of a device's dump, and each thread keeps a few of them.
+    libc.mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
+    while True:
         await asyncio.sleep(EVERY_S)
-        malloc_trim(0)
+        libc.malloc_trim(0)
 
 
 async def _turn(every_s: float, most_new: int | None) -> None:

@@ -113,6 +113,7 @@ class Kernel:
         return state
 
     def _routes(self, own: Mapping[int, Interface]) -> Iterator[tuple[object, Route]]:
+        same: dict[Route, Route] = {}  # thousands of prefixes have one of a few
         for family in FAMILIES.values():
             wanted = (family, 0, 0, 0, 0, PROTOCOL)
             for header, found in self._reading.dump(rtnl.RTM_GETROUTE, ROUTE, *wanted):
@@ -127,7 +128,8 @@ class Kernel:
                 is_wanted = place == (METRIC, self._table)
                 address = ipaddress.ip_address(source) if source else None
                 mtu = number(rtnl.attributes(found.get(rtnl.RTA_METRICS, b"")).get(rtnl.RTAX_MTU))
-                yield prefix if is_wanted else (prefix, *place), Route(interface, address, mtu)
+                route = Route(interface, address, mtu)
+                yield prefix if is_wanted else (prefix, *place), same.setdefault(route, route)
 
     def foreign_routes(self) -> set[IPNetwork]:
         """Return the destinations of other programs' routes, in all tables; raises NetworkError."""

@@ -15,7 +15,6 @@ from wgmap import garbage
 from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.log import Log
-from wgmap.metrics.listener import MetricsServer
 from wgmap.signals import ending
 from wgmap.systemd import notify, watchdog_interval_s
 from wgmap.wg import probe
@@ -23,7 +22,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Change, Interface, Kind, Status
-from wgmap_agent.host import desired, metrics, text
+from wgmap_agent.host import desired, text
 from wgmap_agent.host.kernel import Kernel
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.operator import Operator
@@ -171,7 +170,10 @@ async def run(path: Path) -> None:
         stack.push_async_callback(operator.close)
         stack.callback(service.store.close)
         listen = service.config.metrics.listen
-        if listen is not None:
+        if listen is not None:  # Prometheus' library takes 4 MB
+            from wgmap.metrics.listener import MetricsServer  # noqa: PLC0415
+            from wgmap_agent.host import metrics  # noqa: PLC0415
+
             page, ready, status = metrics.page, metrics.ready, service.status
             server = MetricsServer(listen, lambda: page(status()), lambda: ready(status()))
             await server.start()

@@ -12,7 +12,7 @@ from typing import NoReturn
 from typing_extensions import TypedDict
 
 from wgmap.clock import now
-from wgmap.metrics.families import quantile, total
+from wgmap.metrics.histogram import quantile, total
 from wgmap_cluster.admin.metrics import FSYNC, LOOKUP, PEER_NOTIFICATION
 from wgmap_cluster.admin.requests import Number
 from wgmap_cluster.stream.messages import CountersView

@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import TypeAlias
 
-from wgmap.metrics.families import FINE_S, Histogram
+from wgmap.metrics.histogram import FINE_S, Histogram
 from wgmap_cluster.raft import messages
 from wgmap_cluster.raft.bridging import Bridging
 from wgmap_cluster.raft.disk import CorruptError, Disk

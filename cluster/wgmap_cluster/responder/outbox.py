@@ -18,7 +18,7 @@ from itertools import islice
 
 from wgmap.lisp.codec import decode
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
-from wgmap.metrics.families import Histogram
+from wgmap.metrics.histogram import Histogram
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.notification import REVOCATIONS, Due, Trace, Writer
 from wgmap_cluster.state.rows import Peer

@@ -17,7 +17,7 @@ from wgmap.lisp.codec import map_notify_header
 from wgmap.lisp.messages import Eid, Record
 from wgmap.lisp.records import encode_record
 from wgmap.lisp.sync_token import CLONED, SyncToken
-from wgmap.metrics.families import Histogram
+from wgmap.metrics.histogram import Histogram
 from wgmap.wg.device import DeviceError
 from wgmap_cluster.interfaces.outer import LAST_S, RECENT_S, Unprotected
 from wgmap_cluster.rate_limit import Limit

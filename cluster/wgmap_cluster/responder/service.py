@@ -17,7 +17,7 @@ from wgmap.lisp.codec import (
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
 from wgmap.log import Log
-from wgmap.metrics.families import FINE_S, Histogram
+from wgmap.metrics.histogram import FINE_S, Histogram
 from wgmap_cluster.interfaces.outer import Unprotected
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, RefusedError

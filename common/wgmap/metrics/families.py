@@ -4,7 +4,6 @@ Names follow its conventions: ``wgmap_agent_..._total`` counts, base units (seco
 label that grows with the number of peers. What is counted is counted elsewhere; here it is shown.
 """
 
-import bisect
 import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeAlias
@@ -18,10 +17,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-FINE_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
-_SUM = ".sum_us"
-_BOUND = ".le_us."
+from wgmap.metrics.histogram import SUM, counts_of, is_flat
 
 
 class Counted(NamedTuple):
@@ -44,75 +40,12 @@ class Counted(NamedTuple):
 Catalogue: TypeAlias = tuple[Counted, ...]
 
 
-class Histogram:
-    """How often something took how long (seconds)."""
-
-    def __init__(self, buckets: tuple[float, ...] = BUCKETS_S) -> None:
-        self._bounds = buckets
-        self._counts = [0] * (len(buckets) + 1)
-        self._sum = 0.0
-
-    def observe(self, seconds: float) -> None:
-        """Count one; takes well under a microsecond."""
-        self._counts[bisect.bisect_left(self._bounds, seconds)] += 1
-        self._sum += seconds
-
-    def family(self, name: str, text: str) -> Metric:
-        """Return it as it is shown."""
-        return _histogram(
-            name, text, zip(self._bounds, self._counts, strict=False), self._counts[-1], self._sum
-        )
-
-    def flat(self, name: str) -> dict[str, int]:
-        """Return it as named whole numbers, for whoever passes on nothing else: see ``unflat``."""
-        if not any(self._counts):
-            return {}
-        bounds = [*(round(bound * 1e6) for bound in self._bounds), 0]  # 0: above all
-        names = (f"{name}{_BOUND}{bound}" for bound in bounds)
-        return dict(zip(names, self._counts, strict=True)) | {
-            f"{name}{_SUM}": round(self._sum * 1e6)
-        }
-
-
 def unflat(name: str, text: str, source: str, values: Mapping[str, int]) -> Metric:
-    """Show what ``flat`` wrote under the name ``source``."""
-    counts = _bounds(source, values)
+    """Show what ``Histogram.flat`` wrote under the name ``source``."""
+    counts = counts_of(source, values)
     above = counts.pop(0, 0)
     pairs = [(bound / 1e6, n) for bound, n in sorted(counts.items())]
-    return _histogram(name, text, pairs, above, values.get(source + _SUM, 0) / 1e6)
-
-
-def quantile(source: str, values: Mapping[str, int], share: float) -> float | None:
-    """Return an upper bound (seconds) of that share of what ``flat`` wrote; None: nothing timed.
-
-    What is above the last bound counts as that bound.
-    """
-    counts = _bounds(source, values)
-    wanted = share * sum(counts.values())
-    if not wanted:
-        return None
-    bounds = sorted((bound for bound in counts if bound), key=int)
-    for bound in bounds:
-        wanted -= counts[bound]
-        if wanted <= 0:
-            return bound / 1e6
-    return bounds[-1] / 1e6
-
-
-def total(source: str, values: Mapping[str, int]) -> int:
-    """Return how many were timed, of what ``flat`` wrote."""
-    return sum(_bounds(source, values).values())
-
-
-def _bounds(source: str, values: Mapping[str, int]) -> dict[int, int]:
-    """Return how many took at most so many microseconds, and more than the bound before."""
-    stem = source + _BOUND
-    return {int(key.removeprefix(stem)): n for key, n in values.items() if key.startswith(stem)}
-
-
-def is_flat(name: str) -> bool:
-    """Tell whether a name is a part of what ``flat`` wrote."""
-    return _BOUND in name or name.endswith(_SUM)
+    return _histogram(name, text, pairs, above, values.get(source + SUM, 0) / 1e6)
 
 
 def counted(prefix: str, catalogue: Catalogue, values: Mapping[str, int]) -> Iterable[Metric]:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from wgmap.metrics.families import Histogram
+from wgmap.metrics.histogram import Histogram
 from wgmap_cluster.admin.history import MAX_SAMPLES, History
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.raft.interface import LogStatus, Role

@@ -14,7 +14,8 @@ from support.eventually import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.config import ListenField
 from wgmap.errors import ConfigError, ConflictError
-from wgmap.metrics.families import FINE_S, Counted, Histogram, counted, gauge, render, unflat
+from wgmap.metrics.families import Counted, counted, gauge, render, unflat
+from wgmap.metrics.histogram import FINE_S, Histogram
 from wgmap.metrics.listener import MAX_HEAD, Health, MetricsServer
 
 COUNTERS = {"peer.failover": 3, "now.tunnel_setups": 2, "run.inject.EINVAL": 1, "new.one": 4}
@@ -60,9 +61,8 @@ def test_a_histogram_adds_up() -> None:
     histogram = Histogram((0.1, 1.0))
     for value in (0.05, 0.1, 0.5, 7.0):
         histogram.observe(value)
-    samples = parsed(render([histogram.family("wgmap_took_seconds", "It took.")]))[
-        "wgmap_took_seconds"
-    ].samples
+    family = unflat("wgmap_took_seconds", "It took.", "took", histogram.flat("took"))
+    samples = parsed(render([family]))["wgmap_took_seconds"].samples
     buckets = {s.labels["le"]: s.value for s in samples if s.name.endswith("_bucket")}
     assert buckets == {"0.1": 2, "1.0": 3, "+Inf": 4}
     values = {s.name: s.value for s in samples if not s.labels}
@@ -77,7 +77,7 @@ def test_a_histogram_travels_as_numbers() -> None:
         histogram.observe(value)
     flat = {"syncs": 4, **histogram.flat("sync")}
     there = unflat("wgmap_sync_seconds", "Sync.", "sync", flat)
-    assert render([there]) == render([histogram.family("wgmap_sync_seconds", "Sync.")])
+    assert [one.value for one in there.samples[-2:]] == [4, pytest.approx(4.00605)]  # count, sum
     assert unflat("wgmap_none_seconds", "None.", "none", flat).samples[-1].value == 0
     assert [family.name for family in counted("x", (Counted("syncs", "S."),), flat)] == ["x_syncs"]
 
