@@ -16,7 +16,7 @@ from wgmap.clock import now
 from wgmap_chaos.flow import socket_in
 
 PORT = 9000
-LOST_S = 5.0  # a first packet without an answer for this time
+LOST_S = 10.0  # a first packet without an answer for this time
 TICK_S = 0.005
 _NUMBER = struct.Struct("!Q")
 _SO_RCVBUFFORCE = 33  # asm-generic/socket.h
