@@ -150,7 +150,7 @@ bench-agent-scale: setup ## Measure one agent with up to 5,000 tunnels (10 min)
 	@scripts/as-root .venv/bin/python bench/agent_scale.py --out build
 	@scripts/as-root .venv/bin/python bench/agent_limits.py --out build
 
-bench-repairs: setup ## Measure how soon an agent restores what others remove (4 min)
+bench-repairs: setup ## Measure how soon an agent restores what others remove (9 min)
 	mkdir -p build
 	@scripts/as-root .venv/bin/python bench/repairs.py --out build
 

@@ -6,6 +6,7 @@ CSV.
 """
 
 import os
+import random
 import signal
 import statistics
 import sys
@@ -43,6 +44,7 @@ HOST = {
     "data device: peer": ("wg set $1 peer $3 remove", "wg show $1 peers | grep -cF $3"),
     "data device: port": ("wg set $1 listen-port 0", "wg show $1 listen-port"),
 }
+AT_REST_S = (6.0, 11.0)
 WAIT = (
     'before=$({look}); date +%s.%N; {remove} >/dev/null || exit; until [ "$({look})" = "$before" ];'
     " do sleep 0.01; done; date +%s.%N"
@@ -76,6 +78,8 @@ def measure(bench: Bench, sizes: Sequence[int], turns: int) -> None:
             time.sleep(QUIET_S)  # else the agent backs off, as from a program that fights it
             peer = run(bench, "wg show $1 peers").split()[0]
             for name, (remove, look) in HOST.items():
+                if "device" in name:  # after a repair the agent reads devices more often
+                    time.sleep(random.uniform(*AT_REST_S))  # noqa: S311  # anywhere between two
                 began, ended = run(bench, WAIT.format(remove=remove, look=look), peer).split()
                 bench.note("repair", size, "agent", name, float(ended) - float(began), unit="s")
 

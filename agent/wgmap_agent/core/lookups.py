@@ -88,17 +88,19 @@ class Lookups:
         known = self.out.get(prefix)
         if known is not None and known.nonce >> 62 >= nonce >> 62:
             return False  # only one with a better reason replaces it
-        if known is None and (len(self.out) >= self._settings.max_lookups or not self._spend(now)):
+        most = self._settings.max_lookups
+        if known is None and (len(self.out) >= most or not self._spend(now, nonce, most)):
             self._counters["lookup_limit_reached"] += 1
             return False
         first, *others = self._servers.order(now)  # who answered last time may not reach the peer
         self._begin(now, prefix, nonce, first, *(others if again else ()))
         return True
 
-    def _spend(self, now: float) -> bool:
-        """Admit a new lookup or a repeat: ``max_lookups`` at once, then ``lookups_per_s``."""
-        most, rate = self._settings.max_lookups, self._settings.lookups_per_s
-        spent = max(0.0, self._spent - (now - self._spent_at) * rate)
+    def _spend(self, now: float, nonce: int, most: int) -> bool:
+        """Pace what local packets cause: ``most`` requests at once, then ``lookups_per_s``."""
+        if nonce >> 62 != CONTACT:
+            return True
+        spent = max(0.0, self._spent - (now - self._spent_at) * self._settings.lookups_per_s)
         if spent > most - 1:
             return False
         self._spent, self._spent_at = spent + 1, now
@@ -160,7 +162,8 @@ class Lookups:
         lookup.tries += 1
         everybody = self._servers.order(now)
         servers = [one for one in everybody if one not in lookup.asked]
-        if not servers and self._spend(now):  # else it waits for its next turn
+        # A repeat can wait for its next turn; a first packet can't, so half is left for those.
+        if not servers and self._spend(now, lookup.nonce, self._settings.max_lookups // 2):
             servers = [*everybody]
         self._counters["lookup_hedged" if lookup.tries == 1 else "lookup_retried"] += bool(servers)
         self._send(now, lookup, servers)

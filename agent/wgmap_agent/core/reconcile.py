@@ -42,7 +42,7 @@ class Kernel:
         self._compared: set[Entry] | None = None  # at the next time; None: everything
         self._changed_at = 0.0
         # The peers of each device at its last dump; None: the belief has changed since.
-        self._dumped: dict[Interface, dict[PublicKey, PeerState | None]] = defaultdict(dict)
+        self._dumped = defaultdict[Interface, dict[PublicKey, PeerState | None]](dict)
 
     def start(self, found: State, devices: Dict[Interface, DeviceState]) -> None:
         """Begin with what is there."""

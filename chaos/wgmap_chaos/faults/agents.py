@@ -107,7 +107,7 @@ async def lose_power(site: Site, rng: Random) -> AsyncIterator[Effect]:
     await _lose(site, name)
     for file in rng.sample((STATE, DATA_KEY, NEXT_KEY), rng.randint(1, 3)):
         _write(site.agent(name).state_dir / file, b"")
-    if site.new_keys.keys() == set(site.servers):  # without its state it would know none of them
+    if len(site.new_keys) >= len(site.servers) - 1:  # else it may know none; the last may be next
         _update_servers(site, site.agent(name))
     await site.start_agents([name])
     yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)

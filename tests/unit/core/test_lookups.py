@@ -112,19 +112,20 @@ def test_a_scan_is_paced_though_its_lookups_end_at_once() -> None:
         return count
 
     assert [admitted(now) for now in (0.0, 1.0, 1.5, 100.0)] == [10, 4, 2, 10]
+    assert control.lookups.ask(100.0, TARGET, DOUBT + 5), "nobody would ask for that again"
 
 
 def test_repeats_are_paced_too_but_every_server_is_asked_once() -> None:
-    control = Control(Settings(max_lookups=20, lookups_per_s=4))
+    control = Control(Settings(max_lookups=40, lookups_per_s=4))
     control.measured(RTT)
     for number in range(20):
         assert control.lookups.ask(1.0, net(f"10.66.3.{number}/32"), NONCE + number)
     while (now := control.deadline()) < 3.0:
         control.timer(now)
-    repeats = control.counters["lookup_retried"]
-    assert 4 <= repeats <= 2 * 4
     asked = [name for name, request in control.requests(None) if request.nonce >= NONCE]
-    assert len(asked) == 3 * (20 + repeats)
+    for server in ("ms1", "ms2", "ms3"):
+        assert 4 <= asked.count(server) - 20 <= 2 * 4
+    assert control.lookups.ask(3.0, TARGET, NONCE + 20), "repeats leave room for first packets"
 
 
 def test_requests_are_repeated_less_and_less_often_and_end() -> None:
