@@ -18,6 +18,7 @@ RUN = """
 import signal, subprocess, sys
 from pathlib import Path
 from support.contained import contain
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
 contain(Path(sys.argv[1]))
 subprocess.run(["ip", "netns", "add", "left"], check=True)
 subprocess.Popen(["ip", "netns", "exec", "left", "sleep", "600"], start_new_session=True)
