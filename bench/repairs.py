@@ -43,6 +43,8 @@ HOST = {
     "control device: key": ("wg set $2 private-key /dev/null", "wg show $2 public-key"),
     "data device: peer": ("wg set $1 peer $3 remove", "wg show $1 peers | grep -cF $3"),
     "data device: port": ("wg set $1 listen-port 0", "wg show $1 listen-port"),
+    "the TUN, deleted": ("ip link delete $0", "ip route show table all dev $0 2>&1"),
+    "a WireGuard interface, deleted": ("ip link delete $2", "wg show $2 peers 2>&1"),
 }
 AT_REST_S = (6.0, 11.0)
 WAIT = (
@@ -78,7 +80,8 @@ def measure(bench: Bench, sizes: Sequence[int], turns: int) -> None:
             time.sleep(QUIET_S)  # else the agent backs off, as from a program that fights it
             peer = run(bench, "wg show $1 peers").split()[0]
             for name, (remove, look) in HOST.items():
-                if "device" in name:  # after a repair the agent reads devices more often
+                # After a repair the agent reads devices more often, and after a deletion it waits.
+                if "device" in name or "deleted" in name:
                     time.sleep(random.uniform(*AT_REST_S))  # noqa: S311  # anywhere between two
                 began, ended = run(bench, WAIT.format(remove=remove, look=look), peer).split()
                 bench.note("repair", size, "agent", name, float(ended) - float(began), unit="s")

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from rollout.fleet import AGENTS, Fleet
+from rollout.fleet import AGENTS, Fleet, eid
 from rollout.watching import Watched
 
 LOG = logging.getLogger(__name__)
@@ -184,6 +184,20 @@ def test_stopping_the_servers_leaves_all_tunnels(fleet: Fleet) -> None:
             fleet.on(name, f"systemctl start --no-block {SERVER}")
         fleet.settle()
     assert not watched.lost, watched
+
+
+@pytest.mark.parametrize("change", ["delete wgm-data", "set wgm-data down name other0"])
+def test_an_interface_that_others_take_comes_back_in_its_unit(fleet: Fleet, change: str) -> None:
+    unit = "wgmap-wg@wgm-data.service"
+    before = [fleet.property("a1", one, "MainPID") for one in (AGENT, unit)]
+    back = "until ip address show wgm-data up | grep -q inet; do sleep 0.01; done"
+    times = fleet.on("a1", f'date +%s.%N; ip link {change}; timeout 60 sh -c "{back}"; date +%s.%N')
+    began, ended = map(float, times.split())
+    LOG.info("ip link %s: back after %.2f s", change, ended - began)
+    fleet.until(lambda: fleet.on("a1", f"ping -nc1 -W2 {eid('a2')}"), "a1 reaches a2")
+    assert fleet.property("a1", AGENT, "MainPID") == before[0]
+    assert fleet.property("a1", unit, "MainPID") not in {before[1], "0"}
+    fleet.settle()
 
 
 def test_a_key_rotation_restarts_no_unit(fleet: Fleet) -> None:

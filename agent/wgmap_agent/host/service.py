@@ -29,7 +29,7 @@ from wgmap_agent.host.operator import Operator
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
 
-AGAIN_S = 1.0  # after a start that failed
+AGAIN_S = 1.0  # after a start that failed, and at least between two that lose an interface
 CLOCK_S = 30.0  # the longest wait for a clock that is behind the previous run
 NOTE_S = 60.0  # between two notes of the time
 WHOLE_EVERY = 360  # collections of garbage, an hour: what became garbage late is rare
@@ -57,6 +57,7 @@ class Service:
 
     async def run(self) -> None:
         """Run agents until ``stop``."""
+        again_at = 0.0
         while not self._is_stopped:
             async with AsyncExitStack() as stack:
                 try:
@@ -74,7 +75,8 @@ class Service:
                 loop.tun.close()
             if end is End.LOST:
                 log.warning("restarting the agent's interfaces")
-                await asyncio.sleep(AGAIN_S)  # in which systemd starts wireguard-go again
+                await asyncio.sleep(max(0.0, again_at - now()))
+                again_at = now() + AGAIN_S
         log.info("stopped; tunnels stay up")
 
     def stop(self) -> None:

@@ -271,20 +271,21 @@ class UserspaceBackend:
     async def open(self, interface: str) -> UserspaceDevice:
         """Adopt the interface if its process lives, else start one; raises DeviceError.
 
-        The process runs in the network namespace of the calling thread.
+        The process runs in the network namespace of the calling thread. A caller that may not
+        write to ``SOCKETS``, as in the daemons' units, waits for the service manager to start it.
         """
         _check_name(interface)
         connection = await _adopt(interface)
-        if connection is not None and not exists(interface):
-            connection.drop()
-            await self.remove(interface)
-            # Not started at once: a service manager may do that, as after any end of the process.
-            what = "another program renamed, moved or removed it; its process is ended"
-            raise DeviceError(interface, errno.ENODEV, what)
-        if connection is None:
-            with _first_output() as output:
-                await self._start(interface, output)
-                connection = await self._await_start(interface, output)
+        if connection is not None and not exists(interface):  # renamed, moved or removed
+            await _end_carrier(interface, connection)
+            connection = None
+        if connection is None and _is_read_only(SOCKETS):
+            connection = await _await_start(interface)
+            if connection is None:
+                what = f"wgmap-wg@{interface}.service does not run, and {SOCKETS} is read-only"
+                raise DeviceError(interface, errno.ETIMEDOUT, what)
+        elif connection is None:
+            connection = await self._start(interface)
         _check_namespace(interface, connection)
         return UserspaceDevice(interface, connection)
 
@@ -296,42 +297,45 @@ class UserspaceBackend:
         _check_name(interface)
         connection = await _connect(interface)  # not asked: it may be a process that hangs
         if connection is not None:
-            connection.drop()
-            _check_namespace(interface, connection)
-            await _end(interface, connection.pid)
+            await _end_carrier(interface, connection)
         _remove_socket(interface)
         await _check_absent(interface)
 
-    async def _start(self, interface: str, output: int) -> None:
+    async def _start(self, interface: str) -> Connection:
         program = shutil.which(self._program)
         if program is None:
             raise DeviceError(interface, errno.ENOENT, f"no program {self._program}")
         await _check_absent(interface)
-        # setsid --fork: the process is nobody's child, so it neither ends with us nor becomes a
-        # zombie. -f: it must listen itself, because the listener's pid is how it is found.
-        with _slack(SLACK_NS):
-            launcher = await asyncio.create_subprocess_exec(
-                *("setsid", "--fork", program, "-f", interface),
-                env={"PATH": os.environ.get("PATH", os.defpath), "LOG_LEVEL": "error"},
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                cwd="/",
-            )
-            await launcher.wait()
-
-    async def _await_start(self, interface: str, output: int) -> Connection:
-        try:
-            async with asyncio.timeout(START_S):
-                # Polled: a socket that appears in a shared directory is no event.
-                while (connection := await _adopt(interface)) is None:  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError as error:
+        with _first_output() as output:
+            # setsid --fork: the process is nobody's child, so it neither ends with us nor becomes
+            # a zombie. -f: it must listen itself, because the listener's pid is how it is found.
+            with _slack(SLACK_NS):
+                launcher = await asyncio.create_subprocess_exec(
+                    *("setsid", "--fork", program, "-f", interface),
+                    env={"PATH": os.environ.get("PATH", os.defpath), "LOG_LEVEL": "error"},
+                    stdin=asyncio.subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    cwd="/",
+                )
+                await launcher.wait()
+            if connection := await _await_start(interface):
+                return connection
             text = os.pread(output, OUTPUT_BYTES, 0).rstrip(b"\0").decode(errors="replace")
-            why = " / ".join(text[-LOG_TAIL_BYTES:].splitlines()) or "no output"
-            what = f"{self._program} does not start ({why})"
-            raise DeviceError(interface, errno.ETIMEDOUT, what) from error
-        return connection
+        why = " / ".join(text[-LOG_TAIL_BYTES:].splitlines()) or "no output"
+        raise DeviceError(interface, errno.ETIMEDOUT, f"{self._program} does not start ({why})")
+
+
+async def _await_start(interface: str) -> Connection | None:
+    """Connect to the interface's process as soon as it answers; None: not within ``START_S``."""
+    try:
+        async with asyncio.timeout(START_S):
+            # Polled: a socket that appears in a shared directory is no event.
+            while (connection := await _adopt(interface)) is None:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        return None
+    return connection
 
 
 @contextmanager
@@ -371,6 +375,10 @@ def exists(interface: str) -> bool:
     except OSError:
         return False
     return True
+
+
+def _is_read_only(folder: Path) -> bool:
+    return folder.exists() and not os.access(folder, os.W_OK)
 
 
 def _is_taken(port: int) -> bool:
@@ -442,8 +450,11 @@ def _check_namespace(interface: str, connection: Connection) -> None:
         raise DeviceError(interface, errno.EADDRINUSE, what)
 
 
-async def _end(interface: str, pid: int) -> None:
-    """End a process; returns when it is gone (a descriptor of it cannot be taken by another)."""
+async def _end_carrier(interface: str, connection: Connection) -> None:
+    """End a connection's process, if it is of this namespace; returns when it is gone."""
+    connection.drop()
+    _check_namespace(interface, connection)
+    pid = connection.pid
     try:
         process = os.pidfd_open(pid)
     except ProcessLookupError:

@@ -106,15 +106,15 @@ def carrier_of(agent: AgentHost, interface: str) -> int:
     raise AssertionError(interface)
 
 
-@pytest.mark.parametrize("which", ["tun", *slow("data", "control")])
+@pytest.mark.parametrize("which", ["tun", *slow("data", "control", "killed")])
 async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, which: str) -> None:
     async with fleet(tmp_path, 0) as bed:
         one = bed.one
         await contact(bed)
-        if which == "tun":
-            one.namespace.ip("link", "del", one.tun)
+        if which == "killed":
+            os.kill(carrier_of(one, one.data), signal.SIGKILL)
         else:
-            os.kill(carrier_of(one, getattr(one, which)), signal.SIGKILL)
+            one.namespace.ip("link", "del", getattr(one, which))
         await eventually(lambda: bool(re.search(RESTARTED, one.log())), deadline_s=10)
         await eventually(one.registered, deadline_s=10)
         await contact(bed)

@@ -40,9 +40,17 @@ async def test_a_process_whose_interface_is_gone_makes_room_for_another(
     process: subprocess.Popen[bytes],
 ) -> None:
     """Another program has renamed it, or moved it elsewhere: wireguard-go keeps answering."""
-    backend = UserspaceBackend(program="to-start")
-    with pytest.raises(DeviceError, match="renamed, moved or removed"):
-        await backend.open("wg-renamed")
-    assert process.wait(10) < 0
     with pytest.raises(DeviceError, match="no program to-start"):
-        await backend.open("wg-renamed")
+        await UserspaceBackend(program="to-start").open("wg-renamed")
+    assert process.wait(10) < 0
+
+
+async def test_a_sandboxed_daemon_leaves_the_start_to_the_service_manager(
+    process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A process of its own could not listen, and would take the name from systemd's meanwhile."""
+    monkeypatch.setattr("os.access", lambda *_: False)  # root may write anywhere
+    monkeypatch.setattr(userspace, "START_S", 1.0)
+    with pytest.raises(DeviceError, match=r"wgmap-wg@wg-renamed\.service does not run"):
+        await UserspaceBackend(program="to-start").open("wg-renamed")
+    assert process.wait(10) < 0
