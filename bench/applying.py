@@ -17,6 +17,7 @@ from wgmap.addresses import host_prefix, prefix_to_bytes
 from wgmap_cluster.state.commands import (
     Bootstrap,
     Command,
+    Done,
     Enrol,
     NewPeer,
     Offer,
@@ -25,7 +26,6 @@ from wgmap_cluster.state.commands import (
     encode,
 )
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.results import Done
 from wgmap_cluster.state.rows import Locator, Peer, Server
 
 ORIGIN = Origin("ms1", "bench", "")

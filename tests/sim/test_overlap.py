@@ -33,7 +33,7 @@ from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Common, Identity, Interface, ServerInfo
 from wgmap_cluster.responder.actions import Action as ServiceAction
 from wgmap_cluster.responder.tables import Tables
-from wgmap_cluster.state.versions import next_version
+from wgmap_cluster.state.rows import next_version
 from wgmap_cluster.stream.messages import Barrier
 
 SPACE = ipaddress.IPv4Network("10.66.0.0/28")

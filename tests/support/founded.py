@@ -8,16 +8,18 @@ from wgmap.addresses import control_address, prefix_to_bytes
 from wgmap_cluster.state.commands import (
     Bootstrap,
     Command,
+    Done,
     Enrol,
     NewPeer,
     Offer,
     Origin,
+    Reason,
+    Refused,
     Register,
     encode,
 )
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.registration import classify, find_peer, standing
-from wgmap_cluster.state.results import Done, Reason, Refused, Taken
+from wgmap_cluster.state.registration import Taken, classify, find_peer, standing
 from wgmap_cluster.state.rows import Locator, Mapping, Row, Server
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")

@@ -14,8 +14,7 @@ from wgmap_cluster.replica.feeding import FED
 from wgmap_cluster.responder.actions import Action, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
-from wgmap_cluster.state.commands import Command
-from wgmap_cluster.state.results import Refused
+from wgmap_cluster.state.commands import Command, Refused
 from wgmap_cluster.state.rows import Peer, about
 from wgmap_cluster.stream.messages import Cloned, Ended, Frame, Lease, Propose, Source
 

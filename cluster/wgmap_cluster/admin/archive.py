@@ -18,14 +18,15 @@ from wgmap_cluster.backup.restoring import Restoring
 from wgmap_cluster.raft.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
     Command,
+    Done,
     Note,
     Origin,
+    Reason,
     RestoreBegin,
     RestoreEnd,
     RestoreRows,
 )
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.results import Done, Reason
 from wgmap_cluster.state.rows import Row, pack
 from wgmap_cluster.stream.proposing import NotReadByAllError
 from wgmap_cluster.supervisor import keys

@@ -13,10 +13,9 @@ from wgmap.addresses import prefix_to_bytes
 from wgmap.config import NameField, Section
 from wgmap_cluster.admin.requests import Prefixes
 from wgmap_cluster.admin.views import prefix_texts
-from wgmap_cluster.state.commands import MAX_TUNNELS, Command, Invite, Origin, Withdraw
+from wgmap_cluster.state.commands import MAX_TUNNELS, Command, Invite, Origin, Reason, Withdraw
 from wgmap_cluster.state.joining import why_over
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.results import Reason
 from wgmap_cluster.state.rows import Server
 
 MAX_VALID_S = 366 * 86400

@@ -69,11 +69,19 @@ from wgmap_cluster.admin.views import (
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.raft.interface import LogStatus, OperatorsLog, Outcome
 from wgmap_cluster.state.cluster import tag
-from wgmap_cluster.state.commands import Command, CommandError, Enrol, Origin, Revoke
+from wgmap_cluster.state.commands import (
+    Command,
+    CommandError,
+    Done,
+    Enrol,
+    Origin,
+    Reason,
+    Refused,
+    Revoke,
+)
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.peers import peer_limit
 from wgmap_cluster.state.registration import instance_limit, standing
-from wgmap_cluster.state.results import Done, Reason, Refused
 from wgmap_cluster.state.rows import Instance, Peer
 from wgmap_cluster.stream import clones
 from wgmap_cluster.stream.messages import CountersView, no_counters

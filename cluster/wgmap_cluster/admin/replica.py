@@ -12,8 +12,8 @@ from wgmap.errors import UnavailableError
 from wgmap.log import Log
 from wgmap_cluster.admin.health import disk_problem
 from wgmap_cluster.raft.interface import LogError, LogStatus, Member, Proposal, RefusedError
+from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Copy
-from wgmap_cluster.state.results import Done, Refused
 from wgmap_cluster.stream.link import Link, connect
 from wgmap_cluster.stream.messages import (
     CALLS,

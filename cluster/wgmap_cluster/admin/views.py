@@ -9,7 +9,7 @@ from typing_extensions import TypedDict
 from wgmap.addresses import prefix_from_bytes
 from wgmap.errors import UnavailableError
 from wgmap.lisp.messages import AuthAlgorithm
-from wgmap_cluster.state.results import Reason
+from wgmap_cluster.state.commands import Reason
 from wgmap_cluster.state.rows import Audit, Locator, Mapping, Peer, Registration, Revocation
 from wgmap_cluster.state.state import State
 

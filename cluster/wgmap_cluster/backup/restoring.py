@@ -25,6 +25,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from wgmap_cluster.state.rows import (
+    HIGHEST_VERSION,
+    NO_VERSION,
     Allocation,
     Cluster,
     Mapping,
@@ -34,7 +36,6 @@ from wgmap_cluster.state.rows import (
     Revocation,
     Row,
 )
-from wgmap_cluster.state.versions import HIGHEST, NO_VERSION
 
 AHEAD: Final = 1024
 REVOCATION_GAP: Final = 1 << 20
@@ -42,7 +43,7 @@ REVOCATION_GAP: Final = 1 << 20
 
 def ahead(version: int) -> int:
     """Return the version a quarter of the circle on; of no version, the one to start above."""
-    return (version - 1 + AHEAD) % HIGHEST + 1 if version != NO_VERSION else AHEAD
+    return (version - 1 + AHEAD) % HIGHEST_VERSION + 1 if version != NO_VERSION else AHEAD
 
 
 def _ahead(row: Past | Allocation) -> Row:

@@ -20,9 +20,8 @@ from wgmap.clock import now
 from wgmap.log import Log
 from wgmap.streams import StreamServer
 from wgmap_cluster.raft.interface import LogError, Outcome, RefusedError, ReplicatedLog
-from wgmap_cluster.state.commands import Join
+from wgmap_cluster.state.commands import Join, Refused
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.results import Refused
 from wgmap_cluster.state.rows import TABLES, Audit, Past, about
 from wgmap_cluster.stream import clones
 from wgmap_cluster.stream.link import MOST_BYTES, TO_REPLICA, Link

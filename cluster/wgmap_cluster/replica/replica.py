@@ -20,10 +20,9 @@ from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.raft.interface import Outcome, ReplicatedLog, Role
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.feeding import Feeder
-from wgmap_cluster.state.commands import Command, SetServer
+from wgmap_cluster.state.commands import Command, Refused, SetServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.results import Refused
 from wgmap_cluster.stream.link import SOCKET_NAME
 from wgmap_cluster.stream.messages import CountersView, Glance
 from wgmap_cluster.stream.notes import ServerNote, free_bytes

@@ -20,10 +20,9 @@ from wgmap.lisp.auth import verify
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import AuthAlgorithm, Locator, MapRegister, Record
 from wgmap_cluster.responder.actions import RefusedError
-from wgmap_cluster.state import registration, results
-from wgmap_cluster.state.commands import MAX_PREFIXES, Offer, Register
+from wgmap_cluster.state import commands, registration
+from wgmap_cluster.state.commands import MAX_PREFIXES, Offer, Reason, Register
 from wgmap_cluster.state.prefixes import covers, host
-from wgmap_cluster.state.results import Reason
 from wgmap_cluster.state.rows import MAX_LOCATORS, Peer
 from wgmap_cluster.state.rows import Locator as Row
 from wgmap_cluster.state.state import State
@@ -101,7 +100,7 @@ def admit(state: State, peer: Peer, message: MapRegister, outer: IPAddress | Non
     command = Register(peer.control_address, message.nonce, instances.pop(), keys.pop(), offers)
     try:
         registration.find_peer(state, command)
-    except results.RefusedError as error:
+    except commands.RefusedError as error:
         raise RefusedError(refusal(error.refused.reason), error.refused.detail) from error
     dropped = sum(len(record.locators) for record in records) - sum(map(len, accepted))
     return Admitted(peer, message, command, dropped)

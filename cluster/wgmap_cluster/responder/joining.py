@@ -13,7 +13,7 @@ from wgmap.joining import Answer, Request, Status, decode, encode
 from wgmap_cluster import agent_config
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.state import joining, results
+from wgmap_cluster.state import commands, joining
 from wgmap_cluster.state.commands import Join, Origin
 from wgmap_cluster.stream.messages import Ended, Propose, Source
 
@@ -76,7 +76,7 @@ class Joining:
         try:
             if joining.join(state, command).rows:
                 return None
-        except results.RefusedError as error:
+        except commands.RefusedError as error:
             return Answer(Status.REFUSED, str(error))
         peer = state.peers[state.keys[command.control_key]]
         return Answer(Status.JOINED, agent_config.identity(peer, state))

@@ -34,8 +34,7 @@ from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.records import record_bytes
 from wgmap_cluster.responder.repetitions import Answered, Repetitions
 from wgmap_cluster.state.commands import MAX_BATCH, Register, Seen
-from wgmap_cluster.state.registration import classify, is_in_force
-from wgmap_cluster.state.results import Taken
+from wgmap_cluster.state.registration import Taken, classify, is_in_force
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import Cloned, Ended, Propose, Source
 

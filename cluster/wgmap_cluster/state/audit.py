@@ -4,8 +4,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state.commands import Note, Origin
-from wgmap_cluster.state.results import Applied
+from wgmap_cluster.state.commands import Applied, Note, Origin
 from wgmap_cluster.state.rows import Audit, Cluster, Row, gone
 from wgmap_cluster.state.state import State
 

@@ -8,13 +8,15 @@ import msgspec
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import (
     MAX_SERVERS,
+    Applied,
     Bootstrap,
+    Reason,
+    RefusedError,
     RemoveServer,
     SetInstance,
     SetServer,
 )
 from wgmap_cluster.state.prefixes import problem, text
-from wgmap_cluster.state.results import Applied, Reason, RefusedError
 from wgmap_cluster.state.rows import Cluster, Instance, Server, gone
 from wgmap_cluster.state.state import State
 

@@ -1,4 +1,4 @@
-"""The commands of the replicated log: values, their bytes, and strict decoding.
+"""The commands of the replicated log: their fields, their bytes, and what comes of them.
 
 A command is one byte, the first version that reads it, and a msgpack array ``[number, fields...]``.
 An older server stops at a newer command: if it passed it by, it would differ from the others for
@@ -10,10 +10,11 @@ only their form is checked, for all servers must decide alike.
 """
 
 from collections.abc import Iterable
+from enum import StrEnum
 from functools import reduce
 from hashlib import sha256
 from operator import or_
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
@@ -31,6 +32,7 @@ from wgmap_cluster.state.rows import (
     Octet,
     Prefix,
     Prefixes,
+    Row,
     Server,
     Word,
 )
@@ -350,3 +352,65 @@ def decode(data: bytes) -> Command:
         return _DECODER.decode(memoryview(data)[1:])
     except msgspec.DecodeError as error:
         raise CommandError(str(error)) from error
+
+
+# What comes of a command.
+
+
+class Reason(StrEnum):
+    """Why a command was refused."""
+
+    BAD_COMMAND = "bad command"
+    NOT_EMPTY = "the cluster exists already"
+    NOT_FOUNDED = "the cluster is not bootstrapped yet"
+    UNKNOWN_PEER = "no such peer"
+    UNKNOWN_SERVER = "no such server"
+    REVOKED = "the peer is revoked"
+    NAME_TAKEN = "the name is taken"
+    KEY_TAKEN = "the control key is taken"
+    DATA_KEY_TAKEN = "the data key is another peer's"
+    ADDRESS_TAKEN = "the control address is taken"
+    PREFIX_TAKEN = "the prefix is another peer's"
+    PREFIX_RESERVED = "the prefix cannot be enrolled"
+    NOT_OWNER = "the prefix is not this peer's"
+    INVALID = "the values contradict each other"
+    LIMIT = "there are too many"
+    CHANGED = "it was changed meanwhile"
+    NO_INVITATION = "no such invitation"
+    USED = "the invitation has been used"
+    EXPIRED = "the invitation has expired"
+    WITHDRAWN = "the invitation was withdrawn"
+    INVITATIONS = "too many open invitations"
+    RESTORING = "a backup is being restored"
+
+
+class Refused(NamedTuple):
+    """Nothing was changed."""
+
+    reason: Reason
+    detail: str = ""
+    position: int | None = None  # Enrol: which of its peers, from 0
+
+    def __str__(self) -> str:
+        return f"{self.reason}: {self.detail}" if self.detail else str(self.reason)
+
+
+class Done(Struct, frozen=True):
+    """It took effect, or had done so before (``count`` is 0)."""
+
+    count: int  # how many peers or others it concerned; restore: pieces that are in
+
+
+class Applied(Struct, frozen=True):
+    """What a rule makes of a command: the rows that change, in order."""
+
+    rows: tuple[Row, ...] = ()
+    subjects: int = 1  # Done's ``count``
+
+
+class RefusedError(Exception):
+    """Raised by a rule; the machine turns it into its Refused."""
+
+    def __init__(self, reason: Reason, detail: str = "", position: int | None = None) -> None:
+        self.refused = Refused(reason, detail, position)
+        super().__init__(str(self.refused))

@@ -6,9 +6,18 @@ from msgspec.structs import replace
 
 from wgmap_cluster.state import peers
 from wgmap_cluster.state.audit import record
-from wgmap_cluster.state.commands import Enrol, Invite, Join, NewPeer, SetPeer, Withdraw
+from wgmap_cluster.state.commands import (
+    Applied,
+    Enrol,
+    Invite,
+    Join,
+    NewPeer,
+    Reason,
+    RefusedError,
+    SetPeer,
+    Withdraw,
+)
 from wgmap_cluster.state.prefixes import nth_host
-from wgmap_cluster.state.results import Applied, Reason, RefusedError
 from wgmap_cluster.state.rows import Allocation, Gone, Invitation, Peer, Place, Prefixes, gone
 from wgmap_cluster.state.state import State
 

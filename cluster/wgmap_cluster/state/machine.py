@@ -1,6 +1,6 @@
-"""The state machine that the replicated log drives."""
+"""The state machine that the replicated log drives, and its newest changes."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import chain
 
@@ -8,14 +8,13 @@ import msgspec
 
 from wgmap_cluster.raft.interface import CannotApplyError
 from wgmap_cluster.state import audit, cluster, commands, joining, peers, registration, restore
-from wgmap_cluster.state.changes import Changes
-from wgmap_cluster.state.commands import CommandError, NewerCommandError
-from wgmap_cluster.state.results import Applied, Done, Reason, Refused, RefusedError
+from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, RefusedError
 from wgmap_cluster.state.rows import Row, pack, unpack
 from wgmap_cluster.state.state import State
 
 SNAPSHOT_FORMAT = 2
 PIECE_BYTES = 64 * 1024
+MOST_ROWS = 200_000  # of changes that are kept; the oldest go
 # What is possible while a backup is being restored.
 DURING_RESTORE = (
     *(commands.RestoreBegin, commands.RestoreRows, commands.RestoreEnd),
@@ -47,6 +46,64 @@ class SnapshotError(ValueError):
     """The bytes are no snapshot of this version."""
 
 
+class Change(msgspec.Struct, frozen=True):
+    """What commands changed: rows, in order, as of the last one's index."""
+
+    index: int
+    rows: Sequence[Row]
+
+
+class Changes:
+    """The rows that the last commands changed, kept once: who follows is an index in the log."""
+
+    def __init__(self) -> None:
+        self.index = 0  # of the last command that was applied
+        self._count = 0
+        self._base = 0  # everything behind it is there
+        self._rows: dict[int, tuple[Row, ...]] = {}
+        self._waiting = set[Callable[[], None]]()
+
+    def add(self, index: int, rows: tuple[Row, ...]) -> None:
+        """Keep what a command changed, perhaps nothing."""
+        self.index = index
+        if rows:
+            self._rows[index] = rows
+            self._count += len(rows)
+        while self._count > MOST_ROWS:
+            self._base += 1
+            self._count -= len(self._rows.pop(self._base, ()))
+        self._wake()
+
+    def restart(self, index: int) -> None:
+        """Forget all: the state was replaced as a whole, and is as of ``index``."""
+        self.index = self._base = index
+        self._rows, self._count = {}, 0
+        self._wake()
+
+    def since(self, index: int, most: int = 1) -> Change | None:
+        """Return what changed after an index: of one command, or of several with ``most`` rows.
+
+        None where some of it is no longer here, and for an index below 0: then the whole state is
+        to be looked at, as of the present index.
+        """
+        if index < self._base:
+            return None
+        rows: list[Row] = []
+        while index < self.index and len(rows) < most:
+            index += 1
+            rows += self._rows.get(index, ())
+        return Change(index, rows)
+
+    def once(self, callback: Callable[[], None]) -> None:
+        """Call back once when there is more, however often this is asked; at times there is not."""
+        self._waiting.add(callback)
+
+    def _wake(self) -> None:
+        """Have everybody who waits look again."""
+        while self._waiting:
+            self._waiting.pop()()
+
+
 class Machine:
     """Implements ``raft.interface.StateMachine``.
 
@@ -74,9 +131,9 @@ class Machine:
         try:
             applied = decide(self.state, commands.decode(command))
             rows, result = applied.rows, Done(applied.subjects)
-        except NewerCommandError as error:
+        except commands.NewerCommandError as error:
             raise CannotApplyError(str(error)) from error
-        except CommandError as error:
+        except commands.CommandError as error:
             result = Refused(Reason.BAD_COMMAND, str(error))
         except RefusedError as error:
             result = error.refused
@@ -87,7 +144,8 @@ class Machine:
 
     def snapshot(self) -> Iterable[bytes]:
         """Copy the tables (shallow) now; the pieces may be drawn later, in another thread."""
-        return _pieces(self.index, self.copies())
+        head = msgspec.msgpack.encode((SNAPSHOT_FORMAT, self.index))
+        return chain([head], pack(chain.from_iterable(self.copies()), PIECE_BYTES))
 
     def copies(self) -> list[list[Row]]:
         """Return all rows as they are now, table by table."""
@@ -151,8 +209,3 @@ def digest(tables: Iterable[Iterable[Row]]) -> bytes:
     rows = (msgspec.msgpack.encode(row) for table in tables for row in table)
     total = sum(int.from_bytes(sha256(row).digest()) for row in rows)
     return (total % (1 << 256)).to_bytes(32)
-
-
-def _pieces(index: int, tables: Iterable[list[Row]]) -> Iterator[bytes]:
-    yield msgspec.msgpack.encode((SNAPSHOT_FORMAT, index))
-    yield from pack(chain.from_iterable(tables), PIECE_BYTES)

@@ -1,19 +1,27 @@
-"""Decisions about peers: who is enrolled, with what, and until when.
+"""Decisions about peers: who is enrolled, with what, until when, and which mappings go then.
 
 Every function reads the state, raises RefusedError or returns what shall change.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import sha256
+from itertools import chain
 
 from msgspec.structs import replace
 
 from wgmap_cluster.state.audit import record
-from wgmap_cluster.state.commands import MAX_PREFIXES, Enrol, NewPeer, Revoke, SetPeer
-from wgmap_cluster.state.mappings import displaced_by, will_own, withdraw
-from wgmap_cluster.state.prefixes import problem, text
-from wgmap_cluster.state.results import Applied, Reason, RefusedError
-from wgmap_cluster.state.rows import Peer, Revocation, Row, gone
+from wgmap_cluster.state.commands import (
+    MAX_PREFIXES,
+    Applied,
+    Enrol,
+    NewPeer,
+    Reason,
+    RefusedError,
+    Revoke,
+    SetPeer,
+)
+from wgmap_cluster.state.prefixes import covers, problem, text
+from wgmap_cluster.state.rows import Mapping, Past, Peer, Place, Revocation, Row, gone, newest
 from wgmap_cluster.state.state import State
 
 
@@ -39,7 +47,10 @@ def enrol(state: State, command: Enrol) -> Applied:
             detail = f"instance {peer.instance}: {_texts(peer.prefixes)}"
             entries.append(("enrol", peer.name, detail))
     lost = {
-        one.key: one for peer in rows if isinstance(peer, Peer) for one in displaced_by(state, peer)
+        one.key: one
+        for peer in rows
+        if isinstance(peer, Peer)
+        for one in _displaced_by(state, peer)
     }
     cluster = replace(state.cluster, last_peer=number)
     noted = record(state, command.origin, *entries, cluster=cluster) if rows else ()
@@ -100,11 +111,11 @@ def set_peer(state: State, command: SetPeer) -> Applied:
     check(state, new)
     is_new = new.control_key != old.control_key
     held = state.held.get(old.number, {}).values()
-    lost = [one for one in held if is_new or not will_own(state, new, one)]
+    lost = [one for one in held if is_new or not _will_own(state, new, one)]
     last = state.registrations.get(old.number) if is_new else None
     entry = "set", old.name, "; ".join(_differences(old, new))
     rows = (
-        *withdraw(state, [*lost, *displaced_by(state, new)]),
+        *withdraw(state, [*lost, *_displaced_by(state, new)]),
         new,
         *((gone(last),) if last else ()),
         *record(state, command.origin, entry),
@@ -173,24 +184,51 @@ def revoke(state: State, command: Revoke) -> Applied:
     return Applied(rows)
 
 
+def withdraw(state: State, mappings: Iterable[Mapping]) -> Iterator[Row]:
+    """Yield what removes mappings; the newest version is kept under the enrolled prefix.
+
+    One number for each of those bounds what is kept, however many more-specific prefixes come and
+    go; a mapping that comes back starts above it.
+    """
+    left: dict[Place, Past] = {}
+    for mapping in mappings:
+        place, _ = state.owner(mapping.key)
+        version, known = mapping.version, left.get(place) or state.past.get(place)
+        left[place] = Past(*place, newest(version, known.version) if known else version)
+        yield gone(mapping)
+    yield from left.values()
+
+
+def _will_own(state: State, peer: Peer, mapping: Mapping) -> bool:
+    """Say whether the prefix of a mapping will be a peer's, once its row is this one.
+
+    It belongs to the peer with the longest enrolled prefix over it.
+    """
+    own = (one[0] for one in peer.prefixes if covers(one, mapping.prefix))
+    others = (wide[0] for (_, wide), other in state.owners(mapping.key) if other != peer.number)
+    return max(own, default=-1) > next(others, -1)
+
+
+def _displaced_by(state: State, peer: Peer) -> list[Mapping]:
+    """Return the mappings of others that lie inside prefixes that a peer is about to own.
+
+    Enrolling a more-specific prefix takes it from the peer that has the wider one.
+    """
+    wider = chain.from_iterable(state.owners((peer.instance, one)) for one in peer.prefixes)
+    others = dict.fromkeys(other for _, other in wider if other != peer.number)
+    held = chain.from_iterable(state.held.get(other, {}).values() for other in others)
+    return [one for one in held if _will_own(state, peer, one)]
+
+
 def _check_revision(command: SetPeer | Revoke, peer: Peer) -> None:
     if command.if_match not in {None, peer.revision}:
         raise RefusedError(Reason.CHANGED, f"{peer.name} is at revision {peer.revision}")
 
 
 def _changed(state: State, command: SetPeer, old: Peer) -> Peer:
-    changed = {
-        name: getattr(command, name)
-        for name in (
-            "allowed_endpoints",
-            "lisp_key",
-            "lisp_auth",
-            "limit",
-            "prefixes",
-            "control_key",
-        )
-        if getattr(command, name) is not None
-    }
+    fields = "prefixes", "allowed_endpoints", "control_key", "lisp_key", "lisp_auth", "limit"
+    asked = {name: getattr(command, name) for name in fields}
+    changed = {name: value for name, value in asked.items() if value is not None}
     for name in changed.keys() & {"prefixes", "allowed_endpoints"}:
         changed[name] = tuple(sorted(set(changed[name])))
     if command.control_key is not None:

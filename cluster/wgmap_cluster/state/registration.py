@@ -1,19 +1,34 @@
 """Decisions about registrations: Map-Registers, peers seen, the clock and expiry."""
 
+from enum import StrEnum
+
 from msgspec.structs import replace
 
-from wgmap_cluster.state.commands import Expire, Offer, Register, Seen
+from wgmap_cluster.state.commands import (
+    Applied,
+    Expire,
+    Offer,
+    Reason,
+    RefusedError,
+    Register,
+    Seen,
+)
 from wgmap_cluster.state.joining import forgotten
-from wgmap_cluster.state.mappings import withdraw
-from wgmap_cluster.state.peers import peer_limit
+from wgmap_cluster.state.peers import peer_limit, withdraw
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.results import Applied, Reason, RefusedError, Taken
-from wgmap_cluster.state.rows import Mapping, Peer, Place, Registration, Row
+from wgmap_cluster.state.rows import Mapping, Peer, Place, Registration, Row, next_version
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state.versions import next_version
 
 GRACE = 3  # TTLs without a registration, then the mappings are removed
 INSTANCE_MAPPINGS = 1_000_000  # of one instance, by default: part of the rules, the same everywhere
+
+
+class Taken(StrEnum):
+    """What a registration means to what is stored."""
+
+    APPLIED = "applied"
+    UNCHANGED = "unchanged"  # the same nonce and content again
+    OUTDATED = "outdated"  # nothing changes: its peer continues from the stored nonce and mappings
 
 
 def expires_at(last: Registration) -> float:

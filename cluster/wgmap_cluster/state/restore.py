@@ -11,9 +11,16 @@ from msgspec.structs import replace
 
 from wgmap_cluster.state import peers
 from wgmap_cluster.state.audit import record
-from wgmap_cluster.state.commands import RestoreBegin, RestoreEnd, RestoreRows, check
+from wgmap_cluster.state.commands import (
+    Applied,
+    Reason,
+    RefusedError,
+    RestoreBegin,
+    RestoreEnd,
+    RestoreRows,
+    check,
+)
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.results import Applied, Reason, RefusedError
 from wgmap_cluster.state.rows import (
     Allocation,
     Audit,

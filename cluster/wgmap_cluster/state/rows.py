@@ -23,6 +23,10 @@ Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
 Prefix = Annotated[bytes, Meta(min_length=5, max_length=17)]
 Prefixes = Annotated[tuple[Prefix, ...], Meta(max_length=64)]
 MAX_LOCATORS = 8  # of a mapping
+# Map-Versions: 12 bits, 1 to 4095, in the circular order of RFC 9302, section 6.
+NO_VERSION = 0  # the null Map-Version: no statement
+HIGHEST_VERSION = 4095
+_HALF = 2048
 Place: TypeAlias = tuple[int, bytes]  # an instance, and a prefix or an address in it
 
 
@@ -114,7 +118,7 @@ class Mapping(Base, frozen=True, tag=4):
     data_key: Key  # b"" for a plain LISP client
     locators: Annotated[tuple[Locator, ...], Meta(max_length=MAX_LOCATORS)]
     ttl_minutes: Word
-    version: Annotated[int, Meta(ge=0, le=4095)]  # 1 to 4095 (RFC 9302); 0 is "none" there
+    version: Annotated[int, Meta(ge=NO_VERSION, le=HIGHEST_VERSION)]
 
     key = property(attrgetter("instance", "prefix"))
 
@@ -124,7 +128,7 @@ class Past(Base, frozen=True, tag=5):
 
     instance: Word
     prefix: Prefix
-    version: Annotated[int, Meta(ge=1, le=4095)]
+    version: Annotated[int, Meta(ge=1, le=HIGHEST_VERSION)]
 
     key = property(attrgetter("instance", "prefix"))
 
@@ -251,3 +255,22 @@ def _array(items: list[bytes]) -> bytes:
 def unpack(piece: bytes) -> list[Row]:
     """Read one piece; raises ValueError."""
     return _DECODER.decode(piece)
+
+
+def next_version(version: int) -> int:
+    """Return the Map-Version after ``version``; the null version is skipped on wrap-around."""
+    return 1 if version >= HIGHEST_VERSION else version + 1
+
+
+def is_newer(version: int, other: int) -> bool:
+    """Tell whether ``version`` is newer than ``other``; anything is newer than no version."""
+    if NO_VERSION in (version, other):
+        return version != other and other == NO_VERSION
+    if version > other:
+        return version - other <= _HALF
+    return other - version > _HALF
+
+
+def newest(version: int, other: int) -> int:
+    """Return the newer one of two Map-Versions."""
+    return version if is_newer(version, other) else other

@@ -13,6 +13,7 @@ from sortedcontainers import SortedDict
 
 from wgmap_cluster.state.prefixes import MESH_BITS, Lengths, around
 from wgmap_cluster.state.rows import (
+    NO_VERSION,
     TABLES,
     Allocation,
     Audit,
@@ -28,9 +29,9 @@ from wgmap_cluster.state.rows import (
     Revocation,
     Row,
     Server,
+    newest,
     table_of,
 )
-from wgmap_cluster.state.versions import NO_VERSION, newest
 
 
 class Counts(NamedTuple):

@@ -3,8 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 
-from wgmap_cluster.state.changes import Change
-from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.machine import Change, Machine
 from wgmap_cluster.state.rows import Row, about
 
 BATCH_ROWS = 256

@@ -10,8 +10,7 @@ from msgspec import Struct
 from typing_extensions import TypedDict
 
 from wgmap_cluster.raft.interface import LogStatus, Member, Proposal
-from wgmap_cluster.state.commands import Join, Register, Seen
-from wgmap_cluster.state.results import Reason
+from wgmap_cluster.state.commands import Join, Reason, Register, Seen
 from wgmap_cluster.state.rows import Row
 
 Source: TypeAlias = tuple[str, int]  # address as text, UDP port

@@ -28,9 +28,10 @@ from wgmap_cluster.state.rows import (
     Registration,
     Revocation,
     Row,
+    is_newer,
+    next_version,
     pack,
 )
-from wgmap_cluster.state.versions import is_newer, next_version
 
 CLUSTER = b"c" * 16
 

@@ -27,9 +27,9 @@ from wgmap_cluster.raft.interface import LogError, Member, Outcome, RefusedError
 from wgmap_cluster.replica import replica as module
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state import commands
+from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.results import Done, Refused
 from wgmap_cluster.state.rows import Instance
 from wgmap_cluster.stream.link import SOCKET_NAME
 from wgmap_cluster.stream.messages import Frame, ResponderNote

@@ -19,9 +19,8 @@ from wgmap_cluster.raft.interface import LogStatus, Member, Role
 from wgmap_cluster.replica import feeding
 from wgmap_cluster.replica.feeding import FED, Feeder
 from wgmap_cluster.state import commands
-from wgmap_cluster.state.commands import Command, Register, Revoke, SetPeer
+from wgmap_cluster.state.commands import Command, Reason, Register, Revoke, SetPeer
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.results import Reason
 from wgmap_cluster.state.rows import TABLES
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream import clones

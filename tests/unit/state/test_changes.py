@@ -7,8 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.founded import Driver, enrol, register
-from wgmap_cluster.state.changes import Change, Changes
-from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.machine import Change, Changes, Machine
 from wgmap_cluster.state.rows import (
     TABLES,
     Audit,
@@ -43,8 +42,9 @@ def test_each_command_is_read_alone_or_several_together() -> None:
     assert read(changes, -1) is None
 
 
-def test_the_oldest_go_and_who_needs_them_is_notified() -> None:
-    changes = Changes(most=3)
+def test_the_oldest_go_and_who_needs_them_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wgmap_cluster.state.machine.MOST_ROWS", 3)
+    changes = Changes()
     for index in range(1, 6):
         changes.add(index, (ROWS[index],))
     assert read(changes, 1) is None

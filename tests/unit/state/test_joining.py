@@ -11,9 +11,12 @@ from msgspec.structs import replace
 from support.founded import ORIGIN, Driver, address_of, enrol, key, prefix, register
 from wgmap_cluster.state import joining
 from wgmap_cluster.state.commands import (
+    Done,
     Expire,
     Invite,
     Join,
+    Reason,
+    Refused,
     Revoke,
     SetInstance,
     SetPeer,
@@ -21,7 +24,6 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.results import Done, Reason, Refused
 from wgmap_cluster.state.rows import Peer
 
 

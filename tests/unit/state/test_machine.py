@@ -24,6 +24,7 @@ from wgmap_cluster.state.commands import (
     Expire,
     NewPeer,
     Offer,
+    Reason,
     Register,
     RemoveServer,
     Revoke,
@@ -32,8 +33,7 @@ from wgmap_cluster.state.commands import (
     SetServer,
 )
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.registration import standing
-from wgmap_cluster.state.results import Reason, Taken
+from wgmap_cluster.state.registration import Taken, standing
 
 
 @pytest.fixture

@@ -12,6 +12,8 @@ from wgmap_cluster.state.commands import (
     Enrol,
     Expire,
     NewPeer,
+    Reason,
+    Refused,
     RestoreBegin,
     RestoreEnd,
     RestoreRows,
@@ -20,7 +22,6 @@ from wgmap_cluster.state.commands import (
     SetPeer,
 )
 from wgmap_cluster.state.registration import standing
-from wgmap_cluster.state.results import Reason, Refused
 from wgmap_cluster.state.rows import (
     Cluster,
     Gone,

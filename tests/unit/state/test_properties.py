@@ -33,8 +33,10 @@ from wgmap_cluster.state.commands import (
     VERSION,
     Command,
     CommandError,
+    Done,
     Enrol,
     Expire,
+    Refused,
     RemoveServer,
     RestoreBegin,
     RestoreEnd,
@@ -50,10 +52,19 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.registration import standing
-from wgmap_cluster.state.results import Done, Refused
-from wgmap_cluster.state.rows import Cluster, Instance, Mapping, Past, Peer, Row, pack, unpack
+from wgmap_cluster.state.rows import (
+    Cluster,
+    Instance,
+    Mapping,
+    Past,
+    Peer,
+    Row,
+    is_newer,
+    next_version,
+    pack,
+    unpack,
+)
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state.versions import is_newer, next_version
 
 PEERS = st.integers(1, 4)
 PREFIXES = ("10.66.0.0/16", "10.66.1.0/24", "10.66.1.7/32", "10.66.2.0/24", "fd66::1/128")
