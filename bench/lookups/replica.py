@@ -10,8 +10,16 @@ from typing import TypeAlias
 from wgmap import unixsocket
 from wgmap.clock import now
 from wgmap_cluster.state.rows import Row
-from wgmap_cluster.stream.link import MOST_BYTES, SOCKET_NAME, TO_REPLICA, Link
-from wgmap_cluster.stream.messages import Frame, Lease, ToFollower, ToReplica
+from wgmap_cluster.stream.messages import (
+    MOST_BYTES,
+    SOCKET_NAME,
+    TO_REPLICA,
+    Frame,
+    Lease,
+    Link,
+    ToFollower,
+    ToReplica,
+)
 
 Responder: TypeAlias = Link[ToFollower, ToReplica]
 _CHUNK = 500  # rows of a frame

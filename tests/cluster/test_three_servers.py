@@ -19,7 +19,7 @@ from wgmap_cluster.raft.interface import Outcome
 from wgmap_cluster.raft.log import RaftLog
 from wgmap_cluster.state.commands import Origin, encode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.notes import ServerNote
+from wgmap_cluster.stream.calls import ServerNote
 
 WHO = Origin("ms1", "root", "now")
 

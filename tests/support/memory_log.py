@@ -11,7 +11,7 @@ from wgmap_cluster.raft.interface import (
     Role,
     StateMachine,
 )
-from wgmap_cluster.stream.notes import ServerNote
+from wgmap_cluster.stream.calls import ServerNote
 
 
 class ClusterLog(MemoryLog):

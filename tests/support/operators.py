@@ -19,7 +19,7 @@ from wgmap_cluster.cli.main import main
 from wgmap_cluster.raft.interface import Role
 from wgmap_cluster.state.commands import Command, encode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.notes import ServerNote
+from wgmap_cluster.stream.calls import ServerNote
 from wgmap_cluster.supervisor import keys
 
 STALENESS_S = 0.2

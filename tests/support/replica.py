@@ -13,7 +13,6 @@ from wgmap.lisp.messages import Eid, Locator, MapRegister, Record
 from wgmap_cluster.state.commands import Offer, Register
 from wgmap_cluster.state.rows import Locator as Row
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.link import Link, connect
 from wgmap_cluster.stream.messages import (
     Attach,
     Barrier,
@@ -23,10 +22,12 @@ from wgmap_cluster.stream.messages import (
     Frame,
     Known,
     Lease,
+    Link,
     PeerQuery,
     Propose,
     ToFollower,
     ToReplica,
+    connect,
 )
 
 M = TypeVar("M")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from support.eventually import TIMEOUT_S
 from support.replica import Client
-from wgmap_cluster.stream.link import SOCKET_NAME
+from wgmap_cluster.stream.messages import SOCKET_NAME
 
 CONFIG = """
 [server]

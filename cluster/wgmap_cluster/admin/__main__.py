@@ -20,7 +20,7 @@ from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.admin.server import AdminServer
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.stream.link import SOCKET_NAME
+from wgmap_cluster.stream.messages import SOCKET_NAME
 from wgmap_cluster.supervisor import life
 
 NICE = 5  # agents and the log come first

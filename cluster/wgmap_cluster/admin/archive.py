@@ -28,7 +28,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Row, pack
-from wgmap_cluster.stream.proposing import NotReadByAllError
+from wgmap_cluster.stream.calls import NotReadByAllError
 from wgmap_cluster.supervisor import keys
 
 MAX_BACKUPS = 2  # at one time: each holds a copy of the tables while its reader is slow

@@ -68,6 +68,7 @@ from wgmap_cluster.admin.views import (
 )
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.raft.interface import LogStatus, OperatorsLog, Outcome
+from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.cluster import tag
 from wgmap_cluster.state.commands import (
     Command,
@@ -83,10 +84,8 @@ from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.peers import peer_limit
 from wgmap_cluster.state.registration import instance_limit, standing
 from wgmap_cluster.state.rows import Instance, Peer
-from wgmap_cluster.stream import clones
+from wgmap_cluster.stream.calls import Proposer, ServerNote
 from wgmap_cluster.stream.messages import CountersView, no_counters
-from wgmap_cluster.stream.notes import ServerNote
-from wgmap_cluster.stream.proposing import Proposer
 
 MAX_REVOCATIONS = 1000  # in one answer
 RevocationLimit: TypeAlias = Annotated[int, Field(ge=1, le=MAX_REVOCATIONS)]
@@ -200,7 +199,7 @@ class Operations:
             "limit": peer_limit(peer),
             "revision": peer.revision,
             "revocation": next(revocations, None),
-            "cloned": clones.noted(state).get(name),
+            "cloned": clones(state).get(name),
             "mappings": [mapping_view(row, state) for row in standing(state, peer.number)],
         }
 
@@ -384,7 +383,7 @@ class Operations:
         log, state, notes = self._log.status(), self._machine.state, self._notes()
         servers = [self._server(name, note, log) for name, note in notes.items()]
         restoring = bool(state.cluster.restoring)
-        return Cluster(log.leader, servers, notes, restoring, clones.noted(state))
+        return Cluster(log.leader, servers, notes, restoring, clones(state))
 
     def _notes(self) -> dict[str, ServerNote | None]:
         """Return the last note of each server; None: there is none."""

@@ -14,7 +14,7 @@ from wgmap_cluster.admin.health import disk_problem
 from wgmap_cluster.raft.interface import LogError, LogStatus, Member, Proposal, RefusedError
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Copy
-from wgmap_cluster.stream.link import Link, connect
+from wgmap_cluster.stream.calls import ServerNote, free_bytes
 from wgmap_cluster.stream.messages import (
     CALLS,
     Attach,
@@ -23,12 +23,13 @@ from wgmap_cluster.stream.messages import (
     Frame,
     Glance,
     Lease,
+    Link,
     Returned,
     ToFollower,
     ToReplica,
+    connect,
     no_counters,
 )
-from wgmap_cluster.stream.notes import ServerNote, free_bytes
 
 MORE_S = 2.0  # for an answer, beyond the deadline of what is asked
 LOST = "this server's replica did not confirm {}: check on another server"

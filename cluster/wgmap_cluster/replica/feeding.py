@@ -9,6 +9,7 @@ changes, so whatever was true here is true of its tables.
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
+from ipaddress import ip_address
 from itertools import chain, count
 from pathlib import Path
 from typing import Annotated
@@ -20,13 +21,16 @@ from wgmap.clock import now
 from wgmap.log import Log
 from wgmap.streams import StreamServer
 from wgmap_cluster.raft.interface import LogError, Outcome, RefusedError, ReplicatedLog
-from wgmap_cluster.state.commands import Join, Refused
+from wgmap_cluster.state.audit import CLONED, clones
+from wgmap_cluster.state.commands import Join, Note, Refused
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.registration import standing
 from wgmap_cluster.state.rows import TABLES, Audit, Past, about
-from wgmap_cluster.stream import clones
-from wgmap_cluster.stream.link import MOST_BYTES, TO_REPLICA, Link
+from wgmap_cluster.stream.calls import NotReadByAllError, Proposer
 from wgmap_cluster.stream.messages import (
     CALLS,
+    MOST_BYTES,
+    TO_REPLICA,
     Attach,
     Barrier,
     BarrierDone,
@@ -38,6 +42,7 @@ from wgmap_cluster.stream.messages import (
     Glance,
     Known,
     Lease,
+    Link,
     PeerQuery,
     Propose,
     ResponderNote,
@@ -45,7 +50,6 @@ from wgmap_cluster.stream.messages import (
     ToFollower,
     ToReplica,
 )
-from wgmap_cluster.stream.proposing import NotReadByAllError, Proposer
 
 # What a responder answers from.
 FED = tuple(kind for kind in TABLES if kind not in {Audit, Past})
@@ -55,6 +59,7 @@ MAX_WAITING = 10_000  # messages behind the changes; more are left out
 BARRIER_S = 1.0
 ANSWER_S = 0.5  # of a responder to an operator's request
 NOTES_S = 3.0  # without a note: a responder that is stopped or hangs
+CLONED_AGAIN_S = 600.0  # between two notes of one peer
 _WANTED = msgspec.msgpack.Decoder(tuple[int, int, Annotated[int, msgspec.Meta(ge=0)]])
 _LOG = Log("replica.feed")
 
@@ -193,8 +198,7 @@ class Session:
             case Call():
                 tasks.create_task(self._call(message))
             case Cloned():
-                noted = clones.note(self._machine.state, self._feeder.proposer, message)
-                tasks.create_task(noted)
+                tasks.create_task(self._note_clone(message))
             case Barrier(number):
                 tasks.create_task(self._confirm(number))
             case Known(number, contacts):
@@ -244,6 +248,20 @@ class Session:
             returned = Returned(asked.number, refused=str(error), ends=ends)
         self.look()  # members and leader are not in the stream, and the call may have changed them
         self.send(returned)
+
+    async def _note_clone(self, cloned: Cloned) -> None:
+        """Note what an agent reports, with the addresses of both hosts if they are known.
+
+        Servers that hear of it in the same moment may each do so.
+        """
+        state, proposer = self._machine.state, self._feeder.proposer
+        peer = state.peers.get(cloned.peer)  # none: this log is being read still
+        if peer is None or peer.name in clones(state, CLONED_AGAIN_S):
+            return
+        stored = [at.address for one in standing(state, peer.number)[:1] for at in one.locators[:1]]
+        hosts = (str(ip_address(at)) for at in (cloned.address, *stored) if at)
+        detail = f"two hosts have its keys: {' and '.join(dict.fromkeys(hosts))}"
+        await proposer.propose(Note(CLONED, peer.name, detail, proposer.origin()))
 
     async def _confirm(self, number: int) -> None:
         """Answer once the log has confirmed that all that was committed is applied here."""

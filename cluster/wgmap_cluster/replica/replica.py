@@ -23,10 +23,8 @@ from wgmap_cluster.replica.feeding import Feeder
 from wgmap_cluster.state.commands import Command, Refused, SetServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.stream.link import SOCKET_NAME
-from wgmap_cluster.stream.messages import CountersView, Glance
-from wgmap_cluster.stream.notes import ServerNote, free_bytes
-from wgmap_cluster.stream.proposing import NotReadByAllError, Proposer
+from wgmap_cluster.stream.calls import NotReadByAllError, Proposer, ServerNote, free_bytes
+from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, Glance
 
 BOOTSTRAP_RETRY_S = 0.3
 PUBLISH_S = 0.1

@@ -15,8 +15,7 @@ from wgmap_cluster.interfaces.outer import RECENT_S, Unprotected
 from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
 from wgmap_cluster.responder.backlog import Backlog, is_lookup
 from wgmap_cluster.responder.service import Service
-from wgmap_cluster.stream.link import SOCKET_NAME, Link, connect
-from wgmap_cluster.stream.messages import ToFollower, ToReplica
+from wgmap_cluster.stream.messages import SOCKET_NAME, Link, ToFollower, ToReplica, connect
 from wgmap_cluster.supervisor import life
 
 LONGEST_SLEEP_S = 0.05  # the first pause before a notification is repeated

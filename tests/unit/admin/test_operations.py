@@ -19,7 +19,7 @@ from wgmap_cluster.raft.interface import LogStatus, Proposal, Role
 from wgmap_cluster.state.commands import Origin, RestoreBegin, RestoreRows
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Mapping, Revocation, pack
-from wgmap_cluster.stream.notes import ServerNote
+from wgmap_cluster.stream.calls import ServerNote
 
 WALL = "2026-11-22T18:00:00+00:00"
 ORIGIN = Origin("ms1", "root", WALL)

@@ -31,8 +31,7 @@ from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Instance
-from wgmap_cluster.stream.link import SOCKET_NAME
-from wgmap_cluster.stream.messages import Frame, ResponderNote
+from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
 
 CONFIG = """
 [server]

@@ -18,23 +18,23 @@ from wgmap.clock import now
 from wgmap_cluster.raft.interface import LogStatus, Member, Role
 from wgmap_cluster.replica import feeding
 from wgmap_cluster.replica.feeding import FED, Feeder
-from wgmap_cluster.state import commands
+from wgmap_cluster.state import audit, commands
 from wgmap_cluster.state.commands import Command, Reason, Register, Revoke, SetPeer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import TABLES
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream import clones
-from wgmap_cluster.stream.link import SOCKET_NAME, connect
+from wgmap_cluster.stream.calls import ATTEMPTS, Proposer
 from wgmap_cluster.stream.messages import (
+    SOCKET_NAME,
     Attach,
     Cloned,
     Contact,
     Ended,
     Frame,
     Glance,
+    connect,
     no_counters,
 )
-from wgmap_cluster.stream.proposing import ATTEMPTS, Proposer
 
 PREFIX = "10.66.1.0/24"
 
@@ -150,11 +150,11 @@ async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: 
         await bench.do(commands.Expire(clock))
         client.link.send(Cloned(1, ipaddress.ip_address("192.0.2.11").packed))
         await client.barrier(number)  # the clock is stopped until it has arrived
-        await eventually(lambda: "a1" in clones.noted(state, clones.AGAIN_S))
+        await eventually(lambda: "a1" in audit.clones(state, feeding.CLONED_AGAIN_S))
     assert clocks() == [1.0, 602.0]
-    assert clones.noted(state) == {"a1": "two hosts have its keys: 192.0.2.11 and 192.0.2.13"}
-    await bench.do(commands.Expire(602.0 + clones.SHOWN_S))
-    assert not clones.noted(state)
+    assert audit.clones(state) == {"a1": "two hosts have its keys: 192.0.2.11 and 192.0.2.13"}
+    await bench.do(commands.Expire(602.0 + audit.SHOWN_S))
+    assert not audit.clones(state)
 
 
 # What responders follow.

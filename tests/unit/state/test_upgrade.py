@@ -10,8 +10,7 @@ from wgmap_cluster.raft.interface import CannotApplyError, Member, MemberStatus
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.notes import ServerNote
-from wgmap_cluster.stream.proposing import require_all_read
+from wgmap_cluster.stream.calls import ServerNote, require_all_read
 
 _TOO_NEW = f"version {commands.VERSION + 1}; this server reads up to {commands.VERSION}: start the"
 NEW = bytes((commands.VERSION + 1,)) + b"what a later version means by it"

@@ -9,15 +9,19 @@ import pytest_asyncio
 from lookups.replica import Responder, listening
 
 from wgmap_cluster.state.rows import Instance
-from wgmap_cluster.stream.link import LONGEST, MOST_BYTES, SOCKET_NAME, Link, connect
 from wgmap_cluster.stream.messages import (
+    LONGEST,
+    MOST_BYTES,
+    SOCKET_NAME,
     Attach,
     BarrierDone,
     Frame,
     Lease,
+    Link,
     ResponderNote,
     ToFollower,
     ToReplica,
+    connect,
 )
 
 NOTE = ResponderNote({"n" * 60_000: 1})
