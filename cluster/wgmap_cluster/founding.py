@@ -6,14 +6,14 @@ from wgmap_cluster.state.commands import Bootstrap, Origin
 from wgmap_cluster.state.rows import Server
 
 
-def bootstrap_command(config: ServerConfig, cluster_id: bytes, wall: str) -> Bootstrap:
+def bootstrap_command(config: ServerConfig, cluster_id: bytes, origin: Origin) -> Bootstrap:
     """Build the command that every server of the first set may propose; one takes effect."""
     return Bootstrap(
         cluster_id=cluster_id,
         control_prefix=prefix_to_bytes(config.control.prefix),
         overlay=tuple(prefix_to_bytes(each) for each in config.overlay.prefixes),
         servers=tuple(server_row(config, each) for each in config.bootstrap.server),
-        origin=Origin(config.server.name, "bootstrap", wall),
+        origin=origin,
     )
 
 

@@ -153,7 +153,6 @@ class MeshPeers:
         self._has_moved = False
         self._wake = asyncio.Event()
         self.plan = MeshPlan(spec.key.public)
-        self.moved = self.plan.moved
 
     async def run(self) -> None:
         """Keep the mesh until cancelled."""

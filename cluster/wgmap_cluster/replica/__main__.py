@@ -9,22 +9,30 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from wgmap import log
 from wgmap.addresses import Endpoint
 from wgmap.config import load
 from wgmap.errors import ExitCode, WgmapError, first_of
+from wgmap.net.netlink import Network
 from wgmap.signals import ending
+from wgmap.wg import probe
+from wgmap.wg.device import Device
 from wgmap_cluster.config import RAFT_PORT, ServerConfig
+from wgmap_cluster.founding import server_row
+from wgmap_cluster.interfaces.control import ControlPeers
+from wgmap_cluster.interfaces.mesh import MeshPeers
+from wgmap_cluster.interfaces.setup import ensure, mesh_tunnel, open_interface, relay_key
 from wgmap_cluster.raft.interface import LogError, Member, TemporaryError
 from wgmap_cluster.raft.log import RaftLog
-from wgmap_cluster.replica import tunnels
 from wgmap_cluster.replica.identity import ClusterIdentity
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state.machine import Machine, SnapshotError
 from wgmap_cluster.supervisor import life
 
+ENDPOINTS = "control-endpoints"  # in the state directory: where agents were, for after a reboot
 Expected = (LogError, SnapshotError, WgmapError)
 
 
@@ -58,13 +66,33 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
         errors.append(error)
         task.cancel()
 
-    machine = Machine()
+    machine, directory = Machine(), config.server.state_dir
     with ending(task.cancel):
-        async with tunnels.opened(config, machine) as (control, mesh):
-            identity = ClusterIdentity(machine, config.server.state_dir)
+        async with Network() as network:
+            control = None
+            if not config.control.insecure_listen:
+                opening = partial(open_interface, config.control.interface)
+                control = ControlPeers(opening, machine, directory / ENDPOINTS, relay_key(config))
+            mesh = await _open_mesh(config, machine, network)
+            identity = ClusterIdentity(machine, directory)
             raft = open_log(config, machine, identity, on_fatal)
-            replica = Replica(config, machine, raft, control, mesh.moved if mesh else tuple)
+            replica = Replica(config, machine, raft, control, mesh.plan.moved if mesh else tuple)
             await replica.run(identity.run, life.beat, *([mesh.run] if mesh else []))
+
+
+async def _open_mesh(config: ServerConfig, machine: Machine, network: Network) -> MeshPeers | None:
+    """Return what keeps the peers of the mesh, once its interface is there; raises WgmapError."""
+    spec = mesh_tunnel(config)
+    if spec is None:
+        return None
+
+    async def open_device() -> Device:
+        return await ensure(await probe.choose(), network, spec)
+
+    await (await open_device()).close()  # the log binds its port to it
+    mesh = MeshPeers(spec, network, open_device, machine)
+    mesh.plan.update({one.name: server_row(config, one) for one in config.bootstrap.server})
+    return mesh
 
 
 def open_log(

@@ -90,17 +90,7 @@ class Replica:
 
     async def run(self, *others: Part) -> None:
         """Open the log and serve, with ``others`` as well; raises LogError, groups."""
-        await self.log.start()
-        try:
-            _LOG.info("replica running", server=self._config.server.name, index=self.machine.index)
-            async with asyncio.TaskGroup() as group:
-                for part in (*self._parts(), *others):
-                    group.create_task(part())
-        finally:
-            await self.log.stop()
-
-    def _parts(self) -> list[Part]:
-        return [
+        parts: list[Part] = [
             partial(garbage.collect, whole_every=WHOLE_EVERY),
             partial(self.feeder.serve, self._config.server.state_dir / SOCKET_NAME),
             self._keep_lease,
@@ -110,6 +100,14 @@ class Replica:
             self._keep_tunnels,
             self._keep_clock,
         ]
+        await self.log.start()
+        try:
+            _LOG.info("replica running", server=self._config.server.name, index=self.machine.index)
+            async with asyncio.TaskGroup() as group:
+                for part in (*parts, *others):
+                    group.create_task(part())
+        finally:
+            await self.log.stop()
 
     async def _keep_lease(self) -> None:
         """Keep this server's answers authoritative, without comparing the clocks of two machines.
@@ -142,8 +140,8 @@ class Replica:
         cluster_id = os.urandom(16)
         while not self.machine.state.cluster.id:
             if await self.log.read_barrier() is not None and not self.machine.state.cluster.id:
-                wall = datetime.now(UTC).isoformat(timespec="seconds")
-                await self._propose(bootstrap_command(self._config, cluster_id, wall))
+                origin = self._proposer.origin("bootstrap")
+                await self._propose(bootstrap_command(self._config, cluster_id, origin))
             await asyncio.sleep(BOOTSTRAP_RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311
         state = self.machine.state
         _LOG.info(
