@@ -24,7 +24,13 @@ from wgmap_cluster.config import RAFT_PORT, ServerConfig
 from wgmap_cluster.founding import server_row
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPeers
-from wgmap_cluster.interfaces.setup import ensure, mesh_tunnel, open_interface, relay_key
+from wgmap_cluster.interfaces.setup import (
+    TunnelSpec,
+    ensure,
+    mesh_tunnel,
+    open_interface,
+    relay_key,
+)
 from wgmap_cluster.raft.interface import LogError, Member, TemporaryError
 from wgmap_cluster.raft.log import RaftLog
 from wgmap_cluster.replica.identity import ClusterIdentity
@@ -68,23 +74,23 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
 
     machine, directory = Machine(), config.server.state_dir
     with ending(task.cancel):
+        spec = mesh_tunnel(config)
         async with Network() as network:
             control = None
             if not config.control.insecure_listen:
                 opening = partial(open_interface, config.control.interface)
                 control = ControlPeers(opening, machine, directory / ENDPOINTS, relay_key(config))
-            mesh = await _open_mesh(config, machine, network)
+            mesh = await _open_mesh(config, spec, network, machine) if spec else None
             identity = ClusterIdentity(machine, directory)
             raft = open_log(config, machine, identity, on_fatal)
             replica = Replica(config, machine, raft, control, mesh.plan.moved if mesh else tuple)
             await replica.run(identity.run, life.beat, *([mesh.run] if mesh else []))
 
 
-async def _open_mesh(config: ServerConfig, machine: Machine, network: Network) -> MeshPeers | None:
+async def _open_mesh(
+    config: ServerConfig, spec: TunnelSpec, network: Network, machine: Machine
+) -> MeshPeers:
     """Return what keeps the peers of the mesh, once its interface is there; raises WgmapError."""
-    spec = mesh_tunnel(config)
-    if spec is None:
-        return None
 
     async def open_device() -> Device:
         return await ensure(await probe.choose(), network, spec)

@@ -5,17 +5,9 @@ from hashlib import sha256
 
 import msgspec
 
+from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
-from wgmap_cluster.state.commands import (
-    MAX_SERVERS,
-    Applied,
-    Bootstrap,
-    Reason,
-    RefusedError,
-    RemoveServer,
-    SetInstance,
-    SetServer,
-)
+from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
 from wgmap_cluster.state.prefixes import problem, text
 from wgmap_cluster.state.rows import Cluster, Instance, Server, gone
 from wgmap_cluster.state.state import State
@@ -24,7 +16,7 @@ MAX_INSTANCES = 4096  # with values of their own
 _TAG_BYTES = 6  # what a JavaScript number holds whole
 
 
-def bootstrap(state: State, command: Bootstrap) -> Applied:
+def bootstrap(state: State, command: commands.Bootstrap) -> Applied:
     """Found the cluster."""
     if state.cluster.id:
         raise RefusedError(Reason.NOT_EMPTY)
@@ -38,7 +30,7 @@ def bootstrap(state: State, command: Bootstrap) -> Applied:
     return Applied((*command.servers, *noted))
 
 
-def set_server(state: State, command: SetServer) -> Applied:
+def set_server(state: State, command: commands.SetServer) -> Applied:
     """Add a server or change its keys and addresses."""
     new = command.server
     if state.servers.get(new.name) == new:
@@ -54,7 +46,7 @@ def set_server(state: State, command: SetServer) -> Applied:
     return Applied((new, *noted))
 
 
-def remove_server(state: State, command: RemoveServer) -> Applied:
+def remove_server(state: State, command: commands.RemoveServer) -> Applied:
     """Take a server out of the set."""
     if command.name not in state.servers:
         raise RefusedError(Reason.UNKNOWN_SERVER, command.name)
@@ -81,7 +73,7 @@ def tag(row: Instance) -> int:
     return int.from_bytes(digest[:_TAG_BYTES])
 
 
-def set_instance(state: State, command: SetInstance) -> Applied:
+def set_instance(state: State, command: commands.SetInstance) -> Applied:
     """Set the values of an instance; one that has only defaults needs no row."""
     number, default = command.instance, Instance(command.instance)
     old = state.instances.get(number, default)

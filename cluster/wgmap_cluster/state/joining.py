@@ -4,19 +4,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import peers
+from wgmap_cluster.state import commands, peers
 from wgmap_cluster.state.audit import record
-from wgmap_cluster.state.commands import (
-    Applied,
-    Enrol,
-    Invite,
-    Join,
-    NewPeer,
-    Reason,
-    RefusedError,
-    SetPeer,
-    Withdraw,
-)
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.prefixes import nth_host
 from wgmap_cluster.state.rows import Allocation, Gone, Invitation, Peer, Place, Prefixes, gone
 from wgmap_cluster.state.state import State
@@ -28,7 +18,7 @@ SEARCHED = 1 << 18  # addresses, or wider prefixes, that are tried to find a fre
 TRUSTED = frozenset({"gateway", "isatap", "localhost", "wpad"})
 
 
-def invite(state: State, command: Invite) -> Applied:
+def invite(state: State, command: commands.Invite) -> Applied:
     """Make an invitation; those that are over make room."""
     name, present = command.name, state.peer(command.name)
     if command.replaces and present is None:
@@ -61,7 +51,7 @@ def invite(state: State, command: Invite) -> Applied:
     return Applied((*_room(state, len(row.keys)), row, *record(state, command.origin, entry)))
 
 
-def withdraw(state: State, command: Withdraw) -> Applied:
+def withdraw(state: State, command: commands.Withdraw) -> Applied:
     """End an invitation."""
     row = state.invitations.get(command.invitation)
     if row is None:
@@ -102,7 +92,7 @@ def _room(state: State, wanted: int) -> Iterator[Gone]:
     raise RefusedError(Reason.INVITATIONS, advice)
 
 
-def join(state: State, command: Join) -> Applied:
+def join(state: State, command: commands.Join) -> Applied:
     """Enrol a host. One that is enrolled is so already: no use is counted, whatever it joins by."""
     row = state.invitations.get(command.invitation)
     if row is None:
@@ -119,7 +109,7 @@ def join(state: State, command: Join) -> Applied:
     allocated: tuple[Allocation, ...] = ()
     if row.replaces:
         name = state.peers[row.replaces].name  # another peer may have its former name by now
-        change = SetPeer(name, command.origin, control_key=command.control_key)
+        change = commands.SetPeer(name, command.origin, control_key=command.control_key)
         enrolled = peers.set_peer(state, change)
     else:
         prefixes, number = row.prefixes, 1
@@ -127,8 +117,8 @@ def join(state: State, command: Join) -> Applied:
             prefixes, number = _next_free(state, row.instance)
             allocated = (Allocation(row.instance, number),)
         name = _name(state, name, command.host, number)
-        peer = NewPeer(name, row.instance, prefixes, command.control_key)
-        enrolled = peers.enrol(state, Enrol((peer,), command.origin))
+        peer = commands.NewPeer(name, row.instance, prefixes, command.control_key)
+        enrolled = peers.enrol(state, commands.Enrol((peer,), command.origin))
     used = replace(row, joined=row.joined + 1, last=name)
     return Applied((*enrolled.rows, *allocated, used))
 

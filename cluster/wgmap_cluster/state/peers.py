@@ -9,17 +9,9 @@ from itertools import chain
 
 from msgspec.structs import replace
 
+from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
-from wgmap_cluster.state.commands import (
-    MAX_PREFIXES,
-    Applied,
-    Enrol,
-    NewPeer,
-    Reason,
-    RefusedError,
-    Revoke,
-    SetPeer,
-)
+from wgmap_cluster.state.commands import MAX_PREFIXES, Applied, Reason, RefusedError
 from wgmap_cluster.state.prefixes import covers, problem, text
 from wgmap_cluster.state.rows import Mapping, Past, Peer, Place, Revocation, Row, gone, newest
 from wgmap_cluster.state.state import State
@@ -30,7 +22,7 @@ def peer_limit(peer: Peer) -> int:
     return peer.limit or MAX_PREFIXES
 
 
-def enrol(state: State, command: Enrol) -> Applied:
+def enrol(state: State, command: commands.Enrol) -> Applied:
     """Let all of these peers in, or none; the refusal says which of them is the first at fault."""
     rows: list[Row] = []
     entries, seen, number = [], set[object](), state.cluster.last_peer
@@ -57,7 +49,7 @@ def enrol(state: State, command: Enrol) -> Applied:
     return Applied((*withdraw(state, lost.values()), *rows, *noted), len(rows))
 
 
-def _new(state: State, asked: NewPeer, number: int) -> Peer:
+def _new(state: State, asked: commands.NewPeer, number: int) -> Peer:
     """Return the row of a peer that may be enrolled, or the one that is there already."""
     if bool(asked.control_key) == bool(asked.control_address):
         raise RefusedError(Reason.INVALID, "either a control key or a control address")
@@ -96,7 +88,7 @@ def check_apart(peer: Peer, seen: set[object]) -> None:
     seen.update(wanted)
 
 
-def set_peer(state: State, command: SetPeer) -> Applied:
+def set_peer(state: State, command: commands.SetPeer) -> Applied:
     """Change what a peer may register, from where, its control key, its limit or its name."""
     old = state.peer(command.name)
     if old is None or old.revoked:
@@ -161,7 +153,7 @@ def _check_prefixes(state: State, peer: Peer) -> None:
             raise RefusedError(Reason.PREFIX_TAKEN, detail)
 
 
-def revoke(state: State, command: Revoke) -> Applied:
+def revoke(state: State, command: commands.Revoke) -> Applied:
     """Shut a peer out; agents learn the number of the revocation."""
     peer = state.peer(command.name)
     if peer is None:
@@ -220,12 +212,12 @@ def _displaced_by(state: State, peer: Peer) -> list[Mapping]:
     return [one for one in held if _will_own(state, peer, one)]
 
 
-def _check_revision(command: SetPeer | Revoke, peer: Peer) -> None:
+def _check_revision(command: commands.SetPeer | commands.Revoke, peer: Peer) -> None:
     if command.if_match not in {None, peer.revision}:
         raise RefusedError(Reason.CHANGED, f"{peer.name} is at revision {peer.revision}")
 
 
-def _changed(state: State, command: SetPeer, old: Peer) -> Peer:
+def _changed(state: State, command: commands.SetPeer, old: Peer) -> Peer:
     fields = "prefixes", "allowed_endpoints", "control_key", "lisp_key", "lisp_auth", "limit"
     asked = {name: getattr(command, name) for name in fields}
     changed = {name: value for name, value in asked.items() if value is not None}

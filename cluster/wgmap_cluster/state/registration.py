@@ -4,15 +4,8 @@ from enum import StrEnum
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state.commands import (
-    Applied,
-    Expire,
-    Offer,
-    Reason,
-    RefusedError,
-    Register,
-    Seen,
-)
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.joining import forgotten
 from wgmap_cluster.state.peers import peer_limit, withdraw
 from wgmap_cluster.state.prefixes import text
@@ -42,7 +35,7 @@ def instance_limit(state: State, instance: int) -> int:
     return (row.max_mappings if row else 0) or INSTANCE_MAPPINGS
 
 
-def find_peer(state: State, command: Register) -> Peer:
+def find_peer(state: State, command: commands.Register) -> Peer:
     """Return the peer that registers; raises RefusedError where it may not do so.
 
     A prefix belongs to the peer with the longest enrolled prefix over it, a data key to the one
@@ -70,7 +63,7 @@ def find_peer(state: State, command: Register) -> Peer:
     return peer
 
 
-def classify(state: State, peer: Peer, command: Register) -> Taken:
+def classify(state: State, peer: Peer, command: commands.Register) -> Taken:
     """Tell by its nonce what a registration means.
 
     Nonces of plain LISP clients (those with a LISP key) are not in order: theirs take effect in the
@@ -86,7 +79,7 @@ def classify(state: State, peer: Peer, command: Register) -> Taken:
     return Taken.APPLIED if command.nonce > last.nonce else Taken.OUTDATED
 
 
-def is_in_force(state: State, peer: Peer, command: Register) -> bool:
+def is_in_force(state: State, peer: Peer, command: commands.Register) -> bool:
     """Say whether all that a registration would set is so already (nothing has expired)."""
     changes, _ = _set_mappings(state, peer, command)
     return not changes
@@ -98,7 +91,7 @@ def standing(state: State, peer: int) -> tuple[Mapping, ...]:
     return tuple(held[place] for place in sorted(held))
 
 
-def register(state: State, command: Register) -> Applied:
+def register(state: State, command: commands.Register) -> Applied:
     """Register: replace the peer's mappings by what it offers."""
     peer = find_peer(state, command)
     last = state.registrations.get(peer.number)
@@ -119,7 +112,7 @@ def register(state: State, command: Register) -> Applied:
     return Applied(tuple(rows))
 
 
-def seen(state: State, command: Seen) -> Applied:
+def seen(state: State, command: commands.Seen) -> Applied:
     """Note that these peers repeated their register."""
     clock = state.cluster.clock
     known = (state.registrations.get(one) for one in dict.fromkeys(command.peers))
@@ -127,7 +120,7 @@ def seen(state: State, command: Seen) -> Applied:
     return Applied(tuple(rows), len(rows))
 
 
-def expire(state: State, command: Expire) -> Applied:
+def expire(state: State, command: commands.Expire) -> Applied:
     """Set the clock; remove old invitations, and the mappings of peers whose grace is over.
 
     A peer that was seen meanwhile keeps them.
@@ -144,7 +137,7 @@ def expire(state: State, command: Expire) -> Applied:
 
 
 def _set_mappings(
-    state: State, peer: Peer, command: Register
+    state: State, peer: Peer, command: commands.Register
 ) -> tuple[list[Row], dict[Place, Mapping]]:
     """Return the changes to the peer's mappings, and the mappings afterwards."""
     mappings = dict(state.held.get(peer.number, {}))
@@ -162,7 +155,7 @@ def _set_mappings(
     return rows, mappings
 
 
-def _next(state: State, peer: Peer, place: Place, key: bytes, offer: Offer) -> Mapping:
+def _next(state: State, peer: Peer, place: Place, key: bytes, offer: commands.Offer) -> Mapping:
     """Return the mapping that an offer makes: the present one, or one of the next version."""
     present = state.mappings.get(place)
     version = present.version if present else state.last_version(place)

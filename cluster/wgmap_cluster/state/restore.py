@@ -9,17 +9,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import peers
+from wgmap_cluster.state import commands, peers
 from wgmap_cluster.state.audit import record
-from wgmap_cluster.state.commands import (
-    Applied,
-    Reason,
-    RefusedError,
-    RestoreBegin,
-    RestoreEnd,
-    RestoreRows,
-    check,
-)
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError, check
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import (
     Allocation,
@@ -44,7 +36,7 @@ MAX_FRESH_AUDIT = 1000  # audit rows that an empty cluster may have; they give w
 RESTORED = ("overlay", "last_peer", "last_revocation", "last_audit", "version_floor")
 
 
-def begin(state: State, command: RestoreBegin) -> Applied:
+def begin(state: State, command: commands.RestoreBegin) -> Applied:
     """Begin, or say how many pieces of the same backup are in already."""
     cluster = state.cluster
     if cluster.restoring == command.digest:
@@ -67,7 +59,7 @@ def begin(state: State, command: RestoreBegin) -> Applied:
     return Applied((*map(gone, state.audit.values()), begun), 0)
 
 
-def rows(state: State, command: RestoreRows) -> Applied:
+def rows(state: State, command: commands.RestoreRows) -> Applied:
     """Put one piece in."""
     cluster = state.cluster
     if cluster.restored_from == command.digest:  # somebody else was faster
@@ -88,7 +80,7 @@ def rows(state: State, command: RestoreRows) -> Applied:
     return Applied((*changed, cluster), command.number)
 
 
-def end(state: State, command: RestoreEnd) -> Applied:
+def end(state: State, command: commands.RestoreEnd) -> Applied:
     """End: from here on this is a cluster like any other."""
     cluster = state.cluster
     if cluster.restored_from == command.digest:
