@@ -124,9 +124,9 @@ def failover(processes: list[Process], runs: int) -> list[float]:
 def fill(directories: list[Path], members: list[list[str]], entries: int) -> None:
     """Write a state of so many entries, as a snapshot with an empty log behind it."""
     from support.raftlog import ListMachine  # noqa: PLC0415
+    from wgmap_cluster.raft.directory import SNAPSHOT_NAME, WAL_NAME  # noqa: PLC0415
     from wgmap_cluster.raft.disk import Disk  # noqa: PLC0415
     from wgmap_cluster.raft.interface import Member  # noqa: PLC0415
-    from wgmap_cluster.raft.node import SNAPSHOT_NAME, WAL_NAME  # noqa: PLC0415
     from wgmap_cluster.raft.snapshot import SnapshotMeta, SnapshotStore  # noqa: PLC0415
     from wgmap_cluster.raft.wal import WriteAheadLog  # noqa: PLC0415
 

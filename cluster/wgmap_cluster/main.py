@@ -75,7 +75,7 @@ def _keygen(options: argparse.Namespace) -> ExitCode:
 
 
 def _check_state(options: argparse.Namespace) -> ExitCode:
-    from wgmap_cluster.raft.inspect import check_state  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.raft.directory import check_state  # noqa: PLC0415  # slow to import
     from wgmap_cluster.raft.interface import LogError  # noqa: PLC0415  # as above
 
     if not options.dir.is_dir():

@@ -15,7 +15,7 @@ from wgmap_cluster.raft.membership import REGULAR
 from wgmap_cluster.raft.messages import Message, decode, encode
 from wgmap_cluster.raft.node import RaftNode
 from wgmap_cluster.raft.settings import Settings
-from wgmap_cluster.raft.wire import Wire
+from wgmap_cluster.raft.transport import Wire
 
 
 class RecordingMachine:

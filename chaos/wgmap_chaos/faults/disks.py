@@ -14,7 +14,7 @@ from wgmap_chaos.faults.effect import until, until_true
 from wgmap_chaos.faults.kind import Effect, Kind
 from wgmap_chaos.faults.site import SERVER_ROLES, Site, replaced
 from wgmap_chaos.lab import removal
-from wgmap_cluster.raft.node import WAL_NAME
+from wgmap_cluster.raft.directory import WAL_NAME
 
 SLOW_MS = (50, 400)
 SYNCS = "fsync,fdatasync"

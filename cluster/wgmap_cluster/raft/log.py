@@ -29,8 +29,7 @@ from wgmap_cluster.raft.membership import HAND_OVER, REGULAR, Change
 from wgmap_cluster.raft.messages import Answer, Ask
 from wgmap_cluster.raft.node import RaftNode
 from wgmap_cluster.raft.settings import Settings
-from wgmap_cluster.raft.transport import MeshTransport, parse_address
-from wgmap_cluster.raft.wire import Wire
+from wgmap_cluster.raft.transport import MeshTransport, Wire, parse_address
 
 log = logging.getLogger(__name__)
 

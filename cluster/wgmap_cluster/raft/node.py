@@ -15,13 +15,12 @@ from typing import TypeAlias
 
 from wgmap.metrics.histogram import FINE_S, Histogram
 from wgmap_cluster.raft import messages
-from wgmap_cluster.raft.bridging import Bridging
+from wgmap_cluster.raft.directory import SNAPSHOT_NAME, WAL_NAME, join, load
 from wgmap_cluster.raft.disk import CorruptError, Disk
 from wgmap_cluster.raft.elections import Elections
-from wgmap_cluster.raft.handover import Handover
+from wgmap_cluster.raft.handover import Bridging, Handover
 from wgmap_cluster.raft.interface import (
     CannotApplyError,
-    LogError,
     Member,
     Outcome,
     Proposal,
@@ -34,21 +33,18 @@ from wgmap_cluster.raft.membership import (
     HAND_OVER,
     MEMBERS,
     REGULAR,
-    Membership,
-    pack_members,
+    Others,
 )
-from wgmap_cluster.raft.others import Others
 from wgmap_cluster.raft.proposals import Proposals
 from wgmap_cluster.raft.protocol import Following, Leading
 from wgmap_cluster.raft.reads import Reads
 from wgmap_cluster.raft.settings import Settings
 from wgmap_cluster.raft.snapshot import Background, SnapshotMeta, SnapshotStore, in_thread
+from wgmap_cluster.raft.transport import Wire
 from wgmap_cluster.raft.wal import Entry, WriteAheadLog
-from wgmap_cluster.raft.wire import Wire
 
 log = logging.getLogger(__name__)
 
-WAL_NAME, SNAPSHOT_NAME = "raft.wal", "raft.snapshot"
 _HOUSEKEEPING_S = 0.01
 _HELD = 4  # times the size that starts a snapshot: what an install may hold of the log
 _SLOW_SYNC_S = 0.1
@@ -76,7 +72,7 @@ class RaftNode(Library):
         self._machine, self._wire = machine, wire
         self.snapshots = SnapshotStore(disk, state_dir / SNAPSHOT_NAME, background)
         wal = WriteAheadLog(disk, state_dir / WAL_NAME)
-        self.membership = self._load(wal, name, members)
+        self.membership = load(wal, self.snapshots, name, members)
         super().__init__(name, self.membership.others(), wal, settings, rng)
         self.others = Others(self, self.membership, wire)
         self.on_message: OnMessage = lambda *_: None
@@ -109,33 +105,6 @@ class RaftNode(Library):
         if not self.voters():
             self.election_now()  # there is nobody to wait for
         self.apply_committed()
-
-    def _load(self, wal: WriteAheadLog, name: str, members: tuple[Member, ...]) -> Membership:
-        """Bring log and snapshot together (P3: keep the log behind a newer snapshot)."""
-        meta = self.snapshots.meta
-        if meta is None:
-            if wal.first != 1:
-                msg = f"{wal.path}: begins at {wal.first} and there is no {self.snapshots.path}"
-                raise LogError(msg)
-            if wal.last == 1:
-                wal.append((pack_members(members), 2, 0))
-                wal.sync()
-            membership = Membership(name, members, 1)
-        else:
-            if wal.fresh:
-                msg = f"{wal.path} is missing, but {self.snapshots.path} exists: term and vote lost"
-                raise LogError(msg)
-            self._join(wal, meta)
-            membership = Membership(name, meta.members, meta.index)
-        membership.refresh(wal.entries)
-        return membership
-
-    def _join(self, wal: WriteAheadLog, meta: SnapshotMeta) -> None:
-        if wal.first > meta.index:
-            msg = f"{wal.path}: begins at {wal.first}, after the snapshot's {meta.index}"
-            raise LogError(msg)
-        if wal.term_at(meta.index) != meta.term:
-            wal.reset(meta.index, meta.term)
 
     # In and out.
     def receive(self, name: str, frame: bytes) -> None:
@@ -415,7 +384,7 @@ class RaftNode(Library):
             return
         if meta.index <= self.applied:
             raise AssertionError(f"snapshot {meta.index} is older than {self.applied}")
-        self._join(self.wal, meta)
+        join(self.wal, meta)
         self.applied = meta.index
         self.raise_commit(meta.index)
         self._machine.restore(self.snapshots.pieces())

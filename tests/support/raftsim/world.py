@@ -13,13 +13,14 @@ from support.raftsim.checks import Checks, ViolationError
 from support.raftsim.network import Network
 from support.simdisk import PowerLossError, SimDisk
 from wgmap_cluster.raft import library, messages
+from wgmap_cluster.raft.directory import WAL_NAME
 from wgmap_cluster.raft.interface import LogError, Member, Outcome, Proposal, RefusedError
 from wgmap_cluster.raft.membership import REGULAR, Change
 from wgmap_cluster.raft.messages import decode
-from wgmap_cluster.raft.node import WAL_NAME, RaftNode
+from wgmap_cluster.raft.node import RaftNode
 from wgmap_cluster.raft.settings import Settings
+from wgmap_cluster.raft.transport import Wire
 from wgmap_cluster.raft.wal import LogImage
-from wgmap_cluster.raft.wire import Wire
 
 SETTINGS = Settings(
     snapshot_entries=30,

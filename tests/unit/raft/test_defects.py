@@ -24,10 +24,10 @@ from msgspec.structs import replace
 
 from support.raftrig import Rig
 from support.simdisk import PowerLossError
+from wgmap_cluster.raft.directory import SNAPSHOT_NAME, WAL_NAME
 from wgmap_cluster.raft.disk import CorruptError
 from wgmap_cluster.raft.interface import LogError, Outcome
 from wgmap_cluster.raft.messages import AppendEntries, AppendReply, Proposed
-from wgmap_cluster.raft.node import SNAPSHOT_NAME, WAL_NAME
 from wgmap_cluster.raft.protocol import ContradictionError
 from wgmap_cluster.raft.settings import Settings
 

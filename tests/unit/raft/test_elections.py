@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.raftrig import Rig
-from wgmap_cluster.raft import bridging
+from wgmap_cluster.raft.handover import BRIDGE_TIMEOUT_S
 from wgmap_cluster.raft.interface import Outcome, RefusedError
 from wgmap_cluster.raft.messages import (
     AppendEntries,
@@ -236,7 +236,7 @@ def test_leadership_moves_to_where_everybody_hears_it() -> None:
     rig.run(2.0)
     assert leader.leading  # it may pass by itself
     rig.propose("a", b"x")
-    rig.run(bridging.TIMEOUT_S)
+    rig.run(BRIDGE_TIMEOUT_S)
     assert {node.leader for node in rig.nodes.values()} == {"b"}
     assert rig.machines["c"].commands == [b"x"]
     term = rig.nodes["b"].term

@@ -4,7 +4,7 @@ import pytest
 
 from support.raftrig import Rig, RigWire
 from support.simdisk import SimDisk
-from wgmap_cluster.raft import bridging
+from wgmap_cluster.raft.handover import BRIDGE_TIMEOUT_S
 from wgmap_cluster.raft.interface import Member, Outcome, Proposal
 from wgmap_cluster.raft.membership import Change
 from wgmap_cluster.raft.settings import Settings
@@ -293,7 +293,7 @@ def test_a_server_that_does_not_know_the_leader_learns_of_it() -> None:
     rig.elect("b", "ab")
     assert rig.members[1] not in wire(rig, "c").members
     rig.connect("a", "c")
-    rig.run(bridging.TIMEOUT_S + 2.0)
+    rig.run(BRIDGE_TIMEOUT_S + 2.0)
     assert names(rig, "c") == set("abc")
     assert rig.members[1] in wire(rig, "c").members
     assert {node.leader for node in rig.nodes.values()} == {"a"}

@@ -10,10 +10,10 @@ import pytest
 
 from support.raftrig import Rig
 from support.simdisk import PowerLossError, SimDisk
+from wgmap_cluster.raft.directory import SNAPSHOT_NAME
 from wgmap_cluster.raft.disk import CorruptError, Disk
 from wgmap_cluster.raft.interface import LogError, Member, Outcome
 from wgmap_cluster.raft.messages import Install
-from wgmap_cluster.raft.node import SNAPSHOT_NAME
 from wgmap_cluster.raft.settings import Settings
 from wgmap_cluster.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
 

@@ -1,12 +1,47 @@
-"""What is in a state directory, without starting a server."""
+"""The state directory: how its two files must fit together, at a start and for check-state."""
 
 from dataclasses import dataclass
 from pathlib import Path
 
 from wgmap_cluster.raft.disk import CorruptError, Disk
-from wgmap_cluster.raft.node import SNAPSHOT_NAME, WAL_NAME
-from wgmap_cluster.raft.snapshot import read_meta
-from wgmap_cluster.raft.wal import LogImage
+from wgmap_cluster.raft.interface import LogError, Member
+from wgmap_cluster.raft.membership import Membership, pack_members
+from wgmap_cluster.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
+from wgmap_cluster.raft.wal import LogImage, WriteAheadLog
+
+WAL_NAME, SNAPSHOT_NAME = "raft.wal", "raft.snapshot"
+
+
+def load(
+    wal: WriteAheadLog, snapshots: SnapshotStore, name: str, members: tuple[Member, ...]
+) -> Membership:
+    """Bring log and snapshot together (P3: keep the log behind a newer snapshot)."""
+    meta = snapshots.meta
+    if meta is None:
+        if wal.first != 1:
+            msg = f"{wal.path}: begins at {wal.first} and there is no {snapshots.path}"
+            raise LogError(msg)
+        if wal.last == 1:
+            wal.append((pack_members(members), 2, 0))
+            wal.sync()
+        membership = Membership(name, members, 1)
+    else:
+        if wal.fresh:
+            msg = f"{wal.path} is missing, but {snapshots.path} exists: term and vote lost"
+            raise LogError(msg)
+        join(wal, meta)
+        membership = Membership(name, meta.members, meta.index)
+    membership.refresh(wal.entries)
+    return membership
+
+
+def join(wal: WriteAheadLog, meta: SnapshotMeta) -> None:
+    """Keep the log where it holds the snapshot's last entry, else begin anew there."""
+    if wal.first > meta.index:
+        msg = f"{wal.path}: begins at {wal.first}, after the snapshot's {meta.index}"
+        raise LogError(msg)
+    if wal.term_at(meta.index) != meta.term:
+        wal.reset(meta.index, meta.term)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,7 @@
 from pathlib import Path
 
 from support.raftrig import Rig
-from wgmap_cluster.raft.inspect import check_state
-from wgmap_cluster.raft.node import SNAPSHOT_NAME, WAL_NAME
+from wgmap_cluster.raft.directory import SNAPSHOT_NAME, WAL_NAME, check_state
 from wgmap_cluster.raft.settings import Settings
 
 ROOT = Path("/")
