@@ -201,7 +201,8 @@ async def test_a_frame_that_makes_no_sense_costs_its_connection_and_nothing_else
     """A server with a bug, or of a version that it should not be, must not end the others."""
     leader, follower = await three.leader(), three.follower()
     name = next(name for name, log in three.logs.items() if log is leader)
-    connection = follower._transport._connections[name]  # type: ignore[union-attr]
+    assert isinstance(follower._transport, MeshTransport)
+    connection = follower._transport._connections[name]
     connection.send(b"\xc1 no message")
     connection.flush()
     await eventually(lambda: leader.figures().get("malformed_frames") == 1)

@@ -89,19 +89,19 @@ class RaftLog:
         self._cluster_id = cluster_id
         self._on_fatal, self._disk = on_fatal, disk or Disk()
         self._alone = alone
-        self._own = next((m for m in self._members if m.name == name), None)
-        if self._own is None:
+        own = next((m for m in self._members if m.name == name), None)
+        if own is None:
             msg = f"{name!r} is not among the members"
             raise ValueError(msg)
+        self._own = own
         for member in self._members:
             parse_address(member)
         self._answer: Callable[[bytes], Awaitable[bytes]] = _nobody_knows
         self._asked: dict[tuple[str, int], asyncio.Future[bytes]] = {}
         self._answering: set[asyncio.Task[None]] = set()
         self._node: RaftNode | None = None
-        self._transport: Wire | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._transport = Wire()  # until the start, and for good where it is alone
+        self._timer: asyncio.Handle | None = None
         self._woken: asyncio.Handle | None = None
         self._check_due = 0.0
         self._tick_at = 0.0  # the next one, unless it is the timer's
@@ -109,19 +109,17 @@ class RaftLog:
 
     async def start(self) -> None:
         """See ReplicatedLog."""
-        if self._node is not None or self._own is None:
+        if self._node is not None:
             raise AssertionError("started twice")
-        self._loop = asyncio.get_running_loop()
-        self._transport = (
-            Wire() if self._alone else MeshTransport(self._own, self._settings, self._device, self)
-        )
+        if not self._alone:
+            self._transport = MeshTransport(self._own, self._settings, self._device, self)
         self._node = RaftNode(
             self._name, self._members, self._state_dir, self._machine, self._transport,
             disk=self._disk, settings=self._settings, rng=Random(),  # noqa: S311  # time-outs
         )  # fmt: skip
         self._node.on_message = self._on_message
         await self._transport.start()
-        self._timer = self._loop.call_soon(self._on_timer)  # type: ignore[assignment]
+        self._timer = asyncio.get_running_loop().call_soon(self._on_timer)
 
     async def stop(self) -> None:
         """See ReplicatedLog."""
@@ -129,16 +127,14 @@ class RaftLog:
         self._stop_ticking()
         for task in self._answering:
             task.cancel()
-        if self._transport is not None:
-            await self._transport.stop()
+        await self._transport.stop()
         if node is not None and self.failure is None:
             node.close()
 
     # Ticks.
     def _on_timer(self) -> None:
-        if self._loop is None or self._transport is None:
-            return
-        self._timer = self._loop.call_later(self._settings.heartbeat_s / 2, self._on_timer)
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(self._settings.heartbeat_s / 2, self._on_timer)
         if now() >= self._check_due:
             self._check_due = now() + _CHECK_S
             self._transport.check()
@@ -146,8 +142,8 @@ class RaftLog:
 
     def _wake(self) -> None:
         """Tick soon; whatever comes until then shares its sync."""
-        if self._woken is None and self._loop is not None and self._node is not None:
-            self._woken = self._loop.call_at(self._tick_at, self._on_wake)
+        if self._woken is None and self._node is not None:
+            self._woken = asyncio.get_running_loop().call_at(self._tick_at, self._on_wake)
 
     def _on_wake(self) -> None:
         self._woken, began = None, asyncio.get_running_loop().time()
@@ -175,8 +171,7 @@ class RaftLog:
         self.failure = failure
         node, self._node = self._node, None
         self._stop_ticking()
-        if self._transport is not None and self._loop is not None:
-            self._stopping = self._loop.create_task(self._transport.stop())
+        self._stopping = asyncio.create_task(self._transport.stop())
         if node is not None:
             node.abandon()
         if self._on_fatal is not None:
@@ -290,8 +285,8 @@ class RaftLog:
         if isinstance(message, Answer):
             if (asked := self._asked.get((name, message.id))) is not None:
                 _end(asked)(message.data)
-        elif self._loop is not None and len(self._answering) < _MAX_ANSWERING:
-            task = self._loop.create_task(self._answer_to(name, message))
+        elif len(self._answering) < _MAX_ANSWERING:
+            task = asyncio.create_task(self._answer_to(name, message))
             self._answering.add(task)
             task.add_done_callback(self._answering.discard)
 
