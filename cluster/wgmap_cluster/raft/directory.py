@@ -36,7 +36,7 @@ def load(
 
 
 def join(wal: WriteAheadLog, meta: SnapshotMeta) -> None:
-    """Keep the log where it holds the snapshot's last entry, else begin anew there."""
+    """Keep the log where it holds the snapshot's last entry, else start an empty one there."""
     if wal.first > meta.index:
         msg = f"{wal.path}: begins at {wal.first}, after the snapshot's {meta.index}"
         raise LogError(msg)

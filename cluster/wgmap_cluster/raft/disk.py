@@ -22,7 +22,7 @@ class CorruptError(LogError):
 
     def __init__(self, path: Path, offset: int, reason: str) -> None:
         super().__init__(f"{path}: corrupt at offset {offset}: {reason}")
-        self.path, self.offset, self.reason = path, offset, reason
+        self.path, self.offset = path, offset
 
 
 def sibling(path: Path, suffix: str) -> Path:

@@ -6,11 +6,12 @@ and neither a pre-vote nor a vote is answered while a leader is alive (4.2.3), e
 leader itself asked for the election (3.10).
 """
 
+from collections.abc import Callable
+
 from wgmap_cluster.raft.interface import Role
 from wgmap_cluster.raft.library import Library, now
 from wgmap_cluster.raft.messages import (
     AppendReply,
-    Message,
     PreVote,
     PreVoteReply,
     RequestVote,
@@ -24,10 +25,10 @@ _LOST_S = (0.06, 0.2)  # more than a heartbeat; apart, so that one of two campai
 class Elections:
     """The election rules of one server."""
 
-    def __init__(self, node: Library) -> None:
-        self._node = node
+    def __init__(self, node: Library, connected: Callable[[str], bool]) -> None:
+        self._node, self._connected = node, connected
         self.leader_contact = float("-inf")  # time of the last message from this term's leader
-        self.refused = False  # the leader denied being leader, and has sent nothing since
+        self._refused = False  # the leader denied being leader, and has sent nothing since
         self._asked_for_election = False  # by the leader; not started yet
         self._transfer_term = 0  # in which this server campaigns because the leader asked for it
         self.member = True  # whether this server may campaign at all
@@ -82,6 +83,16 @@ class Elections:
         if node.leading:
             return self.quorum({peer.id for peer, at in node.answered.items() if at > since})
         return self.leader_contact > since
+
+    def reachable_leader(self) -> str | None:
+        """Return another server that leads and can be asked; None where it just refused."""
+        leader = self._node.leader
+        asks = leader is not None and self._connected(leader) and not self._refused
+        return leader if asks else None
+
+    def refused_by(self, name: str) -> None:
+        """Take note that ``name`` denies leading: it is not asked until it sends as the leader."""
+        self._refused |= name == self._node.leader
 
     def _up_to_date(self, last_term: int, last_index: int) -> bool:
         last = self._node.wal.entries[-1]
@@ -148,7 +159,7 @@ class Elections:
         node = self._node
         self.observe_term(term)
         self.leader_contact = now()
-        self.refused = False
+        self._refused = False
         self._asked_term, self._won_prevote = 0, False  # answers still on their way are moot
         if not self._asked_for_election:
             node.postpone_election()
@@ -172,5 +183,4 @@ class Elections:
 
     def refuse_old_leader(self, name: str, round_number: int) -> None:
         """Tell a leader of an old term the new one, so that it steps down."""
-        reply: Message = AppendReply(self._node.term, round_number, success=False, at=0)
-        self._node.send(name, reply)
+        self._node.send(name, AppendReply(self._node.term, round_number, success=False, at=0))

@@ -57,15 +57,12 @@ class Handover:
         least = max(1, node.wal.last - node.settings.retain_entries)
         return {
             name: match
-            for name, match in self._matches().items()
+            for name, match in node.matches().items()
             if match >= least
             and self._connected(name)
             and name in node.voters()
             and target in (None, name)
         }
-
-    def _matches(self) -> dict[str, int]:
-        return {node.id: index for node, index in self._node.match_index.items()}
 
     def _pause(self) -> None:
         self._proposals.hold_until = now() + self._node.settings.election_min_s
@@ -76,7 +73,7 @@ class Handover:
             return
         if not self._node.leading or now() >= self._proposals.hold_until:
             self._successor = None
-        elif self._matches().get(self._successor) == self._node.wal.last:
+        elif self._node.matches().get(self._successor) == self._node.wal.last:
             self._pause()
             self._node.send(self._successor, TimeoutNow(self._node.term))
             self._successor = None

@@ -174,9 +174,9 @@ class ReplicatedLog(OperatorsLog, Protocol):
     def figures(self) -> dict[str, int]:
         """Return numbers for people and metrics by name; empty while the log does not run.
 
-        The present state (``term``, ``leading``, ``first``, ``last``, ``commit``, ``applied``,
-        ``wal_bytes``, ``snapshot``, ``connected``, on the leader ``follower_lag.NAME``) and what
-        was counted since the start (``elections_won`` and so on: admin/catalogue.py).
+        The present state (``term``, ``is_leader``, ``commit_index``, ``log_bytes``, on the leader
+        ``follower_lag.NAME``, and so on) and what was counted since the start (``elections_won``
+        and so on); admin/catalogue.py describes them all.
         """
         ...
 

@@ -50,10 +50,6 @@ Now = Callable[[], float]
 _source: list[Now] = [clock.now]
 
 
-class UnsupportedLibraryError(ImportError):
-    """Another version of PySyncObj than the one this hardening was proven with."""
-
-
 def use_clock(source: Now) -> None:
     """Have every server in this process read the time from ``source`` (simulation only)."""
     _source[0] = source
@@ -70,24 +66,21 @@ def _refuse(*_args: object, **_kwargs: object) -> NoReturn:
 
 
 def _check() -> None:
+    """Refuse another version of PySyncObj than the one this hardening was proven with."""
     if VERSION != PINNED_VERSION:
         msg = f"PySyncObj {VERSION} is installed, {PINNED_VERSION} is required"
-        raise UnsupportedLibraryError(msg)
+        raise ImportError(msg)
     for name in itertools.chain.from_iterable(_RELIED_ON):
         private = name if name.startswith("_") else f"_SyncObj__{name}"
         if not hasattr(SyncObj, private):
             msg = f"PySyncObj has no {private}"
-            raise UnsupportedLibraryError(msg)
-
-
-def _patch() -> None:
-    for name in ("load", "loads", "dump", "dumps"):
-        setattr(pysyncobj.pickle, name, _refuse)
-    pysyncobj.syncobj.monotonicTime = now
+            raise ImportError(msg)
 
 
 _check()
-_patch()
+for _name in ("load", "loads", "dump", "dumps"):
+    setattr(pysyncobj.pickle, _name, _refuse)
+pysyncobj.syncobj.monotonicTime = now
 
 
 class _NoPoller(Poller):  # type: ignore[misc]  # the library has no types
@@ -208,6 +201,10 @@ class Library(SyncObj):  # type: ignore[misc]
         """Return the other servers whose votes and acknowledgements count."""
         return {str(node.id) for node in self._SyncObj__otherNodes}
 
+    def matches(self) -> dict[str, int]:
+        """Return ``match_index`` by the names of the servers."""
+        return {node.id: index for node, index in self.match_index.items()}
+
     def set_voters(self, names: set[str]) -> None:
         """Replace the set of other servers that count."""
         nodes = {Node(name) for name in names}
@@ -272,14 +269,6 @@ class Library(SyncObj):  # type: ignore[misc]
     # Hooks.
     def send(self, name: str, message: Message) -> None:
         """Queue a message; it is sent after this tick's fsync."""
-        raise NotImplementedError
-
-    def reachable_leader(self) -> str | None:
-        """Return another server that leads and can be asked; None where it just refused."""
-        raise NotImplementedError
-
-    def refused_by(self, name: str) -> None:
-        """Take note that ``name`` says that it does not lead (just now)."""
         raise NotImplementedError
 
     def transferring(self) -> bool:

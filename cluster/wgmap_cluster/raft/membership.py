@@ -19,7 +19,7 @@ from wgmap_cluster.raft.wal import OWN, Entry
 
 log = logging.getLogger(__name__)
 
-REGULAR, NO_OP, MEMBERS = b"\x00", b"\x01", b"\x02"  # kinds of entries
+REGULAR, MEMBERS = b"\x00", b"\x02"  # kinds of entries; 1 is the library's empty one
 CHANGE, HAND_OVER = b"\x03", b"\x04"  # requests to the leader, which are no entries
 _LEARNER_S = 5.0  # a server that is being added is forgotten so long after the last request
 _CAUGHT_UP = 100  # entries behind the leader
@@ -153,7 +153,7 @@ class Membership:
             raise RefusedError(msg)
         self.learner = member
         self._learner_until = now() + _LEARNER_S
-        match = {peer.id: index for peer, index in node.match_index.items()}.get(member.name, 0)
+        match = node.matches().get(member.name, 0)
         if match + _CAUGHT_UP < node.wal.last:
             msg = f"{member.name} is catching up ({match} of {node.wal.last})"
             raise RefusedError(msg)

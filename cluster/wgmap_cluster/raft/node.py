@@ -76,11 +76,11 @@ class RaftNode(Library):
         super().__init__(name, self.membership.others(), wal, settings, rng)
         self.others = Others(self, self.membership, wire)
         self.on_message: OnMessage = lambda *_: None
-        self.elections = Elections(self)
+        self.elections = Elections(self, wire.connected)
         self.leading_side = Leading(self, self.elections, self.snapshots)
         self.following_side = Following(self, self.elections)
-        self.reads = Reads(self, self.leading_side)
-        self.proposals = Proposals(self)
+        self.reads = Reads(self, self.elections, self.leading_side)
+        self.proposals = Proposals(self, self.elections)
         self.bridging = Bridging(self, self.elections, self.proposals)
         self.handover = Handover(self, self.proposals, wire.connected)
         self.proposals.translate, self.proposals.appended = self._translate, self._on_appended
@@ -155,18 +155,16 @@ class RaftNode(Library):
     def _handle_inbox(self) -> None:
         inbox, self._inbox = self._inbox, []
         for name, frame in inbox:
-            if name in self._known:
-                self._take(name, frame)
-
-    def _take(self, name: str, frame: bytes) -> None:
-        try:
-            message = messages.decode(frame)
-        except ValueError as error:  # its end of the connection is broken, not this server
-            log.warning("%s sent %s", name, error)
-            self.counters["malformed_frames"] += 1
-            self._wire.drop(name, str(error))
-            return
-        self._handle(name, message)
+            if name not in self._known:
+                continue
+            try:
+                message = messages.decode(frame)
+            except ValueError as error:  # its end of the connection is broken, not this server
+                log.warning("%s sent %s", name, error)
+                self.counters["malformed_frames"] += 1
+                self._wire.drop(name, str(error))
+                continue
+            self._handle(name, message)
 
     def _handle(self, name: str, message: messages.Message) -> None:  # noqa: C901, PLR0912
         match message:
@@ -262,16 +260,6 @@ class RaftNode(Library):
             self.wal.flush_commit()
 
     # What the library asks for.
-    def reachable_leader(self) -> str | None:
-        """See Library."""
-        leader = self.leader
-        asks = leader is not None and self._wire.connected(leader) and not self.elections.refused
-        return leader if asks else None
-
-    def refused_by(self, name: str) -> None:
-        """See Library: it is not asked again until it sends as the leader again."""
-        self.elections.refused |= name == self.leader
-
     def transferring(self) -> bool:
         """See Library."""
         return self.elections.transfer
@@ -286,7 +274,7 @@ class RaftNode(Library):
         self._last_sent = (self.commit, self.wal.last)
         if self.leading:
             self.leading_side.hungry.clear()
-            self._send_to({node.id for node in self.leading_side.targets()}, least=-math.inf)
+            self._send_to({node.id for node in self.match_index}, least=-math.inf)
 
     def _feed(self) -> None:
         """Send on, between heartbeats, to those that have taken what they were sent."""
@@ -296,7 +284,7 @@ class RaftNode(Library):
 
     def _send_to(self, names: set[str], least: float) -> None:
         """Send to those that have room for ``least`` bytes; 0 or less: a heartbeat at any rate."""
-        for node in self.leading_side.targets():
+        for node in list(self.match_index):  # the voters, and a server that is being added
             if node.id in names and self._wire.connected(node.id):
                 room = self.settings.window_bytes - self._wire.backlog(node.id)
                 if room >= least:
@@ -404,7 +392,9 @@ class RaftNode(Library):
         self.membership.committed = self.membership.at(self.wal.entries, self.commit)
         self.set_voters(self.membership.others())
         self.elections.member = any(m.name == self.name for m in self.membership.members)
-        self._set_learner()
+        learner = self.membership.learner
+        if learner is not None and learner.name not in self.voters():
+            self.add_target(learner.name)
         self.others.forget_stores()
         present = {member.name: member for member in self.membership.connectable()}
         self._known = present if is_current or self.leading else self._known | present
@@ -413,11 +403,6 @@ class RaftNode(Library):
 
     def _has_caught_up(self, name: str, message: messages.AppendEntries) -> bool:
         return name == self.leader and name in self.voters() and self.commit >= message.commit
-
-    def _set_learner(self) -> None:
-        learner = self.membership.learner
-        if learner is not None and learner.name not in self.voters():
-            self.add_target(learner.name)
 
     def _translate(self, command: bytes) -> bytes:
         """Return what to append for a command: itself, except for a change of servers."""
@@ -434,8 +419,8 @@ class RaftNode(Library):
             if self.membership.learner != learner:
                 self._set_members()
 
-    def _on_appended(self, entry: Entry) -> None:
-        if entry[0][:1] == MEMBERS:
+    def _on_appended(self, command: bytes) -> None:
+        if command[:1] == MEMBERS:
             self._set_members()
 
     # Figures.
@@ -457,8 +442,8 @@ class RaftNode(Library):
                 self._wire.connected(name) for name in self.membership.others()
             ),
         }
-        lags = self.leading_side.lags() if self.leading else {}
-        return figures | {f"follower_lag.{name}": lag for name, lag in lags.items()}
+        matches = self.matches() if self.leading else {}
+        return figures | {f"follower_lag.{name}": wal.last - at for name, at in matches.items()}
 
     def close(self) -> None:
         """Sync, end all proposals and close the files."""

@@ -7,15 +7,12 @@ for its own) and P9 (callbacks that never fire).
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from wgmap_cluster.raft.elections import Elections
 from wgmap_cluster.raft.interface import Outcome, Proposal, RefusedError
 from wgmap_cluster.raft.library import Library, now
 from wgmap_cluster.raft.membership import REGULAR
 from wgmap_cluster.raft.messages import Propose, Proposed
-
-if TYPE_CHECKING:
-    from wgmap_cluster.raft.wal import Entry
 
 Done = Callable[[Proposal], None]
 _MESSAGE_BYTES = 512 * 1024
@@ -50,8 +47,8 @@ class _Room:
 class Proposals:
     """The proposals made on one server, and those that others sent to it as the leader."""
 
-    def __init__(self, node: Library) -> None:
-        self._node = node
+    def __init__(self, node: Library, elections: Elections) -> None:
+        self._node, self._elections = node, elections
         self._pending: dict[int, _Pending] = {}
         self._pending_bytes = 0
         self._queue: deque[int] = deque()
@@ -59,7 +56,7 @@ class Proposals:
         self._appended: dict[int, list[int]] = {}  # index -> requests waiting for it
         self._next_id = node.rng.getrandbits(48) << 14  # unique to this incarnation (P5)
         self.translate: Callable[[bytes], bytes] = lambda command: command
-        self.appended: Callable[[Entry], None] = lambda _entry: None
+        self.appended: Callable[[bytes], None] = lambda _command: None
         self.hold_until = float("-inf")  # as leader, append nothing: leadership is handed over
         self.ended: list[tuple[Done, Proposal]] = []  # to be reported after the fsync
 
@@ -78,7 +75,7 @@ class Proposals:
         """Append what waits, or send it to the leader; True if something was appended."""
         node = self._node
         if self._queue and not node.leading:
-            leader = node.reachable_leader()
+            leader = self._elections.reachable_leader()
             if leader is not None:
                 self._forward(leader)
         last = node.wal.last
@@ -119,10 +116,9 @@ class Proposals:
         if not regular:
             command = self.translate(command)
         index = wal.last + 1
-        entry = (command, index, self._node.term)
-        wal.append(entry)
+        wal.append((command, index, self._node.term))
         if not regular:
-            self.appended(entry)
+            self.appended(command)
         return index
 
     def _forward(self, leader: str) -> None:
@@ -187,7 +183,7 @@ class Proposals:
             self._end(request, Proposal(Outcome.NOT_APPLIED, reason=reason))
             return
         if pending.asked is not None:
-            self._node.refused_by(pending.asked)
+            self._elections.refused_by(pending.asked)
         pending.asked = None
         del self._pending[request]
         self._next_id += 1

@@ -33,6 +33,10 @@ class _Transfer:
     taken: int = 0
     progress: float = 0.0
 
+    @property
+    def in_flight(self) -> int:
+        return self.sent - self.taken
+
 
 class Leading:
     """The leader's side: what every other server has, and what it is sent next."""
@@ -59,15 +63,6 @@ class Leading:
         index = held[len(held) // 2]
         if core.wal.term_at(index) == core.term:
             core.raise_commit(index)
-
-    def lags(self) -> dict[str, int]:
-        """Return how many entries each of the others is not known to have."""
-        last = self._node.wal.last
-        return {str(node.id): last - index for node, index in self._node.match_index.items()}
-
-    def targets(self) -> list[Any]:
-        """Return the nodes that get entries: the voters, and a server that is being added."""
-        return list(self._node.match_index)
 
     def next_round(self) -> int:
         """Begin a round: a reply that carries its number was sent after this call."""
@@ -126,7 +121,10 @@ class Leading:
         self._end_transfer(name)
         first = True
         while first or (room > 0 and core.next_index[node] <= core.wal.last):
-            room -= self._send_entries(node, name, room)
+            message, size = self._message(core.next_index[node] - 1, empty=room <= 0)
+            core.send(name, message)
+            core.next_index[node] += len(message.entries)
+            room -= size
             first = False
 
     def _batch(self, start: int) -> tuple[list[Entry], int]:
@@ -140,14 +138,6 @@ class Leading:
             size += more
             result.append(entry)
         return result, size
-
-    def _send_entries(self, node: Any, name: str, room: int) -> int:
-        """Send one message; return its size."""
-        core = self._node
-        message, size = self._message(core.next_index[node] - 1, empty=room <= 0)
-        core.send(name, message)
-        core.next_index[node] += len(message.entries)
-        return size
 
     def _message(self, previous: int, *, empty: bool) -> tuple[AppendEntries, int]:
         """Return the message of what follows, with its size; one object for all who get the same.
@@ -206,7 +196,7 @@ class Leading:
         settings = self._node.settings
         transfer = self._current_transfer(name)
         sent = False
-        while transfer.sent < transfer.total and self._in_flight(transfer) < settings.window_bytes:
+        while transfer.sent < transfer.total and transfer.in_flight < settings.window_bytes:
             if room <= 0 and sent:
                 break
             room -= self._send_chunk(name, transfer, settings.chunk_bytes)
@@ -214,18 +204,12 @@ class Leading:
         if not sent:
             self._send_chunk(name, transfer, 0)  # a heartbeat
 
-    @staticmethod
-    def _in_flight(transfer: _Transfer) -> int:
-        return transfer.sent - transfer.taken
-
     def _current_transfer(self, name: str) -> _Transfer:
+        """Return the transfer that is under way; a new one where there is none, or it stalled."""
         transfer = self._transfers.get(name)
-        if transfer is not None and self._stalled(transfer):
-            self._end_transfer(name)
-            transfer = None
-        return transfer or self._begin_transfer(name)
-
-    def _begin_transfer(self, name: str) -> _Transfer:
+        if transfer is not None and not self._stalled(transfer):
+            return transfer
+        self._end_transfer(name)
         opened = self._snapshots.open()
         if opened is None or opened[0].index < self._node.wal.first:
             raise AssertionError("the log was cut without a snapshot")
@@ -261,7 +245,7 @@ class Leading:
         transfer = self._transfers.get(name)
         if transfer is not None and transfer.meta.index == message.last_index:
             self._advance(name, transfer, message.offset)
-            if self._in_flight(transfer) <= core.settings.window_bytes // 2:
+            if transfer.in_flight <= core.settings.window_bytes // 2:
                 self.hungry.add(name)
 
     def _advance(self, name: str, transfer: _Transfer, offset: int) -> None:

@@ -9,6 +9,7 @@ and waits until it has applied the index.
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from wgmap_cluster.raft.elections import Elections
 from wgmap_cluster.raft.library import Library, now
 from wgmap_cluster.raft.messages import ReadReply, ReadRequest
 from wgmap_cluster.raft.protocol import Leading
@@ -44,8 +45,8 @@ class _Asked:
 class Reads:
     """The reads of one server."""
 
-    def __init__(self, node: Library, leading: Leading) -> None:
-        self._node, self._leading = node, leading
+    def __init__(self, node: Library, elections: Elections, leading: Leading) -> None:
+        self._node, self._elections, self._leading = node, elections, leading
         self._waiting: list[_Read] = []
         self._remote: list[tuple[str, int]] = []
         self._rounds: list[_Round] = []
@@ -76,7 +77,7 @@ class Reads:
         if asked is None or asked.leader != name:
             return
         if message.at == 0:
-            self._node.refused_by(name)
+            self._elections.refused_by(name)
             self._waiting.extend(asked.reads)  # it may be answered by the next leader
         else:
             self._confirmed.extend((message.at, read) for read in asked.reads)
@@ -96,7 +97,7 @@ class Reads:
         for name, request in self._remote:
             node.send(name, ReadReply(request, 0))
         self._remote = []
-        leader = node.reachable_leader()
+        leader = self._elections.reachable_leader()
         if self._waiting and leader is not None:
             self._next_id += 1
             reads, self._waiting = self._waiting, []

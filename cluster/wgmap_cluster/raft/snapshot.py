@@ -61,12 +61,6 @@ def _framed(data: bytes, crc: int) -> tuple[bytes, int]:
     return _FRAME.pack(len(data), crc) + data, crc
 
 
-def _breathe() -> None:
-    """Let the loop's thread have the interpreter, if this is another one."""
-    if threading.current_thread() is not threading.main_thread():
-        time.sleep(_BREATH_S)
-
-
 def write(file: OutFile, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
     """Write and sync a snapshot; raises LogError."""
     file.write(_MAGIC)
@@ -78,7 +72,8 @@ def write(file: OutFile, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
             raise LogError(msg)
         frame, crc = _framed(piece, crc)
         file.write(frame)
-        _breathe()
+        if threading.current_thread() is not threading.main_thread():
+            time.sleep(_BREATH_S)  # lets the loop's thread have the interpreter
     file.write(_framed(b"", crc)[0])
     file.sync()
 

@@ -156,11 +156,7 @@ class MeshTransport(Wire):
     """The connections of one server; all methods belong to its loop."""
 
     def __init__(
-        self,
-        own: Member,
-        settings: Settings,
-        bind_device: str | None,
-        log: "RaftLog",
+        self, own: Member, settings: Settings, bind_device: str | None, log: "RaftLog"
     ) -> None:
         self._own, self._settings, self._device = own, settings, bind_device
         self._log = log
@@ -351,13 +347,13 @@ class MeshTransport(Wire):
         except BaseException:
             sock.close()
             raise
-        connection.send(self._hello(member.name))
-        connection.flush()
+        self._greet(connection, member.name)
         return connection
 
-    def _hello(self, to: str) -> bytes:
-        head = [_HELLO, [OLDEST, NEWEST], self._own.name, to]
-        return bytes(msgpack.packb([*head, self._log.store()]))
+    def _greet(self, connection: _Connection, to: str) -> None:
+        hello = [_HELLO, [OLDEST, NEWEST], self._own.name, to, self._log.store()]
+        connection.send(msgpack.packb(hello))
+        connection.flush()
 
     # From connections.
     def on_made(self, connection: _Connection) -> None:
@@ -393,8 +389,7 @@ class MeshTransport(Wire):
         connection.peer = name
         self._connections[name] = connection
         if connection.dialled is None:
-            connection.send(self._hello(name))
-            connection.flush()
+            self._greet(connection, name)
         self._log.on_change(name)
 
     def _greeted(self, connection: _Connection, frame: bytes) -> str | None:

@@ -19,7 +19,7 @@ import logging
 import os
 import struct
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TypeAlias
 
@@ -125,7 +125,8 @@ class LogImage:
         while offset < len(data):
             payload = _whole_batch(data, offset, self.nonce)
             if payload is None:
-                self._check_torn(data, offset)
+                if _has_later_batch(data, offset, self.nonce):
+                    raise CorruptError(self.path, offset, "a broken batch, followed by another one")
                 break
             self._replay(payload, offset + _BATCH.size)
             offset += _BATCH.size + len(payload)
@@ -134,56 +135,37 @@ class LogImage:
             raise CorruptError(self.path, offset, "it holds no first entry")
         self.commit = max(min(self.commit, self.last), self.first)
 
-    def _check_torn(self, data: bytes, offset: int) -> None:
-        if _has_later_batch(data, offset, self.nonce):
-            raise CorruptError(self.path, offset, "a broken batch, followed by another one")
-
     def _replay(self, payload: bytes, offset: int) -> None:
         position = 0
         while position < len(payload):
             kind, length = _RECORD.unpack_from(payload, position)
             start = position + _RECORD.size
-            body = payload[start : start + length]
-            handler = self._handlers().get(kind)
-            if handler is None:
-                raise CorruptError(self.path, offset + position, f"unknown record {kind}")
-            handler(body, offset + position)
+            self._take(kind, payload[start : start + length], offset + position)
             position = start + length
 
-    def _handlers(self) -> dict[int, Callable[[bytes, int], None]]:
-        return {
-            _BASE: self._on_base,
-            _ENTRY: self._on_entry,
-            _TRUNCATE: self._on_truncate,
-            _TERM: self._on_term,
-            _COMMIT: self._on_commit,
-            _STORES: self._on_stores,
-        }
-
-    def _on_base(self, body: bytes, _offset: int) -> None:
-        index, term = _PAIR.unpack(body)
-        self.entries = [(PLACEHOLDER, index, term)]
-
-    def _on_entry(self, body: bytes, offset: int) -> None:
-        index, term = _PAIR.unpack_from(body)
-        if not self.entries or index != self.last + 1:
-            raise CorruptError(self.path, offset, f"entry {index} does not follow")
-        self.entries.append((body[_PAIR.size :], index, term))
-
-    def _on_truncate(self, body: bytes, offset: int) -> None:
-        index = int.from_bytes(body, "little")
-        if not self.entries or index <= self.first:
-            raise CorruptError(self.path, offset, f"it truncates everything ({index})")
-        del self.entries[index - self.first :]
-
-    def _on_term(self, body: bytes, _offset: int) -> None:
-        self.term, self.vote = msgpack.unpackb(body)
-
-    def _on_stores(self, body: bytes, _offset: int) -> None:
-        self.stores = msgpack.unpackb(body)
-
-    def _on_commit(self, body: bytes, _offset: int) -> None:
-        self.commit = int.from_bytes(body, "little")
+    def _take(self, kind: int, body: bytes, offset: int) -> None:
+        """Do what one record says."""
+        if kind == _BASE:
+            index, term = _PAIR.unpack(body)
+            self.entries = [(PLACEHOLDER, index, term)]
+        elif kind == _ENTRY:
+            index, term = _PAIR.unpack_from(body)
+            if not self.entries or index != self.last + 1:
+                raise CorruptError(self.path, offset, f"entry {index} does not follow")
+            self.entries.append((body[_PAIR.size :], index, term))
+        elif kind == _TRUNCATE:
+            index = int.from_bytes(body, "little")
+            if not self.entries or index <= self.first:
+                raise CorruptError(self.path, offset, f"it truncates everything ({index})")
+            del self.entries[index - self.first :]
+        elif kind == _TERM:
+            self.term, self.vote = msgpack.unpackb(body)
+        elif kind == _COMMIT:
+            self.commit = int.from_bytes(body, "little")
+        elif kind == _STORES:
+            self.stores = msgpack.unpackb(body)
+        else:
+            raise CorruptError(self.path, offset, f"unknown record {kind}")
 
 
 class WriteAheadLog(LogImage):
@@ -259,10 +241,7 @@ class WriteAheadLog(LogImage):
     def set_stores(self, stores: dict[str, bytes]) -> None:
         """Store which disk belongs to which server; this one's own stays."""
         self.stores = {**stores, OWN: self.stores[OWN]}
-        self._buffer.append(self._stores_record())
-
-    def _stores_record(self) -> bytes:
-        return _record(_STORES, msgpack.packb(self.stores))
+        self._buffer.append(_record(_STORES, msgpack.packb(self.stores)))
 
     def flush_commit(self) -> None:
         """Write the commit hint even where nothing else is to be written; not urgent."""
@@ -323,7 +302,7 @@ class WriteAheadLog(LogImage):
         head = [
             _record(_BASE, _PAIR.pack(entries[0][1], entries[0][2])),
             _record(_TERM, msgpack.packb([self.term, self.vote])),
-            self._stores_record(),
+            _record(_STORES, msgpack.packb(self.stores)),
         ]
         yield self._framed(head)
         for start in range(1, len(entries), 1000):
