@@ -8,7 +8,7 @@ from pathlib import Path
 from wgmap.addresses import prefix_to_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
-from wgmap_cluster.responder.records import record_bytes
+from wgmap_cluster.responder.answers import record_bytes
 from wgmap_cluster.state.rows import Cluster, Locator, Mapping, Peer, Row
 
 ASKING = 16  # peers that ask; they registered nothing, so nobody is notified of them

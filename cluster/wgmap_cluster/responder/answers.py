@@ -1,22 +1,58 @@
-"""Which records answer for a peer, and for addresses without a mapping."""
+"""Which records answer for a peer, and for addresses without a mapping.
 
+Records are bytes, written from rows: the codec would take ten times as long. All have the A bit;
+``join`` takes it from them where an answer is not authoritative.
+"""
+
+import ipaddress
+import struct
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
+from functools import cache, lru_cache, partial
+from ipaddress import IPv6Address
 from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from wgmap.wg.keys import PublicKey
+from wgmap.addresses import prefix_from_bytes, relay_address
+from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Locator, Record
+from wgmap.lisp.records import (
+    AFI_LCAF,
+    AUTHORITATIVE,
+    DEFAULT_PORT,
+    NOT_EARLY,
+    REACHABLE,
+    TYPE_AFI_LIST,
+    TYPE_INSTANCE_ID,
+    TYPE_NAT_TRAVERSAL,
+    TYPE_SECURITY_KEY,
+    encode_record,
+)
+from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.records import negative, record_bytes, relayed, server_mapping
-from wgmap_cluster.state.prefixes import around, covers, is_host
-from wgmap_cluster.state.rows import Mapping, Place
+from wgmap_cluster.state import rows
+from wgmap_cluster.state.prefixes import around, covers, host, is_host
+from wgmap_cluster.state.rows import Mapping, Place, Revocation, Server
 
 MAX_RECORDS = 128  # of one peer in one answer
 MAX_PIECES = 64  # of one mapping, without those of other peers inside it
 MAX_LOCATORS = 512  # in all of them: some 60 KB, which fit a datagram
 MAX_KEPT = 1 << 14  # peers whose records are kept; 10 MB
+MAX_REVOKED = 8  # records of one revocation: the key in any of them takes the whole peer away
+PLAIN_TTL_MINUTES = 60  # plain LISP clients mis-time more than 68 minutes
+UNKNOWN_TTL_MINUTES = 1
+OUTSIDE_TTL_MINUTES = 15
+SERVERS_TTL_MINUTES = 60
+RELAY_PRIORITY = 254  # the last that is used (RFC 9301, section 5.4)
 
+# The layouts are drawn in ``wgmap.lisp.records``.
+_AFI = {0: b"\0\0", 4: b"\0\1", 16: b"\0\2"}  # by the size of an address
+_A_BYTE = 6  # of a record
+_head = struct.Struct("!IBBBBH").pack
+_lcaf = partial(struct.Struct("!H2xBxH").pack, AFI_LCAF)  # takes type and length
+_plain_locator = struct.Struct("!BBBBH").pack
+_KEY_HEAD = struct.pack("!BBBBH", 1, 0, WIREGUARD_KEY_ALGORITHM, 0, KEY_BYTES)
+_LCAF_BYTES = 8
 
 # All records of a peer, and its prefixes of which only the largest parts are among them.
 PeerRecords: TypeAlias = tuple[list[bytes], list[Place]]
@@ -110,3 +146,116 @@ def _apart(fence: bytes, address: bytes) -> int:
         return 0
     differing = int.from_bytes(fence[1:]) ^ int.from_bytes(address)
     return min(fence[0], 8 * len(address) + 1 - differing.bit_length())
+
+
+def record_bytes(mapping: Mapping, *, early: bool = True) -> bytes:
+    """Write a mapping; ``early``: see ``Record``."""
+    prefix, locators = mapping.prefix, mapping.locators
+    eid = _AFI[len(prefix) - 1] + prefix[1:]
+    if mapping.instance:
+        eid = mapping.instance.to_bytes(4) + eid
+        eid = _lcaf(TYPE_INSTANCE_ID, len(eid)) + eid
+    flags = 0 if early else NOT_EARLY
+    data = _head(
+        mapping.ttl_minutes, len(locators), prefix[0], AUTHORITATIVE, flags, mapping.version
+    )
+    data += eid
+    for at in locators:
+        data += _keyed(at, mapping.data_key) if mapping.data_key else _plain(at)
+    return data
+
+
+def _plain(at: rows.Locator) -> bytes:
+    head = _plain_locator(at.priority, at.weight, 255, 0, REACHABLE)
+    return head + _AFI[len(at.address)] + at.address
+
+
+def _keyed(at: rows.Locator, key: bytes) -> bytes:
+    address, private = at.address, at.private_address
+    pack, lists, afi, inside, keyed = _layout(len(address), len(private))
+    nat = at.port, afi, address, inside, private
+    return pack(at.priority, at.weight, lists, *nat, keyed, key, afi, address)
+
+
+@cache
+def _layout(size: int, private: int) -> tuple[Callable[..., bytes], bytes, bytes, bytes, bytes]:
+    """Lay out an AFI list of an LCAF 7, which has the port, and an LCAF 11, which has the key."""
+    nat, key = 10 + size + private, len(_KEY_HEAD) + KEY_BYTES + 2 + size
+    lists = bytes((255, 0, 0, REACHABLE)) + _lcaf(TYPE_AFI_LIST, 2 * _LCAF_BYTES + nat + key)
+    lists += _lcaf(TYPE_NAT_TRAVERSAL, nat)
+    layout = struct.Struct(f"!BB20s2xH2s{size}s2x2s{private}s14s{KEY_BYTES}s2s{size}s")
+    return layout.pack, lists, _AFI[size], _AFI[private], _lcaf(TYPE_SECURITY_KEY, key) + _KEY_HEAD
+
+
+def join(records: Iterable[bytes], *, authoritative: bool) -> bytes:
+    """Join records, with the A bit or without it."""
+    if not authoritative:
+        records = [
+            one[:_A_BYTE] + bytes((one[_A_BYTE] & ~AUTHORITATIVE,)) + one[_A_BYTE + 1 :]
+            for one in records
+        ]
+    return b"".join(records)
+
+
+def plain(mapping: Mapping) -> Mapping:
+    """Return what a plain LISP client can bear of a mapping."""
+    return replace(mapping, data_key=b"", ttl_minutes=min(mapping.ttl_minutes, PLAIN_TTL_MINUTES))
+
+
+def withdrawal(mapping: Mapping) -> bytes:
+    """Write the withdrawal of what was a mapping: TTL 0.
+
+    Its key is not revoked: it may come back. An agent that holds only parts of it goes by the key.
+    """
+    nowhere = rows.Locator(bytes(len(mapping.prefix) - 1), DEFAULT_PORT, 255, 0)
+    locators = (mapping.locators or (nowhere,))[:1] if mapping.data_key else ()
+    return record_bytes(replace(mapping, locators=locators, ttl_minutes=0))
+
+
+def relayed(mapping: Mapping, control: bytes, server: PublicKey) -> Mapping:
+    """Add a peer's relay address at a server as the last locator, if the peer may need it.
+
+    It does behind a NAT, and if it registered its ``control`` address: with its data port.
+    Answers about other hosts stay as short as they are.
+    """
+    hidden = [at for at in mapping.locators if at.private_address or at.address == control]
+    if mapping.locators and not hidden:
+        return mapping
+    ports = [at.port for at in hidden if at.address == control]
+    direct = [at for at in mapping.locators if at.address != control]
+    address = relay_address(server, IPv6Address(control)).packed
+    relay = rows.Locator(address, ports[0] if ports else DEFAULT_PORT, RELAY_PRIORITY, 100)
+    return replace(mapping, locators=(*direct, relay))
+
+
+def server_mapping(instance: int, row: Server) -> Mapping:
+    """Return a map server as a mapping of its control address."""
+    at = rows.Locator(row.underlay, row.control_port, 1, 100)
+    where = host(row.control_address)
+    return Mapping(instance, where, 0, row.control_key, (at,), SERVERS_TTL_MINUTES, 0)
+
+
+@lru_cache(maxsize=4096)
+def negative(instance: int, prefix: bytes, *, may_come: bool) -> bytes:
+    """Write that a prefix has no mapping; ``may_come``: it lies in an overlay."""
+    ttl_minutes = UNKNOWN_TTL_MINUTES if may_come else OUTSIDE_TTL_MINUTES
+    action = Action.SEND_MAP_REQUEST if may_come else Action.NATIVELY_FORWARD
+    eid = Eid(prefix_from_bytes(prefix), instance)
+    return encode_record(Record(eid, (), ttl_minutes, action, authoritative=True))
+
+
+@lru_cache(maxsize=1024)
+def revocation(row: Revocation) -> tuple[bytes, ...]:
+    """Write what makes agents drop a revoked peer, and never take its key again.
+
+    Nothing where it never registered a key: then no agent knows it.
+    """
+    prefixes = row.prefixes[:MAX_REVOKED] if row.data_key else ()
+    return tuple(_revoked(row, prefix) for prefix in prefixes)
+
+
+def _revoked(row: Revocation, prefix: bytes) -> bytes:
+    nowhere = ipaddress.ip_address(bytes(len(prefix) - 1))
+    locator = Locator(nowhere, key=row.data_key, key_revoked=True, priority=255, weight=0)
+    eid = Eid(prefix_from_bytes(prefix), row.instance)
+    return encode_record(Record(eid, (locator,), 0, authoritative=True))

@@ -1,25 +1,170 @@
-"""Answers Map-Requests, and has the destinations notified."""
+"""Reads and answers Map-Requests, and has the destinations notified."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
-from wgmap.lisp.sync_token import TRACED
-from wgmap_cluster.responder.actions import Action, Send
-from wgmap_cluster.responder.answers import Answers
-from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.notification import Trace
-from wgmap_cluster.responder.notifier import Notifier
-from wgmap_cluster.responder.records import join, plain, record_bytes
-from wgmap_cluster.responder.refreshes import Refreshes
-from wgmap_cluster.responder.requests import Request, read_any, read_usual
-from wgmap_cluster.state.rows import Peer, Place
-from wgmap_cluster.stream.messages import Source
+from msgspec import Struct
 
+from wgmap.lisp.codec import decode
+from wgmap.lisp.messages import Encapsulated, MapRequest
+from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
+from wgmap_cluster.responder.actions import Action, Again, RefusedError, Send
+from wgmap_cluster.responder.answers import Answers, join, plain, record_bytes
+from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.notifier import Notifier
+from wgmap_cluster.responder.outbox import Trace
+from wgmap_cluster.state.prefixes import host
+from wgmap_cluster.state.rows import Peer, Place
+from wgmap_cluster.stream.messages import Barrier, Source
+
+MAX_RECORDS = 32  # of one request
 MAX_COUNT = 255  # records of one message
 MAX_REPLY = 32 * 1024  # bytes; a longer answer travels in several datagrams
-_HEADS = [bytes((0x20, 0, 0, count)) for count in range(MAX_COUNT + 1)]  # RFC 9301, section 5.4
+MAX_WAITING = 4096  # refreshes
+MAX_BARRIERS = 4  # asked of the replica at a time
+
+# Type 1 without flags but perhaps I and s, one ITR-RLOC, one record (RFC 9301, section 5.2): the
+# bytes of the I field at the end, and whether it is a refresh.
+_REQUEST_HEADS = {
+    bytes((0x10, refresh | marked, 0, 1)): (size, bool(refresh))
+    for refresh in (0x00, 0x40)
+    for marked, size in ((0x00, 0), (0x10, SYNC_TOKEN_BYTES))
+}
+_ADDRESS_BYTES = {b"\x00\x01": 4, b"\x00\x02": 16}  # by AFI
+_SOURCE_BYTES = {b"\x00\x00": 0, **_ADDRESS_BYTES}
+# What comes before the address of a host: reserved (with or without the N bit of RFC 9437),
+# mask length, AFI.
+_HOST_BYTES = {
+    bytes((flag, length)) + afi: size
+    for flag in (0x00, 0x80)
+    for length, afi, size in ((32, b"\x00\x01", 4), (128, b"\x00\x02", 16))
+}
+_REPLY_HEADS = [bytes((0x20, 0, 0, count)) for count in range(MAX_COUNT + 1)]  # section 5.4
 _TRACED = TRACED.to_bytes(4)
+
+
+class Request(Struct, frozen=True):
+    """A Map-Request that may be answered."""
+
+    nonce: bytes
+    eids: tuple[Place, ...]  # each EID as a host
+    is_refresh: bool  # the answer must have all that was committed before the request came
+    token: bytes  # of an agent (``wgmap.lisp.sync_token``); b"": none
+    reply_to: Source
+
+
+def read_usual(data: bytes, source: Source) -> Request | None:
+    """Read a request of the usual shape; None: it has another one.
+
+    Agents in instance 0 ask for one host, with no flag set but I, and s in a refresh. That one
+    shape, which nearly all requests have, is read without the codec, and to the same result.
+    """
+    head = _REQUEST_HEADS.get(data[:4])
+    source_eid = _SOURCE_BYTES.get(data[12:14])
+    if head is None or source_eid is None:
+        return None
+    at = 14 + source_eid
+    locator = _ADDRESS_BYTES.get(data[at : at + 2])
+    if locator is None:
+        return None
+    at += 6 + locator
+    size = _HOST_BYTES.get(data[at - 4 : at])
+    token, is_refresh = head
+    if size is None or len(data) != at + size + token:
+        return None
+    end = at + size
+    prefix = data[at - 3 : at - 2] + data[at:end]
+    return Request(data[4:12], ((0, prefix),), is_refresh, data[end:], source)
+
+
+def read_any(data: bytes, instance: int, source: Source) -> Request:
+    """Read a request of a peer in an instance; raises RefusedError and CodecError."""
+    message = decode(data)
+    if isinstance(message, Encapsulated):
+        # The outer source is the peer (and proved it); the inner port is where it listens.
+        source, message = (source[0], message.source_port), message.message
+    assert isinstance(message, MapRequest), "only requests are read here"
+    refusals = (
+        (message.probe, "probe"),
+        (message.smr, "smr"),
+        (message.dont_map_reply, "no_reply_wanted"),
+        (not message.records, "no_record"),
+        (len(message.records) > MAX_RECORDS, "too_many_records"),
+        (any(one.eid.instance != instance for one in message.records), "foreign_instance"),
+    )
+    for is_refused, reason in refusals:
+        if is_refused:
+            raise RefusedError(reason)
+    addresses = [one.eid.prefix.network_address.packed for one in message.records]
+    eids = tuple((instance, host(address)) for address in addresses)
+    token = SyncToken.of(message.xtr).encode() if message.xtr else b""
+    return Request(message.nonce.to_bytes(8), eids, message.smr_invoked, token, source)
+
+
+class Refreshes:
+    """Lookups whose answer has all that was committed before they came.
+
+    So each waits for a read barrier that was asked for after that. Refreshes share barriers: what
+    comes while several are out waits for the next one.
+    """
+
+    def __init__(self, follower: Follower, timeout_s: float, counters: Counter[str]) -> None:
+        """``timeout_s`` after a barrier was asked for: at most the staleness bound.
+
+        For the answer is authoritative, and says what was true when the barrier was asked for.
+        """
+        self._follower, self._timeout_s, self._counters = follower, timeout_s, counters
+        self._number = 0
+        self._next: list[tuple[bytes, Source]] = []
+        self._out: dict[int, tuple[float, list[tuple[bytes, Source]]]] = {}  # since when
+
+    def __len__(self) -> int:
+        return len(self._next) + sum(len(waiting) for _, waiting in self._out.values())
+
+    def add(self, data: bytes, source: Source, now: float) -> list[Action]:
+        """Take a refresh in; raises RefusedError."""
+        if not self._follower.is_attached:
+            raise RefusedError("refresh_no_replica")
+        if len(self) >= MAX_WAITING:
+            raise RefusedError("refresh_too_many")
+        self._counters["refresh.received"] += 1
+        self._next.append((data, source))
+        return self._ask(now)
+
+    def _ask(self, now: float) -> list[Action]:
+        if not self._next or len(self._out) >= MAX_BARRIERS:
+            return []
+        self._number += 1
+        self._out[self._number] = now, self._next
+        self._next = []
+        return [Barrier(self._number)]
+
+    def done(self, number: int, now: float, *, ok: bool) -> list[Action]:
+        """Have what waited for a barrier served, each in its turn and in time."""
+        asked, waiting = self._out.pop(number, (now, []))
+        if not ok:
+            self._counters["refresh.rejected"] += len(waiting)
+            waiting = []
+        return [*(Again(*one, asked + self._timeout_s) for one in waiting), *self._ask(now)]
+
+    def detached(self) -> None:
+        """Forget what waits: the replica is gone."""
+        self._counters["refresh.lost"] += len(self)
+        self._out.clear()
+        self._next = []
+
+    def tick(self, now: float) -> list[Action]:
+        """Forget the refreshes whose barrier did not come back in time."""
+        while (due := self.next_due()) is not None and due <= now:
+            _, waiting = self._out.pop(next(iter(self._out)))
+            self._counters["refresh.timed_out"] += len(waiting)
+        return self._ask(now)
+
+    def next_due(self) -> float | None:
+        """Return when tick() has something to do."""
+        first = next(iter(self._out.values()), None)
+        return None if first is None else first[0] + self._timeout_s
 
 
 class Lookups:
@@ -71,7 +216,7 @@ class Lookups:
             parts = _messages(parts) if takes_keys else [[one] for one in chain(*parts)]
         for records in parts:
             data = join(records, authoritative=authoritative)
-            yield Send(request.reply_to, _HEADS[len(records)] + request.nonce + data)
+            yield Send(request.reply_to, _REPLY_HEADS[len(records)] + request.nonce + data)
         self._counters["answer.authoritative" if authoritative else "answer.non_authoritative"] += 1
         # a plain LISP client has no mark of ours
         if takes_keys and request.token[16:20] == _TRACED:

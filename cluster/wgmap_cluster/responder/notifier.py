@@ -16,23 +16,20 @@ from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, Send
-from wgmap_cluster.responder.answers import Answers
-from wgmap_cluster.responder.contacts import contacts
-from wgmap_cluster.responder.effects import SERVER_SET, Effects
-from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES, Answers
+from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
 from wgmap_cluster.responder.limits import Settings
-from wgmap_cluster.responder.notification import REVOCATIONS, Writer
-from wgmap_cluster.responder.outbox import Outboxes
-from wgmap_cluster.responder.records import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
+from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes, Writer
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables, address_of
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
-from wgmap_cluster.stream.messages import Known, PeerQuery
+from wgmap_cluster.stream.messages import Contact, Known, PeerQuery
 
 BUDGET = 256  # agents that are notified of changes in one turn
 PAUSE_S = 0.01  # before the next turn
 MAX_LOST = 64  # withdrawn prefixes of a peer in a notification; more are left to the TTL
 MAX_SOLICITS = 8  # mappings of one subject that a plain client is asked to look up
+MAX_CONTACTS = 500  # in one answer to an operator
 
 
 @dataclass(slots=True)
@@ -240,9 +237,32 @@ class Notifier:
         again = self.outboxes.next_due()
         return min(times if again is None else [*times, again], default=None)
 
+    # --------------------------------------------------------------------------- operators
+
     def contacts(self, request: PeerQuery, now: float) -> Known:
-        """Answer which agents were notified of which peers."""
-        return contacts(request, self._subscriptions, self.outboxes, now)
+        """Answer which agents were notified of which peers, the newest first; in bounded steps."""
+        most = min(request.most, MAX_CONTACTS)
+        pairs = dict.fromkeys(self._pairs(request.peer, request.other, most))
+        found = [one for pair in pairs if (one := self._subscriptions.get(*pair, now))]
+        found.sort(key=lambda one: -one.at)
+        newest = [(one.agent, one.subject, one.at) for one in found[:most]]
+        contacts = tuple(Contact(*one, self.outboxes.state(*one)) for one in newest)
+        return Known(request.number, contacts)
+
+    def _pairs(self, peer: int, other: int, most: int) -> Iterator[tuple[int, int]]:
+        """Yield (subject, agent) for all that may be in the answer.
+
+        For one peer: which agents know it, and which peers it knows itself. The latter as far as
+        these know it in turn (as a rule they do), or it learnt of them recently.
+        """
+        if not peer:
+            yield from islice(self._subscriptions.recent(), most)
+        elif other:
+            yield from ((peer, other), (other, peer))
+        else:
+            for pair in islice(self._subscriptions.recent_of(peer), most):
+                yield from (pair, pair[::-1])
+            yield from (pair for pair in self._subscriptions.recent() if pair[1] == peer)
 
     def gauges(self) -> dict[str, int]:
         """Return how full the tables are."""

@@ -22,13 +22,11 @@ from wgmap_cluster.interfaces.outer import Unprotected
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.answers import Answers
-from wgmap_cluster.responder.effects import Effects
-from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.follower import Effects, Follower
 from wgmap_cluster.responder.joining import Joining
 from wgmap_cluster.responder.limits import Settings, weight
-from wgmap_cluster.responder.lookups import Lookups
+from wgmap_cluster.responder.lookups import Lookups, Refreshes
 from wgmap_cluster.responder.notifier import Notifier
-from wgmap_cluster.responder.refreshes import Refreshes
 from wgmap_cluster.responder.registrations import Registrations
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import (

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from wgmap_cluster.responder.effects import SERVER_SET
+from wgmap_cluster.responder.follower import SERVER_SET
 
 KEPT_S = 0.5  # longer than requested: an agent that asks again within that is noted already
 SAME_S = 0.01  # times so near are one: a number takes memory

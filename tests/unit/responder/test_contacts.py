@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from support.tables import Network, enrolled, mapped, replies, request, server, told
 from wgmap_cluster.responder import subscriptions
-from wgmap_cluster.responder.contacts import MOST
+from wgmap_cluster.responder.notifier import MAX_CONTACTS
 from wgmap_cluster.responder.outbox import LOOKUP_ATTEMPTS
 from wgmap_cluster.stream.messages import Contact, Known, PeerQuery
 
@@ -92,7 +92,7 @@ def test_an_answer_is_bounded_whoever_asks() -> None:
         network.now += 0.01
         network.send(name, request("10.66.2.1/32"))
     for contacts in (known(network, most=1 << 31), known(network, 2, most=1 << 31)):
-        assert len(contacts) == MOST
+        assert len(contacts) == MAX_CONTACTS
         assert contacts[0].at == network.now
     assert set(states(known(network, 10))) == {(10, 2), (2, 10)}
 

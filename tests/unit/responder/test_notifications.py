@@ -29,9 +29,8 @@ from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, 
 from wgmap.lisp.messages import Action as MapReplyAction
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.notification import MAX_RECORDS
 from wgmap_cluster.responder.notifier import MAX_LOST
-from wgmap_cluster.responder.outbox import CHANGE_ATTEMPTS, LOOKUP_ATTEMPTS, MAX_SENT
+from wgmap_cluster.responder.outbox import CHANGE_ATTEMPTS, LOOKUP_ATTEMPTS, MAX_RECORDS, MAX_SENT
 from wgmap_cluster.state.rows import Instance, Mapping, Row
 from wgmap_cluster.stream.messages import Barrier, ResponderNote
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import SyncToken
-from wgmap_cluster.responder.requests import read_any, read_usual
+from wgmap_cluster.responder.lookups import read_any, read_usual
 
 addresses = st.ip_addresses()
 requests = st.builds(

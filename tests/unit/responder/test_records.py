@@ -10,7 +10,7 @@ from support.tables import record
 from wgmap.addresses import prefix_to_bytes
 from wgmap.lisp.records import encode_record, read_record
 from wgmap.lisp.wire import Reader
-from wgmap_cluster.responder.records import join, record_bytes
+from wgmap_cluster.responder.answers import join, record_bytes
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Locator, Mapping
 

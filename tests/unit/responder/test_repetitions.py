@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from support.founded import ORIGIN, Driver, enrol, prefix
 from support.registering import OUTER, Registering, agent
 from support.replica import map_register
-from wgmap_cluster.responder import repetitions
-from wgmap_cluster.responder.repetitions import Repetitions
+from wgmap_cluster.responder import registrations
+from wgmap_cluster.responder.registrations import Repetitions
 from wgmap_cluster.state.commands import Command, Expire, Revoke, Seen, SetInstance, SetPeer
 
 RLOC, ELSEWHERE = str(OUTER), "192.0.2.12"
@@ -118,7 +118,7 @@ def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -
 
 
 def test_what_is_known_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repetitions, "MAX_KNOWN", 2)
+    monkeypatch.setattr(registrations, "MAX_KNOWN", 2)
     server = Registering()
     for number in range(1, 5):
         eid = f"10.66.{number}.0/24"

@@ -24,7 +24,7 @@ from support.tables import (
 from wgmap.addresses import prefix_from_bytes
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.refreshes import MAX_WAITING
+from wgmap_cluster.responder.lookups import MAX_WAITING
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.prefixes import host
