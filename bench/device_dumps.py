@@ -34,7 +34,7 @@ from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.userspace import UserspaceBackend, UserspaceDevice
 from wgmap_cluster.interfaces.control import BATCH
-from wgmap_cluster.interfaces.outer import Protected
+from wgmap_cluster.interfaces.outer import ControlTunnels
 from wgmap_cluster.state.rows import Peer
 
 CONTROL = IPv6Network("fd77:676d:6170::/64")
@@ -80,7 +80,7 @@ class Bench(Notes):
         async def opened() -> UserspaceDevice:
             return self.device
 
-        tunnels, took = Protected(opened), list[float]()
+        tunnels, took = ControlTunnels(opened), list[float]()
         end = now() + self.seconds
 
         async def one() -> None:

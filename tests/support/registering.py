@@ -9,7 +9,7 @@ from support.tables import give
 from wgmap.addresses import IPAddress
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapNotify
-from wgmap_cluster.interfaces.outer import RECENT_S, Unprotected
+from wgmap_cluster.interfaces.outer import RECENT_S, ControlTunnels
 from wgmap_cluster.replica.feeding import FED
 from wgmap_cluster.responder.actions import Action, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
@@ -30,10 +30,11 @@ def agent(number: int = 1) -> Source:
 A1 = agent()
 
 
-class Tunnels(Unprotected):
+class Tunnels(ControlTunnels):
     """All control tunnels come from one address."""
 
     def __init__(self) -> None:
+        super().__init__(None)
         self.at: IPAddress = OUTER
         self.seen_at: IPAddress | None = None  # by the last look, where that is older
 

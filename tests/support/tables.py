@@ -18,6 +18,7 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.lisp.messages import Locator as Endpoint
+from wgmap_cluster.interfaces.outer import ControlTunnels
 from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
@@ -156,7 +157,7 @@ class Network:
 
     def __init__(self, *rows: Row, settings: Settings = SETTINGS) -> None:
         self.now = 1000.0
-        self.service = Service(settings, random.Random(1))
+        self.service = Service(settings, random.Random(1), ControlTunnels(None))
         self.service.attached(self.now)
         self.copy(1, CLUSTER, *rows)
         self.lease(3600.0)
@@ -201,7 +202,7 @@ class Network:
         actions: list[Action] = []
         for _ in range(10_000):
             due = self.service.next_tick(self.now)
-            if due is None or due > end:
+            if due > end:
                 break
             self.now = max(self.now, due)
             actions += self.service.tick(self.now)

@@ -65,7 +65,8 @@ class ControlPlan:
             self._invited.update(tunnels)
         elif row.control_key and not row.revoked:  # plain LISP clients have no key
             control = IPv6Address(row.control_address)
-            tunnels[PublicKey(row.control_key)] = self._addresses(control)
+            relayed = [relay_address(self._relay, control)] if self._relay else []
+            tunnels[PublicKey(row.control_key)] = tuple(map(host_prefix, (control, *relayed)))
         if tunnels:
             self._keys[row.key] = tuple(tunnels)
             self._allowed |= tunnels
@@ -77,10 +78,6 @@ class ControlPlan:
             del self._allowed[key]
             self._invited.discard(key)
             self._differing.add(key)
-
-    def _addresses(self, control: IPv6Address) -> tuple[IPNetwork, ...]:
-        relayed = [relay_address(self._relay, control)] if self._relay else []
-        return tuple(map(host_prefix, (control, *relayed)))
 
     def replace(self, rows: Iterable[Peer | Invitation]) -> None:
         """Take the whole tables."""

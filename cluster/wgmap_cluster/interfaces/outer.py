@@ -17,32 +17,14 @@ LAST_S = 60.0  # and one for a peer that repeats what was found right before
 MIN_PAUSE_S, MAX_PAUSE_S = 0.01, 5.0
 
 
-class Unprotected:
-    """Without a control interface: a source address is taken for what it says."""
-
-    def outer(self, peer: Peer, max_age_s: float) -> IPAddress | None:
-        """Return where a peer's tunnel was in a dump of at most that age; None: not known.
-
-        Raises DeviceError.
-        """
-        assert max_age_s
-        return ipaddress.ip_address(peer.control_address)
-
-    async def dump(self, peer: Peer, asked: Collection[IPAddress]) -> IPAddress | None:
-        """Return where a peer's tunnel is, which is asked whether it is at one of these addresses.
-
-        A tunnel that moved just before it asked is seen where it is now: a no never comes from a
-        look that began before the call. Raises DeviceError.
-        """
-        assert asked
-        return self.outer(peer, RECENT_S)
-
-
-class Protected(Unprotected):
+class ControlTunnels:
     """The control interface knows; a dump of it is shared by all calls that wait for its start."""
 
-    def __init__(self, open_device: Callable[[], Awaitable[Device]]) -> None:
-        """Open the device when it is looked at, and again after an error: it may be another one."""
+    def __init__(self, open_device: Callable[[], Awaitable[Device]] | None) -> None:
+        """Open the device when it is looked at, and again after an error: it may be another one.
+
+        None: there is no control interface, and a source address is taken for what it says.
+        """
         self._open = open_device
         self._device: Device | None = None
         self._turn = asyncio.Lock()
@@ -53,7 +35,12 @@ class Protected(Unprotected):
         self._last_began = 0.0
 
     def outer(self, peer: Peer, max_age_s: float) -> IPAddress | None:
-        """See Unprotected."""
+        """Return where a peer's tunnel was in a dump of at most that age; None: not known.
+
+        Raises DeviceError.
+        """
+        if self._open is None:
+            return ipaddress.ip_address(peer.control_address)
         if self._last is None or not peer.control_key:
             return None
         if clock.now() - self._last_began > max_age_s:
@@ -62,24 +49,28 @@ class Protected(Unprotected):
         return found.endpoint.address if found and found.endpoint else None
 
     async def dump(self, peer: Peer, asked: Collection[IPAddress]) -> IPAddress | None:
-        """See Unprotected."""
+        """Return where a peer's tunnel is, which is asked whether it is at one of these addresses.
+
+        A tunnel that moved just before it asked is seen where it is now: a no never comes from a
+        look that began before the call. Raises DeviceError.
+        """
         if self._current is not None:  # it may have come to this tunnel after the move
             await asyncio.wait((self._current,))
-        if self.outer(peer, RECENT_S) not in asked:
+        if self._open is not None and self.outer(peer, RECENT_S) not in asked:
             if self._next is None:
-                self._next = asyncio.create_task(self._dump())
+                self._next = asyncio.create_task(self._dump(self._open))
                 # Where all callers were cancelled nobody takes its error.
                 self._next.add_done_callback(lambda task: task.cancelled() or task.exception())
             await asyncio.shield(self._next)
         return self.outer(peer, LAST_S)
 
-    async def _dump(self) -> None:
+    async def _dump(self, open_device: Callable[[], Awaitable[Device]]) -> None:
         async with self._turn:
             await asyncio.sleep(self._pause_ends - clock.now())
             self._current, self._next = self._next, None
             began = clock.now()
             try:
-                self._device = self._device or await self._open()
+                self._device = self._device or await open_device()
                 self._last, self._last_began = await self._device.dump(), began
             except DeviceError:
                 if self._device is not None:

@@ -19,21 +19,23 @@ from wgmap.config import load
 from wgmap.errors import ExitCode, WgmapError
 from wgmap.signals import ending
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.interfaces.outer import Protected, Unprotected
+from wgmap_cluster.interfaces.outer import ControlTunnels
 from wgmap_cluster.interfaces.setup import control_tunnel, open_interface, relay_key
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.names import Names
 from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
 from wgmap_cluster.responder.service import Service
-from wgmap_cluster.supervisor import life
 
 REFRESH_S = 2.0  # the agent has asked another server by then
 
 
 def main() -> int:
     """Run a responder until SIGTERM or SIGINT."""
-    options = _options()
+    parser = argparse.ArgumentParser(prog="wgmap-responder", description=__doc__)
+    parser.add_argument("--config", type=Path, required=True)
+    parser.add_argument("--socket-fd", type=int, nargs="+", required=True)
+    options = parser.parse_args()
     log.setup("wgmap-responder")
     try:
         config = load(options.config, ServerConfig)
@@ -44,13 +46,6 @@ def main() -> int:
     with contextlib.suppress(asyncio.CancelledError):
         asyncio.run(_run(config, udp, others))
     return ExitCode.OK
-
-
-def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="wgmap-responder", description=__doc__)
-    parser.add_argument("--config", type=Path, required=True)
-    parser.add_argument("--socket-fd", type=int, nargs="+", required=True)
-    return parser.parse_args()
 
 
 def _inherited(number: int) -> socket.socket:
@@ -78,11 +73,9 @@ def _settings(config: ServerConfig, udp: socket.socket) -> Settings:
 async def _run(config: ServerConfig, udp: socket.socket, others: list[socket.socket]) -> None:
     # Nonces must not be guessed, so they come from the operating system.
     opening = partial(open_interface, config.control.interface)
-    tunnels = Unprotected() if config.control.insecure_listen else Protected(opening)
+    tunnels = ControlTunnels(None if config.control.insecure_listen else opening)
     service = Service(_settings(config, udp), random.SystemRandom(), tunnels)
-    responder = Responder(
-        service, udp, config.server.state_dir, tunnels, lambda: life.tell(life.READY)
-    )
+    responder = Responder(service, udp, config.server.state_dir)
     probes = [one for one in others if one.type == socket.SOCK_RAW]
     if probes and (control := control_tunnel(config)):
         Reflector(probes, control.port, control.key.public, service.counters)

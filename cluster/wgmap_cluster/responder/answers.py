@@ -29,7 +29,7 @@ from wgmap.lisp.records import (
     encode_record,
 )
 from wgmap.wg.keys import KEY_BYTES, PublicKey
-from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.prefixes import around, covers, host, is_host
 from wgmap_cluster.state.rows import Mapping, Place, Revocation, Server
@@ -61,14 +61,10 @@ PeerRecords: TypeAlias = tuple[list[bytes], list[Place]]
 class Answers:
     """Writes records from the tables, and keeps those of the peers that were looked up last."""
 
-    def __init__(self, follower: Follower, relay: PublicKey | None) -> None:
+    def __init__(self, tables: Tables, relay: PublicKey | None) -> None:
         """``relay``: see ``limits.Settings``."""
-        self._follower, self._relay = follower, relay
+        self._tables, self._relay = tables, relay
         self._peers: OrderedDict[int, PeerRecords] = OrderedDict()
-
-    def clear(self) -> None:
-        """Write the records of all peers again."""
-        self._peers.clear()
 
     def forget(self, peer: int) -> None:
         """Write the records of a peer again: it changed, or what lies inside its prefixes."""
@@ -78,7 +74,7 @@ class Answers:
         """Return all records of a peer, without what belongs to others inside its prefixes."""
         if (known := self._peers.get(peer)) is not None:
             return known
-        mappings = self._follower.tables.mappings_of(peer)
+        mappings = self._tables.mappings_of(peer)
         found: PeerRecords = [self.write(one) for one in mappings if is_host(one.prefix)], []
         if len(found[0]) < len(mappings):  # hosts alone, as most peers have, always fit
             found = self._in_pieces(mappings)
@@ -93,7 +89,7 @@ class Answers:
         records, left_out = list[bytes](), list[Place]()
         most = min(MAX_RECORDS, MAX_LOCATORS // max([1, *(len(one.locators) for one in mappings)]))
         for mapping in mappings:
-            space = self._follower.tables.space(mapping.instance, len(mapping.prefix) - 1)
+            space = self._tables.space(mapping.instance, len(mapping.prefix) - 1)
             pieces, are_all = space.pieces(mapping, min(MAX_PIECES, most - len(records)))
             records += [self.write(replace(mapping, prefix=one)) for one in pieces]
             if not are_all:
@@ -103,20 +99,20 @@ class Answers:
     def write(self, mapping: Mapping) -> bytes:
         """Write a mapping for agents; with the relay's address where a NAT may be in the way."""
         if self._relay and mapping.data_key:
-            control = self._follower.tables.peers[mapping.peer].control_address
+            control = self._tables.peers[mapping.peer].control_address
             mapping = relayed(mapping, control, self._relay)
         return record_bytes(mapping)
 
     def part(self, mapping: Mapping, place: Place) -> Mapping:
         """Return the largest part of a mapping around a host that holds no other peer's."""
         address = place[1][1:]
-        space = self._follower.tables.space(mapping.instance, len(address))
+        space = self._tables.space(mapping.instance, len(address))
         return replace(mapping, prefix=space.free(address, mapping.prefix[0], mapping.peer))
 
     def negative(self, place: Place) -> bytes:
         """Return the record of a host without a mapping, as wide as it is true."""
         instance, asked = place
-        address, tables = asked[1:], self._follower.tables
+        address, tables = asked[1:], self._tables
         overlay = tables.overlay(instance)
         inside = [wide[0] for wide in overlay if covers(wide, asked)]
         prefix = tables.space(instance, len(address)).free(address, max(inside, default=0))
@@ -127,14 +123,9 @@ class Answers:
         # Without an overlay nothing is outside.
         return negative(instance, prefix, may_come=bool(inside or not overlay))
 
-    def is_control(self, place: Place) -> bool:
-        """Say whether a host lies in the control prefix, where the servers are."""
-        return covers(self._follower.tables.cluster.control_prefix, place[1])
-
     def servers(self, instance: int) -> list[Mapping]:
         """Return the server set: each control address with its key and underlay endpoint."""
-        rows = self._follower.tables.servers.values()
-        return [server_mapping(instance, row) for row in rows]
+        return [_server(instance, row) for row in self._tables.servers.values()]
 
 
 def _apart(fence: bytes, address: bytes) -> int:
@@ -228,7 +219,7 @@ def relayed(mapping: Mapping, control: bytes, server: PublicKey) -> Mapping:
     return replace(mapping, locators=(*direct, relay))
 
 
-def server_mapping(instance: int, row: Server) -> Mapping:
+def _server(instance: int, row: Server) -> Mapping:
     """Return a map server as a mapping of its control address."""
     at = rows.Locator(row.underlay, row.control_port, 1, 100)
     where = host(row.control_address)

@@ -38,16 +38,15 @@ class Waiting(Struct, frozen=True):
 class Turns:
     """Datagrams of one class: each source has its own, and they take turns."""
 
-    def __init__(self, most: int, most_each: int) -> None:
+    def __init__(self, most: int) -> None:
         self._most = most
-        self._most_each = most_each
         self._sources: OrderedDict[str, deque[Waiting]] = OrderedDict()
         self.count = 0
 
     def add(self, waiting: Waiting) -> bool:
         """Take a datagram in; False where it does not fit. One that comes again had its place."""
         address = waiting.source[0]
-        full = self.count >= self._most or len(self._sources.get(address, ())) >= self._most_each
+        full = self.count >= self._most or len(self._sources.get(address, ())) >= MOST_EACH
         if full and waiting.until is None:
             return False
         self._sources.setdefault(address, deque()).append(waiting)
@@ -70,7 +69,7 @@ class Backlog:
     def __init__(self, counters: Counter[str], most: int = MOST) -> None:
         """Shed datagrams are counted: ``shed.lookup``, ``shed.later``, ``shed.late``."""
         self._counters = counters
-        self._first, self._later = (Turns(most, min(MOST_EACH, most)) for _ in range(2))
+        self._first, self._later = Turns(most), Turns(most)
         self._turn = 0
 
     @property

@@ -4,6 +4,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.rows import Gone, Mapping, Peer, Place, Revocation, Row, Server
 from wgmap_cluster.stream.messages import Frame
@@ -78,8 +80,11 @@ class Follower:
     While all rows come again the present tables stay in use, as they were then.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, relay: PublicKey | None) -> None:
+        """``relay``: see ``limits.Settings``."""
+        self._relay = relay
         self.tables = Tables()
+        self.answers = Answers(self.tables, relay)
         self.lease_until = 0.0
         self.has_tables = False  # whether all rows ever came
         self.is_attached = False  # to a replica
@@ -119,8 +124,11 @@ class Follower:
                 observe(tables, row, effects)
             tables.put(row)
         tables.index = frame.index
+        for peer in (*effects.touched, *effects.around):
+            self.answers.forget(peer)
         if frame.ends:
             self.tables, self._next, self.has_tables = tables, None, True
+            self.answers = Answers(tables, self._relay)
         return effects
 
     def retire(self, tables: Tables, subjects: Iterable[int] = ()) -> None:

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
+from math import inf
 
 from msgspec import Struct
 
@@ -10,11 +11,11 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import Encapsulated, MapRequest
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
 from wgmap_cluster.responder.actions import Action, Again, RefusedError, Send
-from wgmap_cluster.responder.answers import Answers, join, plain, record_bytes
+from wgmap_cluster.responder.answers import join, plain, record_bytes
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import Trace
-from wgmap_cluster.state.prefixes import host
+from wgmap_cluster.state.prefixes import covers, host
 from wgmap_cluster.state.rows import Peer, Place
 from wgmap_cluster.stream.messages import Barrier, Source
 
@@ -156,29 +157,24 @@ class Refreshes:
 
     def tick(self, now: float) -> list[Action]:
         """Forget the refreshes whose barrier did not come back in time."""
-        while (due := self.next_due()) is not None and due <= now:
+        while self.next_due() <= now:
             _, waiting = self._out.pop(next(iter(self._out)))
             self._counters["refresh.timed_out"] += len(waiting)
         return self._ask(now)
 
-    def next_due(self) -> float | None:
+    def next_due(self) -> float:
         """Return when tick() has something to do."""
         first = next(iter(self._out.values()), None)
-        return None if first is None else first[0] + self._timeout_s
+        return inf if first is None else first[0] + self._timeout_s
 
 
 class Lookups:
     """Serves the requests of enrolled peers."""
 
     def __init__(
-        self,
-        follower: Follower,
-        answers: Answers,
-        notifier: Notifier,
-        refreshes: Refreshes,
-        counters: Counter[str],
+        self, follower: Follower, notifier: Notifier, refreshes: Refreshes, counters: Counter[str]
     ) -> None:
-        self._follower, self._answers, self._notifier = follower, answers, notifier
+        self._follower, self._notifier = follower, notifier
         self._refreshes, self._counters = refreshes, counters
 
     def serve(
@@ -222,16 +218,14 @@ class Lookups:
         if takes_keys and request.token[16:20] == _TRACED:
             self._counters["lookup.traced"] += 1
             trace = Trace(nonce, request.reply_to, self._follower.tables.index, now)
-            if self._notifier.outboxes.is_sent(notified, peer.number):
-                self._notifier.outboxes.trace(notified, peer.number, trace)
-            else:
-                yield trace.report(notified=bool(notified))
+            yield from self._notifier.outboxes.trace(notified, peer.number, trace)
         yield from self._notifier.outboxes.received(peer, request.token, now)
 
     def _find(
         self, peer: Peer, request: Request, now: float, *, takes_keys: bool
     ) -> tuple[list[list[bytes]], dict[int, int]]:
         """Return the records that answer, those of one peer together, and the peers' TTLs."""
+        answers = self._follower.answers
         parts: list[list[bytes]] = []
         owners: dict[int, int] = {}
         for place in request.eids:
@@ -241,28 +235,29 @@ class Lookups:
                 continue
             owner = mapping.peer
             if takes_keys:
-                records, left_out = self._answers.of_peer(owner)
+                records, left_out = answers.of_peer(owner)
                 if left_out and mapping.key in left_out:
-                    part = self._answers.write(self._answers.part(mapping, place))
+                    part = answers.write(answers.part(mapping, place))
                     parts += [] if part in records else [[part]]
                 if owner not in owners:
                     parts.append(records)
             else:
-                parts.append([record_bytes(plain(self._answers.part(mapping, place)))])
+                parts.append([record_bytes(plain(answers.part(mapping, place)))])
             owners[owner] = max(mapping.ttl_minutes, owners.get(owner, 0))
         return parts, owners
 
     def _without_mapping(
         self, peer: Peer, place: Place, now: float, *, takes_keys: bool
     ) -> list[bytes]:
-        if self._answers.is_control(place):
+        answers = self._follower.answers
+        if covers(self._follower.tables.cluster.control_prefix, place[1]):  # where the servers are
             self._notifier.asked_for_servers(peer.number, now)
-            servers = self._answers.servers(peer.instance)
+            servers = answers.servers(peer.instance)
             if servers:
                 return [record_bytes(one if takes_keys else plain(one)) for one in servers]
         self._notifier.missed(peer.number, place, now)
         self._counters["answer.negative"] += 1
-        return [self._answers.negative(place)]
+        return [answers.negative(place)]
 
 
 def _messages(parts: list[list[bytes]]) -> list[list[bytes]]:

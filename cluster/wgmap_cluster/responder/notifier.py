@@ -16,10 +16,10 @@ from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, Send
-from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES, Answers
+from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
 from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
 from wgmap_cluster.responder.limits import Settings
-from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes, Writer
+from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables, address_of
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
@@ -47,12 +47,7 @@ class Notifier:
     """The subscriptions of all agents, and what they are notified of."""
 
     def __init__(
-        self,
-        follower: Follower,
-        answers: Answers,
-        settings: Settings,
-        rng: random.Random,
-        counters: Counter[str],
+        self, follower: Follower, settings: Settings, rng: random.Random, counters: Counter[str]
     ) -> None:
         self._follower = follower
         self._address = settings.address
@@ -61,7 +56,7 @@ class Notifier:
         self._from_each = Limit(*settings.from_each)
         self._to_each = Limit(*settings.to_each)
         self._changes_of_each = Limit(*settings.changes_of_each)
-        self.outboxes = Outboxes(Writer(follower, answers, rng.randbytes(16)), rng, counters)
+        self.outboxes = Outboxes(follower, rng, counters)
         self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20)
         self._missed = Subscriptions(most_each=64, most=4096)  # to addresses without a mapping
         self._missed_by_each = Limit(1.0, 64)
@@ -230,12 +225,10 @@ class Notifier:
         self._missed.sweep(now, 64)
         return actions + self._spread(now, max(BUDGET - len(actions), BUDGET // 4))
 
-    def next_due(self, now: float) -> float | None:
+    def next_due(self, now: float) -> float:
         """Return when tick() has something to do."""
-        later = (change.at for change in self._changes.values())
-        times = [now + PAUSE_S] if self._current else [*later]
-        again = self.outboxes.next_due()
-        return min(times if again is None else [*times, again], default=None)
+        times = [now + PAUSE_S] if self._current else [one.at for one in self._changes.values()]
+        return min([self.outboxes.next_due(), *times])
 
     # --------------------------------------------------------------------------- operators
 

@@ -15,6 +15,7 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 from itertools import islice
+from math import inf
 from typing import NamedTuple
 
 from wgmap.lisp.codec import decode, encode, map_notify_header
@@ -22,7 +23,7 @@ from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
 from wgmap.metrics.histogram import Histogram
 from wgmap_cluster.responder.actions import Action, Send
-from wgmap_cluster.responder.answers import Answers, join, record_bytes, revocation, withdrawal
+from wgmap_cluster.responder.answers import join, record_bytes, revocation, withdrawal
 from wgmap_cluster.responder.follower import SERVER_SET, Follower
 from wgmap_cluster.responder.tables import address_of
 from wgmap_cluster.state.rows import Mapping, Peer, Place
@@ -90,9 +91,8 @@ class Writer:
     another incarnation looks its peers up again.
     """
 
-    def __init__(self, follower: Follower, answers: Answers, incarnation: bytes) -> None:
+    def __init__(self, follower: Follower, incarnation: bytes) -> None:
         self._follower = follower
-        self._answers = answers
         self._incarnation = incarnation
         self._current = -1, b""  # the last revocation, and the sync token of agents that know it
         self._kept: dict[tuple[bytes, int, int, int], tuple[int, bytes]] = {}
@@ -123,10 +123,8 @@ class Writer:
             records = self._records(due, agent.instance)
             if not records:
                 return None
-            count, data = (
-                len(records),
-                join(records, authoritative=self._follower.is_authoritative(now)),
-            )
+            count = len(records)
+            data = join(records, authoritative=self._follower.is_authoritative(now))
         nonce = due.nonce
         if due.asked is not None and due.wait > LATE_S:
             nonce &= ~BEGINS  # the initiator may have its tunnel by now, which must not restart
@@ -135,14 +133,13 @@ class Writer:
 
     def _records(self, due: Due, instance: int) -> list[bytes]:
         if due.subject == SERVER_SET:
-            return list(map(record_bytes, self._answers.servers(instance)))
+            return list(map(record_bytes, self._follower.answers.servers(instance)))
         own = self._follower.tables.held.get(due.subject, {})
-        records, left_out = self._answers.of_peer(due.subject)
+        records, left_out = self._follower.answers.of_peer(due.subject)
         # Parts that are not named may be known with a former key.
         named = own.keys() - left_out
-        return [
-            withdrawal(one) for at, one in (due.lost or {}).items() if at not in named
-        ] + records
+        withdrawn = [withdrawal(one) for at, one in (due.lost or {}).items() if at not in named]
+        return withdrawn + records
 
     def _revocations(self, known: int, instance: int) -> tuple[int, bytes]:
         """Return how many records the first revocations after a number have, and these with a mark.
@@ -200,8 +197,8 @@ class Outbox:
 class Outboxes:
     """The outboxes of all agents for which something is due."""
 
-    def __init__(self, writer: Writer, rng: random.Random, counters: Counter[str]) -> None:
-        self._writer = writer
+    def __init__(self, follower: Follower, rng: random.Random, counters: Counter[str]) -> None:
+        self._writer = Writer(follower, rng.randbytes(16))
         self._rng = rng
         self._counters = counters
         self._boxes: dict[int, Outbox] = {}  # the agent that sent nothing for longest comes first
@@ -241,9 +238,8 @@ class Outboxes:
             due.left = LOOKUP_ATTEMPTS
         elif box.is_unreachable:
             due.left, due.wait = 1, LAST_REPEAT_S
-        self._counters[
-            "notification.catch_up" if due.subject == REVOCATIONS else "notification.sent"
-        ] += 1
+        counter = "notification.catch_up" if due.subject == REVOCATIONS else "notification.sent"
+        self._counters[counter] += 1
         return self._attempt(due, now)
 
     def forget(self, agent: int) -> int:
@@ -288,9 +284,12 @@ class Outboxes:
         self._counters["notification.unknown_ack"] += 1
         return []
 
-    def trace(self, agent: int, subject: int, trace: Trace) -> None:
-        """Report on a lookup when the agent acknowledges what it was just sent about a subject."""
+    def trace(self, agent: int, subject: int, trace: Trace) -> list[Action]:
+        """Report on a lookup when the agent (0: none) acknowledges what it was just sent."""
+        if not self.is_sent(agent, subject):
+            return [trace.report(notified=bool(agent))]
         self._boxes[agent].sent[subject].trace = trace
+        return []
 
     def is_sent(self, agent: int, subject: int) -> bool:
         """Say whether an agent has yet to acknowledge what it is sent about a subject."""
@@ -321,10 +320,10 @@ class Outboxes:
                 self._time_out(due, now)
         return actions
 
-    def next_due(self) -> float | None:
+    def next_due(self) -> float:
         """Return when tick() has something to do."""
         due = self._next()
-        return due.at if due else None
+        return due.at if due else inf
 
     def _next(self) -> Due | None:
         while self._attempts:

@@ -16,6 +16,7 @@ RFC 9301 has no negative answer to a Map-Register: what is refused is counted, a
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import islice, repeat
+from math import inf
 from typing import NamedTuple
 
 from msgspec import Struct, structs
@@ -28,7 +29,7 @@ from wgmap.lisp.records import encode_record
 from wgmap.lisp.sync_token import CLONED, SyncToken
 from wgmap.metrics.histogram import Histogram
 from wgmap.wg.device import DeviceError
-from wgmap_cluster.interfaces.outer import LAST_S, RECENT_S, Unprotected
+from wgmap_cluster.interfaces.outer import LAST_S, RECENT_S, ControlTunnels
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, AwaitDump, RefusedError, Send
 from wgmap_cluster.responder.answers import record_bytes
@@ -67,6 +68,8 @@ class Admitted(Struct, frozen=True):
     message: MapRegister
     command: Register
     dropped: int  # locators that did not satisfy the RLOC rule
+    source: Source
+    at: float  # since when it is to be committed
 
 
 def refusal(reason: Reason) -> str:
@@ -95,8 +98,10 @@ def unproven(peer: Peer, message: MapRegister) -> set[IPAddress]:
     return {address for address in addresses if not _inside(address, peer.allowed_endpoints)}
 
 
-def admit(state: State, peer: Peer, message: MapRegister, outer: IPAddress | None) -> Admitted:
-    """Check what a peer registers and build its command; raises RefusedError.
+def admit(
+    state: State, peer: Peer, message: MapRegister, outer: IPAddress | None
+) -> tuple[Register, int]:
+    """Return the command for a registration, and how many locators it drops; raises RefusedError.
 
     ``outer`` is where the peer's control tunnel comes from at present; None: that is not known,
     and only enrolled locators are accepted.
@@ -123,7 +128,7 @@ def admit(state: State, peer: Peer, message: MapRegister, outer: IPAddress | Non
     except results.RefusedError as error:
         raise RefusedError(refusal(error.refused.reason), error.refused.detail) from error
     dropped = sum(len(record.locators) for record in records) - sum(map(len, accepted))
-    return Admitted(peer, message, command, dropped)
+    return command, dropped
 
 
 def _offer(record: Record, locators: tuple[Row, ...]) -> Offer:
@@ -210,22 +215,14 @@ def _rows(state: State, peer: Peer) -> object:
     return peer, taken, held, state.instances.get(peer.instance)
 
 
-class Job(Struct, frozen=True):
-    """A registration that is to be committed."""
-
-    admitted: Admitted
-    source: Source
-    at: float  # when that was found
-
-
 class Registrations:
     """Decides on the registrations of enrolled peers."""
 
-    def __init__(self, follower: Follower, tunnels: Unprotected, counters: Counter[str]) -> None:
+    def __init__(self, follower: Follower, tunnels: ControlTunnels, counters: Counter[str]) -> None:
         self._follower, self._tunnels, self._counters = follower, tunnels, counters
         self._repetitions = Repetitions()
-        self._current: dict[Hashable, Job] = {}  # by lane, see _lane: registrations being committed
-        self._next: dict[Hashable, Job] = {}  # that wait for these
+        self._current: dict[Hashable, Admitted] = {}  # by lane, see _lane: being committed
+        self._next: dict[Hashable, Admitted] = {}  # that wait for these
         self._clones = Limit(1 / 60, 2)  # reports of each peer: the audit trail has room for others
         self._number = 0  # of the last proposal
         self._proposed: dict[int, tuple[float, Seen | Hashable]] = {}  # when, and of which lane
@@ -254,8 +251,8 @@ class Registrations:
         if asked and not looked and self._outer(peer, RECENT_S) not in asked:
             yield AwaitDump(data, source, peer, asked)
             return
-        admitted = admit(state, peer, message, outer)
-        command = admitted.command
+        command, dropped = admit(state, peer, message, outer)
+        admitted = Admitted(peer, message, command, dropped, source, now)
         is_cloned = message.xtr is not None and SyncToken.of(message.xtr).since == CLONED
         if is_cloned and self._clones.allows(peer.number, now):
             addresses = (at.address for offer in command.offers for at in offer.locators)
@@ -264,9 +261,9 @@ class Registrations:
         if taken is Taken.APPLIED or (
             taken is Taken.UNCHANGED and not is_in_force(state, peer, command)
         ):
-            yield from self._change(Job(admitted, source, now))
+            yield from self._change(admitted)
             return
-        answered = Answered(self._answer(admitted, taken), outer, admitted.dropped)
+        answered = Answered(self._answer(admitted, taken), outer, dropped)
         yield from self._unchanged(peer, source, answered, taken, now)
         # The owner of a withdrawn prefix shows only in mappings that are there.
         withdraws = any(offer.ttl_minutes == WITHDRAWS for offer in command.offers)
@@ -293,9 +290,9 @@ class Registrations:
 
     # ------------------------------------------------------------------------------- changes
 
-    def _change(self, job: Job) -> Iterator[Action]:
+    def _change(self, admitted: Admitted) -> Iterator[Action]:
         """Have a registration committed, after the present one of the same lane."""
-        admitted, lane = job.admitted, _lane(job.admitted)
+        lane = _lane(admitted)
         name, current = admitted.peer.name, self._current.get(lane)
         if not self._follower.is_attached:
             raise RefusedError("registration_no_replica", name)
@@ -303,19 +300,15 @@ class Registrations:
             if len(self._current) >= MAX_IN_FLIGHT:
                 raise RefusedError("register_overload", name)
             self._counters["registration.endpoints_rejected"] += admitted.dropped
-            self._current[lane] = job
-            yield self._propose(lane, admitted.command, job.at)
+            self._current[lane] = admitted
+            yield self._propose(lane, admitted.command, admitted.at)
             return
         self._counters["registration.coalesced"] += 1
-        waiting = self._next.get(lane)
-        if admitted.command == current.admitted.command:
-            self._current[lane] = job
-        elif (
-            waiting is None
-            or admitted.peer.lisp_key
-            or admitted.message.nonce >= waiting.admitted.message.nonce
-        ):
-            self._next[lane] = job
+        waiting, nonce = self._next.get(lane), admitted.message.nonce
+        if admitted.command == current.command:
+            self._current[lane] = admitted
+        elif waiting is None or admitted.peer.lisp_key or nonce >= waiting.message.nonce:
+            self._next[lane] = admitted
 
     def _propose(self, what: Seen | Hashable, command: Register | Seen, now: float) -> Propose:
         self._number += 1
@@ -329,16 +322,16 @@ class Registrations:
             if not end.applied:
                 self._seen |= dict.fromkeys(what.peers)
             return
-        job, waiting = self._current.pop(what, None), self._next.pop(what, None)
-        if job is None:
+        admitted, waiting = self._current.pop(what, None), self._next.pop(what, None)
+        if admitted is None:
             return
         if end.applied and self._follower.is_whole:
             self._counters["registration.committed"] += 1
-            self.took.observe(now - job.at)
-            state, admitted = self._follower.tables, job.admitted
-            answer = self._answer(admitted, classify(state, admitted.peer, admitted.command))
+            self.took.observe(now - admitted.at)
+            taken = classify(self._follower.tables, admitted.peer, admitted.command)
+            answer = self._answer(admitted, taken)
             if answer:
-                yield Send(job.source, answer)
+                yield Send(admitted.source, answer)
         elif end.refused is not None:
             self._counters[f"rejected.{refusal(end.refused)}"] += 1
         else:
@@ -399,12 +392,12 @@ class Registrations:
                 seen = Seen(batch)
                 yield self._propose(seen, seen, now)
 
-    def next_due(self) -> float | None:
+    def next_due(self) -> float:
         """Return when tick() has something to do."""
         times = [at + TIMEOUT_S for at, _ in islice(self._proposed.values(), 1)]
         if self._seen and self._follower.is_attached:
             times.append(self._seen_due)
-        return min(times, default=None)
+        return min(times, default=inf)
 
     def detached(self) -> None:
         """Forget what was proposed: the replica is gone."""

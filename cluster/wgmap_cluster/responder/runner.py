@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NoReturn
 
@@ -11,7 +11,7 @@ from wgmap.clock import now
 from wgmap.log import Log
 from wgmap.udp import SocketAddress, UdpEndpoint
 from wgmap.wg.device import DeviceError
-from wgmap_cluster.interfaces.outer import RECENT_S, Unprotected
+from wgmap_cluster.interfaces.outer import RECENT_S
 from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
 from wgmap_cluster.responder.backlog import Backlog, is_lookup
 from wgmap_cluster.responder.service import Service
@@ -35,16 +35,9 @@ _LOG = Log("responder")
 class Responder:
     """Executes what the service decides."""
 
-    def __init__(
-        self,
-        service: Service,
-        udp: socket.socket,
-        state_dir: Path,
-        tunnels: Unprotected,
-        on_first_lease: Callable[[], None],
-    ) -> None:
+    def __init__(self, service: Service, udp: socket.socket, state_dir: Path) -> None:
         """Take over a bound, non-blocking UDP socket; the replica's is in the state directory."""
-        self._service, self._tunnels = service, tunnels
+        self._service = service
         self._dumps: set[asyncio.Task[None]] = set()  # for registrations that wait for them
         self._udp = UdpEndpoint(udp, self._datagram, READ_A_TURN, after=self._after_reading)
         self._backlog = Backlog(service.counters)
@@ -53,7 +46,7 @@ class Responder:
         self._socket = state_dir / SOCKET_NAME
         self._reading = False
         self._link: Link[ToReplica, ToFollower] | None = None
-        self._on_first_lease: Callable[[], None] | None = on_first_lease
+        self._is_ready = False  # since the first lease
 
     async def run(self) -> NoReturn:
         """Serve until cancelled."""
@@ -93,15 +86,14 @@ class Responder:
                 # Until then the kernel keeps them: none is lost while a responder restarts.
                 self._reading = True
                 self._udp.start()
-            if self._on_first_lease and self._service.follower.is_authoritative(now()):
-                self._on_first_lease()
-                self._on_first_lease = None
+            if not self._is_ready and self._service.follower.is_authoritative(now()):
+                self._is_ready = True
+                life.tell(life.READY)
 
     async def _tick(self) -> NoReturn:
         while True:
             self._do(self._service.tick(now()))
-            due = self._service.next_tick(now())
-            wait = LONGEST_SLEEP_S if due is None else due - now()
+            wait = self._service.next_tick(now()) - now()
             await asyncio.sleep(min(max(wait, SHORTEST_SLEEP_S), LONGEST_SLEEP_S))
 
     def _datagram(self, data: bytes, source: SocketAddress) -> None:
@@ -170,7 +162,7 @@ class Responder:
 
     async def _dump(self, wanted: AwaitDump) -> None:
         try:
-            await self._tunnels.dump(wanted.peer, wanted.asked)
+            await self._service.tunnels.dump(wanted.peer, wanted.asked)
             self._do([Again(wanted.data, wanted.source, now() + RECENT_S)])
         except DeviceError as error:
             self._service.counters["rejected.tunnel_unknown"] += 1

@@ -6,6 +6,7 @@ Everything that is refused is counted under a reason; nothing that an agent send
 import random
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from math import inf
 
 from wgmap.lisp.codec import (
     TYPE_ENCAPSULATED,
@@ -18,11 +19,10 @@ from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
 from wgmap.log import Log
 from wgmap.metrics.histogram import FINE_S, Histogram
-from wgmap_cluster.interfaces.outer import Unprotected
+from wgmap_cluster.interfaces.outer import ControlTunnels
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, RefusedError
-from wgmap_cluster.responder.answers import Answers
-from wgmap_cluster.responder.follower import Effects, Follower
+from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.joining import Joining
 from wgmap_cluster.responder.limits import Settings, weight
 from wgmap_cluster.responder.lookups import Lookups, Refreshes
@@ -53,19 +53,14 @@ _LOG = Log("responder.service")
 class Service:
     """One responder's decisions."""
 
-    def __init__(
-        self, settings: Settings, rng: random.Random, tunnels: Unprotected | None = None
-    ) -> None:
-        """``tunnels``: where control tunnels come from."""
+    def __init__(self, settings: Settings, rng: random.Random, tunnels: ControlTunnels) -> None:
+        self.tunnels = tunnels
         self.counters: Counter[str] = Counter()
-        self.follower = Follower()
-        self._answers = Answers(self.follower, settings.relay)
-        self._notifier = Notifier(self.follower, self._answers, settings, rng, self.counters)
+        self.follower = Follower(settings.relay)
+        self._notifier = Notifier(self.follower, settings, rng, self.counters)
         self._refreshes = Refreshes(self.follower, settings.timeout_s, self.counters)
-        self._lookups = Lookups(
-            self.follower, self._answers, self._notifier, self._refreshes, self.counters
-        )
-        self._registrations = Registrations(self.follower, tunnels or Unprotected(), self.counters)
+        self._lookups = Lookups(self.follower, self._notifier, self._refreshes, self.counters)
+        self._registrations = Registrations(self.follower, tunnels, self.counters)
         self._joining = Joining(self.follower, self.counters)
         self._join_limit = Limit(*settings.joins)
         self._request_limit = Limit(*settings.requests) if settings.requests else None
@@ -147,11 +142,8 @@ class Service:
         if not looked:
             self.counters["registration.received"] += 1
             is_marked = data[0] & _I and data[12:16] == _UNAUTHENTICATED
-            token = (
-                data[-SYNC_TOKEN_BYTES:]
-                if is_marked and len(data) >= 16 + SYNC_TOKEN_BYTES
-                else b""
-            )
+            has_token = is_marked and len(data) >= 16 + SYNC_TOKEN_BYTES
+            token = data[-SYNC_TOKEN_BYTES:] if has_token else b""
             yield from self._notifier.outboxes.received(peer, token, now)
         yield from self._registrations.serve(peer, data, source, now, looked=looked)
 
@@ -190,24 +182,18 @@ class Service:
     def _follow(self, frame: Frame, now: float) -> list[Action]:
         former = self.follower.tables
         effects = self.follower.take(frame)
-        if self.follower.tables is former:
-            return self._changed(effects, now) if frame.rows else []
-        self._answers.clear()
-        self.follower.retire(former, self._notifier.subjects())
-        return self._compare(now)
+        if self.follower.tables is not former:
+            self.follower.retire(former, self._notifier.subjects())
+            return self._compare(now)
+        actions = self._notifier.changed(effects, now) if frame.rows else []
+        if effects.revoked:  # an operator waits until no server answers with it
+            actions.append(self._note(now))
+        return actions
 
     def _compare(self, now: float) -> list[Action]:
         """Notify agents of what is different in the present tables, a piece at a time."""
         pieces = self.follower.dismantle()
         return [one for effects in pieces for one in self._notifier.changed(effects, now)]
-
-    def _changed(self, effects: Effects, now: float) -> list[Action]:
-        for peer in (*effects.touched, *effects.around):
-            self._answers.forget(peer)
-        actions = self._notifier.changed(effects, now)
-        if effects.revoked:  # an operator waits until no server answers with it
-            actions.append(self._note(now))
-        return actions
 
     # --------------------------------------------------------------------------------- time
 
@@ -220,16 +206,15 @@ class Service:
             actions.append(self._note(now))
         return actions
 
-    def next_tick(self, now: float) -> float | None:
-        """Return when tick() has something to do; None: not before something comes in."""
-        times = [
+    def next_tick(self, now: float) -> float:
+        """Return when tick() has something to do; infinity: not before something comes in."""
+        return min(
             self._notifier.next_due(now),
             self._refreshes.next_due(),
             self._registrations.next_due(),
-            now if self.follower.has_retired else None,
-            self._note_at if self.follower.is_attached else None,
-        ]
-        return min((at for at in times if at is not None), default=None)
+            now if self.follower.has_retired else inf,
+            self._note_at if self.follower.is_attached else inf,
+        )
 
     def _next_period(self, now: float) -> None:
         is_next = now < self._period_ends + PERIOD_S

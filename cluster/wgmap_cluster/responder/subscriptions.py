@@ -6,6 +6,7 @@ and only the several of one subject are in a table of their own.
 
 from collections import deque
 from collections.abc import Iterator
+from math import inf
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -132,18 +133,9 @@ class Subscriptions:
         if one.subject != SERVER_SET:
             self._recent.append(one)
         if len(self._order) > 2 * self._count + 64:
-            self._tidy()
-
-    def _tidy(self) -> None:
-        """Forget a few that were renewed or ended: all at once would delay every answer.
-
-        More than half are such, so the order grows shorter by it, or is soon turned to where they
-        are.
-        """
-        for _ in range(TIDIED):
-            one = self._order.popleft()
-            if self._is_held(one):
-                self._order.append(one)
+            # Forget a few that were renewed or ended: all at once would delay every answer. More
+            # than half are such, so the order grows shorter, or is soon turned to where they are.
+            self.sweep(-inf, TIDIED)  # at that time none is over
 
     def _remove(self, one: Subscription) -> None:
         held = self._held[one.subject]

@@ -17,7 +17,7 @@ from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.interfaces.outer import Protected
+from wgmap_cluster.interfaces.outer import ControlTunnels
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.rows import Peer
@@ -52,7 +52,7 @@ async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(
             machine.put(1, (peer,))
             peers = ControlPeers(opened, machine, tmp_path / "endpoints")
             running = asyncio.create_task(peers.run())
-            tunnels = Protected(opened)
+            tunnels = ControlTunnels(opened)
             while not (await device.read()).peers:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 

@@ -11,7 +11,7 @@ from support.memory_device import MemoryDevice
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.interfaces.outer import LAST_S, Protected
+from wgmap_cluster.interfaces.outer import LAST_S, ControlTunnels
 from wgmap_cluster.state.rows import Peer
 
 HOME, AWAY, ELSEWHERE = (ipaddress.ip_address(f"192.0.2.{n}") for n in (11, 12, 13))
@@ -25,7 +25,7 @@ async def move(device: MemoryDevice, peer: Peer, where: IPAddress) -> None:
 
 async def test_a_tunnel_that_just_moved_is_seen_where_it_is() -> None:
     device = MemoryDevice()
-    tunnels = Protected(device.open)
+    tunnels = ControlTunnels(device.open)
     assert await tunnels.dump(ONE, {HOME}) is None
     for where, other in ((HOME, AWAY), (AWAY, HOME)):
         await move(device, ONE, where)
@@ -38,7 +38,7 @@ async def test_a_tunnel_that_just_moved_is_seen_where_it_is() -> None:
 
 async def test_a_look_that_is_underway_says_yes_but_never_no() -> None:
     device = MemoryDevice()
-    tunnels = Protected(device.open)
+    tunnels = ControlTunnels(device.open)
     await move(device, ONE, HOME)
     await move(device, TWO, HOME)
     device.read_s = 0.05
@@ -55,7 +55,7 @@ async def test_a_look_that_is_underway_says_yes_but_never_no() -> None:
 
 async def test_who_repeats_itself_is_seen_where_the_last_look_saw_it() -> None:
     device = MemoryDevice()
-    tunnels = Protected(device.open)
+    tunnels = ControlTunnels(device.open)
     await move(device, ONE, HOME)
     assert tunnels.outer(ONE, LAST_S) is None, "nobody has looked yet"
     await tunnels.dump(TWO, {HOME})
@@ -67,7 +67,7 @@ async def test_who_repeats_itself_is_seen_where_the_last_look_saw_it() -> None:
 async def test_looks_take_at_most_half_of_the_time() -> None:
     device = MemoryDevice()
     device.read_s = 0.02
-    tunnels, loop = Protected(device.open), asyncio.get_running_loop()
+    tunnels, loop = ControlTunnels(device.open), asyncio.get_running_loop()
     began = loop.time()
     for _ in range(3):
         await tunnels.dump(ONE, {HOME})
@@ -76,7 +76,7 @@ async def test_looks_take_at_most_half_of_the_time() -> None:
 
 async def test_an_error_reaches_all_who_asked_and_is_over() -> None:
     device = MemoryDevice()
-    tunnels = Protected(device.open)
+    tunnels = ControlTunnels(device.open)
     device.refuses = errno.ENOBUFS
     asked = (tunnels.dump(ONE, {HOME}), tunnels.dump(TWO, {HOME}))
     results = await asyncio.gather(*asked, return_exceptions=True)
@@ -88,7 +88,7 @@ async def test_an_error_reaches_all_who_asked_and_is_over() -> None:
 async def test_who_gives_up_does_not_take_the_look_along() -> None:
     device = MemoryDevice()
     device.read_s = 0.01
-    tunnels = Protected(device.open)
+    tunnels = ControlTunnels(device.open)
     impatient = asyncio.create_task(tunnels.dump(ONE, {HOME}))
     patient = asyncio.create_task(tunnels.dump(TWO, {HOME}))
     await eventually(lambda: device.reads == 1)
@@ -106,7 +106,7 @@ async def test_an_interface_that_was_replaced_is_opened_again() -> None:
 
     await move(former, ONE, HOME)
     await move(present, ONE, AWAY)
-    tunnels = Protected(opened)
+    tunnels = ControlTunnels(opened)
     assert await tunnels.dump(ONE, {HOME}) == HOME
     former.refuses = errno.ENODEV
     with pytest.raises(DeviceError):

@@ -123,7 +123,7 @@ def test_nothing_is_left_that_would_go_at_once() -> None:
 
 def steps(count: int) -> int:
     """Return how many steps it takes to let go of so many tables."""
-    follower = Follower()
+    follower = Follower(relay=None)
     for _ in range(count):
         follower.retire(tables())
     taken = 0

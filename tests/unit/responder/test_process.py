@@ -20,7 +20,6 @@ from support.replica import map_register
 from support.tables import CLUSTER, Network, enrolled, key, mapped, packed, request
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck, MapReply
-from wgmap_cluster.interfaces.outer import Unprotected
 from wgmap_cluster.responder import runner
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.state.commands import Register
@@ -214,7 +213,7 @@ async def test_an_error_with_one_datagram_leaves_the_next_ones_to_be_served(
     service = Network(*ROWS).service
     monkeypatch.setattr(service, "serve", serve)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
-        responder = runner.Responder(service, udp, tmp_path, Unprotected(), lambda: None)
+        responder = runner.Responder(service, udp, tmp_path)
         for register in (b"0", b"00"):
             responder._datagram(register, ("127.0.0.11", 4342))
             with contextlib.suppress(pytest.fail.Exception):
