@@ -30,12 +30,11 @@ from wgmap_agent.core.types import Status
 from wgmap_agent.host import metrics as agent_metrics
 from wgmap_cluster import main as server_main
 from wgmap_cluster.admin import api as admin_api
-from wgmap_cluster.admin import catalogue
 from wgmap_cluster.admin import metrics as server_metrics
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.cli import arguments
-from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.state.machine import Machine
 
 FOLDER = ROOT / "docs/reference"
@@ -148,7 +147,7 @@ def _meaning(path: str, info: FieldInfo) -> str:
 def metrics() -> str:
     """Describe the metrics of both daemons."""
     agent = agent_metrics.page(Status(registered=False, servers=(), peers=(), counters={}))
-    servers = (catalogue.RESPONDER, catalogue.REPLICA, catalogue.RAFT)
+    servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)
     return (
         MADE
         + "# Metrics\n\n`GET /metrics` at `metrics.listen`, in Prometheus' text format, next to"
@@ -192,7 +191,8 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 
 def api() -> str:
     """Describe the routes of the admin API."""
-    operations = Operations("ms1", Machine(), *(None,) * 3)  # type: ignore[arg-type]  # never asked
+    config = ServerConfig(server=ServerSection(name="ms1", state_dir=Path()))
+    operations = Operations(config, Machine(), None, None)  # type: ignore[arg-type]  # never asked
     rows = []
     for route in admin_api.table(operations):
         summary = " ".join((route.function.__doc__ or "").partition("\n")[0].split())

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from support import founded
+from support.operators import config
 from support.raftlog import eventually, loopback_members
 from wgmap.addresses import prefix_from_bytes
 from wgmap.errors import ChangedError, UnavailableError
@@ -76,7 +77,9 @@ def make(directory: Path) -> None:
 
 
 def _operations(name: str, machine: Machine, log: RaftLog) -> Operations:
-    return Operations(name, machine, log, lambda: ServerNote(machine.index, True, None), 1.0)
+    return Operations(
+        config(name, 1.0), machine, log, lambda: ServerNote(machine.index, True, None)
+    )
 
 
 @pytest.fixture

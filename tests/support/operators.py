@@ -13,9 +13,10 @@ from unittest import mock
 from support import founded
 from support.contacts import Responders
 from support.memory_log import ClusterLog
+from wgmap_cluster.admin.http import AdminServer
 from wgmap_cluster.admin.operations import Operations
-from wgmap_cluster.admin.server import AdminServer
 from wgmap_cluster.cli.main import main
+from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.raft.interface import Role
 from wgmap_cluster.state.commands import Command, encode
 from wgmap_cluster.state.machine import Machine
@@ -64,6 +65,12 @@ async def until(condition: Callable[[], bool], deadline_s: float = 5.0) -> None:
             await asyncio.sleep(0.005)
 
 
+def config(name: str, staleness_s: float, state_dir: Path | None = None) -> ServerConfig:
+    """Return the least configuration of a server."""
+    folder = state_dir or Path("/unused")
+    return ServerConfig(server=ServerSection(name=name, state_dir=folder, staleness_s=staleness_s))
+
+
 async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -> Cluster:
     """Make a cluster whose other servers follow; nothing listens yet."""
     machine = Machine()
@@ -77,7 +84,7 @@ async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -
         keys.make(state_dir)
     responders = Responders()
     log.neighbours["ms1"] = responders.contacts
-    operations = Operations("ms1", machine, log, note, STALENESS_S, state_dir)
+    operations = Operations(config("ms1", STALENESS_S, state_dir), machine, log, note)
     cluster = Cluster(machine, log, operations, socket, responders=responders)
     for number in range(2, servers + 1):
         log.followers.add(f"ms{number}")

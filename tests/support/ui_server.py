@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from support import founded
 from support.contacts import Responders
 from support.operators import Cluster, serving
-from wgmap_cluster.admin.history import EVERY_S, Sample
+from wgmap_cluster.admin.metrics import SAMPLE_S, Sample
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Registration
 from wgmap_cluster.state.state import State
@@ -46,7 +46,7 @@ def fill(state: State, count: int) -> None:
 def past(minutes: int = 60) -> list[Sample]:
     """Return an hour of a server as it might have been, the same one each time."""
     rng = random.Random(7)
-    now, count = datetime.now(UTC), int(minutes * 60 / EVERY_S)
+    now, count = datetime.now(UTC), int(minutes * 60 / SAMPLE_S)
     samples: list[Sample] = []
     for number in range(count):
         load = 900 + 250 * math.sin(number / 40) + rng.uniform(-60, 60)
@@ -54,7 +54,7 @@ def past(minutes: int = 60) -> list[Sample]:
         samples.append(
             {
                 "number": number + 1,
-                "time": (now - timedelta(seconds=EVERY_S * (count - number))).isoformat(),
+                "time": (now - timedelta(seconds=SAMPLE_S * (count - number))).isoformat(),
                 "lookups_per_s": round(load, 1),
                 "lookup_p50_s": 0.00025 if load < 1050 else 0.0005,
                 "lookup_p99_s": slow,

@@ -15,10 +15,9 @@ from wgmap.config import load
 from wgmap.errors import ExitCode, WgmapError, first_of
 from wgmap.signals import ending
 from wgmap_cluster.admin import metrics
-from wgmap_cluster.admin.alerting import Drill
+from wgmap_cluster.admin.http import AdminServer
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.replica import Replica
-from wgmap_cluster.admin.server import AdminServer
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.stream.link import SOCKET_NAME
 from wgmap_cluster.supervisor import life
@@ -56,34 +55,19 @@ async def _run(config: ServerConfig) -> None:
             tasks.create_task(replica.run())
             tasks.create_task(life.beat())
             tasks.create_task(garbage.collect(whole_every=WHOLE_EVERY))
-            drill = Drill(has_metrics=config.metrics.listen is not None)
+            operations = Operations(
+                config, replica.machine, replica, replica.note, replica.counters
+            )
             if (listen := config.metrics.listen) is not None:
-                relays = config.control.relay and not config.control.insecure_listen
-                limit = config.control.relay_total << 20 if relays else None  # as nft counts
-                tasks.create_task(metrics.serve(listen, replica, drill, limit))
+                tasks.create_task(metrics.serve(listen, replica, operations.drill, config.control))
             await replica.whole.wait()
-            await _serve(_operations(config, replica, drill), config)
-
-
-def _operations(config: ServerConfig, replica: Replica, drill: Drill) -> Operations:
-    server = config.server
-    return Operations(
-        *(server.name, replica.machine, replica, replica.note, server.staleness_s),
-        state_dir=server.state_dir,
-        config=config,
-        counters=replica.counters,
-        drill=drill,
-    )
-
-
-async def _serve(operations: Operations, config: ServerConfig) -> None:
-    server = AdminServer(operations, config.server.admin_socket, config.admin)
-    await server.start()
-    try:
-        life.tell(life.READY)
-        await asyncio.Event().wait()
-    finally:
-        await server.stop()
+            server = AdminServer(operations, config.server.admin_socket, config.admin)
+            await server.start()
+            try:
+                life.tell(life.READY)
+                await asyncio.Event().wait()
+            finally:
+                await server.stop()
 
 
 if __name__ == "__main__":

@@ -2,19 +2,18 @@
 
 import asyncio
 import ipaddress
-from collections.abc import Awaitable, Callable, Iterable
-from pathlib import Path
-from typing import TypeAlias
+from collections.abc import Iterable
 
 from wgmap.addresses import prefix_to_bytes
 from wgmap.config import KeyField
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.log import Log
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.requests import Pieces, RestoreOptions, parse
+from wgmap_cluster.admin import backup
+from wgmap_cluster.admin.backup import Head, Keys, Rows
+from wgmap_cluster.admin.requests import Do, Pieces, RestoreOptions, parse
 from wgmap_cluster.admin.views import RestoredView
-from wgmap_cluster.backup import form, sealing
-from wgmap_cluster.backup.restoring import Restoring
+from wgmap_cluster.config import ServerSection
 from wgmap_cluster.raft.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
     Command,
@@ -36,18 +35,14 @@ ATTEMPTS = 10  # of one piece of a restore; each is proposed for 1.5 s
 RETRY_S = 0.2
 MAX_LINE = 1 << 20  # of a restore's options
 _LOG = Log("replica.archive")
-Do: TypeAlias = Callable[[Command], Awaitable[Done]]
 
 
 class Archive:
     """Backups and restores through one server."""
 
-    def __init__(
-        self, name: str, machine: Machine, log: OperatorsLog, do: Do, state_dir: Path | None
-    ) -> None:
-        """``do`` proposes a command and raises WgmapErrors; ``state_dir`` has the keys."""
-        self._name, self._machine, self._log = name, machine, log
-        self._do, self._state_dir = do, state_dir
+    def __init__(self, server: ServerSection, machine: Machine, log: OperatorsLog, do: Do) -> None:
+        self._name, self._state_dir = server.name, server.state_dir
+        self._machine, self._log, self._do = machine, log, do
         self._backups = 0
 
     async def backup(self, origin: Origin, encrypt_to: KeyField | None = None) -> Pieces:
@@ -70,7 +65,7 @@ class Archive:
             sealed = None if encrypt_to is None else self._sealed(encrypt_to)
             await self._note_backup(origin, encrypt_to)
             state, index = self._machine.state, self._machine.index
-            for piece in form.write(state, index, origin.wall, self._name, sealed):
+            for piece in backup.write(state, index, origin.wall, self._name, sealed):
                 yield piece
         finally:
             self._backups -= 1
@@ -86,15 +81,13 @@ class Archive:
                 "a backup is not in the audit trail", operator=origin.operator, reason=error
             )
 
-    def _sealed(self, to: PublicKey) -> form.Keys:
-        if self._state_dir is None:
-            raise ConfigError("this server has no key directory")
+    def _sealed(self, to: PublicKey) -> Keys:
         private = {
             name: keys.load(self._state_dir, name).reveal()
             for name in (keys.CONTROL_KEY, keys.MESH_KEY)
         }
         cluster_id = self._machine.state.cluster.id
-        return form.Keys(self._name, sealing.seal(private, to, cluster_id, self._name))
+        return Keys(self._name, backup.seal(private, to, cluster_id, self._name))
 
     async def restore(self, pieces: Pieces, origin: Origin) -> RestoredView:
         """Put a backup into an empty cluster: a line of JSON, then the backup.
@@ -106,23 +99,23 @@ class Archive:
         line, rest = await _first_line(pieces)
         options = parse(line, RestoreOptions)
         digest = bytes.fromhex(options.digest)
-        reader = form.Reader()
-        rows = Restoring(self._machine.state.cluster.clock, options.revoke)
+        reader = backup.Reader()
+        rows = backup.Restoring(self._machine.state.cluster.clock, options.revoke)
         number = there = 0  # rows go in numbered pieces, some of which may be in from before
 
         async def put(some: Iterable[Row]) -> None:
             nonlocal number
-            for data in pack(some, form.ROWS_BYTES):
+            for data in pack(some, backup.ROWS_BYTES):
                 number += 1
                 if number > there:
                     await self._insist(RestoreRows(digest, number, data))
 
         while rest:
             for frame in reader.feed(rest):
-                if isinstance(frame, form.Head):
+                if isinstance(frame, Head):
                     control = prefix_to_bytes(_network(frame.control_prefix))
                     there = (await self._insist(RestoreBegin(digest, control, origin))).count
-                elif isinstance(frame, form.Rows):
+                elif isinstance(frame, Rows):
                     await put(rows.rows(frame.rows()))
             rest = await anext(pieces, b"")
         head = reader.finish()
@@ -140,7 +133,7 @@ class Archive:
                 await asyncio.sleep(RETRY_S)
         return await self._do(command)
 
-    def _restored(self, head: form.Head, revoked: set[str], unknown: list[str]) -> RestoredView:
+    def _restored(self, head: Head, revoked: set[str], unknown: list[str]) -> RestoredView:
         state = self._machine.state
         present = {name: row.control_key for name, row in state.servers.items()}
         counts = state.counts()
@@ -176,4 +169,4 @@ def _network(text: str) -> ipaddress.IPv6Network:
     try:
         return ipaddress.IPv6Network(text)
     except ValueError as error:
-        raise form.BackupError(f"the control prefix of the backup: {error}") from error
+        raise backup.BackupError(f"the control prefix of the backup: {error}") from error

@@ -94,7 +94,7 @@ class Browser:
         rows, name = self._machine.state.peers.values(), attrgetter("name")
         if not search and all(one is None for one in (state, instance, after, limit)):
             # One by one, as they are then: a change meanwhile does no harm.
-            return map(self.peer, sorted(rows, key=name))
+            return (peer_view(row, self._machine.state) for row in sorted(rows, key=name))
         term, limit = Term(search), limit or PAGE
 
         def matches(row: Peer) -> bool:
@@ -105,18 +105,13 @@ class Browser:
             )
 
         found, total = await _walk(rows, matches, name, after, limit)
-        views = list(map(self.peer, found[:limit]))
+        views = [peer_view(row, self._machine.state) for row in found[:limit]]
         return Page(views, total, views[-1]["name"] if len(found) > len(views) else None)
 
     def _state(self, row: Peer) -> PeerState:
         registration = self._machine.state.registrations.get(row.number)
         registered = registration is not None and registration.ttl_minutes > 0
         return "revoked" if row.revoked else "registered" if registered else "enrolled"
-
-    def peer(self, row: Peer) -> PeerView:
-        """Show a peer as it is now."""
-        state = self._machine.state
-        return peer_view(row, state.registrations.get(row.number), state.cluster.clock)
 
     async def mappings(
         self,

@@ -90,7 +90,7 @@ class EventHub:
                 new, sent = self._count - sent, self._count
                 if new > len(self.recent):
                     detail = f"more than {MAX_RECENT} events were not read"
-                    yield json.dumps({"event": "dropped", "detail": detail}).encode() + b"\n"
+                    yield _lines([{"event": "dropped", "detail": detail}])
                     return
                 if new:
                     yield _lines(list(self.recent)[-new:])
@@ -155,7 +155,7 @@ class EventHub:
         self._grown.clear()
 
 
-def _lines(events: Iterable[Event]) -> bytes:
+def _lines(events: Iterable[object]) -> bytes:
     return b"".join(json.dumps(event).encode() + b"\n" for event in events)
 
 

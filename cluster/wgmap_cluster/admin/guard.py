@@ -10,13 +10,12 @@ from typing import NoReturn
 from weakref import WeakSet
 
 from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
+from aiohttp.typedefs import Handler
 
 from wgmap.clock import now
 from wgmap.errors import ConfigError
 from wgmap.log import Log
-from wgmap_cluster.admin.problems import problem
-from wgmap_cluster.admin.routes import CALLER, Route
+from wgmap_cluster.admin.routes import CALLER, Route, problem
 from wgmap_cluster.admin.tokens import Role, TokenFile
 from wgmap_cluster.rate_limit import Limit
 
@@ -72,20 +71,16 @@ class Guard:
         if transport not in self._known:
             transport.abort()
 
-    def middleware(self) -> Middleware:
-        """Return it as aiohttp takes it."""
-
-        @web.middleware
-        async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
-            if (refusal := self._refused(request)) is not None:
-                return refusal
-            watch = asyncio.create_task(self._end_when_revoked(request))
-            try:
-                return await handler(request)
-            finally:
-                watch.cancel()
-
-        return guarded
+    @web.middleware
+    async def guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Answer a request that is allowed, for as long as its token is valid."""
+        if (refusal := self._refused(request)) is not None:
+            return refusal
+        watch = asyncio.create_task(self._end_when_revoked(request))
+        try:
+            return await handler(request)
+        finally:
+            watch.cancel()
 
     async def _end_when_revoked(self, request: web.Request) -> None:
         """Break off an answer that lasts, such as a stream of events, when its token is gone."""

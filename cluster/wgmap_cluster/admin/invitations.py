@@ -2,18 +2,17 @@
 
 import secrets
 import time
-from collections.abc import Awaitable, Callable
-from typing import Annotated, Any
+from typing import Annotated
 
-from pydantic import Field, StringConstraints
+from pydantic import Field, StrictBool, StringConstraints
 from typing_extensions import TypedDict
 
 from wgmap import joining
 from wgmap.addresses import prefix_to_bytes
 from wgmap.config import NameField, Section
-from wgmap_cluster.admin.requests import Prefixes
+from wgmap_cluster.admin.requests import Do, Prefixes
 from wgmap_cluster.admin.views import prefix_texts
-from wgmap_cluster.state.commands import MAX_TUNNELS, Command, Invite, Origin, Withdraw
+from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Withdraw
 from wgmap_cluster.state.joining import why_over
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.results import Reason
@@ -55,16 +54,13 @@ class Invitation(Section):
     instance: Annotated[int, Field(strict=True, ge=0, lt=1 << 32)] = 0
     uses: Annotated[int, Field(strict=True, ge=1, le=MAX_USES)] = 1
     valid_s: Annotated[int, Field(strict=True, ge=1, le=MAX_VALID_S)] = 3600
-    replace: Annotated[bool, Field(strict=True)] = (
-        False  # the peer of this name gets the host's key, and keeps all else
-    )
+    replace: StrictBool = False  # the peer of this name gets the host's key, and keeps all else
 
 
 class Invitations:
     """Methods raise WgmapErrors, as those of Operations do."""
 
-    def __init__(self, machine: Machine, do: Callable[[Command], Awaitable[Any]]) -> None:
-        """``do`` proposes a command and raises WgmapErrors."""
+    def __init__(self, machine: Machine, do: Do) -> None:
         self._machine, self._do = machine, do
 
     async def invite(self, body: Invitation, origin: Origin) -> InvitedView:

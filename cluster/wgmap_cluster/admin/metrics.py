@@ -1,36 +1,176 @@
-"""A server's page for Prometheus, ``wgmap_server_...``, and whether it is ready."""
+"""A server's numbers: its page for Prometheus, whether it is ready, and its last hour."""
 
 import asyncio
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+import secrets
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NoReturn
 
 from prometheus_client.core import Metric
+from typing_extensions import TypedDict
 
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.config import Listen
-from wgmap.metrics.families import counted, gauge, unflat
+from wgmap.errors import ConflictError
+from wgmap.metrics.families import Counted, counted, gauge, unflat
+from wgmap.metrics.histogram import quantile, total
 from wgmap.metrics.listener import Health, MetricsServer
-from wgmap_cluster.admin import catalogue
-from wgmap_cluster.admin.alerting import Drill
 from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.admin.requests import Number
+from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.firewall import FirewallError, relayed
+from wgmap_cluster.stream.messages import CountersView
 
 PREFIX = "wgmap_server"
-LOOKUP = "lookup"  # the names of the responder's histograms,
-PEER_NOTIFICATION = "peer_notification"
-REGISTRATION = "registration"
-FSYNC = "fsync"  # and of the log's
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
 MOST_INSTANCES = 256  # those with the most peers have series of their own
+DRILL_S = 420.0  # longer than Alertmanager may hold an alert back (group_interval: 5 min)
+SAMPLE_S = 5.0  # between two samples of the history
+MAX_SAMPLES = 720
+
+# What the counters mean: the source of the metrics' help and of their reference.
+REPLICA = (
+    Counted("feed.errors", "Responders disconnected after a protocol error."),
+    Counted("feed.dropped", "Messages to responders that could not be sent."),
+    Counted("housekeeping.needs_upgrade", "Internal commands skipped: a server needs an upgrade."),
+    Counted("housekeeping.not_committed", "Internal commands (expiry) that no quorum committed."),
+    Counted(
+        "registration.needs_upgrade", "Registrations not committed: a server needs an upgrade."
+    ),
+)
+RESPONDER = (
+    Counted("answer.authoritative", "Authoritative answers."),
+    Counted(
+        "answer.non_authoritative", "Non-authoritative answers (A=0): no quorum confirms them."
+    ),
+    Counted("answer.negative", "Answers that an EID has no mapping."),
+    Counted("feed.dropped", "Messages to the replica that could not be sent."),
+    Counted("peer_notification.timed_out", "Peer notifications that were never acknowledged."),
+    Counted("names.received", "DNS queries for names of peers that were answered."),
+    Counted("probe.answered", "Probes of agents that ask for their outside port, answered."),
+    Counted("probe.limited", "Probes not answered: more than 50,000 in a second."),
+    Counted("probe.rejected", "Probes not answered: their sender doesn't know this server's key."),
+    Counted("join.received", "Requests of hosts that join."),
+    Counted("notification.acknowledged", "Notifications that were acknowledged."),
+    Counted("notification.timed_out", "Notifications that were never acknowledged."),
+    Counted("notification.rate_limited.*", "Notifications over a rate limit, not sent.", "by"),
+    Counted("notification.catch_up", "Catch-up notifications: missed revocations or a restart."),
+    Counted("notification.coalesced", "Changes merged into a later notification."),
+    Counted("notification.retried", "Notifications sent again."),
+    Counted("notification.subscribed", "Changes sent to the subscribers of a mapping."),
+    Counted("notification.sent", "Notifications sent, without retries."),
+    Counted("notification.queue_full", "Notifications dropped because the queue was full."),
+    Counted("notification.unknown_ack", "Acknowledgements that match no pending notification."),
+    Counted("refresh.timed_out", "Refreshes that no quorum confirmed in time."),
+    Counted("refresh.lost", "Refreshes lost with the connection to the replica."),
+    Counted("refresh.received", "Requests for a linearizable answer."),
+    Counted("refresh.rejected", "Refreshes not answered: the log did not confirm a read."),
+    Counted("rejected.*", "Datagrams that were not served.", "reason"),
+    Counted("registration.coalesced", "Registrations that waited for another of the same peer."),
+    Counted("registration.committed", "Registrations that a quorum has on disk."),
+    Counted("registration.endpoints_rejected", "Endpoints that their peer may not register."),
+    Counted("registration.not_committed", "Registrations that no quorum committed in time."),
+    Counted("registration.outdated", "Registrations with a nonce below the stored one."),
+    Counted("registration.received", "Map-Registers of enrolled peers."),
+    Counted("registration.unchanged", "Renewals, answered without an entry in the Raft log."),
+    Counted("lookup.received", "Map-Requests that were served."),
+    Counted("lookup.traced", "Traced Map-Requests, answered with a report."),
+    Counted("shed.*", "Datagrams dropped: more came than could be served.", "class"),
+    Counted("subscriptions.evicted", "Subscriptions that made room for newer ones."),
+    Counted("index", "Last index of the log that the tables hold in full.", size=True),
+    Counted("notifications_pending", "Notifications not yet acknowledged.", size=True),
+    Counted("reachable_agents", "Agents that sent something in about the last minute.", size=True),
+    Counted("refresh.waiting", "Refreshes that wait for a read of the log.", size=True),
+    Counted("registration.waiting", "Peers whose registration is being committed.", size=True),
+    Counted("subscriptions", "Subscriptions of agents to changes of mappings.", size=True),
+    Counted("table.mappings", "Mappings in the tables.", size=True),
+    Counted("table.peers", "Peers in the tables.", size=True),
+)
+HISTOGRAMS = {  # of the responder
+    "lookup": "Time from reading a Map-Request to answering it.",
+    "peer_notification": (
+        "Time from the answer to a lookup until its destination acknowledges the notification."
+    ),
+    "registration": "Time from reading a changed Map-Register to acknowledging its commit.",
+}
+RELAY = (
+    Counted("packets", "Packets that were relayed from agent to agent."),
+    Counted("bytes", "Bytes that were relayed from agent to agent."),
+    Counted("dropped", "Packets not relayed: over a limit, or not of a data tunnel."),
+)
+RAFT = (
+    Counted("term", "Current Raft term.", size=True),
+    Counted("is_leader", "1 if this server is the leader.", size=True),
+    Counted("first_index", "First index in the log's file.", size=True),
+    Counted("last_index", "Last index in the log's file.", size=True),
+    Counted("commit_index", "Last index that a quorum has.", size=True),
+    Counted("applied_index", "Last index that is applied here.", size=True),
+    Counted("log_bytes", "Size of the log's file.", size=True),
+    Counted("snapshot_index", "Index of the last snapshot; 0: none.", size=True),
+    Counted("connected_servers", "Other servers with a connection to this one.", size=True),
+    Counted("follower_lag.*", "On the leader: entries that a follower lacks.", "server", True),
+    Counted("slow_fsyncs", "Fsyncs that took over 0.1 s."),
+    Counted("prevotes", "Pre-vote rounds that this server started."),
+    Counted("elections_started", "Elections that this server started."),
+    Counted("elections_won", "Elections that this server won."),
+    Counted("leader_changes", "Changes of the leader, including its loss."),
+    Counted(
+        "bridge_elections", "Requests for leadership because a server cannot reach the leader."
+    ),
+    Counted("snapshots_written", "Snapshots written."),
+    Counted("snapshots_sent", "Snapshots that another server got from here and installed."),
+    Counted("snapshots_installed", "Snapshots installed here."),
+    Counted("proposals.*", "Commands of this server: applied, rejected or unknown.", "result"),
+    Counted("reads.*", "Linearizable reads: confirmed by a quorum, or rejected.", "result"),
+    Counted("malformed_frames", "Connections closed because of a malformed frame."),
+)
 
 
-async def serve(listen: Listen, replica: Replica, drill: Drill, relay_limit: int | None) -> None:
-    """Serve both until cancelled; raises ConfigError, ConflictError.
+class DrillView(TypedDict):
+    """A test alert."""
 
-    ``relay_limit`` is in bytes per second; None: this server does not relay.
+    test: str  # the value of its label "test": Alertmanager does not repeat an identical alert
+    scraped: bool  # whether the metrics were fetched since it was raised
+    left_s: float  # 0: it is over, or there was none
+
+
+class Drill:
+    """The alert of ``wgmap test-alert``; a new one replaces it.
+
+    It is a metric of this server, so it takes a real alert's route.
     """
+
+    def __init__(self, *, has_metrics: bool) -> None:
+        self._has_metrics = has_metrics
+        self._test, self._until, self._scraped = "", 0.0, False
+
+    def start(self) -> DrillView:
+        """Raise the alert WgmapTestAlert on this server for seven minutes."""
+        if not self._has_metrics:
+            raise ConflictError("this server exports no metrics: set metrics.listen, and reload it")
+        self._test, self._until, self._scraped = secrets.token_hex(4), now() + DRILL_S, False
+        return self.show()
+
+    def show(self) -> DrillView:
+        """Show this server's test alert."""
+        left_s = max(0.0, self._until - now())
+        return {"test": self._test, "scraped": self._scraped, "left_s": left_s}
+
+    def scrape(self) -> dict[str, float]:
+        """Return the values of the metric by label, and note that they were fetched."""
+        if now() >= self._until:
+            return {}
+        self._scraped = True
+        return {self._test: 1}
+
+
+async def serve(listen: Listen, replica: Replica, drill: Drill, control: ControlSection) -> None:
+    """Serve metrics and readiness until cancelled; raises ConfigError, ConflictError."""
+    relays = control.relay and not control.insecure_listen
+    relay_limit = control.relay_total << 20 if relays else None  # bytes per second, as nft counts
     relay: dict[str, int] = {}
     server = MetricsServer(
         listen, lambda: families(replica, relay, relay_limit, drill), lambda: ready(replica)
@@ -71,22 +211,18 @@ def families(
     health, counts = ready(replica), state.counts()
     lease_left_s = max(0.0, replica.lease_until - now())
     yield gauge(f"{PREFIX}_build_info", "The version of wgmap.", {__version__: 1}, "version")
-    yield gauge(f"{PREFIX}_ready", "1 if /health/ready succeeds.", float(health.well))
-    yield gauge(
-        f"{PREFIX}_authoritative",
-        "1 if the server holds a lease, so that its answers are authoritative.",
-        float(lease_left_s > 0),
-    )
-    yield gauge(f"{PREFIX}_lease_left_seconds", "Time until the lease expires.", lease_left_s)
-    yield gauge(
-        f"{PREFIX}_has_leader", "1 if the server knows a leader.", float(health.checks["leader"])
-    )
-    yield gauge(f"{PREFIX}_peers", "Enrolled peers that are not revoked.", counts.peers)
-    yield gauge(f"{PREFIX}_peers_revoked", "Revoked peers.", counts.revoked)
-    yield gauge(f"{PREFIX}_mappings", "Mappings.", counts.mappings)
-    yield gauge(
-        f"{PREFIX}_disk_free_bytes", "Free space in the state directory.", replica.free_bytes()
-    )
+    authoritative = "1 if the server holds a lease, so that its answers are authoritative."
+    for name, text, value in (
+        ("ready", "1 if /health/ready succeeds.", float(health.well)),
+        ("authoritative", authoritative, float(lease_left_s > 0)),
+        ("lease_left_seconds", "Time until the lease expires.", lease_left_s),
+        ("has_leader", "1 if the server knows a leader.", float(health.checks["leader"])),
+        ("peers", "Enrolled peers that are not revoked.", counts.peers),
+        ("peers_revoked", "Revoked peers.", counts.revoked),
+        ("mappings", "Mappings.", counts.mappings),
+        ("disk_free_bytes", "Free space in the state directory.", replica.free_bytes()),
+    ):
+        yield gauge(f"{PREFIX}_{name}", text, value)
     tests = drill.scrape() if drill else {}
     yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
     instances = [one for one, peers in state.members.most_common(MOST_INSTANCES) if peers]
@@ -106,32 +242,100 @@ def families(
         "Responders that are up to date.",
         glance.responding if glance else 0,
     )
-    yield unflat(
-        f"{PREFIX}_lookup_seconds",
-        "Time from reading a Map-Request to answering it.",
-        *(LOOKUP, responders),
-    )
-    yield unflat(
-        f"{PREFIX}_peer_notification_seconds",
-        "Time from the answer to a lookup until its destination acknowledges the notification.",
-        *(PEER_NOTIFICATION, responders),
-    )
-    yield unflat(
-        f"{PREFIX}_registration_seconds",
-        "Time from reading a changed Map-Register to acknowledging its commit.",
-        *(REGISTRATION, responders),
-    )
-    yield unflat(f"{PREFIX}_raft_fsync_seconds", "Duration of fsyncs of the Raft log.", FSYNC, log)
-    yield from counted(f"{PREFIX}_responder", catalogue.RESPONDER, responders)
-    yield from counted(f"{PREFIX}_replica", catalogue.REPLICA, counters["replica"])
-    yield from counted(f"{PREFIX}_relay", catalogue.RELAY, relay)
+    for name, text in HISTOGRAMS.items():
+        yield unflat(f"{PREFIX}_{name}_seconds", text, name, responders)
+    fsyncs = "Duration of fsyncs of the Raft log."
+    yield unflat(f"{PREFIX}_raft_fsync_seconds", fsyncs, "fsync", log)
+    yield from counted(f"{PREFIX}_responder", RESPONDER, responders)
+    yield from counted(f"{PREFIX}_replica", REPLICA, counters["replica"])
+    yield from counted(f"{PREFIX}_relay", RELAY, relay)
     yield gauge(f"{PREFIX}_relay_limit_bytes_per_second", "`control.relay_total`.", relay_limit)
-    yield from counted(f"{PREFIX}_raft", catalogue.RAFT, log)
+    yield from counted(f"{PREFIX}_raft", RAFT, log)
 
 
-def _sum(responders: Iterable[Mapping[str, int]]) -> dict[str, int]:
+def _sum(counters: Iterable[Mapping[str, int]]) -> Counter[str]:
     """Add up; a restarted responder counts from 0, which Prometheus knows how to read."""
-    total: Counter[str] = Counter()
-    for one in responders:
-        total.update(one)
-    return dict(total)
+    summed = Counter[str]()
+    for one in counters:
+        summed.update(one)
+    return summed
+
+
+class Sample(TypedDict):
+    """Some seconds of a server; latencies are upper bounds, null where nothing was timed."""
+
+    number: int  # rises, also over restarts of the process, until the host boots again
+    time: str
+    lookups_per_s: float
+    lookup_p50_s: float | None
+    lookup_p99_s: float | None
+    peer_notifications_per_s: float  # acknowledged by the destination of a lookup
+    peer_notifications_timed_out_per_s: float  # given up: it never did
+    peer_notification_p50_s: float | None  # from the answer to that acknowledgement
+    peer_notification_p99_s: float | None
+    registrations_per_s: float
+    fsync_p99_s: float | None
+    shed_per_s: float
+
+
+class History:
+    """The last hour for the web UI: rates and latencies, from the differences of the counters."""
+
+    def __init__(self, counters: Callable[[], CountersView]) -> None:
+        """``counters``: what the server counted so far."""
+        self._counters = counters
+        self._samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
+        self._before = Counter[str]()
+        self._at = now()
+
+    def samples(self, after: Number | None = None) -> list[Sample]:
+        """Show rates and latencies of this server's last hour, or what came behind a sample.
+
+        All of it where that number is ahead: the host has booted since it was given.
+        """
+        newest = self._samples[-1]["number"] if self._samples else 0
+        if after is None or after > newest:
+            return list(self._samples)
+        return [one for one in self._samples if one["number"] > after]
+
+    async def run(self) -> NoReturn:
+        """Take samples until cancelled."""
+        self._before, self._at = self._flat(), now()
+        while True:
+            await asyncio.sleep(SAMPLE_S)
+            self.take()
+
+    def take(self) -> None:
+        """Take a sample of the time since the last one."""
+        after, at = self._flat(), now()
+        before, duration_s = self._before, max(at - self._at, 0.001)
+        self._before, self._at = after, at
+        new = {name: n - before[name] for name, n in after.items()}
+        # A process that was restarted counts from 0.
+        new = {name: n if n >= 0 else after[name] for name, n in new.items()}
+
+        def rate(count: int) -> float:
+            return round(count / duration_s, 2)
+
+        self._samples.append(
+            {
+                "number": round(at * 1000),
+                "time": datetime.now(UTC).isoformat(timespec="seconds"),
+                "lookups_per_s": rate(new.get("lookup.received", 0)),
+                "lookup_p50_s": quantile("lookup", new, 0.5),
+                "lookup_p99_s": quantile("lookup", new, 0.99),
+                "peer_notifications_per_s": rate(total("peer_notification", new)),
+                "peer_notifications_timed_out_per_s": rate(
+                    new.get("peer_notification.timed_out", 0)
+                ),
+                "peer_notification_p50_s": quantile("peer_notification", new, 0.5),
+                "peer_notification_p99_s": quantile("peer_notification", new, 0.99),
+                "registrations_per_s": rate(new.get("registration.received", 0)),
+                "fsync_p99_s": quantile("fsync", new, 0.99),
+                "shed_per_s": rate(sum(n for name, n in new.items() if name.startswith("shed."))),
+            }
+        )
+
+    def _flat(self) -> Counter[str]:
+        view = self._counters()
+        return _sum([view["replica"], view["log"], *view["responders"]])

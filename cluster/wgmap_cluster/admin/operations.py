@@ -8,7 +8,6 @@ import asyncio
 import ipaddress
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Annotated, TypeAlias
 
 from pydantic import Field
@@ -26,14 +25,14 @@ from wgmap.errors import (
     WgmapError,
 )
 from wgmap_cluster import agent_config
-from wgmap_cluster.admin.alerting import Drill
+from wgmap_cluster.admin import views
 from wgmap_cluster.admin.archive import Archive
 from wgmap_cluster.admin.browsing import Browser
 from wgmap_cluster.admin.contacts import Contacts
 from wgmap_cluster.admin.events import EventHub
 from wgmap_cluster.admin.health import Cluster, Health, summary
-from wgmap_cluster.admin.history import History
 from wgmap_cluster.admin.invitations import Invitations
+from wgmap_cluster.admin.metrics import Drill, History
 from wgmap_cluster.admin.requests import (
     Enrolment,
     Import,
@@ -43,29 +42,6 @@ from wgmap_cluster.admin.requests import (
     PeerChange,
 )
 from wgmap_cluster.admin.servers import Servers
-from wgmap_cluster.admin.views import (
-    LISP_AUTH_NAMES,
-    AddedView,
-    AuditView,
-    DigestView,
-    ImportedView,
-    InstanceView,
-    MappingView,
-    PeerDetailView,
-    ResolveView,
-    RevocationsView,
-    RevokedView,
-    ServerView,
-    SetView,
-    StatusView,
-    audit_view,
-    key_text,
-    locator_views,
-    mapping_view,
-    peer_name,
-    prefix_texts,
-    revocation_view,
-)
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.raft.interface import LogStatus, OperatorsLog, Outcome
 from wgmap_cluster.state.cluster import tag
@@ -111,44 +87,35 @@ class Operations:
     quorum (the request may then still take effect, as the text says; repeating it is harmless).
     """
 
-    def __init__(  # noqa: PLR0913  # what a server is made of
+    def __init__(
         self,
-        name: str,
+        config: ServerConfig,
         machine: Machine,
         log: OperatorsLog,
         note: Callable[[], ServerNote],
-        staleness_s: float,
-        state_dir: Path | None = None,
-        *,
-        config: ServerConfig | None = None,
         counters: Callable[[], CountersView] = no_counters,
-        drill: Drill | None = None,
     ) -> None:
-        """Act for server ``name``; ``note`` returns what it publishes about itself.
-
-        ``state_dir`` is where its keys lie; without it they cannot be put in a backup. Without
-        ``config`` no server can be added. ``counters``: see CountersView.
-        """
-        self.name = name
+        """``note`` returns what this server publishes about itself, ``counters`` what it counts."""
+        self.name = name = config.server.name
         self._machine = machine
         self._log = log
         self._proposer = Proposer(name, log)
         self._note = note
-        self._staleness_s = staleness_s
-        self.counters = counters
-        self.drill = drill or Drill(has_metrics=False)
+        self._staleness_s = config.server.staleness_s
+        self._counters = counters
+        self.drill = Drill(has_metrics=config.metrics.listen is not None)
         self.health = Health(self._cluster)
         self.browser = Browser(machine)
         self.history = History(counters)
         self.contacts = Contacts(name, machine, log)
         self.events = EventHub(machine, log)
-        self.archive = Archive(name, machine, log, self._do, state_dir)
+        self.archive = Archive(config.server, machine, log, self._do)
         self.invitations = Invitations(machine, self._do)
-        self.servers = Servers(name, machine, log, self._do, config)
+        self.servers = Servers(config, machine, log, self._do)
 
     # Peers.
 
-    async def add_peer(self, body: Enrolment, origin: Origin) -> AddedView:
+    async def add_peer(self, body: Enrolment, origin: Origin) -> views.AddedView:
         """Enrol a peer: 201 with its agent's configuration, 200 where it was so before."""
         try:
             done = await self._do(Enrol((body.peer(),), origin))
@@ -157,14 +124,14 @@ class Operations:
             raise
         peer = self._peer(body.name)
         return {
-            "peer": self.browser.peer(peer),
+            "peer": views.peer_view(peer, self._machine.state),
             "config": agent_config.render(peer, self._machine.state),
             "changed": done.count > 0,
         }
 
     async def set_peer(
         self, name: NameField, body: PeerChange, origin: Origin, revision: int | None = None
-    ) -> SetView:
+    ) -> views.SetView:
         """Change a peer: what is absent stays.
 
         Mappings outside its new prefixes go at once, and with a new key all.
@@ -176,29 +143,29 @@ class Operations:
         done = await self._do(body.command(name, revision, origin))
         return {"peer": self.peer(body.name or name), "changed": done.count > 0}
 
-    async def import_peers(self, body: Import, origin: Origin) -> ImportedView:
+    async def import_peers(self, body: Import, origin: Origin) -> views.ImportedView:
         """Enrol a batch, all or nothing; a problem has the position of who is at fault."""
         peers = tuple(each.peer() for each in body.peers)
         done = await self._do(Enrol(peers, origin))
         return {"enrolled": done.count, "unchanged": len(peers) - done.count}
 
-    def peer(self, name: NameField) -> PeerDetailView:
+    def peer(self, name: NameField) -> views.PeerDetailView:
         """Show a peer with its mappings; its revision is the ETag."""
         peer, state = self._peer(name), self._machine.state
         revocations = (one.number for one in state.revocations.values() if one.peer == peer.number)
         return {
-            **self.browser.peer(peer),
-            "lisp_auth": LISP_AUTH_NAMES[peer.lisp_auth] if peer.lisp_key else None,
+            **views.peer_view(peer, state),
+            "lisp_auth": views.LISP_AUTH_NAMES[peer.lisp_auth] if peer.lisp_key else None,
             "limit": peer_limit(peer),
             "revision": peer.revision,
             "revocation": next(revocations, None),
             "cloned": clones.noted(state).get(name),
-            "mappings": [mapping_view(row, state) for row in standing(state, peer.number)],
+            "mappings": [views.mapping_view(row, state) for row in standing(state, peer.number)],
         }
 
     async def revoke_peer(
         self, name: NameField, origin: Origin, revision: int | None = None
-    ) -> RevokedView:
+    ) -> views.RevokedView:
         """Revoke a peer permanently; the answer lists the servers that have applied it.
 
         Ends when all do, or after twice the staleness bound: then a server that has not applied it
@@ -224,7 +191,7 @@ class Operations:
 
     def revocations(
         self, since: Number = 0, limit: RevocationLimit = MAX_REVOCATIONS
-    ) -> RevocationsView:
+    ) -> views.RevocationsView:
         """Show what was revoked after a number, oldest first."""
         state = self._machine.state
         found = state.revoked_since(since, limit)
@@ -233,12 +200,12 @@ class Operations:
         return {
             "last": newest,
             "more": last < newest,
-            "revocations": [revocation_view(one, state) for one in found],
+            "revocations": [views.revocation_view(one, state) for one in found],
         }
 
     def mapping(
         self, instance: InstanceNumber, address: AddressField, length: PrefixLength
-    ) -> MappingView:
+    ) -> views.MappingView:
         """Show the mapping of exactly this prefix; its version is the ETag."""
         try:
             prefix = ipaddress.ip_network((address, length))
@@ -248,28 +215,28 @@ class Operations:
         row = state.mappings.get((instance, prefix_to_bytes(prefix)))
         if row is None:
             raise NotFoundError(f"no mapping of {prefix} in instance {instance}")
-        return mapping_view(row, state)
+        return views.mapping_view(row, state)
 
     # Instances.
 
-    def instances(self) -> Iterator[InstanceView]:
+    def instances(self) -> Iterator[views.InstanceView]:
         """List the virtual networks that have peers, mappings or values of their own."""
         state = self._machine.state
         return map(self.instance, sorted({0, *+state.members, *state.instances}))
 
-    def instance(self, instance: InstanceNumber) -> InstanceView:
+    def instance(self, instance: InstanceNumber) -> views.InstanceView:
         """Show a virtual network; the tag of its values is the ETag."""
         state = self._machine.state
         row = state.instances.get(instance, Instance(instance))
         return {
             "instance": instance,
-            "overlay": prefix_texts(state.overlay(instance)),
+            "overlay": views.prefix_texts(state.overlay(instance)),
             "own_overlay": bool(row.overlay),
             "peers": state.members[instance],
             "mappings": state.sizes[instance],
             "max_mappings": instance_limit(state, instance),
             "early_packets": row.early_packets,
-            "pool": prefix_texts(row.pool),
+            "pool": views.prefix_texts(row.pool),
             "etag": tag(row),
         }
 
@@ -279,23 +246,23 @@ class Operations:
         body: InstanceChange,
         origin: Origin,
         revision: int | None = None,
-    ) -> InstanceView:
+    ) -> views.InstanceView:
         """Set the values of a virtual network: what is absent stays."""
         await self._do(body.command(instance, revision, origin))
         return self.instance(instance)
 
     # The cluster.
 
-    def audit(self, since: Number | None = None, limit: AuditLimit = 100) -> list[AuditView]:
+    def audit(self, since: Number | None = None, limit: AuditLimit = 100) -> list[views.AuditView]:
         """Show what operators did: after a number, or without it the last rows."""
         state = self._machine.state
         last = state.cluster.last_audit
         first = max(last - limit, 0) if since is None else since
         first = max(first, last - len(state.audit))  # older ones are gone
         numbers = range(first + 1, min(first + limit, last) + 1)
-        return [audit_view(state.audit[n]) for n in numbers if n in state.audit]
+        return [views.audit_view(state.audit[n]) for n in numbers if n in state.audit]
 
-    def status(self) -> StatusView:
+    def status(self) -> views.StatusView:
         """Show the cluster as this server sees it."""
         cluster, log, state = self._cluster(), self._log.status(), self._machine.state
         counts, problems = state.counts(), self.health.problems(cluster)
@@ -313,7 +280,7 @@ class Operations:
             "restoring": cluster.restoring,
         }
 
-    async def digest(self) -> DigestView:
+    async def digest(self) -> views.DigestView:
         """Sum this server's whole state up, to compare servers by."""
         applied, copies = self._machine.index, self._machine.copies()
         value = await asyncio.to_thread(digest, copies)
@@ -321,9 +288,9 @@ class Operations:
 
     def count(self) -> CountersView:
         """Show what this server counted since its processes started."""
-        return self.counters()
+        return self._counters()
 
-    async def resolve(self, eid: NetworkField, instance: InstanceNumber = 0) -> ResolveView:
+    async def resolve(self, eid: NetworkField, instance: InstanceNumber = 0) -> views.ResolveView:
         """Show the most specific mapping that holds an address or prefix, as agents get it."""
         authoritative = await self._log.read_barrier(self._staleness_s) is not None
         state, place = self._machine.state, (instance, prefix_to_bytes(eid))
@@ -336,10 +303,10 @@ class Operations:
             "authoritative": authoritative,
             "version": row.version if row else None,
             "ttl_s": 60 * row.ttl_minutes if row else None,
-            "key": key_text(row.data_key) if row else None,
-            "endpoints": locator_views(row.locators) if row else [],
-            "prefix": prefix_texts([row.prefix])[0] if row else None,
-            "peer": peer_name(state, owner) if owner else None,
+            "key": views.key_text(row.data_key) if row else None,
+            "endpoints": views.locator_views(row.locators) if row else [],
+            "prefix": views.prefix_texts([row.prefix])[0] if row else None,
+            "peer": views.peer_name(state, owner) if owner else None,
         }
 
     # How.
@@ -386,7 +353,7 @@ class Operations:
         names = sorted({*self._machine.state.servers, *notes})
         return {name: notes.get(name) for name in names}
 
-    def _server(self, name: str, note: ServerNote | None, log: LogStatus) -> ServerView:
+    def _server(self, name: str, note: ServerNote | None, log: LogStatus) -> views.ServerView:
         other = log.others.get(name)
         if name != self.name and (other is None or not other.connected):
             note, state = None, "unreachable"

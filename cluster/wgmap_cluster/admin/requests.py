@@ -1,6 +1,6 @@
 """What operators ask for, checked field by field, and the commands that it becomes."""
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Annotated, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, Field, StringConstraints, ValidationError, model_validator
@@ -21,11 +21,13 @@ from wgmap_cluster.config import check_unicast
 from wgmap_cluster.state.commands import (
     MAX_ENROLLED,
     MAX_PREFIXES,
+    Command,
     NewPeer,
     Origin,
     SetInstance,
     SetPeer,
 )
+from wgmap_cluster.state.results import Done
 
 MAX_BODY_BYTES = 64 * 1024
 MAX_SECRET = 128  # bytes of a shared secret
@@ -52,6 +54,7 @@ OwnPrefixes: TypeAlias = Annotated[
 ]
 LispAuth: TypeAlias = Literal["sha256", "sha1"]
 Pieces: TypeAlias = AsyncGenerator[bytes, None]  # what is too long for one answer or body
+Do: TypeAlias = Callable[[Command], Awaitable[Done]]  # proposes a command; raises WgmapErrors
 
 
 class Enrolment(Section):

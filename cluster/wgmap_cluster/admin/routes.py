@@ -3,7 +3,8 @@
 An operation is a function that knows nothing of HTTP; what it returns is the answer: a JSON value,
 rows of one, a page of them, or bytes that are sent as they come. Its parameters say what it takes:
 ``body`` is what was sent, ``pieces`` the same as it comes, ``origin`` who asks, ``revision`` what
-If-Match says (RFC 9110, 13.1.1). All others are in the path or the query.
+If-Match says (RFC 9110, 13.1.1). All others are in the path or the query. What it raises becomes
+application/problem+json (RFC 9457).
 """
 
 import asyncio
@@ -12,6 +13,7 @@ import json
 import pwd
 import socket
 import struct
+import traceback
 import typing
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
@@ -20,21 +22,26 @@ from datetime import UTC, datetime
 from functools import cached_property
 from http import HTTPStatus
 from itertools import islice
-from typing import Any
+from typing import Any, NotRequired
 from urllib.parse import urlencode
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 from pydantic import ValidationError, create_model
+from typing_extensions import TypedDict
 
 from wgmap.config import Section, first_fault
-from wgmap.errors import ConfigError, UnavailableError
+from wgmap.errors import ConfigError, UnavailableError, WgmapError
+from wgmap.log import Log
 from wgmap_cluster.admin.browsing import Page
 from wgmap_cluster.admin.requests import Pieces, parse
 from wgmap_cluster.admin.tokens import Role
+from wgmap_cluster.raft.interface import LogError
 from wgmap_cluster.state.commands import Origin
 
 JSON = "application/json"
 JSON_LINES = "application/jsonl"
+PROBLEM_JSON = "application/problem+json"
 BYTES = "application/octet-stream"
 GIVEN = frozenset({"body", "pieces", "origin", "revision", "return"})
 ROWS = 200  # written before other work gets its turn
@@ -45,6 +52,7 @@ TOTAL = "Total-Count"
 CALLER = web.RequestKey("caller", str)  # of a request whose token is known
 SERVER = web.AppKey("server", str)  # the name of this one
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
+_LOG = Log("admin")
 
 
 @dataclass(frozen=True)
@@ -101,10 +109,9 @@ class Route:
                 raise ConfigError(f"{name}: more than once")
             values[name] = value
         try:
-            found = self.parameters.model_validate(values)
+            return dict(self.parameters.model_validate(values))
         except ValidationError as error:
             raise ConfigError(first_fault(error, "the query")) from None
-        return {name: getattr(found, name) for name in self.parameters.model_fields}
 
     async def _given(self, request: web.Request) -> dict[str, Any]:
         given: dict[str, Any] = {}
@@ -197,3 +204,45 @@ def _links(request: web.Request, page: Page[Any]) -> dict[str, str]:
         query = urlencode({**request.query, "after": page.after})
         headers["Link"] = f'<{request.path}?{query}>; rel="next"'
     return headers
+
+
+class Problem(TypedDict):
+    """What went wrong (RFC 9457)."""
+
+    type: str
+    title: str
+    status: int
+    detail: str
+    position: NotRequired[int]  # of the item of several that is at fault, from 0
+
+
+def problem(status: int, detail: str, position: int | None = None) -> web.Response:
+    """Make an answer that says what went wrong, and with which item of several."""
+    title = HTTPStatus(status).phrase
+    body = Problem(type="about:blank", title=title, status=int(status), detail=detail)
+    if position is not None:
+        body["position"] = position
+    return web.Response(status=status, text=json.dumps(body), content_type=PROBLEM_JSON)
+
+
+@web.middleware
+async def problems(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Turn the errors of handlers and of aiohttp itself into problem answers."""
+    try:
+        return await handler(request)
+    except WgmapError as error:
+        return problem(error.http_status, str(error), error.position)
+    except LogError as error:  # this server ends, and has logged it
+        detail = f"this server's Raft log failed; ask another whether the change was made: {error}"
+        return problem(HTTPStatus.SERVICE_UNAVAILABLE, detail)
+    except web.HTTPError as error:
+        answer = problem(error.status, f"{request.method} {request.path}: {error.reason}")
+        if "Allow" in error.headers:
+            answer.headers["Allow"] = error.headers["Allow"]
+        return answer
+    except Exception:  # noqa: BLE001  # the boundary: what it is, is in the log alone
+        path = request.match_info.route.resource
+        _LOG.error(
+            "a request failed", method=request.method, path=path, reason=traceback.format_exc()
+        )
+        return problem(HTTPStatus.INTERNAL_SERVER_ERROR, "see this server's journal")

@@ -12,13 +12,12 @@ that leaves something harmless behind if this server dies in between:
 Either way the same request once more finishes the work, on any server.
 """
 
-from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
-from typing import Any
 
 from wgmap.addresses import Endpoint
 from wgmap.config import NameField, Section
 from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError
+from wgmap_cluster.admin.requests import Do
 from wgmap_cluster.admin.views import LeaderView, MemberView, ServerSetView, key_text
 from wgmap_cluster.config import BootstrapServer, ServerConfig
 from wgmap_cluster.founding import server_row
@@ -30,7 +29,7 @@ from wgmap_cluster.raft.interface import (
     Proposal,
     RefusedError,
 )
-from wgmap_cluster.state.commands import Command, Origin, RemoveServer, SetServer
+from wgmap_cluster.state.commands import Origin, RemoveServer, SetServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 
@@ -50,20 +49,9 @@ class Servers:
     Methods raise WgmapErrors, as those of Operations do.
     """
 
-    def __init__(
-        self,
-        name: str,
-        machine: Machine,
-        log: OperatorsLog,
-        do: Callable[[Command], Awaitable[Any]],
-        config: ServerConfig | None = None,
-    ) -> None:
-        """``do`` proposes a command and raises WgmapErrors.
-
-        Without ``config``, which has the ports of the others, nothing can be added.
-        """
-        self._name, self._machine, self._log, self._do = name, machine, log, do
-        self._config = config
+    def __init__(self, config: ServerConfig, machine: Machine, log: OperatorsLog, do: Do) -> None:
+        self._name, self._config = config.server.name, config
+        self._machine, self._log, self._do = machine, log, do
 
     def show(self) -> ServerSetView:
         """List the servers: who they are, and who leads."""
@@ -83,7 +71,7 @@ class Servers:
             "leader": status.leader == name,
             "member": member,
             "connected": name == self._name or (other is not None and other.connected),
-            "endpoint": _endpoint(row),
+            "endpoint": str(Endpoint(ip_address(row.underlay), row.control_port)) if row else None,
             "mesh_address": str(ip_address(row.mesh_address)) if row else None,
             "control_address": str(ip_address(row.control_address)) if row else None,
             "mesh_key": key_text(row.mesh_key) if row else None,
@@ -95,7 +83,7 @@ class Servers:
 
         ConflictError for a server of that name with other values: remove it first.
         """
-        if self._config is None or self._config.mesh is None:
+        if self._config.mesh is None:
             raise ConfigError("this server has no [mesh]: no other can join it")
         if any(Endpoint.parse(one.address).address.is_loopback for one in self._log.members()):
             raise ConfigError("this cluster was founded without [mesh]: no other can join it")
@@ -143,7 +131,3 @@ def _require(proposal: Proposal, what: str) -> None:
     if proposal.outcome is not Outcome.APPLIED:
         reason = proposal.reason or proposal.outcome.value
         raise UnavailableError(f"{what} ({reason}); the same request again continues it")
-
-
-def _endpoint(row: Server | None) -> str | None:
-    return str(Endpoint(ip_address(row.underlay), row.control_port)) if row else None

@@ -10,7 +10,7 @@ from wgmap.addresses import prefix_from_bytes
 from wgmap.errors import UnavailableError
 from wgmap.lisp.messages import AuthAlgorithm
 from wgmap_cluster.state.results import Reason
-from wgmap_cluster.state.rows import Audit, Locator, Mapping, Peer, Registration, Revocation
+from wgmap_cluster.state.rows import Audit, Locator, Mapping, Peer, Revocation
 from wgmap_cluster.state.state import State
 
 LISP_AUTH = {"sha256": AuthAlgorithm.HMAC_SHA256_128, "sha1": AuthAlgorithm.HMAC_SHA1}
@@ -264,8 +264,9 @@ def prefix_texts(prefixes: Iterable[bytes]) -> list[str]:
     return [str(prefix_from_bytes(prefix)) for prefix in prefixes]
 
 
-def peer_view(row: Peer, registration: Registration | None, clock: float) -> PeerView:
-    """Show a peer; ``clock`` is the replicated clock's present value."""
+def peer_view(row: Peer, state: State) -> PeerView:
+    """Show a peer."""
+    registration, clock = state.registrations.get(row.number), state.cluster.clock
     registered = registration is not None and registration.ttl_minutes > 0 and not row.revoked
     seen = None if registration is None else round(max(0.0, clock - registration.seen), 3)
     return {

@@ -14,7 +14,7 @@ from wgmap.errors import ConfigError
 from wgmap.progress import Progress
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.backup import form, sealing
+from wgmap_cluster.admin.backup import BackupError, Head, Keys, Rows, read, unseal
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.commands import Report
 from wgmap_cluster.state.rows import Audit, Mapping, Peer
@@ -33,8 +33,8 @@ NO_KEYS = (
 class Content(NamedTuple):
     """What a backup holds."""
 
-    head: form.Head
-    keys: list[form.Keys]
+    head: Head
+    keys: list[Keys]
     rows: Counter[type]
     secrets: int  # peers with a shared secret
 
@@ -89,17 +89,17 @@ def _write_whole(path: Path, pieces: Iterable[bytes]) -> Content:
 
 def _content(path: Path) -> Content:
     """Read a backup to its end; raises BackupError."""
-    heads: list[form.Head] = []
-    keys: list[form.Keys] = []
+    heads: list[Head] = []
+    keys: list[Keys] = []
     rows: Counter[type] = Counter()
     secrets = 0
-    for frame in form.read(_pieces(path)):
+    for frame in read(_pieces(path)):
         match frame:
-            case form.Head():
+            case Head():
                 heads.append(frame)
-            case form.Keys():
+            case Keys():
                 keys.append(frame)
-            case form.Rows():
+            case Rows():
                 found = frame.rows()
                 rows.update(map(type, found))
                 secrets += sum(isinstance(row, Peer) and bool(row.lisp_key) for row in found)
@@ -130,7 +130,7 @@ def restore(client: Client, options: argparse.Namespace) -> Report:
     client.progress.say(f"checking {options.file}")
     try:
         content = _content(options.file)
-    except form.BackupError as error:
+    except BackupError as error:
         raise ConfigError(f"{options.file}: {error}") from error
     if options.decrypt_with is not None:
         return _unsealed(content, options)
@@ -195,7 +195,7 @@ def _unsealed(content: Content, options: argparse.Namespace) -> Report:
     written = []
     for each in content.keys:
         directory = options.keys_dir / each.server
-        private = sealing.unseal(each.sealed, key, content.head.cluster_id, each.server)
+        private = unseal(each.sealed, key, content.head.cluster_id, each.server)
         for name, data in private.items():
             path = directory / name
             if path.exists():

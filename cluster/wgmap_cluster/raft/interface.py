@@ -176,7 +176,7 @@ class ReplicatedLog(OperatorsLog, Protocol):
 
         The present state (``term``, ``leading``, ``first``, ``last``, ``commit``, ``applied``,
         ``wal_bytes``, ``snapshot``, ``connected``, on the leader ``follower_lag.NAME``) and what
-        was counted since the start (``elections_won`` and so on: admin/catalogue.py).
+        was counted since the start (``elections_won`` and so on: admin/metrics.py).
         """
         ...
 

@@ -149,7 +149,7 @@ class Library(SyncObj):  # type: ignore[misc]
         self, name: str, others: set[str], wal: WriteAheadLog, settings: Settings, rng: Random
     ) -> None:
         self.name, self.wal, self.settings, self.rng = name, wal, settings, rng
-        self.counters: Counter[str] = Counter()  # since the start, see admin/catalogue.py
+        self.counters: Counter[str] = Counter()  # since the start, see admin/metrics.py
         nodes = [Node(other) for other in sorted(others)]
         conf = SyncObjConf(
             autoTick=False,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from wgmap.metrics.histogram import Histogram
-from wgmap_cluster.admin.history import MAX_SAMPLES, History
+from wgmap_cluster.admin.metrics import MAX_SAMPLES, History
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.raft.interface import LogStatus, Role
 from wgmap_cluster.stream.messages import CountersView, Glance, no_counters
@@ -15,7 +15,7 @@ from wgmap_cluster.stream.messages import CountersView, Glance, no_counters
 @pytest.fixture(autouse=True)
 def _five_seconds_between_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     times = count(10.0, 5.0)
-    monkeypatch.setattr("wgmap_cluster.admin.history.now", lambda: next(times))
+    monkeypatch.setattr("wgmap_cluster.admin.metrics.now", lambda: next(times))
 
 
 class Counting:

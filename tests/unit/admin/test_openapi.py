@@ -7,9 +7,9 @@ import pytest
 from aiohttp import web
 
 from support.operators import found
-from wgmap_cluster.admin import api, openapi, ui
+from wgmap_cluster.admin import api
+from wgmap_cluster.admin.http import UI_FILES, make_app
 from wgmap_cluster.admin.routes import Route
-from wgmap_cluster.admin.server import make_app
 from wgmap_cluster.admin.tokens import Role
 
 
@@ -23,9 +23,9 @@ async def test_what_is_served_is_described_and_the_other_way_round(routes: list[
     served = {
         (route.method, route.resource.canonical)
         for route in make_app(routes, "ms1").router.routes()
-        if route.resource is not None and route.resource.canonical not in ui.FILES
+        if route.resource is not None and route.resource.canonical not in UI_FILES
     }
-    document = openapi.describe(routes)
+    document = api.openapi(routes)
     described = {
         (method.upper(), path) for path, item in document["paths"].items() for method in item
     }
@@ -40,7 +40,7 @@ async def _nothing(_request: web.Request) -> web.Response:
 
 
 async def test_every_reference_leads_somewhere(routes: list[Route]) -> None:
-    document = openapi.describe(routes)
+    document = api.openapi(routes)
     text = str(document)
     named = set(re.findall(r"#/components/schemas/(\w+)", text))
     assert named <= set(document["components"]["schemas"])

@@ -9,7 +9,7 @@ import pytest
 
 from support import founded
 from support.memory_log import ClusterLog
-from support.operators import STALENESS_S, Cluster, found, until
+from support.operators import STALENESS_S, Cluster, config, found, until
 from wgmap import __version__
 from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError, WgmapError
 from wgmap.wg.keys import PublicKey
@@ -274,7 +274,9 @@ async def test_status_without_a_leader(cluster: Cluster) -> None:
 def test_status_before_the_bootstrap(tmp_path: Path) -> None:
     machine = Machine()
     log = ClusterLog(machine)
-    operations = Operations("ms1", machine, log, lambda: ServerNote(0, False, None), STALENESS_S)
+    operations = Operations(
+        config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None)
+    )
 
     status = operations.status()
     assert status["cluster_id"] is None
@@ -284,7 +286,9 @@ def test_status_before_the_bootstrap(tmp_path: Path) -> None:
 async def test_enrolment_before_the_bootstrap(tmp_path: Path) -> None:
     machine = Machine()
     log = ClusterLog(machine)
-    operations = Operations("ms1", machine, log, lambda: ServerNote(0, False, None), STALENESS_S)
+    operations = Operations(
+        config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None)
+    )
 
     with pytest.raises(UnavailableError, match="not bootstrapped"):
         await operations.add_peer(A1, ORIGIN)

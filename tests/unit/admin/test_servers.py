@@ -12,6 +12,7 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.raft.interface import Member
 from wgmap_cluster.state.commands import Command
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.results import Done
 
 CONFIG = f"""
 [server]
@@ -33,12 +34,13 @@ async def test_nobody_joins_a_server_that_got_its_mesh_later() -> None:
     machine, done = Machine(), list[Command]()
     log = MemoryLog(machine)
 
-    async def do(command: Command) -> None:
+    async def do(command: Command) -> Done:
         done.append(command)
+        return Done(1)
 
     config = parse(CONFIG.encode(), ServerConfig, "test")
     assert config.own is not None
-    servers = Servers("ms1", machine, log, do, config)
+    servers = Servers(config, machine, log, do)
     ms2 = config.own.model_copy(update={"name": "ms2"})
     log.servers["ms1"] = Member("ms1", "127.0.0.1:4343")
     with pytest.raises(ConfigError, match=r"founded without \[mesh\]"):

@@ -20,9 +20,9 @@ from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin import guard, server, tokens, ui
+from wgmap_cluster.admin import guard, http, tokens
 from wgmap_cluster.admin.guard import FAILURES, REQUESTS
-from wgmap_cluster.admin.server import AdminServer
+from wgmap_cluster.admin.http import AdminServer
 from wgmap_cluster.admin.tokens import Role
 from wgmap_cluster.config import AdminSection
 
@@ -218,7 +218,7 @@ async def test_unauthenticated_clients_that_begin_no_handshake_are_few(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Each takes memory until its handshake is late."""
-    monkeypatch.setattr(server, "MAX_HANDSHAKES", 2)
+    monkeypatch.setattr(http, "MAX_HANDSHAKES", 2)
     monkeypatch.setattr(guard, "HANDSHAKE_S", 1.0)
     async with opening(tmp_path) as opened:
         port = int(opened.url.rpartition(":")[2])
@@ -339,9 +339,9 @@ async def test_a_file_of_the_ui_is_not_cut_off_after_its_headers(
         assert request.transport is not None
         asyncio.get_running_loop().call_soon(request.transport.abort)  # as the guard does
 
-    monkeypatch.setattr(server, "_harden", time_is_up)  # it runs just before the headers leave
+    monkeypatch.setattr(http, "_harden", time_is_up)  # it runs just before the headers leave
     async with opening(tmp_path) as opened:
         connector = aiohttp.TCPConnector(ssl=opened.trusting)
         async with aiohttp.ClientSession(opened.url, connector=connector) as session:
             answer = await session.get("/app.js")
-            assert await answer.read() == ui.FILES["/app.js"].read_bytes()
+            assert await answer.read() == http.UI_FILES["/app.js"].read_bytes()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from wgmap.metrics.families import Catalogue
-from wgmap_cluster.admin import catalogue as server
+from wgmap_cluster.admin import metrics as server
 
 ROOT = Path(__file__).resolve().parents[3]
 COUNTING = {"add", "count"}

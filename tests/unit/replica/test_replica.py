@@ -13,6 +13,7 @@ from support.eventually import TIMEOUT_S, eventually
 from support.founded import CONTROL, ORIGIN, bootstrap, enrol, key, prefix, register
 from support.log import MemoryLog
 from support.memory_device import MemoryDevice
+from support.operators import config
 from support.replica import Client
 from wgmap.clock import now
 from wgmap.config import parse
@@ -118,7 +119,7 @@ async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> 
 
 def operations(whole: Whole) -> Operations:
     replica = whole.replica
-    return Operations("ms1", replica.machine, replica.log, replica.note, 1.0)
+    return Operations(config("ms1", 1.0), replica.machine, replica.log, replica.note)
 
 
 async def test_a_revocation_takes_the_control_tunnel(whole: Whole) -> None:

@@ -25,7 +25,7 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, UNKNOWN, SyncToken, marked
-from wgmap_cluster.backup.restoring import REVOCATION_GAP
+from wgmap_cluster.admin.backup import REVOCATION_GAP
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.notification import MAX_RECORDS, MAX_SCANNED
 from wgmap_cluster.state.rows import Revocation

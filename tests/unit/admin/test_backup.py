@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from support.founded import ORIGIN, Driver, enrol, key, prefix, register, server
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster.backup import form, sealing
-from wgmap_cluster.backup.restoring import AHEAD, REVOCATION_GAP, Restoring, ahead
+from wgmap_cluster.admin import backup
+from wgmap_cluster.admin.backup import AHEAD, REVOCATION_GAP, Restoring, ahead
 from wgmap_cluster.state.commands import (
     RestoreBegin,
     RestoreEnd,
@@ -46,55 +46,55 @@ def cluster() -> Driver:
     return driver
 
 
-def pieces(driver: Driver, keys: form.Keys | None = None) -> list[bytes]:
-    return list(form.write(driver.machine.state, driver.machine.index, "then", "ms1", keys))
+def pieces(driver: Driver, keys: backup.Keys | None = None) -> list[bytes]:
+    return list(backup.write(driver.machine.state, driver.machine.index, "then", "ms1", keys))
 
 
-def rows(backup: list[bytes]) -> Iterator[Row]:
-    for frame in form.read(backup):
-        if isinstance(frame, form.Rows):
+def rows(written: list[bytes]) -> Iterator[Row]:
+    for frame in backup.read(written):
+        if isinstance(frame, backup.Rows):
             yield from frame.rows()
 
 
 def test_what_is_written_is_read_however_it_is_cut() -> None:
     driver = cluster()
-    sealed = form.Keys("ms1", b"sealed")
+    sealed = backup.Keys("ms1", b"sealed")
     written = pieces(driver, sealed)
-    whole = list(form.read(written))
+    whole = list(backup.read(written))
     head, keys, *_ = whole
-    assert isinstance(head, form.Head)
+    assert isinstance(head, backup.Head)
     assert (head.cluster_id, head.index, head.wall) == (CLUSTER, driver.machine.index, "then")
     assert [name for name, _ in head.servers] == ["ms1", "ms2", "ms3"]
     assert keys == sealed
     data = b"".join(written)
-    assert list(form.read(data[n : n + 1] for n in range(len(data)))) == whole
+    assert list(backup.read(data[n : n + 1] for n in range(len(data)))) == whole
     kinds = [type(row) for row in rows(written)]
-    assert kinds == sorted(kinds, key=form.KEPT.index)
+    assert kinds == sorted(kinds, key=backup.KEPT.index)
 
 
 def test_every_cut_and_every_flipped_byte_is_noticed() -> None:
     data = b"".join(pieces(cluster()))
     for length in range(len(data)):
-        with pytest.raises(form.BackupError):
-            list(form.read([data[:length]]))
+        with pytest.raises(backup.BackupError):
+            list(backup.read([data[:length]]))
     for position in range(len(data)):
         damaged = bytearray(data)
         damaged[position] ^= 0x01
-        with pytest.raises(form.BackupError):
-            list(form.read([bytes(damaged)]))
-    with pytest.raises(form.BackupError, match="follows"):
-        list(form.read([data + b"x"]))
+        with pytest.raises(backup.BackupError):
+            list(backup.read([bytes(damaged)]))
+    with pytest.raises(backup.BackupError, match="follows"):
+        list(backup.read([data + b"x"]))
 
 
 def test_a_frame_that_is_left_out_is_noticed() -> None:
     written = pieces(cluster())
-    with pytest.raises(form.BackupError, match="does not fit"):
-        list(form.read([*written[:-2], written[-1]]))
+    with pytest.raises(backup.BackupError, match="does not fit"):
+        list(backup.read([*written[:-2], written[-1]]))
 
 
 def test_a_picture_of_the_moment() -> None:
     driver = cluster()
-    writing = form.write(driver.machine.state, 1, "then", "ms1", None)
+    writing = backup.write(driver.machine.state, 1, "then", "ms1", None)
     before = b"".join(pieces(driver))
     begun = [next(writing)]
     driver.done(Revoke("a1", ORIGIN))
@@ -108,10 +108,10 @@ def test_a_picture_of_the_moment() -> None:
 def test_only_the_operators_key_opens_them() -> None:
     operator, other = PrivateKey.generate(), PrivateKey.generate()
     keys = {"control.key": b"k" * 32}
-    sealed = sealing.seal(keys, operator.public, CLUSTER, "ms1")
-    assert sealing.unseal(sealed, operator, CLUSTER, "ms1") == keys
+    sealed = backup.seal(keys, operator.public, CLUSTER, "ms1")
+    assert backup.unseal(sealed, operator, CLUSTER, "ms1") == keys
     assert b"k" * 32 not in sealed
-    assert sealing.seal(keys, operator.public, CLUSTER, "ms1") != sealed
+    assert backup.seal(keys, operator.public, CLUSTER, "ms1") != sealed
     for attempt in (
         (sealed, other, CLUSTER, "ms1"),
         (sealed, operator, b"d" * 16, "ms1"),
@@ -121,9 +121,9 @@ def test_only_the_operators_key_opens_them() -> None:
         (bytes(32) + sealed[32:], operator, CLUSTER, "ms1"),
     ):
         with pytest.raises(ConfigError):
-            sealing.unseal(*attempt)
+            backup.unseal(*attempt)
     with pytest.raises(ConfigError, match="not a public key"):
-        sealing.seal(keys, PublicKey(bytes(32)), CLUSTER, "ms1")
+        backup.seal(keys, PublicKey(bytes(32)), CLUSTER, "ms1")
 
 
 # Numbers that must not go back.

@@ -1,7 +1,6 @@
 """The HTTP server of the admin API: a unix socket, and where an operator opens it TLS over TCP.
 
-What it serves is in the table of ``api``; its description is at ``/v1/openapi.json``. Errors
-are problem+json (``problems``).
+It serves the table of ``api``, described at ``/v1/openapi.json``, and the files of the web UI.
 """
 
 import asyncio
@@ -14,18 +13,30 @@ from aiohttp import web
 from wgmap import accepting, unixsocket
 from wgmap.errors import ConfigError
 from wgmap.log import Log
-from wgmap_cluster.admin import api, ui
+from wgmap_cluster.admin import api
 from wgmap_cluster.admin.guard import Guard
 from wgmap_cluster.admin.operations import Operations
-from wgmap_cluster.admin.problems import problems
 from wgmap_cluster.admin.requests import MAX_BODY_BYTES
-from wgmap_cluster.admin.routes import SERVER, Route
+from wgmap_cluster.admin.routes import SERVER, Route, problems
 from wgmap_cluster.admin.tokens import TokenFile
 from wgmap_cluster.config import AdminSection
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
 MAX_HANDSHAKES = 256  # at a time: each takes 256 KB; the kernel keeps those that come meanwhile
+
+# The web UI: files of this package, served as they are. They hold no secret.
+UI_FOLDER = Path(__file__).parent / "static"
+UI_FILES = {f"/{one.name}": one for one in UI_FOLDER.iterdir()} | {"/": UI_FOLDER / "index.html"}
+UI_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
+UI_HEADERS = {
+    # Nothing from outside, no inline script or style, in nobody's frame.
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self';"
+    " img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none';"
+    " frame-ancestors 'none'",
+    "Referrer-Policy": "no-referrer",
+    "Cache-Control": "no-cache",  # after an upgrade browsers get the new files
+}
 _LOG = Log("admin")
 
 
@@ -64,7 +75,7 @@ class AdminServer:
         assert section.tokens is not None, "the section was checked"
         assert section.listen is not None, "the section was checked"
         context = section.tls()
-        guard = Guard(TokenFile(section.tokens), self._routes, ui.FILES)
+        guard = Guard(TokenFile(section.tokens), self._routes, UI_FILES)
         runner = await self._run(opening, guard)
         assert runner.server is not None, "it is set up"
         try:
@@ -95,11 +106,11 @@ class AdminServer:
 
 def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> web.Application:
     """Make the application of one listener of server ``name``; over TCP there is a guard."""
-    middlewares = [problems] if guard is None else [problems, guard.middleware()]
+    middlewares = [problems] if guard is None else [problems, guard.guarded]
     app = web.Application(middlewares=middlewares, client_max_size=MAX_BODY_BYTES)
     app[SERVER] = name
     app.add_routes([web.route(one.method, one.path, one.handle) for one in routes])
-    app.add_routes(ui.routes())
+    app.add_routes([web.get(path, _ui_file) for path in UI_FILES])
     app.on_response_prepare.append(_harden)
     return app
 
@@ -108,3 +119,10 @@ async def _harden(_request: web.Request, response: web.StreamResponse) -> None:
     response.headers["Server"] = "wgmap"
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers.setdefault("Cache-Control", "no-store")
+
+
+async def _ui_file(request: web.Request) -> web.Response:
+    """Send a file in one piece: a connection without a token may be closed at any moment."""
+    path = UI_FILES[request.path]
+    body, kind = path.read_bytes(), UI_TYPES[path.suffix]
+    return web.Response(body=body, content_type=kind, charset="utf-8", headers=UI_HEADERS)
