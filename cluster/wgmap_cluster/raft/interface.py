@@ -176,7 +176,7 @@ class ReplicatedLog(OperatorsLog, Protocol):
 
         The present state (``term``, ``is_leader``, ``commit_index``, ``log_bytes``, on the leader
         ``follower_lag.NAME``, and so on) and what was counted since the start (``elections_won``
-        and so on); admin/catalogue.py describes them all.
+        and so on); admin/metrics.py describes them all.
         """
         ...
 
