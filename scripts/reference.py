@@ -34,7 +34,7 @@ from wgmap_cluster.admin import catalogue
 from wgmap_cluster.admin import metrics as server_metrics
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.replica import Replica
-from wgmap_cluster.cli import arguments
+from wgmap_cluster.cli import main as cli_main
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.state.machine import Machine
 
@@ -221,7 +221,7 @@ colours, and `WG_HIDE_KEYS=always` hides keys.
 
 def cli() -> str:
     """Describe the commands of the three programs."""
-    programs = arguments.parser(), agent_main.parser(), server_main.parser()
+    programs = cli_main.parser(), agent_main.parser(), server_main.parser()
     return "\n".join([MADE + CLI, *(part for one in programs for part in _command(one, set()))])
 
 

@@ -7,10 +7,10 @@ import pytest
 
 import wgmap_agent.main
 import wgmap_cluster.main
-from wgmap_cluster.cli import arguments
+from wgmap_cluster.cli import main as cli_main
 
 PARSERS = {
-    "wgmap": arguments.parser(),
+    "wgmap": cli_main.parser(),
     "wgmap-agent": wgmap_agent.main.parser(),
     "wgmap-server": wgmap_cluster.main.parser(),
 }

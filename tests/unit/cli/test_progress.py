@@ -15,7 +15,7 @@ from support.operators import WGMAP, Cluster, serving, wgmap
 from support.terminal import CLEAR, terminal
 from wgmap.progress import QUIET_S
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.cli import arguments
+from wgmap_cluster.cli import main as cli_main
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.commands import joining
 
@@ -93,7 +93,7 @@ def peers(count: int) -> str:
 
 
 def test_every_command_is_looked_at() -> None:
-    assert set(commands(arguments.parser())) == set(COMMANDS) | ALONE
+    assert set(commands(cli_main.parser())) == set(COMMANDS) | ALONE
 
 
 @pytest.mark.slow

@@ -12,10 +12,10 @@ from support.documents.pages import PAGES, ROOT, steps
 from wgmap_agent import main as agent
 from wgmap_chaos import main as chaos
 from wgmap_cluster import main as server
-from wgmap_cluster.cli import arguments
+from wgmap_cluster.cli import main as cli_main
 
 PARSERS = {
-    "wgmap": arguments.parser,
+    "wgmap": cli_main.parser,
     "wgmap-server": server.parser,
     "wgmap-agent": agent.parser,
     "wgmap-chaos": chaos.parser,
@@ -73,7 +73,7 @@ def test_targets_are_targets() -> None:
 
 def test_it_finds_what_is_wrong() -> None:
     assert sum(len(list(commands(path))) for path in PAGES) > 80
-    parser = arguments.parser()
+    parser = cli_main.parser()
     for words in (["peer", "revok", "x"], ["peer", "list", "--all"], ["stats"]):
         with pytest.raises(AssertionError):
             check(parser, words)
