@@ -11,7 +11,7 @@ from wgmap import __version__, completion
 from wgmap.errors import ExitCode, NotFoundError, WgmapError
 from wgmap.program import EPILOG, finish
 from wgmap.progress import Progress
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import make_keys
 
 CONFIG = "configuration file (TOML)"
 
@@ -59,7 +59,7 @@ def _run(options: argparse.Namespace) -> ExitCode:
 
 
 def _reload(options: argparse.Namespace) -> ExitCode:
-    from wgmap_cluster.supervisor.reload import reload  # noqa: PLC0415  # as above
+    from wgmap_cluster.supervisor.supervisor import reload  # noqa: PLC0415  # as above
 
     with Progress("wgmap-server") as progress:
         progress.say("waiting until the server has reloaded it")
@@ -68,7 +68,7 @@ def _reload(options: argparse.Namespace) -> ExitCode:
 
 
 def _keygen(options: argparse.Namespace) -> ExitCode:
-    names = keys.make(options.dir)
+    names = make_keys(options.dir)
     lines = (f'{name} = "{key}"' for name, key in names.items())
     print(json.dumps(names) if "json" in options else "\n".join(lines))
     return ExitCode.OK

@@ -15,7 +15,7 @@ from support.replica import register
 from support.replica_process import ReplicaProcess
 from wgmap.errors import ExitCode
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import make_keys
 
 PEER = "127.0.0.7"
 SOURCE = (PEER, 40000)
@@ -143,7 +143,7 @@ async def test_drill(tmp_path: Path) -> None:
 async def test_who_took_a_backup_is_in_the_audit_trail(tmp_path: Path) -> None:
     operator = PrivateKey.generate().public
     async with server(tmp_path / "ms1") as replica:
-        keys.make(tmp_path / "ms1" / "state")
+        make_keys(tmp_path / "ms1" / "state")
         await good(replica, "backup", str(tmp_path / "one"))
         await good(replica, "backup", str(tmp_path / "two"), "--encrypt-to", str(operator))
         rows = await good(replica, "audit", "--limit", "2")

@@ -20,7 +20,7 @@ from wgmap_cluster.raft.interface import Role
 from wgmap_cluster.state.commands import Command, encode
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.notes import ServerNote
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import make_keys
 
 STALENESS_S = 0.2
 WGMAP = Path(sys.executable).with_name("wgmap")
@@ -74,7 +74,7 @@ async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -
         return cluster.note()
 
     if state_dir is not None:
-        keys.make(state_dir)
+        make_keys(state_dir)
     responders = Responders()
     log.neighbours["ms1"] = responders.contacts
     operations = Operations("ms1", machine, log, note, STALENESS_S, state_dir)

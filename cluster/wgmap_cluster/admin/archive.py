@@ -28,7 +28,7 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.results import Done, Reason
 from wgmap_cluster.state.rows import Row, pack
 from wgmap_cluster.stream.proposing import NotReadByAllError
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
 MAX_BACKUPS = 2  # at one time: each holds a copy of the tables while its reader is slow
 BARRIER_S = 2.0
@@ -90,8 +90,7 @@ class Archive:
         if self._state_dir is None:
             raise ConfigError("this server has no key directory")
         private = {
-            name: keys.load(self._state_dir, name).reveal()
-            for name in (keys.CONTROL_KEY, keys.MESH_KEY)
+            name: load_key(self._state_dir, name).reveal() for name in (CONTROL_KEY, MESH_KEY)
         }
         cluster_id = self._machine.state.cluster.id
         return form.Keys(self._name, sealing.seal(private, to, cluster_id, self._name))

@@ -22,7 +22,7 @@ from wgmap_cluster.admin.tokens import TokenFile
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.commands import Report
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, MESH_KEY
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.views import StatusView
@@ -112,10 +112,10 @@ def _server(path: Path) -> Iterator[Finding]:
     yield _directory(directory)
     yield _space(directory)
     if not control.insecure_listen:
-        yield _loads(keys.CONTROL_KEY, directory / keys.CONTROL_KEY, keyfile.load)
+        yield _loads(CONTROL_KEY, directory / CONTROL_KEY, keyfile.load)
         yield _interface(control.interface, control.port)
     if mesh is not None:
-        yield _loads(keys.MESH_KEY, directory / keys.MESH_KEY, keyfile.load)
+        yield _loads(MESH_KEY, directory / MESH_KEY, keyfile.load)
         yield _interface(mesh.interface, mesh.port)
     yield _map_service(control.insecure_listen.port if control.insecure_listen else LISP_PORT)
     if config.admin.certificate is not None:

@@ -21,7 +21,7 @@ from wgmap.wg import probe
 from wgmap.wg.device import Backend, Device, DeviceConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
 MTU = 1420
 RETRY_S = 1.0
@@ -50,7 +50,7 @@ def control_tunnel(config: ServerConfig) -> TunnelSpec | None:
     if config.control.insecure_listen:
         return None
     own, control = config.own, config.control
-    key = _own_key(config, keys.CONTROL_KEY, own.control_key if own else None)
+    key = _own_key(config, CONTROL_KEY, own.control_key if own else None)
     address = own.control_address if own else control_address(control.prefix, key.public)
     if address not in control.prefix:
         raise ConfigError(f"control_address {address} is not in control.prefix")
@@ -73,12 +73,12 @@ def mesh_tunnel(config: ServerConfig) -> TunnelSpec | None:
         return None
     if own is None:
         raise ConfigError("[mesh] requires a [[bootstrap.server]] of this server: its addresses")
-    key = _own_key(config, keys.MESH_KEY, own.mesh_key)
+    key = _own_key(config, MESH_KEY, own.mesh_key)
     return TunnelSpec(mesh.interface, key, mesh.port, own.mesh_address)
 
 
 def _own_key(config: ServerConfig, name: str, wanted: bytes | None) -> PrivateKey:
-    key = keys.load(config.server.state_dir, name)
+    key = load_key(config.server.state_dir, name)
     if wanted is not None and key.public != wanted:
         path = config.server.state_dir / name
         raise ConfigError(f"bootstrap.server {config.server.name}: its key is not that of {path}")

@@ -1,4 +1,7 @@
-"""The state directory of a server: one daemon at a time, and files that are written whole."""
+"""The state directory of a server: one daemon at a time, files that are written whole, and keys.
+
+Its two private keys are made here, kept here, and never shown.
+"""
 
 import fcntl
 import os
@@ -8,7 +11,11 @@ from pathlib import Path
 
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.log import Log
+from wgmap.wg import keyfile
+from wgmap.wg.keys import PrivateKey
 
+CONTROL_KEY = "control.key"
+MESH_KEY = "mesh.key"
 _LOG = Log("state_dir")
 
 
@@ -66,3 +73,23 @@ def write(path: Path, text: str, *, durable: bool = True) -> bool:
         _LOG.warning("file not written", path=path, reason=error.strerror)
         return False
     return True
+
+
+def make_keys(directory: Path) -> dict[str, str]:
+    """Make the keys that are missing; return the public keys by name. Raises ConfigError."""
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"{directory}: {error.strerror}") from error
+    return {
+        "control_key": str(keyfile.load_or_create(directory / CONTROL_KEY).public),
+        "mesh_key": str(keyfile.load_or_create(directory / MESH_KEY).public),
+    }
+
+
+def load_key(directory: Path, name: str) -> PrivateKey:
+    """Return a key that must be there: others know its public half. Raises ConfigError."""
+    path = directory / name
+    if not path.exists():
+        raise ConfigError(f"{path}: no key; make one with: wgmap-server keygen --dir {directory}")
+    return keyfile.load(path)

@@ -1,4 +1,4 @@
-"""``wgmap-server run``: the port of the map service, and the processes that do the work."""
+"""``wgmap-server run`` and ``reload``: the map service's port, and the processes that work."""
 
 import asyncio
 import contextlib
@@ -6,23 +6,29 @@ import json
 import os
 import signal
 import socket
+import time
 from collections.abc import Coroutine, Iterable
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 from wgmap import log, systemd
 from wgmap.config import load
-from wgmap.errors import WgmapError, first_of
+from wgmap.errors import ConfigError, WgmapError, first_of
 from wgmap.log import Log
 from wgmap.net.netlink import Network
 from wgmap.signals import ending
+from wgmap_cluster.admin.tokens import TokenFile
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.firewall import Firewall, rules
 from wgmap_cluster.interfaces.setup import TunnelSpec, control_tunnel, mesh_tunnel
-from wgmap_cluster.supervisor import reload, state_dir
+from wgmap_cluster.supervisor import state_dir
 from wgmap_cluster.supervisor.children import Child
 from wgmap_cluster.supervisor.port import keep_port, open_names, open_port, open_probes
 
+PIDS, OUTCOME = "pids.json", "reload.txt"  # in the state directory
+RELOAD_S = 60.0
+FIXED = ("server.name", "server.state_dir", "control", "mesh")
 _LOG = Log("supervisor")
 
 
@@ -90,13 +96,13 @@ class Supervisor:
                 for part in (*own, *others):
                     tasks.create_task(part)
         finally:
-            (self._state_dir / reload.PIDS).unlink(missing_ok=True)
+            (self._state_dir / PIDS).unlink(missing_ok=True)
 
     def _write_pids(self) -> None:
         """Write which process is which, for tools and people."""
         pids = {one.name: one.process and one.process.pid for one in self._children}
         text = json.dumps({"supervisor": os.getpid(), **pids})
-        state_dir.write(self._state_dir / reload.PIDS, text, durable=False)
+        state_dir.write(self._state_dir / PIDS, text, durable=False)
 
     async def _tell_ready(self) -> None:
         """Tell systemd when a responder answers authoritatively, and operators can ask."""
@@ -122,7 +128,7 @@ class Supervisor:
             asked.clear()
             failure = await self._reload()
             if not asked.is_set():  # else the next outcome is for all: the file may have changed
-                state_dir.write(self._state_dir / reload.OUTCOME, failure, durable=False)
+                state_dir.write(self._state_dir / OUTCOME, failure, durable=False)
 
     async def _reload(self) -> str:
         """Restart the processes with the configuration as it is now, one after the other.
@@ -132,8 +138,8 @@ class Supervisor:
         """
         failure = ""
         try:
-            reload.check(self._path, self._config)
-            async with asyncio.timeout(reload.TIMEOUT_S):
+            check_reload(self._path, self._config)
+            async with asyncio.timeout(RELOAD_S):
                 await self._responder.restart()
                 await self._replica.end()
                 await self._admin.restart()  # it is ready when it has all from the new replica
@@ -142,3 +148,40 @@ class Supervisor:
             failure = str(error) or "the new processes are not ready in time: see the server's log"
             _LOG.error("reload failed", reason=failure)
         return failure
+
+
+def check_reload(path: Path, running: ServerConfig) -> None:
+    """Read the configuration again; ConfigError where it is wrong or requires a restart."""
+    new = load(path, ServerConfig)
+    changed = [name for name in FIXED if attrgetter(name)(new) != attrgetter(name)(running)]
+    if changed:
+        raise ConfigError(f"{path}: {', '.join(changed)}: changed; restart the server to apply it")
+    mesh_tunnel(new)  # what the processes would refuse once they are started again
+    control_tunnel(new)
+    if new.admin.tokens is not None:
+        new.admin.tls()
+        TokenFile(new.admin.tokens)
+
+
+def reload(path: Path) -> None:
+    """Have the server of a configuration reload it; returns when it has.
+
+    Raises ConfigError (it is wrong, or requires a restart) and WgmapError (no server, too slow).
+    """
+    directory = load(path, ServerConfig).server.state_dir
+    outcome = directory / OUTCOME
+    try:
+        pid = state_dir.holder(directory)
+        outcome.unlink(missing_ok=True)
+        os.kill(pid, signal.SIGHUP)
+    except FileNotFoundError as error:
+        raise WgmapError(f"{directory}: no server runs on it") from error
+    except (OSError, ValueError) as error:
+        raise WgmapError(f"{directory}: its server: {error}") from error
+    end = time.monotonic() + RELOAD_S
+    while not outcome.exists():
+        if time.monotonic() > end:
+            raise WgmapError(f"not reloaded within {RELOAD_S:.0f} s: see the server's log")
+        time.sleep(0.05)
+    if failure := outcome.read_text():
+        raise ConfigError(failure)

@@ -22,7 +22,7 @@ from wgmap.addresses import Endpoint, control_address
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, load_key, make_keys
 
 pytestmark = [
     pytest.mark.netns,
@@ -41,8 +41,8 @@ class Site:
         bed.veth(self.server_ns, self.agent_ns, *ends)
         self.interface, self.agent_interface = bed.name("sc"), bed.name("ac")
         state = folder / "state"
-        keys.make(state)
-        self.key = keys.load(state, keys.CONTROL_KEY)
+        make_keys(state)
+        self.key = load_key(state, CONTROL_KEY)
         self.agent_key = PrivateKey.generate()
         self.address = str(control_address(PREFIX, self.key.public))
         self.agent_address = str(control_address(PREFIX, self.agent_key.public))

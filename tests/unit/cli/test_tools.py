@@ -15,7 +15,7 @@ from support.operators import Cluster, serving, wgmap
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.cli.commands import PAGE
 from wgmap_cluster.state.commands import Note, Revoke
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import make_keys
 
 CONFIG = """
 [server]
@@ -205,7 +205,7 @@ async def test_doctor_finds_what_is_wrong_with_a_server(tmp_path: Path) -> None:
     assert (code, found["state"]["verdict"], found["admin socket"]["verdict"]) == (
         *(1, "fail", "fail"),
     )
-    keys.make(tmp_path / "state")
+    make_keys(tmp_path / "state")
     (tmp_path / "state").chmod(0o755)
     _, found = await findings(None, *asked)
     assert "open to others" in found["state"]["detail"]

@@ -20,7 +20,7 @@ from wgmap.errors import ConfigError, WgmapError
 from wgmap_cluster.main import main
 from wgmap_cluster.supervisor import children
 from wgmap_cluster.supervisor.children import Child
-from wgmap_cluster.supervisor.reload import reload
+from wgmap_cluster.supervisor.supervisor import reload
 
 TESTS = str(Path(__file__).parents[2])
 

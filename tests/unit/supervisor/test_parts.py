@@ -19,9 +19,8 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, mesh_tunnel
 from wgmap_cluster.main import main
-from wgmap_cluster.supervisor import keys, reload
-from wgmap_cluster.supervisor.state_dir import locked
-from wgmap_cluster.supervisor.supervisor import Supervisor
+from wgmap_cluster.supervisor.state_dir import MESH_KEY, load_key, locked, make_keys
+from wgmap_cluster.supervisor.supervisor import OUTCOME, Supervisor, check_reload, reload
 
 # ---------------------------------------------------------------------------------- parts
 
@@ -83,7 +82,7 @@ def entry(public: dict[str, str], control: str = "fd77:676d:6170::5") -> str:
 def test_a_server_has_a_mesh_and_a_control_tunnel_at_its_bootstrap_addresses(
     tmp_path: Path,
 ) -> None:
-    public = keys.make(tmp_path)
+    public = make_keys(tmp_path)
     found = config(tmp_path, entry(public))
     mesh, control = mesh_tunnel(found), control_tunnel(found)
     assert mesh
@@ -95,7 +94,7 @@ def test_a_server_has_a_mesh_and_a_control_tunnel_at_its_bootstrap_addresses(
 
 
 def test_a_single_server_derives_its_control_address(tmp_path: Path) -> None:
-    keys.make(tmp_path)
+    make_keys(tmp_path)
     found = config(tmp_path)
     control = control_tunnel(found)
     assert control
@@ -111,7 +110,7 @@ def test_an_unprotected_listener_needs_no_key(tmp_path: Path) -> None:
 def test_keys_that_are_missing_or_not_those_of_the_bootstrap_are_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="wgmap-server keygen --dir"):
         control_tunnel(config(tmp_path))
-    public = keys.make(tmp_path)
+    public = make_keys(tmp_path)
     other = public | {"control_key": str(PrivateKey.generate().public)}
     with pytest.raises(ConfigError, match=r"not that of .*control\.key"):
         control_tunnel(config(tmp_path, entry(other)))
@@ -123,7 +122,7 @@ def test_keys_that_are_missing_or_not_those_of_the_bootstrap_are_named(tmp_path:
 
 def test_what_two_servers_cannot_share_is_named(tmp_path: Path) -> None:
     """A cluster is not founded with it, and would wait for that without a word."""
-    public = keys.make(tmp_path)
+    public = make_keys(tmp_path)
     first = entry(public)
     second = first[first.index("[[") :].replace("ms1", "ms2")
     with pytest.raises(ConfigError, match="two servers with one mesh_key"):
@@ -143,14 +142,14 @@ def written(state: Path, text: str) -> Path:
 
 
 def test_what_the_processes_would_refuse_is_not_taken_over(tmp_path: Path) -> None:
-    public = keys.make(tmp_path)
+    public = make_keys(tmp_path)
     path = written(tmp_path, ADMIN.format(tmp_path / "none"))
     with pytest.raises(ConfigError, match=r"admin\.certificate"):
-        reload.check(path, config(tmp_path))
+        check_reload(path, config(tmp_path))
     other = public | {"mesh_key": str(PrivateKey.generate().public)}
     path = written(tmp_path, entry(other))
     with pytest.raises(ConfigError, match=r"not that of .*mesh\.key"):
-        reload.check(path, config(tmp_path, entry(public)))
+        check_reload(path, config(tmp_path, entry(public)))
 
 
 def test_a_reload_signals_nobody_where_the_server_was_killed(
@@ -159,12 +158,12 @@ def test_a_reload_signals_nobody_where_the_server_was_killed(
     """What it left behind names a process that is another one by now: here this one."""
     (tmp_path / "pids.json").write_text(json.dumps({"supervisor": os.getpid()}))
     (tmp_path / "lock").write_text(f"{os.getpid()}\n")
-    monkeypatch.setattr(reload, "TIMEOUT_S", 0.0)
+    monkeypatch.setattr("wgmap_cluster.supervisor.supervisor.RELOAD_S", 0.0)
     signals: list[int] = []
     before = signal.signal(signal.SIGHUP, lambda number, _: signals.append(number))
     try:
         with pytest.raises(WgmapError, match="no server runs"):
-            reload.reload(written(tmp_path, FREE))
+            reload(written(tmp_path, FREE))
     finally:
         signal.signal(signal.SIGHUP, before)
     assert not signals
@@ -172,7 +171,7 @@ def test_a_reload_signals_nobody_where_the_server_was_killed(
 
 async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> None:
     """The file may have changed since the first one began."""
-    path, outcome = written(tmp_path, FREE), tmp_path / reload.OUTCOME
+    path, outcome = written(tmp_path, FREE), tmp_path / OUTCOME
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         supervisor = Supervisor(path, load(path, ServerConfig), [udp], "none")
         responder, admin = supervisor._responder.ready, supervisor._admin.ready
@@ -204,7 +203,7 @@ def test_keygen_makes_private_files_and_keeps_them(
     assert main(["keygen", "--dir", str(folder), "--json"]) == 0
     first = json.loads(capsys.readouterr().out)
     assert set(first) == {"control_key", "mesh_key"}
-    assert PublicKey.parse(first["mesh_key"]) == keys.load(folder, keys.MESH_KEY).public
+    assert PublicKey.parse(first["mesh_key"]) == load_key(folder, MESH_KEY).public
     assert {path.stat().st_mode & 0o777 for path in folder.iterdir()} == {0o600}
     assert main(["--json", "keygen", "--dir", str(folder)]) == 0
     assert json.loads(capsys.readouterr().out) == first
