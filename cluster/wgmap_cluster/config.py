@@ -34,8 +34,7 @@ def check_unicast(*addresses: IPAddress) -> None:
     """See to it that each can be the address of a host; raises ValueError."""
     for one in addresses:
         if one.is_multicast or one.is_unspecified:
-            msg = f"{one} is not a unicast address"
-            raise ValueError(msg)
+            raise ValueError(f"{one} is not a unicast address")
 
 
 class ServerSection(Described):
@@ -76,8 +75,7 @@ class ControlSection(Described):
     @model_validator(mode="after")
     def _check(self) -> Self:
         if self.prefix.prefixlen != CONTROL_PREFIX_LENGTH:
-            msg = "prefix must be a /64"
-            raise ValueError(msg)
+            raise ValueError("prefix must be a /64")
         return self
 
 
@@ -156,8 +154,7 @@ class AdminSection(Described):
     def _check(self) -> Self:
         keys = self.listen, self.certificate, self.key, self.tokens
         if any(keys) and not all(keys):
-            msg = "listen, certificate, key and tokens go together"
-            raise ValueError(msg)
+            raise ValueError("listen, certificate, key and tokens go together")
         return self
 
     def tls(self) -> ssl.SSLContext:
@@ -168,8 +165,9 @@ class AdminSection(Described):
         try:
             context.load_cert_chain(self.certificate, self.key, password="")
         except (OSError, ssl.SSLError) as error:
-            msg = f"admin.certificate and admin.key: {error.strerror or error}"
-            raise ConfigError(msg) from error
+            raise ConfigError(
+                f"admin.certificate and admin.key: {error.strerror or error}"
+            ) from error
         return context
 
 
@@ -194,12 +192,9 @@ class ServerConfig(Section):
         names = [server.name for server in self.bootstrap.server]
         for field in ("name", "mesh_key", "control_key", "mesh_address", "control_address"):
             if len({getattr(server, field) for server in self.bootstrap.server}) != len(names):
-                msg = f"bootstrap.server: two servers with one {field}"
-                raise ValueError(msg)
+                raise ValueError(f"bootstrap.server: two servers with one {field}")
         if names and self.server.name not in names:
-            msg = f"server.name {self.server.name!r} is not among bootstrap.server"
-            raise ValueError(msg)
+            raise ValueError(f"server.name {self.server.name!r} is not among bootstrap.server")
         if len(names) > 1 and self.mesh is None:
-            msg = "several bootstrap servers require a [mesh] section"
-            raise ValueError(msg)
+            raise ValueError("several bootstrap servers require a [mesh] section")
         return self

@@ -136,7 +136,7 @@ def restore(client: Client, options: argparse.Namespace) -> Report:
         return _unsealed(content, options)
     revoked = _names(options.revoke) if options.revoke is not None else []
     view: RestoredView = client.change("POST", "/v1/restore", _sent(client, options.file, revoked))
-    return Report(view, _restored(view), warning=_unknown(view))
+    return _restored(view)
 
 
 def _sent(client: Client, path: Path, revoked: list[str]) -> Iterator[bytes]:
@@ -161,7 +161,8 @@ def _names(path: Path) -> list[str]:
     return sorted({line.split()[0] for line in lines if line.strip() and line.strip()[0] != "#"})
 
 
-def _restored(view: "RestoredView") -> str:
+def _restored(view: "RestoredView") -> Report:
+    """Say what is there now, and warn of what is not."""
     lines = [
         f"restored {view['peers']} peers and {view['mappings']} mappings"
         f" of cluster {view['backup_of']} as of {view['backup_time']}",
@@ -169,11 +170,7 @@ def _restored(view: "RestoredView") -> str:
     ]
     if view["revoked"]:
         lines.append(f"revoked: {', '.join(view['revoked'])}")
-    return "\n".join(lines)
-
-
-def _unknown(view: "RestoredView") -> str:
-    lines = [
+    warnings = [
         f"what was enrolled, changed or revoked after {view['backup_time']} is not known here;"
         " your own records or the old servers' logs may show it",
     ]
@@ -183,8 +180,8 @@ def _unknown(view: "RestoredView") -> str:
         ("agents must be given new keys of", view["servers_rekeyed"]),
     ):
         if names:
-            lines.append(f"{text}: {', '.join(names)}")
-    return "\nwgmap: ".join(lines)
+            warnings.append(f"{text}: {', '.join(names)}")
+    return Report(view, "\n".join(lines), warning="\nwgmap: ".join(warnings))
 
 
 def _unsealed(content: Content, options: argparse.Namespace) -> Report:

@@ -7,6 +7,7 @@ what it did, and what it has installed.
 
 import argparse
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
@@ -111,32 +112,20 @@ def _mapping(view: "ResolveView") -> Step:
 
 
 def _fresh(view: "ResolveView") -> Step:
-    detail = (
-        "confirmed by a quorum"
-        if view["authoritative"]
-        else "no quorum confirms it: it may be out of date"
-    )
-    return Step("quorum", view["authoritative"] or None, detail)  # packets flow without one
+    if view["authoritative"]:
+        return Step("quorum", True, "confirmed by a quorum")
+    # Packets flow without one.
+    return Step("quorum", None, "no quorum confirms it: it may be out of date")
 
 
-def _contact_steps(view: "ContactsView", source: str, peer: str) -> list[Step]:
+def _contact_steps(view: "ContactsView", source: str, peer: str) -> Iterator[Step]:
     """Show which servers notified each of the two peers about the other."""
     known = {(one["peer"], one["notified_about"]): one for one in view["contacts"]}
-    asked, notified = known.get((source, peer)), known.get((peer, source))
-    unknown = (
-        f" (no response from {', '.join(view['unreachable_servers'])})"
-        if view["unreachable_servers"]
-        else ""
-    )
-    first = Step("lookup", _is_acknowledged(asked), _notified_by(source, peer, asked) + unknown)
-    return [
-        first,
-        Step(
-            "notification",
-            _is_acknowledged(notified),
-            _notified_by(peer, source, notified) + unknown,
-        ),
-    ]
+    silent = ", ".join(view["unreachable_servers"])
+    unknown = f" (no response from {silent})" if silent else ""
+    for step, agent, subject in (("lookup", source, peer), ("notification", peer, source)):
+        contact = known.get((agent, subject))
+        yield Step(step, _is_acknowledged(contact), _notified_by(agent, subject, contact) + unknown)
 
 
 def _is_acknowledged(contact: "ContactView | None") -> bool | None:

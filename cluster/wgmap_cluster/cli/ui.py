@@ -54,7 +54,9 @@ class Proxy:
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Let in, refuse, or pass on."""
-        if request.headers.get("Host") not in self._hosts or not self._is_own(request):
+        origin = request.headers.get("Origin")
+        is_own = origin is None or origin.removeprefix("http://") in self._hosts
+        if request.headers.get("Host") not in self._hosts or not is_own:
             return web.Response(status=403, text="cross-origin request denied\n")
         if ONCE in request.query:
             return self._let_in(request.query[ONCE])
@@ -70,10 +72,6 @@ class Proxy:
         """Note the port; returns the address to open."""
         self._hosts = frozenset((f"{HOST}:{port}", f"localhost:{port}"))
         return f"http://{HOST}:{port}/?{ONCE}={self.once}"
-
-    def _is_own(self, request: web.Request) -> bool:
-        origin = request.headers.get("Origin")
-        return origin is None or origin.removeprefix("http://") in self._hosts
 
     def _let_in(self, token: str) -> web.Response:
         once, self.once = self.once, None  # whoever comes second, guesses or not, comes too late
