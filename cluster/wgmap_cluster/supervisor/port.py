@@ -45,10 +45,8 @@ async def open_port(
     return open_socket(listen.address, listen.port)
 
 
-def open_names(control: TunnelSpec | None) -> list[socket.socket]:
+def open_names(control: TunnelSpec) -> list[socket.socket]:
     """Listen for DNS queries on the control interface; none: agents ask the other servers."""
-    if control is None:
-        return []
     try:
         return [open_socket(control.address, DNS_PORT, control.interface, is_shared=True)]
     except NetworkError as error:
@@ -56,14 +54,12 @@ def open_names(control: TunnelSpec | None) -> list[socket.socket]:
         return []
 
 
-def open_probes(control: TunnelSpec | None) -> list[socket.socket]:
+def open_probes(control: TunnelSpec) -> list[socket.socket]:
     """Listen to probes (``wgmap.reflection``) on the control port; raises NetworkError.
 
-    One socket for IPv4, and one for IPv6 where the host has it; none without a control interface.
+    One socket for IPv4, and one for IPv6 where the host has it.
     """
     found: list[socket.socket] = []
-    if control is None:
-        return found
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             found.append(open_raw(family, control.port, (reflection.PROBE,), PROBE_BUFFER_BYTES))

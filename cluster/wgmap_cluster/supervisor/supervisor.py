@@ -52,10 +52,10 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
     with ending(task.cancel):
         async with Network() as network:
             with await open_port(config, control, network) as udp:
-                bound = udp, *open_names(control)  # to the control interface
-                sockets = *bound, *open_probes(control)
-                others = []
+                sockets, others = [udp], []
                 if control:
+                    bound = udp, *open_names(control)  # to the control interface
+                    sockets = [*bound, *open_probes(control)]
                     firewall = Firewall(rules(config.control, control))
                     await firewall.apply()
                     others.append(keep_port(bound, control, network, firewall))
