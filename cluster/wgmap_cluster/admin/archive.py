@@ -28,7 +28,7 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Row, pack
 from wgmap_cluster.stream.calls import NotReadByAllError
-from wgmap_cluster.supervisor import keys
+from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
 MAX_BACKUPS = 2  # at one time: each holds a copy of the tables while its reader is slow
 BARRIER_S = 2.0
@@ -84,8 +84,7 @@ class Archive:
 
     def _sealed(self, to: PublicKey) -> Keys:
         private = {
-            name: keys.load(self._state_dir, name).reveal()
-            for name in (keys.CONTROL_KEY, keys.MESH_KEY)
+            name: load_key(self._state_dir, name).reveal() for name in (CONTROL_KEY, MESH_KEY)
         }
         cluster_id = self._machine.state.cluster.id
         return Keys(self._name, backup.seal(private, to, cluster_id, self._name))

@@ -27,6 +27,8 @@ from wgmap.errors import ConfigError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import (
+    HIGHEST_VERSION,
+    NO_VERSION,
     Allocation,
     Audit,
     Cluster,
@@ -42,7 +44,6 @@ from wgmap_cluster.state.rows import (
     unpack,
 )
 from wgmap_cluster.state.state import State
-from wgmap_cluster.state.versions import HIGHEST, NO_VERSION
 
 MAGIC: Final = b"wgmap backup, format 3\n"
 ROWS_BYTES: Final = 24 * 1024
@@ -240,7 +241,7 @@ def _cipher(private: X25519PrivateKey, public: bytes, salt: bytes) -> ChaCha20Po
 
 def ahead(version: int) -> int:
     """Return the version a quarter of the circle on; of no version, the one to start above."""
-    return (version - 1 + AHEAD) % HIGHEST + 1 if version != NO_VERSION else AHEAD
+    return (version - 1 + AHEAD) % HIGHEST_VERSION + 1 if version != NO_VERSION else AHEAD
 
 
 def _ahead(row: Past | Allocation) -> Row:

@@ -22,12 +22,12 @@ from wgmap_cluster.state.commands import (
     MAX_ENROLLED,
     MAX_PREFIXES,
     Command,
+    Done,
     NewPeer,
     Origin,
     SetInstance,
     SetPeer,
 )
-from wgmap_cluster.state.results import Done
 
 MAX_BODY_BYTES = 64 * 1024
 MAX_SECRET = 128  # bytes of a shared secret

@@ -10,9 +10,8 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.servers import Servers
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.raft.interface import Member
-from wgmap_cluster.state.commands import Command
+from wgmap_cluster.state.commands import Command, Done
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.results import Done
 
 CONFIG = f"""
 [server]
