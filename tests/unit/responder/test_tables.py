@@ -325,6 +325,13 @@ def test_a_limit_lets_the_burst_through_and_then_the_rate() -> None:
     assert limit.allows("n1", 100.0)
 
 
+def test_a_full_limit_is_not_swept_for_each_new_name() -> None:
+    limit = Limit(rate=8.0, burst=1, most=2)
+    assert [limit.allows(name, 0.0) for name in "abcd"] == [True, True, True, False]
+    assert [limit.allows(name, 0.5) for name in "ef"] == [True, False]  # a sweep would make room
+    assert [limit.allows(name, 1.0) for name in "gh"] == [True, True]
+
+
 def test_the_replica_gets_counters_and_sizes_every_second() -> None:
     network = Network(*TWO)
     network.ask("a1", "10.66.2.1/32")
