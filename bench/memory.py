@@ -25,7 +25,7 @@ from usage import Usage  # noqa: E402
 from support.sources import address  # noqa: E402
 from support.supervised import Server, wait_for  # noqa: E402
 from wgmap_chaos.lab.observation import admin_get  # noqa: E402
-from wgmap_cluster.stream.messages import SOCKET_NAME, Attach, Frame, connect  # noqa: E402  # noqa: E402
+from wgmap_cluster.stream.messages import SOCKET_NAME, Attach, Frame, connect  # noqa: E402
 
 PROCESSES = ("replica", "responder", "admin")
 EACH = 10  # mappings of a peer

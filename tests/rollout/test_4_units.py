@@ -191,7 +191,8 @@ def test_an_interface_that_others_take_comes_back_in_its_unit(fleet: Fleet, chan
     unit = "wgmap-wg@wgm-data.service"
     before = [fleet.property("a1", one, "MainPID") for one in (AGENT, unit)]
     back = "until ip address show wgm-data up | grep -q inet; do sleep 0.01; done"
-    times = fleet.on("a1", f'date +%s.%N; ip link {change}; timeout 60 sh -c "{back}"; date +%s.%N')
+    script = f'date +%s.%N && ip link {change} && timeout 60 sh -c "{back}" && date +%s.%N'
+    times = fleet.on("a1", script)
     began, ended = map(float, times.split())
     LOG.info("ip link %s: back after %.2f s", change, ended - began)
     fleet.until(lambda: fleet.on("a1", f"ping -nc1 -W2 {eid('a2')}"), "a1 reaches a2")

@@ -1,1 +1,1 @@
-"""The replica process: owns the log, registrations, interfaces and the admin API."""
+"""The replica process: owns the log and the state, and feeds the other processes."""

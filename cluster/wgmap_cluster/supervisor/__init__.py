@@ -1,1 +1,1 @@
-"""The supervisor: owns interfaces and the UDP socket, keeps replica and responder running."""
+"""The supervisor: owns the interfaces and the UDP socket, and keeps the other processes running."""

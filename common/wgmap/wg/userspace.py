@@ -282,6 +282,7 @@ class UserspaceBackend:
         if connection is None and _is_read_only(SOCKETS):
             connection = await _await_start(interface)
             if connection is None:
+                await _check_absent(interface)
                 what = f"wgmap-wg@{interface}.service does not run, and {SOCKETS} is read-only"
                 raise DeviceError(interface, errno.ETIMEDOUT, what)
         elif connection is None:
@@ -297,9 +298,10 @@ class UserspaceBackend:
         _check_name(interface)
         connection = await _connect(interface)  # not asked: it may be a process that hangs
         if connection is not None:
-            await _end_carrier(interface, connection)
+            await _end_carrier(interface, connection)  # the interface goes with it
         _remove_socket(interface)
-        await _check_absent(interface)
+        if connection is None:
+            await _check_absent(interface)
 
     async def _start(self, interface: str) -> Connection:
         program = shutil.which(self._program)

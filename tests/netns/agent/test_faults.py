@@ -106,13 +106,16 @@ def carrier_of(agent: AgentHost, interface: str) -> int:
     raise AssertionError(interface)
 
 
-@pytest.mark.parametrize("which", ["tun", *slow("data", "control", "killed")])
-async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, which: str) -> None:
+@pytest.mark.parametrize(
+    "fault", ["delete tun", *slow("delete data", "delete control", "kill data", "kill control")]
+)
+async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: str) -> None:
+    how, which = fault.split()
     async with fleet(tmp_path, 0) as bed:
         one = bed.one
         await contact(bed)
-        if which == "killed":
-            os.kill(carrier_of(one, one.data), signal.SIGKILL)
+        if how == "kill":
+            os.kill(carrier_of(one, getattr(one, which)), signal.SIGKILL)
         else:
             one.namespace.ip("link", "del", getattr(one, which))
         await eventually(lambda: bool(re.search(RESTARTED, one.log())), deadline_s=10)
