@@ -29,6 +29,7 @@ def test_the_units_are_as_promised(fleet: Fleet, machine: str, unit: str) -> Non
     assert shown("Type") == "notify"
     assert shown("Restart") == "always"
     assert shown("WatchdogUSec") == f"{WATCHDOG_S}s"
+    assert shown("ReadOnlyPaths") == "-/run/wireguard"
     assert shown("User") == unit.removesuffix(".service")
     capabilities = ["cap_net_admin", "cap_net_bind_service", "cap_net_raw"]
     assert sorted(shown("CapabilityBoundingSet").split()) == capabilities
