@@ -41,6 +41,7 @@ from support.sources import write_peers  # noqa: E402
 from support.supervised import Server  # noqa: E402
 from wgmap_chaos.lab.observation import admin_get  # noqa: E402
 from wgmap_chaos.priority import favour  # noqa: E402
+from wgmap_cluster.admin import __main__ as admin  # noqa: E402
 
 WINDOW = 1024  # first registrations that wait for their answer
 WARM_A_SECOND = 5000.0  # lookups, until each host was asked for once
@@ -183,6 +184,7 @@ def ground(options: argparse.Namespace) -> Iterator[Bench]:
         echo = stack.enter_context(servers.in_c(folder, "echo"))
         pids = server.pids()
         favour([os.getpid(), echo.pid, *pids.values()])  # and what is started from here
+        favour([pids["admin"]], less=admin.NICE)  # as it is on a server
         groups = {name: (pids[name],) for name in ("responder", "replica")} | {ECHO: (echo.pid,)}
         fleet = Agents.made(folder, server.address, options.peers)
         imported(server, _peers_file(folder, options.peers))

@@ -54,6 +54,7 @@ from wgmap_cluster.stream.messages import (
 # What a responder answers from.
 FED = tuple(kind for kind in TABLES if kind not in {Audit, Past})
 FRAME_ROWS = 256  # together: under 2 ms of work for who writes or reads them
+CHANGE_ROWS = 16  # of changes together: agents are notified of each, and lookups wait meanwhile
 MAX_SESSIONS = 16
 MAX_WAITING = 10_000  # messages behind the changes; more are left out
 BARRIER_S = 1.0
@@ -130,7 +131,7 @@ class Session:
 
     async def _send_changes(self) -> bool:
         """Send all changes so far, and wait for room; False: it needs all rows."""
-        most = 1 if self.is_admin else FRAME_ROWS  # operators see each command by itself
+        most = 1 if self.is_admin else CHANGE_ROWS  # operators see each command by itself
         while (change := self._machine.changes.since(self._index, most)) is not None:
             if self._link.is_full:
                 await self._link.drain()

@@ -74,13 +74,14 @@ class Responder:
                 self._service.detached()
 
     async def _listen(self, link: Link[ToReplica, ToFollower]) -> NoReturn:
+        worked_s = 0.0  # across receptions too: what is buffered comes without a turn of the loop
         while True:
-            messages, began = await link.receive(), now()
-            for message in messages:
-                self._do(self._service.feed(message, at := now()))
-                if at - began > SERVE_S:
+            for message in await link.receive():
+                self._do(self._service.feed(message, began := now()))
+                worked_s += now() - began
+                if worked_s > SERVE_S:
                     await asyncio.sleep(0)  # lookups may have come, and packets wait for them
-                    began = now()
+                    worked_s = 0.0
             if not self._reading and self._service.follower.has_tables:
                 # Until then the kernel keeps them: none is lost while a responder restarts.
                 self._reading = True

@@ -301,6 +301,20 @@ async def test_rows_that_change_while_there_is_no_room_are_sent_as_they_are(
     assert link.state.peers == bench.machine.state.peers
 
 
+async def test_many_commits_at_once_reach_a_responder_in_small_frames(bench: Bench) -> None:
+    link = await connect(bench.path)
+    link.send(Attach(bench.machine.index, bench.machine.state.cluster.id))
+    for number in range(2, 102):
+        command = commands.encode(enrol(f"p{number}", number, f"10.67.{number}.0/24"))
+        bench.machine.apply(bench.machine.index + 1, command)
+    frames: list[Frame] = []
+    while not frames or frames[-1].index < bench.machine.index:
+        frames += [one for one in await link.receive() if isinstance(one, Frame)]
+    await link.close()
+    assert sum(len(one.rows) for one in frames) >= 100
+    assert max(len(one.rows) for one in frames) <= 20
+
+
 async def test_leases_and_barriers_come_in_order(bench: Bench, client: Client) -> None:
     bench.feeder.lease(123.5)
     await client.until(lambda: client.lease == 123.5)

@@ -8,7 +8,9 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
+from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 import pytest_asyncio
@@ -219,6 +221,27 @@ async def test_an_error_with_one_datagram_leaves_the_next_ones_to_be_served(
             with contextlib.suppress(pytest.fail.Exception):
                 responder._after_reading()
     assert served == [b"0", b"00"]
+
+
+async def test_buffered_changes_leave_turns_for_lookups(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, fed = count(0.0, runner.SERVE_S / 4), list[object]()
+    monkeypatch.setattr(runner, "now", lambda: next(clock))
+
+    class Buffered:
+        async def receive(self) -> tuple[Frame, ...]:
+            fed.append(frame := Frame(len(fed) + 100))
+            return (frame,) if len(fed) < 100 else await asyncio.Future()
+
+    link: Any = Buffered()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
+        responder = runner.Responder(Network(*ROWS).service, udp, tmp_path)
+        responder._reading = responder._is_ready = True
+        task = asyncio.create_task(responder._listen(link))
+        await asyncio.sleep(0)  # it runs until it lets others have a turn
+        task.cancel()
+    assert 1 < len(fed) < 10
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
