@@ -18,6 +18,7 @@ from support.lanes import slow
 from wgmap import udp
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
+from wgmap_agent.core.settings import Settings
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
@@ -99,6 +100,11 @@ async def contact(bed: Fleet) -> None:
         assert (await exchange(bed.one.namespace, bed.two.namespace, target, 5)).lost == []
 
 
+def session_age_s(agent: AgentHost) -> float:
+    [peer] = agent.status()["peers"]
+    return float(peer["last_handshake_s"] or 0)
+
+
 def carrier_of(agent: AgentHost, interface: str) -> int:
     for pid in agent.carriers():
         if interface in Path(f"/proc/{pid}/cmdline").read_text().split("\0"):
@@ -114,6 +120,9 @@ async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: st
     async with fleet(tmp_path, 0) as bed:
         one = bed.one
         await contact(bed)
+        # A contact right after a handshake is taken for the one that caused it. The peer would
+        # answer into the lost session until the next handshake, a tenth of a second later.
+        await eventually(lambda: session_age_s(bed.two) > Settings().staleness_s)
         if how == "kill":
             os.kill(carrier_of(one, getattr(one, which)), signal.SIGKILL)
         else:
