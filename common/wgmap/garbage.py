@@ -37,6 +37,7 @@ async def collect(
             await _turn(every_s, most_new)
             if whole_every and turn % whole_every == 0:
                 gc.unfreeze()
+                gc.collect()
             _look()
     finally:
         gc.enable()
@@ -71,5 +72,7 @@ async def _turn(every_s: float, most_new: int | None) -> None:
 
 
 def _look() -> None:
-    gc.collect()
+    # Not a full collection: that untracks a dict of plain values, the next insertion tracks it as
+    # a new object, and so every look would walk the largest tables (15 ms at 100,000 peers).
+    gc.collect(0)
     gc.freeze()

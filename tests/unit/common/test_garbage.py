@@ -80,3 +80,13 @@ async def test_what_its_last_reference_frees_is_free_at_once_though_it_lived() -
         await until(lambda: gc.get_freeze_count() > before)
         del row
         assert gone() is None
+
+
+async def test_a_table_of_plain_values_does_not_become_new_again() -> None:
+    """A dict that a collection untracks is new at the next insertion, and is walked once more."""
+    async with collecting():
+        table = {(int("1000"), "key"): 1}
+        for _ in range(2):
+            gone = weakref.ref(cycle())
+            await until(lambda: gone() is None)  # noqa: B023
+        assert gc.is_tracked(table)
