@@ -42,6 +42,7 @@ from support.supervised import Server  # noqa: E402
 from wgmap_chaos.lab.observation import admin_get  # noqa: E402
 from wgmap_chaos.priority import favour  # noqa: E402
 from wgmap_cluster.admin import __main__ as admin  # noqa: E402
+from wgmap_cluster.responder import __main__ as responder  # noqa: E402
 
 WINDOW = 1024  # first registrations that wait for their answer
 WARM_A_SECOND = 5000.0  # lookups, until each host was asked for once
@@ -184,7 +185,8 @@ def ground(options: argparse.Namespace) -> Iterator[Bench]:
         echo = stack.enter_context(servers.in_c(folder, "echo"))
         pids = server.pids()
         favour([os.getpid(), echo.pid, *pids.values()])  # and what is started from here
-        favour([pids["admin"]], less=admin.NICE)  # as it is on a server
+        for name, nice in (("responder", responder.NICE), ("admin", admin.NICE)):
+            favour([pids[name]], nice)  # as they differ on a server
         groups = {name: (pids[name],) for name in ("responder", "replica")} | {ECHO: (echo.pid,)}
         fleet = Agents.made(folder, server.address, options.peers)
         imported(server, _peers_file(folder, options.peers))

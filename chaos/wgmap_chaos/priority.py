@@ -28,15 +28,15 @@ def run_first(pids: Iterable[int]) -> None:
             os.sched_setscheduler(int(thread.name), os.SCHED_RR, os.sched_param(1))
 
 
-def favour(pids: Iterable[int], less: int = 0) -> None:
-    """Raise processes over the usual ones, by so many steps ``less``; skip those that ended."""
+def favour(pids: Iterable[int], nice: int = 0) -> None:
+    """Raise processes over the usual ones, plus ``nice``; what has ended meanwhile is left out."""
     for pid in pids:
         # Each session is weighed as one, if the kernel is so configured: then nice alone is not
         # enough (sched(7), autogroup).
         group = Path(f"/proc/{pid}/autogroup")
         try:
             for thread in Path(f"/proc/{pid}/task").iterdir():
-                os.setpriority(os.PRIO_PROCESS, int(thread.name), NICE + less)
+                os.setpriority(os.PRIO_PROCESS, int(thread.name), NICE + nice)
             if group.exists():
                 group.write_text(f"{NICE}")
         except (FileNotFoundError, ProcessLookupError):

@@ -227,6 +227,13 @@ def pids(fleet: Fleet, name: str) -> dict[str, int]:
     return found
 
 
+def test_the_responder_comes_first_and_the_admin_process_last(fleet: Fleet) -> None:
+    found = pids(fleet, "ms1")
+    names = "responder", "replica", "admin"
+    first, second, last = (int(fleet.on("ms1", f"ps -o ni= -p {found[one]}")) for one in names)
+    assert first < second < last
+
+
 def is_starting(fleet: Fleet, machine: str, unit: str) -> None:
     """Wait until a unit is on its way."""
     fleet.until(

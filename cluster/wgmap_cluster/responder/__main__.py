@@ -8,6 +8,7 @@ import argparse
 import asyncio
 import contextlib
 import ipaddress
+import os
 import random
 import socket
 import sys
@@ -27,6 +28,7 @@ from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
 from wgmap_cluster.responder.service import Service
 
+NICE = -5  # packets wait for it, so it does not wait for a processor
 REFRESH_S = 2.0  # the agent has asked another server by then
 
 
@@ -37,6 +39,8 @@ def main() -> int:
     parser.add_argument("--socket-fd", type=int, nargs="+", required=True)
     options = parser.parse_args()
     log.setup("wgmap-responder")
+    with contextlib.suppress(PermissionError):  # it takes root, or LimitNICE as in the unit
+        os.nice(NICE)
     try:
         config = load(options.config, ServerConfig)
         udp, *others = map(_inherited, options.socket_fd)
