@@ -231,7 +231,10 @@ def test_the_responder_comes_first_and_the_admin_process_last(fleet: Fleet) -> N
     found = pids(fleet, "ms1")
     names = "responder", "replica", "admin"
     first, second, last = (int(fleet.on("ms1", f"ps -o ni= -p {found[one]}")) for one in names)
-    assert first < second < last
+    assert second < last
+    if not fleet.on("ms1", "prlimit --nice=25 echo allowed", check=False):
+        pytest.skip("without CAP_SYS_RESOURCE systemd cannot apply LimitNICE")
+    assert first < second
 
 
 def is_starting(fleet: Fleet, machine: str, unit: str) -> None:
