@@ -19,7 +19,7 @@ TURNS = 5  # a machine that is busy gets to the last of them later
 def test_everything_that_should_run_during_the_lookups_does(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pauses, "favour", lambda _: None)  # other tests are no other work
+    monkeypatch.setattr(pauses, "favour", lambda *_: None)  # other tests are no other work
     monkeypatch.setenv("PYTHONPATH", "")  # the bench sets it for the server
     idle, alone, *_, busy = PHASES
     told: set[str] = set()
