@@ -228,6 +228,7 @@ class Flows:
                     self._tunnels.on(event, now, tunnel)
                 return
             self._newest[key] = nonce & AGE
+            tunnel.contacted(now)
         contact = known or self._add(now, tunnel, nonce, asked=asked)
         if contact.key != key:  # it has switched keys since we knew it
             seals = self.secrets.seals(nonce, key, asked=asked)

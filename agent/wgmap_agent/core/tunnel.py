@@ -90,6 +90,7 @@ class Tunnel:
     reset: int = 0
     begun: float = 0.0
     waits_since: float = 0.0  # the deadline counts from here: ``begun``, or later
+    awaited: float = 0.0  # by then the peer's initiation is here, if it has begun a contact
     rtt: float | None = None  # to the peer, not to a map server
     heard: bool = False  # the peer's device sent something since ``begun``
     # The session, by device dumps.
@@ -221,7 +222,14 @@ class Tunnel:
                 self._wait(now)
             self.on(Event.MOVED, now)
         if self.phase is Phase.PENDING and self.key == self.mapping.key:
-            self.deadline = self.waits_since + self._timeout()
+            self.deadline = max(self.waits_since + self._timeout(), self.awaited)
+
+    def contacted(self, now: float) -> None:
+        """Take in that the peer has begun a contact: with the lower key, it starts a handshake."""
+        # A reset between its initiation and the next dump would leave it with a dead session.
+        if self.phase is Phase.PENDING and self.key == self.mapping.key and not self._is_lower():
+            self.awaited = now + self.late_s()
+            self.deadline = max(self.deadline, self.awaited)
 
     def advertised(self, mapping: Mapping, now: float) -> None:
         """Take in a map server's newest word."""

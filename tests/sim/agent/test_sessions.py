@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from support.agent_sim import loop
 from support.agent_sim.host import Host, ip_packet
 from support.agent_sim.lab import DELAYS, EXACT, Lab, lab_with
 from support.agent_sim.world import Fault
@@ -260,6 +261,30 @@ def test_an_agent_restarts_in_the_middle_of_a_key_switch(after: float) -> None:
     lab.world.run(5)
     assert one.data.key == one.data_key
     assert reply(lab, one, other) <= 0.1, lab.story()
+
+
+@pytest.mark.parametrize("down_ms", range(560, 610, 10))
+def test_a_peer_that_comes_back_as_the_wait_for_it_ends_loses_nothing(
+    down_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its initiation would arrive between a dump, which is slow here, and the reset after it."""
+    monkeypatch.setattr(loop, "READ_S", 0.012)
+    lab = lab_with(0.02)
+    one, other = lab.hosts
+    one.ping(other.eid)
+    lab.world.run(0.4)
+    old, lowest = one.secret, 0
+    one.rotate(lowest)
+    lab.world.run(0.01)  # the other host will hear of the key, and wait for a handshake with it
+    one.stop()
+    lab.world.run(down_ms / 1000)
+    one.secret, one.secret_at = old, 0.0  # a real agent starts with the key of its device
+    one.start()
+    one.rotate(lowest)
+    assert lab.world.run(1, lambda: one.data.key == one.data_key)
+    packets = stream(lab, one, other, 0.01, 0.5)
+    lab.world.run(2)
+    check_once(other, packets)
 
 
 def test_others_change_the_kernel_and_the_device() -> None:
