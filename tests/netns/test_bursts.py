@@ -4,6 +4,7 @@ import asyncio
 import socket
 import struct
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -76,6 +77,17 @@ def scan(source: AgentEntry) -> None:
             sender.sendto(b"scan", (address, PORT))
 
 
+def is_at_rest(agent: AgentEntry) -> bool:
+    """Say whether an agent has taken all packets out of its TUN, and all lookups are answered.
+
+    Fast servers leave no lookup pending while the rest of a scan still uses up the lookup rate.
+    """
+    first, second = counters(agent), counters(agent)
+    taken = ("lookup_sent", "lookup_limit_reached")
+    is_reading = any(first.get(name) != second.get(name) for name in taken)
+    return not (is_reading or second["now.lookups_pending"])
+
+
 async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
     """The scanner's established flow, the others' first contacts, memory, the servers."""
     scanner, other, third, fourth = lab.file.agents
@@ -87,9 +99,7 @@ async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
         scanning = asyncio.create_task(asyncio.to_thread(scan, scanner))
         contact = await asyncio.to_thread(lab.ping, third, fourth)
         await scanning
-        await asyncio.to_thread(
-            wait_until, lambda: not counters(scanner)["now.lookups_pending"], "no lookup is pending"
-        )
+        await asyncio.to_thread(wait_until, partial(is_at_rest, scanner), "the scan is over")
     assert flow.record.lost == 0
     assert contact is not None
     assert contact < 1000
