@@ -283,7 +283,8 @@ class UserspaceBackend:
             connection = await _await_start(interface)
             if connection is None:
                 await _check_absent(interface)
-                what = f"wgmap-wg@{interface}.service does not run, and {SOCKETS} is read-only"
+                unit = f"wgmap-wg@{interface}.service"
+                what = f"{SOCKETS} is read-only, and {unit} does not run (enable and start it)"
                 raise DeviceError(interface, errno.ETIMEDOUT, what)
         elif connection is None:
             connection = await self._start(interface)
