@@ -99,7 +99,7 @@ async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
         scanning = asyncio.create_task(asyncio.to_thread(scan, scanner))
         contact = await asyncio.to_thread(lab.ping, third, fourth)
         await scanning
-        await asyncio.to_thread(wait_until, partial(is_at_rest, scanner), "the scan is over")
+        await asyncio.to_thread(wait_until, partial(is_at_rest, scanner), "the scan is over", 60)
     assert flow.record.lost == 0
     assert contact is not None
     assert contact < 1000
@@ -110,4 +110,4 @@ async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
     assert asked <= SCANNED
     repeated = scanned.get("lookup_retried", 0) - known.get("lookup_retried", 0)
     assert repeated <= 10 * asked  # at growing intervals, where a busy server does not answer
-    assert await asyncio.to_thread(lab.ping, scanner, third) is not None
+    assert await asyncio.to_thread(lab.ping, scanner, third) is not None, counters(scanner)
