@@ -17,7 +17,7 @@ from random import Random
 
 from wgmap.addresses import IPAddress, IPNetwork, control_address, host_prefix
 from wgmap.clock import now
-from wgmap.lisp.codec import decode, encode
+from wgmap.lisp.codec import TYPE_MAP_NOTIFY, decode, encode
 from wgmap.lisp.messages import (
     NOTIFIES,
     CodecError,
@@ -32,6 +32,7 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.wg.keys import PrivateKey
+from wgmap_agent.core.schedule import Recent
 from wgmap_chaos.flow import socket_in
 from wgmap_chaos.history.records import Call, Op, Outcome
 from wgmap_chaos.lab.topology import CONTROL_PREFIX
@@ -44,6 +45,8 @@ LOOKUP_S = 3.0
 TTL_MINUTES = 60
 MAX_NUMBER = 65535  # a port
 _ANSWERS = MAX_NUMBER + 1  # registers are numbered below this; one push of 2**47 has such a nonce
+REMEMBERED = 256  # notifications, by each client
+_NONCE = slice(4, 12)  # RFC 9301, section 5.7
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +76,27 @@ class _Waiting:
     answer: asyncio.Future[tuple[str, MapReply | MapNotify]]
 
 
+class Notifications:
+    """Acknowledges notifications, and decodes each content once.
+
+    Every server sends the same, and repeats it until it is acknowledged. A fleet that decodes and
+    records all of that falls behind, gets more repeats for it, and never catches up.
+    """
+
+    def __init__(self) -> None:
+        self._acks = Recent[bytes, bytes](REMEMBERED)  # by the message without its nonce
+
+    def take(self, data: bytes) -> tuple[bytes, Sequence[Record]]:
+        """Return a Map-Notify's acknowledgement, and its records if they are new; CodecError."""
+        content = data[: _NONCE.start] + data[_NONCE.stop :]
+        if ack := self._acks.get(content):
+            return ack[: _NONCE.start] + data[_NONCE] + ack[_NONCE.stop :], ()
+        message = decode(data)
+        assert isinstance(message, MapNotify), "the caller has looked at its type"
+        ack = self._acks[content] = encode(MapNotifyAck(message.nonce, message.records))
+        return ack, message.records
+
+
 class SimulatedClient:
     """One client; every call ends with a record of it."""
 
@@ -98,6 +122,7 @@ class SimulatedClient:
         self._waiting: dict[int, _Waiting] = {}
         self._nonces = itertools.count(NOTIFIES | rng.getrandbits(62))
         self._last = 0
+        self._notifications = Notifications()
         self.know(servers)
         asyncio.get_running_loop().add_reader(self._socket, self._on_datagrams)
 
@@ -203,20 +228,22 @@ class SimulatedClient:
 
     def _take(self, tunnel: Tunnel, data: bytes) -> None:
         with suppress(CodecError):
+            if is_push(int.from_bytes(data[_NONCE])) and data[0] >> 4 == TYPE_MAP_NOTIFY:
+                ack, news = self._notifications.take(data)
+                tunnel.say(ack)
+                self._told(tunnel, news)
+                return
             message = decode(data)
             if isinstance(message, MapReply):
                 self._answer(message.nonce, tunnel, message)
-            elif isinstance(message, MapNotify) and is_push(message.nonce):
-                tunnel.say(encode(MapNotifyAck(message.nonce, message.records)))
-                self._told(tunnel, message)
             elif isinstance(message, MapNotify):
                 # What is in force is the answer to each older register as well.
                 for number in [n for n in self._waiting if n <= message.nonce]:
                     self._answer(number, tunnel, message)
 
-    def _told(self, tunnel: Tunnel, message: MapNotify) -> None:
+    def _told(self, tunnel: Tunnel, records: Sequence[Record]) -> None:
         time, server = now(), tunnel.server.name
-        for record in message.records:
+        for record in records:
             given = {"key": str(record.eid.prefix.network_address), "result": shown([record])}
             self._pushed(
                 Call.model_validate(
