@@ -229,9 +229,9 @@ class SimulatedClient:
     def _take(self, tunnel: Tunnel, data: bytes) -> None:
         with suppress(CodecError):
             if is_push(int.from_bytes(data[_NONCE])) and data[0] >> 4 == TYPE_MAP_NOTIFY:
-                ack, news = self._notifications.take(data)
+                ack, unseen = self._notifications.take(data)
                 tunnel.say(ack)
-                self._told(tunnel, news)
+                self._told(tunnel, unseen)
                 return
             message = decode(data)
             if isinstance(message, MapReply):

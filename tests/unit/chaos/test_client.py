@@ -25,7 +25,7 @@ def test_every_notification_is_acknowledged_and_only_a_new_content_is_recorded()
     for nonce, number in enumerate((7, 7, 8, 7, 8), MAX_NUMBER + 1):
         locator = Locator(ip_address("192.0.2.11"), number, bytes(32))
         records = (Record(Eid(ip_network("10.66.128.4/32")), (locator,), 60),)
-        ack, news = notifications.take(encode(MapNotify(nonce, records)))
+        ack, unseen = notifications.take(encode(MapNotify(nonce, records)))
         assert decode(ack) == MapNotifyAck(nonce, records)
-        recorded.append(shown(news))
+        recorded.append(shown(unseen))
     assert recorded == [7, 0, 8, 0, 0]
