@@ -223,6 +223,7 @@ def test_a_server_less(fleet: Fleet) -> None:
         fleet.settle()
     assert watched.unhurt, watched
     assert fleet.on(SPARE, "ls /var/lib/wgmap", check=False) == ""
+    assert "wgmap" not in fleet.on(SPARE, "nft list tables")
 
 
 def test_a_server_that_was_destroyed_is_replaced(fleet: Fleet) -> None:

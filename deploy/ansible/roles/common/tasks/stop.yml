@@ -20,3 +20,17 @@
   register: common_deleted
   changed_when: common_deleted.rc == 0
   failed_when: common_deleted.rc not in [0, 1]
+
+- name: List the tables of nftables
+  ansible.builtin.command:
+    argv: [nft, list, tables]
+  register: common_tables
+  changed_when: false
+  check_mode: false
+  failed_when: common_tables.rc not in [0, 2]  # 2: there is no nft
+
+- name: Remove the tables that outlive the daemons, as their tunnels do
+  ansible.builtin.command:
+    cmd: nft delete {{ item }}
+  loop: "{{ common_tables.stdout_lines | select('search', ' wgmap') }}"
+  changed_when: true
