@@ -3,6 +3,11 @@
 The first packets travel from agent to agent (``flows``), so none waits for WireGuard's handshake.
 That may take its time: one side starts it, a deadline repeats a lost message, and a device dump
 shows that it is complete. Then the route changes.
+
+A reset is decided on a dump, so it can destroy a handshake that came after the dump; the other side
+then has a session that leads nowhere, until the next handshake replaces it (ADR 6). Hence nobody
+resets within ``late_s`` of the peer's contact, and a session that came later than that carries
+packets only after another ``late_s``.
 """
 
 from dataclasses import dataclass, field
@@ -93,6 +98,7 @@ class Tunnel:
     awaited: float = 0.0  # by then the peer's initiation is here, if it has begun a contact
     rtt: float | None = None  # to the peer, not to a map server
     heard: bool = False  # the peer's device sent something since ``begun``
+    settles: bool = False  # it is complete, but came late: the route changes at the deadline
     # The session, by device dumps.
     read: PeerState | None = None
     read_at: float = 0.0
@@ -125,8 +131,13 @@ class Tunnel:
                 self._reset()  # the peer has lost the session: we would send into the old one
         if event is Event.LOST:
             self.rtt = None  # the peer may still send through the old session: no early reset
+        if event is Event.SESSION and self.phase is Phase.PENDING and self._is_late(now):
+            self.settles, self.deadline = True, now + self.late_s()
+            return
         if event is Event.TIMEOUT and self.phase is Phase.PENDING:
-            if now - self.since > settings.handshake_timeout_s:
+            if self.settles:
+                event = Event.SESSION
+            elif now - self.since > settings.handshake_timeout_s:
                 event = Event.WITHDRAWN
                 counters["tunnel_setup_timed_out"] += 1
             elif self.key != self.mapping.key:
@@ -146,7 +157,7 @@ class Tunnel:
         if do is Phase.UP and self.phase is Phase.PENDING:
             self.common.setups.observe(now - self.since)
         if isinstance(do, Phase):
-            self.phase, self.since, self.deadline = do, now, NEVER
+            self.phase, self.since, self.deadline, self.settles = do, now, NEVER, False
         if do is Phase.PENDING:
             counters["tunnel_setup_started"] += 1
             self.begun, self.starts, self.tries = now, False, 0
@@ -164,6 +175,7 @@ class Tunnel:
 
     def _change_key(self, now: float) -> None:
         """Have a handshake with the newest key made, after what the old session still carries."""
+        self.settles = False
         if self.key != self.mapping.key and self.read:  # a session may have come since that dump
             self.deadline = now + self.late_s()
         else:
@@ -179,6 +191,10 @@ class Tunnel:
 
     def _is_lower(self) -> bool:
         return self.common.identity.data_key < self.key
+
+    def _is_late(self, now: float) -> bool:
+        """Say whether the peer may be resetting by now, and early packets can bridge that."""
+        return self.rtt is not None and not self.settles and now - self.since > self.late_s()
 
     def _reset(self) -> None:
         """Have the peer removed and added: its device's counters begin again."""
@@ -221,7 +237,7 @@ class Tunnel:
             if self.phase is Phase.PENDING:  # an initiation went elsewhere, and may arrive
                 self._wait(now)
             self.on(Event.MOVED, now)
-        if self.phase is Phase.PENDING and self.key == self.mapping.key:
+        if self.phase is Phase.PENDING and self.key == self.mapping.key and not self.settles:
             self.deadline = max(self.waits_since + self._timeout(), self.awaited)
 
     def contacted(self, now: float) -> None:
@@ -271,7 +287,8 @@ class Tunnel:
         if self.phase is Phase.PENDING:
             # A device drops the first message of a peer that it doesn't have yet.
             is_ready = asked >= self.begun + self.common.settings.poll_min_s
-            if is_ready and not (self.starts or self.path.is_searching) and self._is_lower():
+            is_due = not (self.starts or self.settles or self.path.is_searching)
+            if is_ready and is_due and self._is_lower():
                 self.starts, self.begun = True, now
                 self._wait(now)
             elif self.deadline <= asked:  # only a dump made after it shows what became of it
@@ -287,7 +304,7 @@ class Tunnel:
 
     def rekeyed(self, state: PeerState | None) -> None:
         """Take in what the device has before it gets another private key, which ends that."""
-        self.read = state
+        self.read, self.settles = state, False
 
     def _read(self, state: PeerState, now: float) -> None:
         old, self.read = self.read, state

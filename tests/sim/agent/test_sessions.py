@@ -287,6 +287,25 @@ def test_a_peer_that_comes_back_as_the_wait_for_it_ends_loses_nothing(
     check_once(other, packets)
 
 
+def test_a_reset_that_destroys_a_complete_handshake_loses_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The higher key's initiation arrives between a dump, slow here, and the lower key's reset."""
+    monkeypatch.setattr(loop, "READ_S", 0.012)
+    watchful = Settings(poll_s=0.02)  # the higher key sees its session before that is replaced
+    destroyed = 0
+    for late_ms in range(120, 240, 10):
+        late = Fault("data.init", first=2, drop=False, late=late_ms / 1000)
+        lab = lab_with(0.02, (late, Fault("data.init", count=2)), servers=1, settings=watchful)
+        one, other = lab.hosts
+        there, back = stream(lab, one, other, 0.01, 1), stream(lab, other, one, 0.01, 1)
+        lab.world.run(1.5)
+        check_once(other, there)
+        check_once(one, back)
+        destroyed += any("unknown session" in line for line in lab.world.log)
+    assert destroyed, "no initiation came at that moment"
+
+
 def test_others_change_the_kernel_and_the_device() -> None:
     """What was removed is a difference, and comes back."""
     lab = lab_with(0.02)
