@@ -131,13 +131,8 @@ class Tunnel:
                 self._reset()  # the peer has lost the session: we would send into the old one
         if event is Event.LOST:
             self.rtt = None  # the peer may still send through the old session: no early reset
-        if event is Event.SESSION and self.phase is Phase.PENDING and self._is_late(now):
-            self.settles, self.deadline = True, now + self.late_s()
-            return
         if event is Event.TIMEOUT and self.phase is Phase.PENDING:
-            if self.settles:
-                event = Event.SESSION
-            elif now - self.since > settings.handshake_timeout_s:
+            if now - self.since > settings.handshake_timeout_s:
                 event = Event.WITHDRAWN
                 counters["tunnel_setup_timed_out"] += 1
             elif self.key != self.mapping.key:
@@ -191,10 +186,6 @@ class Tunnel:
 
     def _is_lower(self) -> bool:
         return self.common.identity.data_key < self.key
-
-    def _is_late(self, now: float) -> bool:
-        """Say whether the peer may be resetting by now, and early packets can bridge that."""
-        return self.rtt is not None and not self.settles and now - self.since > self.late_s()
 
     def _reset(self) -> None:
         """Have the peer removed and added: its device's counters begin again."""
@@ -292,7 +283,7 @@ class Tunnel:
                 self.starts, self.begun = True, now
                 self._wait(now)
             elif self.deadline <= asked:  # only a dump made after it shows what became of it
-                self.on(Event.TIMEOUT, now)
+                self.on(Event.SESSION if self.settles else Event.TIMEOUT, now)
         elif self.phase is Phase.UP and self.deadline <= asked:
             # The peer has a new key. It switches when its registration is acknowledged, which may
             # be seconds after we heard of it, and sends with the old one until then.
@@ -322,13 +313,21 @@ class Tunnel:
         if state.last_handshake and state.last_handshake != (old and old.last_handshake):
             self.session_at = now
             if self.key == self.mapping.key:  # else the session ends when the peer switches keys
-                self.on(Event.SESSION, now)
+                self._complete(now)
         if state.rx_bytes != received:
             self.received_at, self.unanswered, self.path.is_doubted = now, NEVER, False
         elif state.tx_bytes - sent > KEEPALIVE_BYTES:
             self.unanswered = min(self.unanswered, before)
         if self.phase is Phase.UP:
             self._evaluate(now)
+
+    def _complete(self, now: float) -> None:
+        """Take in a handshake. If the peer may be resetting by now, early packets bridge that."""
+        is_late = self.phase is Phase.PENDING and now - self.since > self.late_s()
+        if is_late and self.rtt is not None and not self.settles:
+            self.settles, self.deadline = True, now + self.late_s()
+        else:
+            self.on(Event.SESSION, now)
 
     def _evaluate(self, now: float) -> None:
         """Say what an established session is: in use, quiet, lost or over."""
