@@ -6,7 +6,7 @@ audit trail, what is registered is in the tables.
 
 import asyncio
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -18,6 +18,7 @@ from typing_extensions import TypedDict
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.requests import Pieces
 from wgmap_cluster.raft.interface import LogStatus, OperatorsLog
+from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Audit, Cluster, Gone, Mapping, Registration, Row, table_of
@@ -25,7 +26,7 @@ from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.following import follow
 
 MAX_RECENT = 1000  # kept; a client that is further behind is dropped
-MAX_CLIENTS = 16
+MAX_CLIENTS = 16  # of one token or user: nobody takes the places of others
 QUIET_S = 5.0  # then a blank line: so a client that is gone is noticed
 WATCH_S = 0.2  # how often the log is asked who leads
 
@@ -65,14 +66,14 @@ class EventHub:
         """``run`` keeps it up to date."""
         self._machine, self._log = machine, log
         self.recent: deque[Event] = deque(maxlen=MAX_RECENT)  # oldest first
-        self.followers = 0
+        self.followers = Counter[str]()  # by who asks
         self._count = 0  # of all events; a client is behind by what came since it was sent some
         self._grown = asyncio.Event()  # wakes the clients at each event
         self._closed = False
         self._leader: str | None = None
         self._reached: dict[str, bool] = {}
 
-    async def show(self, follow: Follow = False) -> Pieces:
+    async def show(self, origin: Origin, follow: Follow = False) -> Pieces:
         """Show the last events as JSON lines, or those that come.
 
         A client that reads too slowly gets the event "dropped", and no more.
@@ -80,9 +81,9 @@ class EventHub:
         if not follow:
             yield _lines(self.recent)
             return
-        if self.followers >= MAX_CLIENTS:
-            raise UnavailableError(f"{MAX_CLIENTS} clients follow this server's events already")
-        self.followers += 1
+        if self.followers[who := origin.operator] >= MAX_CLIENTS:
+            raise UnavailableError(f"{who} has {MAX_CLIENTS} event streams already; close one")
+        self.followers[who] += 1
         try:
             sent = self._count
             yield b""  # it is let in
@@ -97,7 +98,7 @@ class EventHub:
                 elif not await self._grows():
                     yield b"\n"
         finally:
-            self.followers -= 1
+            self.followers -= Counter([who])  # which also forgets who has none
 
     async def _grows(self) -> bool:
         """Wait for an event or the end; False where nothing comes for a while."""

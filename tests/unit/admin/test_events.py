@@ -15,7 +15,9 @@ from support.operators import Cluster, serving, until
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.events import MAX_CLIENTS, MAX_RECENT
 from wgmap_cluster.admin.requests import Pieces
-from wgmap_cluster.state.commands import Expire, Seen, SetPeer
+from wgmap_cluster.state.commands import Expire, Origin, Seen, SetPeer
+
+READER = Origin("ms1", "token grafana", "")
 
 
 @pytest.fixture
@@ -67,25 +69,27 @@ async def test_what_is_kept_is_bounded(cluster: Cluster) -> None:
 
 async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluster) -> None:
     hub = cluster.operations.events
-    slow = hub.show(follow=True)
+    slow = hub.show(READER, follow=True)
     assert await anext(slow) == b""
     for nonce in range(1, MAX_RECENT + 50):
         await cluster.apply(founded.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
     await until(lambda: f'"index": {cluster.machine.index}' in json.dumps(list(hub.recent)[-1:]))
     assert json.loads(await anext(slow))["event"] == "dropped"
     assert [piece async for piece in slow] == []
-    assert hub.followers == 0
+    assert hub.followers.total() == 0
 
 
-async def test_only_so_many_clients(cluster: Cluster) -> None:
+async def test_each_caller_has_only_so_many_streams(cluster: Cluster) -> None:
     hub = cluster.operations.events
     async with AsyncExitStack() as held:
         for _ in range(MAX_CLIENTS):
-            one = await held.enter_async_context(aclosing(hub.show(follow=True)))
+            one = await held.enter_async_context(aclosing(hub.show(READER, follow=True)))
             assert await anext(one) == b""
         with pytest.raises(UnavailableError):
-            await anext(hub.show(follow=True))
-    assert hub.followers == 0
+            await anext(hub.show(READER, follow=True))
+        async with aclosing(hub.show(Origin("ms1", "root", ""), follow=True)) as other:
+            assert await anext(other) == b""
+    assert hub.followers.total() == 0
 
 
 async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path: Path) -> None:
@@ -94,7 +98,7 @@ async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path:
         session = aiohttp.ClientSession("http://localhost", connector=connector)
         response = await session.get("/v1/events?follow=1")
         assert response.content_type == "application/jsonl"
-        await until(lambda: cluster.operations.events.followers == 1)
+        await until(lambda: cluster.operations.events.followers.total() == 1)
         await cluster.apply(founded.enrol("a1", 1, "10.66.1.0/24"))
         lines: list[dict[str, str]] = []
         while not any(line.get("event") == "enrolled" for line in lines):
@@ -102,7 +106,7 @@ async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path:
     async with asyncio.timeout(TIMEOUT_S), session:
         await response.content.read()
         response.close()
-    assert cluster.operations.events.followers == 0
+    assert cluster.operations.events.followers.total() == 0
 
 
 async def test_restored_rows_are_no_events(cluster: Cluster, tmp_path: Path) -> None:

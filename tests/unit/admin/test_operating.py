@@ -191,7 +191,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
     cluster: Cluster, http: Http
 ) -> None:
     async with http.get("/v1/events?follow=1") as response:
-        await until(lambda: cluster.operations.events.followers == 1)
+        await until(lambda: cluster.operations.events.followers.total() == 1)
         for nonce in range(1, 9 * MAX_RECENT):
             await cluster.apply(founded.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
         async with asyncio.timeout(TIMEOUT_S):
@@ -199,7 +199,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
     last = json.loads(lines[-1])
     assert (last["event"], str(MAX_RECENT) in last["detail"]) == ("dropped", True)
     assert 1 < len(lines) < 9 * MAX_RECENT
-    await until(lambda: cluster.operations.events.followers == 0)
+    await until(lambda: cluster.operations.events.followers.total() == 0)
 
 
 async def test_a_client_that_reads_nothing_is_cut_off(
