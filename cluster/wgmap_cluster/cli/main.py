@@ -279,7 +279,7 @@ def _add_queries(top: Level) -> None:
         option("--instance", "N", "only this instance (default: all)"),
         option("--limit", "N", "maximum number of rows (default: all)", default=0),
     )
-    prefix = option("prefix", "PREFIX", "an address or prefix inside an overlay, or a peer's name")
+    prefix = option("prefix", "PREFIX", "an address or prefix inside an overlay")
     mapping.add("show", "show one mapping", commands.mapping_show, prefix, INSTANCE)
     limit = option("--limit", "N", "maximum number of rows (default: 100)")
     since = option("--since", "N", "only rows after number N")
@@ -321,11 +321,7 @@ def _add_tools(top: Level) -> None:
     text = "check this host, its server and the cluster, and suggest fixes"
     top.add("doctor", text, later("doctor", "doctor"), config)
     top.add(
-        *(
-            "test-alert",
-            "Send a critical test alert through Prometheus.",
-            later("alerting", "send"),
-        ),
+        *("test-alert", "send a critical test alert through Prometheus", later("alerting", "send")),
         option("--alertmanager", "URL", "also check that it arrives at this Alertmanager"),
         option("--timeout", "TIME", "for each step (default: 90s)", dest="timeout_s", default=90),
     )
