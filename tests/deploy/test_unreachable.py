@@ -53,6 +53,6 @@ def test_a_revocation_asks_a_server_that_lives(tmp_path: Path, inventory: dict[s
 def test_a_backup_is_where_it_was_to_be(tmp_path: Path, inventory: dict[str, Any]) -> None:
     control = ControlHost(tmp_path)
     control.make()
-    played = control.play(inventory, "backup", "-e", "backup_dir=backups")
+    played = control.play(inventory, "backup", "-e", "backup_dir=backups backup_without_keys=true")
     assert played.code == 4, played.output  # ms1
     assert {one.name for one in (tmp_path / "backups").iterdir()} == {"ms2.wgmap", "ms3.wgmap"}

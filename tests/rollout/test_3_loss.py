@@ -33,6 +33,16 @@ def test_a_backup_is_one_file_of_each_server(fleet: Fleet, backup: tuple[Path, P
     assert found == {f"{name}.wgmap": 0o600 for name in fleet.servers}
 
 
+def test_a_forgotten_option_does_not_replace_the_keys(
+    fleet: Fleet, backup: tuple[Path, Path]
+) -> None:
+    before = {path: path.read_bytes() for path in backup[0].iterdir()}
+    recap = fleet.try_play("backup", "-e", f"backup_dir={backup[0]}")
+    assert recap.code == 2
+    assert "backup_without_keys=true" in recap.output
+    assert {path: path.read_bytes() for path in backup[0].iterdir()} == before
+
+
 def test_a_restore_refuses_servers_that_live(fleet: Fleet, backup: tuple[Path, Path]) -> None:
     recap = fleet.try_play("restore", "-e", f"backup_dir={backup[0]}")
     assert recap.code == 2

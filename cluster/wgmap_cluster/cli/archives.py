@@ -4,9 +4,12 @@ import argparse
 import hashlib
 import json
 import os
+import re
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -41,6 +44,9 @@ class Content(NamedTuple):
 
 def backup(client: Client, options: argparse.Namespace) -> Report:
     """Write a backup: whole and checked, or not at all."""
+    if options.encrypt_to is None and _has_keys(options.file):
+        fix = "add --encrypt-to KEY, or write to another file"
+        raise ConfigError(f"{options.file} has a server's keys, which would be lost: {fix}")
     query = {} if options.encrypt_to is None else {"encrypt_to": options.encrypt_to}
     pieces = _counted(client.receive("/v1/backup", query), None, client.progress)
     content = _write_whole(options.file, pieces)
@@ -65,6 +71,13 @@ def backup(client: Client, options: argparse.Namespace) -> Report:
         warning += f"\nwgmap: shared secrets of LISP clients ({content.secrets}) ARE in it: keep it"
         warning += " private"
     return Report(value, f"{options.file}: {peers} peers, {mappings} mappings", warning=warning)
+
+
+def _has_keys(path: Path) -> bool:
+    """Say whether a file is a backup with keys; they come right behind its head."""
+    with suppress(ConfigError):
+        return path.is_file() and Keys in map(type, islice(read(_pieces(path)), 2))
+    return False
 
 
 def _write_whole(path: Path, pieces: Iterable[bytes]) -> Content:
@@ -195,6 +208,9 @@ def _unsealed(content: Content, options: argparse.Namespace) -> Report:
         private = unseal(each.sealed, key, content.head.cluster_id, each.server)
         for name, data in private.items():
             path = directory / name
+            # Anyone can seal to a public key, a server that was broken into as well.
+            if not all(re.fullmatch(r"\w[\w.-]*", part) for part in (each.server, name)):
+                raise ConfigError(f"{options.file}: {str(path)!r} is outside --keys-dir; refused")
             if path.exists():
                 raise ConfigError(f"{path}: File exists")
             try:

@@ -21,13 +21,16 @@
         quiet: true
       run_once: true
 
-    - name: Warn that the servers' keys are not in it
-      ansible.builtin.debug:
-        msg: >-
-          backup_encrypt_to is not set: the servers' private keys are NOT in these backups. After
-          the loss of all servers every agent would have to be given new keys by hand.
+    # A forgotten option must not replace the only copy of the servers' keys.
+    - name: Validate that the servers' keys are left out only on purpose
+      ansible.builtin.assert:
+        that: backup_encrypt_to is defined or backup_without_keys | default(false) | bool
+        fail_msg: >-
+          backup_encrypt_to is not set, so the servers' private keys would not be in these backups,
+          and after the loss of all servers every agent would need new keys by hand. Set it, or
+          confirm with -e backup_without_keys=true.
+        quiet: true
       run_once: true
-      when: backup_encrypt_to is not defined
 
     - name: Make a directory that is in memory
       ansible.builtin.file:

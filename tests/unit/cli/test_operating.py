@@ -12,7 +12,9 @@ from msgspec.structs import replace
 from support import founded
 from support.eventually import TIMEOUT_S
 from support.operators import WGMAP, Cluster, Ended, serving, wgmap
+from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.admin import backup
 from wgmap_cluster.admin.requests import InstanceChange
 
 KEY = str(PublicKey(founded.key(1)))
@@ -375,6 +377,7 @@ async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:
         )
         assert ended.code == 0, ended.err
         assert "encrypted keys of ms1 only" in ended.err
+        check_refused(await wgmap(cluster, "backup", str(tmp_path / "b")), 2, "would be lost")
     out = tmp_path / "keys"
     unseal = ("restore", str(tmp_path / "b"), "--decrypt-with", str(opkey), "--keys-dir", str(out))
     assert (await wgmap(None, *unseal)).code == 0
@@ -383,3 +386,16 @@ async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:
         assert (out / "ms1" / name).stat().st_mode & 0o077 == 0
     check_refused(await wgmap(None, *unseal), 2, "File exists")
     check_refused(await wgmap(None, *unseal[:4]), 2, "require each other")
+
+
+@pytest.mark.parametrize(("server", "name"), [("..", "stray"), ("ms1", "../../stray")])
+async def test_a_forged_backup_writes_nothing_outside_the_keys_directory(
+    cluster: Cluster, tmp_path: Path, server: str, name: str
+) -> None:
+    opkey, file, state = tmp_path / "operator.key", tmp_path / "b", cluster.machine.state
+    operator = keyfile.load_or_create(opkey, PrivateKey.generate())
+    sealed = backup.seal({name: operator.reveal()}, operator.public, state.cluster.id, server)
+    file.write_bytes(b"".join(backup.write(state, 1, "", "ms1", backup.Keys(server, sealed))))
+    options = "--decrypt-with", str(opkey), "--keys-dir", str(tmp_path / "keys")
+    check_refused(await wgmap(None, "restore", str(file), *options), 2, "outside --keys-dir")
+    assert not names_like(tmp_path, "stray")
