@@ -184,7 +184,7 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 - **Conditional changes.** Send a peer's or instance's `ETag` as `If-Match`. If it has changed
   since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client that falls behind is dropped.
-  Each token can hold 16 streams.
+  A server has 16 streams; one token can hold 8 of them.
 - **Limits.** A token may send 50 requests per second.
 
 """

@@ -5,9 +5,9 @@ That may take its time: one side starts it, a deadline repeats a lost message, a
 shows that it is complete. Then the route changes.
 
 A reset is decided on a dump, so it can destroy a handshake that came after the dump; the other side
-then has a session that leads nowhere, until the next handshake replaces it (ADR 6). Hence nobody
-resets within ``late_s`` of the peer's contact, and a session that came later than that carries
-packets only after another ``late_s``.
+then has a session that leads nowhere, until the next handshake replaces it (ADR 6). Hence the
+higher key does not reset within ``late_s`` of the peer's contact, and a session that came later
+than that carries packets only after another ``late_s``.
 """
 
 from dataclasses import dataclass, field

@@ -26,7 +26,7 @@ from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.following import follow
 
 MAX_RECENT = 1000  # kept; a client that is further behind is dropped
-MAX_CLIENTS = 16  # of one token or user: nobody takes the places of others
+MAX_CLIENTS, MAX_EACH = 16, 8  # in all, and of one token or user: none takes all places
 QUIET_S = 5.0  # then a blank line: so a client that is gone is noticed
 WATCH_S = 0.2  # how often the log is asked who leads
 
@@ -81,8 +81,10 @@ class EventHub:
         if not follow:
             yield _lines(self.recent)
             return
-        if self.followers[who := origin.operator] >= MAX_CLIENTS:
-            raise UnavailableError(f"{who} has {MAX_CLIENTS} event streams already; close one")
+        if self.followers[who := origin.operator] >= MAX_EACH:
+            raise UnavailableError(f"{who} has {MAX_EACH} event streams already; close one")
+        if self.followers.total() >= MAX_CLIENTS:
+            raise UnavailableError(f"{MAX_CLIENTS} clients follow this server's events already")
         self.followers[who] += 1
         try:
             sent = self._count

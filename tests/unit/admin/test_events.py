@@ -13,7 +13,7 @@ from support import founded
 from support.eventually import TIMEOUT_S
 from support.operators import Cluster, serving, until
 from wgmap.errors import UnavailableError
-from wgmap_cluster.admin.events import MAX_CLIENTS, MAX_RECENT
+from wgmap_cluster.admin.events import MAX_CLIENTS, MAX_EACH, MAX_RECENT
 from wgmap_cluster.admin.requests import Pieces
 from wgmap_cluster.state.commands import Expire, Origin, Seen, SetPeer
 
@@ -79,16 +79,18 @@ async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluste
     assert hub.followers.total() == 0
 
 
-async def test_each_caller_has_only_so_many_streams(cluster: Cluster) -> None:
+async def test_streams_are_limited_for_each_caller_and_in_all(cluster: Cluster) -> None:
     hub = cluster.operations.events
     async with AsyncExitStack() as held:
-        for _ in range(MAX_CLIENTS):
-            one = await held.enter_async_context(aclosing(hub.show(READER, follow=True)))
-            assert await anext(one) == b""
-        with pytest.raises(UnavailableError):
+        for number in range(MAX_CLIENTS // MAX_EACH):
+            caller = Origin("ms1", f"token {number}", "")
+            for _ in range(MAX_EACH):
+                one = await held.enter_async_context(aclosing(hub.show(caller, follow=True)))
+                assert await anext(one) == b""
+            with pytest.raises(UnavailableError, match="close one"):
+                await anext(hub.show(caller, follow=True))
+        with pytest.raises(UnavailableError, match=f"{MAX_CLIENTS} clients"):
             await anext(hub.show(READER, follow=True))
-        async with aclosing(hub.show(Origin("ms1", "root", ""), follow=True)) as other:
-            assert await anext(other) == b""
     assert hub.followers.total() == 0
 
 
