@@ -3,6 +3,7 @@
 import os
 import signal
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -10,6 +11,7 @@ from support.browser import Browser, browser, needs_browser
 from support.lab import Lab, chaos, running_lab, wait_until
 from support.ui_proxy import proxied
 from wgmap_chaos.lab.inventory import ServerEntry
+from wgmap_chaos.lab.observation import admin_get
 
 pytestmark = [pytest.mark.netns, needs_browser, pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -21,9 +23,7 @@ def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
-    # Each server draws what it did itself: this is the one that a1 will ask.
-    first = wait_until(lambda: _asked_first(own_lab), "a1 prefers a server")
-    last = next(one for one in own_lab.file.servers if one != first)
+    first, _, last = own_lab.file.servers
     with browser() as window, proxied(first.admin_socket) as proxy:
         window.open(proxy.address)
         window.says("#health", "healthy")
@@ -47,18 +47,22 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
         window.driver.execute_script("location.hash = 'contacts'")
         assert own_lab.ping(source, own_lab.file.agents[1]) is not None
         window.one('.map [data-pair="a1 a2"].new.acknowledged')
-        window.driver.execute_script("location.hash = 'cluster'")
-        window.one(f'{contacts} .dots[d^="M"], {contacts} .line[d*="L"]')
-        window.says(f"{contacts} footer", "top")
-        chaos(own_lab.directory, "start-servers", last.name)
-        window.driver.execute_script("location.hash = 'cluster'")
-        window.says("#health", "healthy")
+        # Each server draws what it did itself, and a1 may ask any of them.
+        asked = wait_until(lambda: _notifier(own_lab), "a server has timed the notification")
+        with proxied(asked.admin_socket) as other:
+            window.open(other.address)
+            window.one(f'{contacts} .dots[d^="M"], {contacts} .line[d*="L"]')
+            window.says(f"{contacts} footer", "top")
+            chaos(own_lab.directory, "start-servers", last.name)
+            window.says("#health", "healthy")
 
 
-def _asked_first(lab: Lab) -> ServerEntry | None:
-    servers = (lab.agent_status(lab.file.agents[0]) or {}).get("servers", [])
-    names = [one["name"] for one in servers if one["preferred"]]
-    return lab.file.server(names[0]) if names else None
+def _notifier(lab: Lab) -> ServerEntry | None:
+    for server in lab.file.servers[:-1]:  # the last one is dead
+        samples: Any = admin_get(server.admin_socket, "/v1/history") or []
+        if any(one["peer_notification_p99_s"] for one in samples):
+            return server
+    return None
 
 
 def _revoke(window: Browser, name: str) -> None:
