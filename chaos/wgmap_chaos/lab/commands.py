@@ -8,13 +8,12 @@ from pathlib import Path
 from typing import TypeVar
 
 from wgmap.errors import ConflictError, NotFoundError
-from wgmap_chaos.lab import census, environment, inventory, removal
+from wgmap_chaos.lab import census, environment, interruption, inventory, removal
 from wgmap_chaos.lab import topology as topologies
 from wgmap_chaos.lab.bringup import bring_up
 from wgmap_chaos.lab.daemons import Daemons
 from wgmap_chaos.lab.environment import Environments
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.lab.interruption import interruptible, undisturbed
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.locking import locked
 from wgmap_chaos.lab.relay import Counters, Quality, RelayControl
@@ -48,13 +47,14 @@ def up(  # noqa: PLR0913  # what a lab is made of
     topology = topologies.plan(directory, servers, agents, nats, hosts)
     _require_root()
     topology.paths.directory.mkdir(parents=True, exist_ok=True)
-    with locked(topology.paths.directory) as lock, interruptible():
+    with locked(topology.paths.directory) as lock, interruption.interruptible():
         if topology.paths.inventory.exists():
             raise ConflictError(f"there is a lab in {topology.paths.directory}; end it first")
         removal.remove(topology.id, topology.paths)  # what an interrupted command left
         with ExitStack() as undo:
-            undo.callback(_undo, topology)
+            undo.callback(removal.remove, topology.id, topology.paths)
             made = _up(topology, quality, lock, environments)
+            interruption.check()
             undo.pop_all()
     return made
 
@@ -82,11 +82,6 @@ def _make_directories(topology: Topology) -> None:
         old.unlink()
     for host in topology.hosts:
         paths.state(host.name).mkdir(mode=0o700)
-
-
-def _undo(topology: Topology) -> None:
-    undisturbed()
-    removal.remove(topology.id, topology.paths)
 
 
 def down(directory: Path) -> None:

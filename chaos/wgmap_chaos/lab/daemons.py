@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from wgmap.errors import UnavailableError
-from wgmap_chaos.lab import environment, observation, removal, shell
+from wgmap_chaos.lab import environment, interruption, observation, removal, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.topology import Agent, Host, Paths, Server, Topology
 from wgmap_chaos.lab.waiting import POLL_S, Deadline
@@ -125,6 +125,7 @@ class Daemons:
         log = self._paths.log(host.name)
 
         def checked() -> Any:
+            interruption.check()
             self._check_alive()
             return condition()
 

@@ -1,69 +1,63 @@
-"""Signals that would end a command become errors, so that what it made is undone."""
+"""Signals that would end a command become errors, so that what it made is undone.
+
+The handler only takes note; the error is raised where the work calls ``check``. An exception out
+of a handler could come between any two instructions: between ``subprocess`` taking a lock and the
+``try`` that gives it back, after which the command hangs, or in a ``__del__``, which drops it.
+What takes a lab away never calls ``check``, so no signal leaves it half done.
+"""
 
 import asyncio
 import signal
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.waiting import POLL_S
 
 T = TypeVar("T")
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_received: set[signal.Signals] = set()
 
 
-def _interrupted(number: int) -> LabError:
-    return LabError(f"interrupted by {signal.Signals(number).name}")
+def _note(number: int, _frame: FrameType | None) -> None:
+    _received.add(signal.Signals(number))
 
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Raise LabError where a signal comes meanwhile; not for the time of an asyncio loop."""
-
-    def interrupt(number: int, _frame: FrameType | None) -> NoReturn:
-        raise _interrupted(number)
-
-    old = {number: signal.signal(number, interrupt) for number in SIGNALS}
+    """Keep the signals that come meanwhile for ``check``, until the outermost such block ends."""
+    old = {number: signal.signal(number, _note) for number in SIGNALS}
     try:
         yield
     finally:
         for number, handler in old.items():
             signal.signal(number, handler)
+        if _note not in old.values():
+            _received.clear()
 
 
-def undisturbed() -> None:
-    """Ignore the signals from now on: half undone would be worse than slow."""
+def check() -> None:
+    """Raise LabError if a signal has come; any thread may call it."""
     for number in SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
+        if number in _received:
+            raise LabError(f"interrupted by {number.name}")
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run on a loop of its own; a signal cancels the work, once, and then raises LabError.
-
-    An exception out of a signal's handler would end in whatever the loop does just then.
-    """
-    return asyncio.run(_cancelled_by_signals(work))
+    """Run on a loop of its own; a signal cancels the work, once, and then raises LabError."""
+    with interruptible():
+        return asyncio.run(_cancelled_by_signals(work))
 
 
 async def _cancelled_by_signals(work: Coroutine[Any, Any, T]) -> T:
-    loop, task, came = asyncio.get_running_loop(), asyncio.ensure_future(work), list[int]()
-
-    def interrupt(number: int) -> None:
-        if not came:  # a second one must not disturb the cleaning up
-            came.append(number)
-            task.cancel()
-
-    for number in SIGNALS:
-        loop.add_signal_handler(number, interrupt, number)
+    task = asyncio.create_task(work)
+    while not (task.done() or _received):
+        await asyncio.wait([task], timeout=POLL_S)
+    task.cancel()
     try:
         return await task
-    except asyncio.CancelledError as error:
-        if not came:
-            raise
-        raise _interrupted(came[0]) from error
-    finally:
-        if came:
-            for number in SIGNALS:
-                loop.remove_signal_handler(number)
-            undisturbed()
+    except asyncio.CancelledError:
+        check()
+        raise

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Iterable
 
-from wgmap_chaos.lab import nat, relay, shell
+from wgmap_chaos.lab import interruption, nat, relay, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.relay import Detour, Quality, RelayControl, RelayError
 from wgmap_chaos.lab.topology import Agent, Host, Nat, Node, Router, Topology
@@ -239,6 +239,7 @@ class Underlay:
         self._run(argv, script)
 
     def _run(self, argv: list[str], text: str = "") -> None:
+        interruption.check()
         shell.run(argv, text=text, keep=self._keep)
 
 
