@@ -1,10 +1,14 @@
 """Chaos over the whole product, short and seeded; ``make chaos`` runs it for long."""
 
 from pathlib import Path
+from random import Random
 
 import pytest
 
+from support.lab import running_lab, wait_until
 from wgmap_chaos.checkers import all as checkers
+from wgmap_chaos.faults import membership, networks
+from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history import file
 from wgmap_chaos.whole import run
 from wgmap_chaos.whole.cli import text
@@ -35,3 +39,21 @@ def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
     names = [fault.name for fault in history.faults]
     assert len(names) >= LEAST
     assert len({*names}) >= min(len(names) // 3, len(MAIN) - 3), "they are of all kinds"
+
+
+async def test_an_agent_that_is_cut_from_a_server_finds_its_replacement(tmp_path: Path) -> None:
+    """Two faults may be drawn for the same server; that must not end a run."""
+    with running_lab(tmp_path, "--servers", "3", "--agents", "1") as lab:
+        site, [agent] = Site(tmp_path), lab.file.agents
+        lost = Random(1).choice(site.servers)
+        async with (
+            networks.cut(site, {(agent.name, lost), (lost, agent.name)}),
+            membership.replace_server(site, Random(1)) as replacement,
+        ):
+            assert replacement.targets == (lost,)
+
+        def has_session() -> bool:
+            table = lab.run(agent.netns, "wg", "show", agent.control_interface, "latest-handshakes")
+            return dict(map(str.split, table.splitlines())).get(site.new_keys[lost], "0") != "0"
+
+        wait_until(has_session, "the agent has a session with the new server", 60)

@@ -37,8 +37,6 @@ async def cut(site: Site, wanted: shapes.Cuts[str], *, data: bool = False) -> As
             await cuts.deafen(site.netns(receiver), table, addresses)
         yield Effect(tuple(sorted({name for pair in wanted for name in pair})), data=data)
         await asyncio.gather(*(_effective(site, table, pair, replaced) for pair in _pairs(wanted)))
-        if all(pair & set(site.replaced[replaced:]) for pair in _pairs(wanted)):
-            raise LabError("a cut from a server that was replaced at the same time")
     finally:
         for receiver in blocked:
             await cuts.deafen(site.netns(receiver), table, {})
