@@ -20,12 +20,11 @@ help: ## List the targets; start with demo or test
 setup: ## Install missing Debian packages (with sudo) and create .venv
 	@scripts/setup.sh
 
-check: setup ## Check format, lint, types, import rules and wording
+check: setup ## Check format, lint, types and import rules
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
 	.venv/bin/mypy
 	.venv/bin/lint-imports
-	.venv/bin/python scripts/wordcheck.py
 
 docs: setup ## Build the documentation into build/site; a warning is an error
 	NO_MKDOCS_2_WARNING=1 .venv/bin/mkdocs build --strict

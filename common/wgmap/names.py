@@ -20,7 +20,7 @@ def read_query(data: bytes) -> dns.message.Message:
     """
     if data[4:6] != b"\x00\x01":  # QDCOUNT (RFC 1035, section 4.1.1)
         raise FormError
-    query = dns.message.from_wire(data, question_only=True)  # wordcheck: ok
+    query = dns.message.from_wire(data, question_only=True)
     if any(data[10:12]):  # ARCOUNT: in a query, that is EDNS (RFC 6891)
         query.use_edns()
     return query

@@ -70,7 +70,7 @@ def test_a_kernel_that_has_it_is_used(tmp_path: Path, wireguard: str) -> None:
     assert played.code == 0, played.output
     assert "changed: [ms1]" in of_task(played, AT_BOOT)
     for unit in (AGENT, SERVER):
-        assert "Wants=wgmap-wg@" not in (tmp_path / unit).read_text()  # wordcheck: ok
+        assert "Wants=wgmap-wg@" not in (tmp_path / unit).read_text()
 
 
 @pytest.mark.parametrize(("wireguard", "modprobe"), [("auto", 1), ("userspace", 0)])
@@ -80,7 +80,7 @@ def test_wireguard_go_is_used_otherwise(tmp_path: Path, wireguard: str, modprobe
     assert (tmp_path / "asked").exists() == (wireguard == "auto")
     assert "skipping: [ms1]" in of_task(played, AT_BOOT)
     for unit in (AGENT, SERVER):
-        assert "Wants=wgmap-wg@wgm-ctl.service" in (tmp_path / unit).read_text()  # wordcheck: ok
+        assert "Wants=wgmap-wg@wgm-ctl.service" in (tmp_path / unit).read_text()
 
 
 def test_a_kernel_that_must_have_it_and_has_not_is_named(tmp_path: Path) -> None:

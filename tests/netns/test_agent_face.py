@@ -89,7 +89,7 @@ def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
         is_of(one, SERVER)
     for one in status["peers"]:
         is_of(one, PEER)
-        assert one["state"] in ("pending", "up", "silent", "idle")  # wordcheck: ok
+        assert one["state"] in ("pending", "up", "silent", "idle")
     assert {one["name"] for one in status["servers"]} == {one.name for one in lab.file.servers}
     assert sum(one["preferred"] for one in status["servers"]) == 1
     assert all(isinstance(value, int) for value in status["counters"].values())

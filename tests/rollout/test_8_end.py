@@ -42,7 +42,7 @@ def test_nothing_is_left(fleet: Fleet) -> None:
             " /usr/local/bin/wgmap* /usr/local/share/*/*/*wgmap*;"
             " ip -br link | grep wgm; ip route | grep wgm;"
             " getent passwd | grep wgmap; nft list tables | grep wgmap;"
-            " ls /etc/systemd/system/*.wants | grep wgmap",  # wordcheck: ok
+            " ls /etc/systemd/system/*.wants | grep wgmap",
             check=False,
         )
         assert left == "", f"{name}: {left}"

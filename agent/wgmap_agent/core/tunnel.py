@@ -366,7 +366,7 @@ class Tunnel:
             last_handshake_s=made and max(0.0, now - self.session_at),  # the clock may be set
             rx=read.rx_bytes if read else None,
             tx=read.tx_bytes if read else None,
-            state="silent" if is_silent else self.phase,  # wordcheck: ok
+            state="silent" if is_silent else self.phase,
         )
 
     def peer(self) -> Peer:

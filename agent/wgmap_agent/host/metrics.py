@@ -11,7 +11,7 @@ from wgmap.metrics.listener import Health
 from wgmap_agent.core.types import Status
 
 PREFIX = "wgmap_agent"
-PEER_STATES = ("idle", "pending", "up", "silent")  # wordcheck: ok
+PEER_STATES = ("idle", "pending", "up", "silent")
 
 COUNTERS = (
     Counted("address_changes", "Changes of this host's own underlay addresses."),

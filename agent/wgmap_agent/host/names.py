@@ -110,7 +110,7 @@ class Names:
     async def _answer(self, query: Message) -> Message:
         """Answer a query; raises DNSException and ValueError."""
         reply = dns.message.make_response(query, recursion_available=True)
-        [asked] = query.question  # wordcheck: ok
+        [asked] = query.question
         name, kind = asked.name, asked.rdtype
         is_ours = name.is_subdomain(self._domain) or self._is_address(name)
         if asked.rdclass != IN or not is_ours:

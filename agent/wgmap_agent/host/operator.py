@@ -37,7 +37,7 @@ _STATES = {
     "idle": "the next packet starts a handshake",
     "pending": "the handshake is in progress",
     "up": "packets go through it",
-    "silent": "packets are sent and nothing comes back",  # wordcheck: ok
+    "silent": "packets are sent and nothing comes back",
 }
 Step: TypeAlias = tuple[str, bool, str]  # of a trace: its name, whether packets get past it, why
 
@@ -193,5 +193,5 @@ def _tunnel_steps(peer: PeerStatus | None) -> list[Step]:
     tunnel = f"{peer.state}: {_STATES[peer.state]}; {handshake}, {traffic}"
     return [
         ("peer", True, f"{peer.key} at {peer.endpoint or 'an unknown endpoint'}"),
-        ("tunnel", peer.state != "silent", tunnel),  # wordcheck: ok
+        ("tunnel", peer.state != "silent", tunnel),
     ]

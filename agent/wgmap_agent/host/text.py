@@ -20,7 +20,7 @@ SOCKET = Path("/run/wgmap-agent/agent.sock")  # unless another one is configured
 MAX_ANSWER = 64 << 20  # bytes
 ANSWER_S = 30.0
 PEERS = 6  # rows of `status`
-ORDER = "silent", "pending", "up", "idle"  # of those rows, by state  # wordcheck: ok
+ORDER = "silent", "pending", "up", "idle"  # of those rows, by state
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 
 

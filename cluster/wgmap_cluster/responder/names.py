@@ -67,7 +67,7 @@ class Names:
     def _reply(self, asker: Peer, query: dns.message.Message) -> dns.message.Message:
         """Write the answer; raises DNSException and ValueError."""
         reply = dns.message.make_response(query)
-        [asked] = query.question  # wordcheck: ok
+        [asked] = query.question
         peer, name = self._find(asker, asked.name), asked.name
         reply.flags |= AA
         if peer is None and name != DOMAIN:

@@ -116,7 +116,7 @@ class State:
             if row.data_key == other.data_key:
                 force_setattr(row, "data_key", other.data_key)
             if row.locators == other.locators:
-                force_setattr(row, "locators", other.locators)  # wordcheck: ok
+                force_setattr(row, "locators", other.locators)
 
     def _index_data_key(self, peer: int, before: bytes, after: bytes) -> None:
         if before != after:

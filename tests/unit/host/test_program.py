@@ -118,7 +118,7 @@ async def test_people_read_it_and_scripts_get_exit_codes(
 
 
 def test_status_fits_a_screen_and_shows_peers_in_trouble_first() -> None:
-    peers = [*[PEER] * 5000, {**PEER, "state": "silent"}]  # wordcheck: ok
+    peers = [*[PEER] * 5000, {**PEER, "state": "silent"}]
     many = {"peers": peers, "servers": STATUS["servers"] * 5, "problems": STATUS["problems"] * 30}
     text = status(STATUS | many)
     assert sum(len(line) // 80 + 1 for line in text.splitlines()) <= 24

@@ -84,7 +84,7 @@ def _record_facts(message: MapReply | Authenticated) -> dict[str, object]:
         "A": int(record.authoritative),
         "version": record.version,
         "early": int(record.early),
-        "locators": len(record.locators),  # wordcheck: ok
+        "locators": len(record.locators),
     }
     if not isinstance(message, MapReply):
         authentication = message.authentication
