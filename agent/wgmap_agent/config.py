@@ -67,7 +67,7 @@ class AgentSection(Described):
     socket: Path = SOCKET
     """Unix socket on which the agent answers `wgmap-agent status` and its like."""
     ttl_minutes: int = Field(default=60, gt=0, le=1440)
-    """TTL of this host's mapping. It expires after three TTLs without a renewal."""
+    """TTL of this host's mapping; servers cap it at 60. It expires after three unrenewed TTLs."""
     early_packets: bool = True
     """Send the first packets to a peer sealed, without waiting for the tunnel. They have no forward
     secrecy against a later theft of a data key."""

@@ -70,7 +70,7 @@ def state_file(choices: Choices) -> Saved:
     """Return what an agent makes of its state file, in which some values were replaced."""
     peer = Mapping(KEYS[1], (Endpoint(HOSTS[0], 51820),), {PREFIXES[0]: 0}, EPOCH + 1e6, None)
     servers = SERVERS[: choices.number(3)]
-    found = store._plain(Saved(choices.number(4), 0, (KEYS[6],), servers, (peer,), early=True))
+    found = store._plain(Saved(choices.number(4), 0, (6,), servers, (peer,), early=True))
     for _ in range(choices.number(3)):
         within, name = choices.one(tuple(_places(found)))
         within[name] = deepcopy(choices.one(ODD))
@@ -139,7 +139,9 @@ class Life:
         choices, peer = self.choices, self.choices.number(3)
         locator = Locator(HOSTS[0], 51820, KEYS[1 + peer])
         eid, version = Eid(PREFIXES[2 * choices.number(3)], 7), 1 + choices.number(2)
-        records = (Record(eid, (locator,), 60, authoritative=True, version=version),)
+        records = (
+            Record(eid, (locator,), 60, authoritative=True, version=version, peer_id=1 + peer),
+        )
         contact = (0b10 + choices.number(2)) << 62 | int(1000 * (EPOCH + self.now)) << 16
         message: MapReply | MapNotify = MapReply(self.nonces[-1], records)
         if choices.number(2):
@@ -166,7 +168,6 @@ class Life:
             Locator(
                 *(choices.one(HOSTS), 51820, choices.one(KEYS)),
                 priority=choices.one((1, 2, 255)),
-                key_revoked=choices.number(8) == 1,
             )
             for _ in range(choices.number(3))
         )
@@ -174,7 +175,8 @@ class Life:
         ttl_minutes, action = choices.one((60, 1, 0)), choices.one(tuple(Action))
         fresh, version = choices.number(3) > 0, choices.one((0, 1, 4095))
         eid = Eid(prefix, instance)
-        return Record(eid, locators, ttl_minutes, action, authoritative=fresh, version=version)
+        record = Record(eid, locators, ttl_minutes, action, authoritative=fresh, version=version)
+        return replace(record, peer_id=choices.number(4), partial=choices.number(4) == 1)
 
     def other_agent(self) -> None:
         """A message between agents that nobody sealed."""

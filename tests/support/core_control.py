@@ -8,6 +8,7 @@ from typing import NamedTuple, TypeAlias
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.lisp import codec
 from wgmap.lisp.messages import (
+    Action,
     Eid,
     Locator,
     MapNotify,
@@ -71,8 +72,21 @@ def locator(key: bytes = LOW_KEY, address: str = "192.0.2.12", **fields: object)
 
 def record(prefix: str = "10.66.2.1/32", *locators: Locator, **fields: object) -> Record:
     """A positive, authoritative record of our instance unless the fields say otherwise."""
-    values: dict[str, object] = {"ttl_minutes": 60, "authoritative": True, "version": 5, **fields}
-    return Record(Eid(net(prefix), 7), locators or (locator(),), **values)  # type: ignore[arg-type]
+    locators = locators or (locator(),)
+    usual = {"ttl_minutes": 60, "authoritative": True, "version": 5}
+    values: dict[str, object] = {**usual, "peer_id": id_of(locators[0].key or b"?"), **fields}
+    return Record(Eid(net(prefix), 7), locators, **values)  # type: ignore[arg-type]
+
+
+def id_of(key: bytes) -> int:
+    """Return the peer ID that ``record`` gives to the peer with a key."""
+    return 1 + int.from_bytes(key[:7])
+
+
+def revocation(key: bytes = LOW_KEY) -> Record:
+    """Return the record that revokes the peer with a key."""
+    action = Action.AUTHENTICATION_FAILURE
+    return Record(Eid(TARGET, 7), (), 0, action, authoritative=True, peer_id=id_of(key))
 
 
 class Sent(NamedTuple):

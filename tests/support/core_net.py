@@ -74,6 +74,7 @@ class Net:
         self.at: dict[IPAddress, Host] = {}
         self.hosts: dict[IPv6Address, Host] = {}
         self.server = Server(self)
+        self.to_server: Callable[[IPv6Address, bytes], None] = self.server.datagram
         self.dead = set[IPAddress]()  # links that carry nothing
         self.lose: tuple[str, Host | None] = ("", None)  # the next one of a kind; who sends first
 
@@ -385,12 +386,13 @@ class Host:
         second: str | None = None,
         prefixes: tuple[str, ...] = (),
         settings: Settings | None = None,
+        control: IPv6Address | None = None,
     ) -> None:
         self.net, self.number = net, number
         self.eid = ipaddress.ip_address(f"10.66.{number}.1")
         self.prefixes: tuple[IPNetwork, ...] = (ipaddress.ip_network(self.eid),)
         self.prefixes += tuple(map(ipaddress.ip_network, prefixes))
-        self.control = IPv6Address(f"fd77:676d:6170::a:{number}")
+        self.control = control or IPv6Address(f"fd77:676d:6170::a:{number}")
         self.address: IPAddress = ipaddress.ip_address(address or f"192.0.2.{10 + number}")
         self.second = None if second is None else ipaddress.ip_address(second)
         self.arrived_at = self.endpoint
@@ -483,7 +485,7 @@ class Host:
         for _, datagram in replies.datagrams:
             is_lost = datagram[0] >> 4 == 1 and net.loses("request")
             if net.rng.random() >= net.loss and not is_lost:
-                net.after(net.delay, net.server.datagram, self.control, datagram)
+                net.after(net.delay, net.to_server, self.control, datagram)
         self.rejected += len(replies.errors)
         for change in effects.changes:
             self._apply(change)

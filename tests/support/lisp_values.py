@@ -77,6 +77,7 @@ def tuples(values: st.SearchStrategy[object], least: int = 0) -> st.SearchStrate
     return st.lists(values, min_size=least, max_size=3).map(tuple)
 
 
+peer_ids = st.just(0) | st.integers(1, (1 << 64) - 1)
 records = st.builds(
     Record,
     eids,
@@ -85,6 +86,8 @@ records = st.builds(
     st.sampled_from(Action),
     flags,
     st.integers(0, 4095),
+    peer_id=peer_ids,
+    partial=flags,
 )
 usual_records = st.builds(  # as map servers write them
     Record,
@@ -109,6 +112,7 @@ usual_records = st.builds(  # as map servers write them
     st.sampled_from(Action),
     flags,
     st.integers(0, 4095),
+    peer_id=peer_ids,
 )
 authentications = st.builds(Authentication, bytes_8, bytes_8, st.binary(max_size=40))
 map_requests = st.builds(

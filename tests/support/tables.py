@@ -62,6 +62,11 @@ def control(name: str) -> str:
     return str(CONTROL + number(name))
 
 
+def own_prefixes(name: str) -> tuple[str, ...]:
+    """Return the prefixes that ``a7`` and the like are enrolled with by default."""
+    return (f"10.66.{number(name)}.0/24", f"fd66::{number(name)}/128") if number(name) < 256 else ()
+
+
 def enrolled(
     name: str,
     *prefixes: str,
@@ -75,8 +80,9 @@ def enrolled(
         b"" if plain else key("control " + name),
         packed(control(name)),
         instance,
-        tuple(map(prefix, prefixes or ("10.66.0.0/16",))),
+        tuple(map(prefix, prefixes or own_prefixes(name))),
         revoked=revoked,
+        id=number(name),
     )
 
 
@@ -100,7 +106,7 @@ def unmapped(where: str, instance: int = 0) -> Gone:
 
 
 def revocation(count: int, name: str, *prefixes: str) -> Revocation:
-    return Revocation(count, number(name), 0, tuple(map(prefix, prefixes)), key(name))
+    return Revocation(count, number(name), 0, tuple(map(prefix, prefixes)), key(name), number(name))
 
 
 def server(name: str) -> Server:

@@ -21,7 +21,7 @@ from wgmap_agent.core.flows import Flows
 from wgmap_agent.core.lookups import CONTACT, DOUBT, REFRESH, Lookup, Lookups, Trace
 from wgmap_agent.core.outside import Outside
 from wgmap_agent.core.reconcile import Kernel
-from wgmap_agent.core.records import Reading, Records
+from wgmap_agent.core.records import Reading, Records, is_confirmed
 from wgmap_agent.core.registration import Registration
 from wgmap_agent.core.servers import Server, Servers
 from wgmap_agent.core.tunnel import NEVER, Do, Event, Phase, Tunnel
@@ -253,6 +253,10 @@ class Agent:
     def _answered(self, now: float, lookup: Lookup) -> None:
         reading, destination = lookup.reading, lookup.prefix.network_address
         self._take(now, reading, lookup.server, lookup.nonce, asked=True)
+        if is_confirmed(lookup.records):
+            self._tunnels.answered(now, lookup.prefix, reading.mappings)
+        if lookup.expired and (expired := self._tunnels.of_key(lookup.expired)):
+            self._tunnels.on(Event.WITHDRAWN, now, expired)
         if self._tunnels.of(destination) is not None:
             return
         if reading.mappings and lookup.nonce >> 62 == CONTACT:
@@ -266,25 +270,21 @@ class Agent:
         self, now: float, reading: Reading, server: Server | None, nonce: int, *, asked: bool
     ) -> None:
         """Take in what a message says of peers; its nonce says what a notification is about."""
-        if reading.withdrawn or reading.revoked:
-            self._lookups.ended(reading)
-            self._saved_at = -NEVER  # before a crash can bring them back
-            for revoked in filter(None, map(self._tunnels.of_key, reading.revoked)):
-                self._tunnels.on(Event.WITHDRAWN, now, revoked)
-            there = {prefix for mapping in reading.mappings for prefix in mapping.prefixes}
-            for gone in reading.withdrawn:
-                self._tunnels.withdraw(now, gone, there)
+        self._close_ended(now, reading)
         why = nonce >> 62
         for mapping in reading.mappings:
             wins = asked and why == DOUBT and mapping.confirmed is not None
+            if why != CONTACT and mapping.confirmed is not None:  # no first packet waits
+                self._lookups.changed(mapping)
+            known = self._tunnels.find(mapping)
+            former = known.mapping.key if known else mapping.key
             # Of other peers only those concern us that have a part of what a tunnel leads to.
-            parts = [self._tunnels.of(prefix.network_address) for prefix in mapping.prefixes]
-            keys = {part: part.mapping.key for part in parts if part}
-            new = why in (CONTACT, DOUBT) or bool(keys)
+            parts = (self._tunnels.of(prefix.network_address) for prefix in mapping.prefixes)
+            new = why in (CONTACT, DOUBT) or (known is None and any(parts))
             tunnel = self._tunnels.take(now, mapping, new=new, wins=wins)
             if tunnel is None:
                 continue
-            if (former := keys.get(tunnel, mapping.key)) != tunnel.mapping.key:
+            if former != tunnel.mapping.key:
                 self._lookups.unsubscribe(former)  # its peer switched keys
             is_up = tunnel.phase is Phase.UP
             self._lookups.subscribe(now, server, tunnel.mapping, is_up=is_up)
@@ -294,6 +294,17 @@ class Agent:
                 self._flows.begin(now, tunnel, nonce, asked=False, event=Event.DOUBT)
             elif self._flows.found(tunnel):
                 self._tunnels.on(Event.PACKET, now, tunnel)
+
+    def _close_ended(self, now: float, reading: Reading) -> None:
+        """Close the tunnels to peers that are revoked, or have no usable mapping left."""
+        if not (reading.withdrawals or reading.revoked):
+            return
+        self._lookups.ended(reading)
+        self._saved_at = -NEVER  # before a crash can bring them back
+        for revoked in filter(None, map(self._tunnels.of_peer, reading.revoked)):
+            self._tunnels.on(Event.WITHDRAWN, now, revoked)
+        for withdrawal in reading.withdrawals:
+            self._tunnels.withdraw(now, withdrawal)
 
     def _settle(self, now: float) -> None:
         due, registered = self._common.due, self._registration

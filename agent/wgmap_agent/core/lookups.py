@@ -6,6 +6,7 @@ another one only for want of a better. So a server that just died costs millisec
 """
 
 from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
@@ -14,7 +15,7 @@ from wgmap.lisp.messages import Eid, MapNotify, MapReply, MapRequest, Record, Re
 from wgmap.lisp.sync_token import TRACED, UNKNOWN, Report, SyncToken
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.packet import is_within
-from wgmap_agent.core.records import Reading, Records, Withdrawn, is_confirmed
+from wgmap_agent.core.records import Reading, Records, is_confirmed
 from wgmap_agent.core.schedule import NEVER, Recent, backoff
 from wgmap_agent.core.servers import SELDOM_S, SERVER_LIST, Listener, Server, Servers
 from wgmap_agent.core.types import Common, Mapping, Refusal
@@ -37,6 +38,7 @@ class Lookup:
     records: tuple[Record, ...] = ()  # the best by now
     server: Server | None = None  # ... which gave them, and notifies us of changes from now on
     reading: Reading = field(default_factory=Reading)  # without a mapping it may say why
+    expired: PublicKey | None = None  # of a peer that no server has confirmed for too long
 
 
 @dataclass(slots=True)
@@ -212,7 +214,8 @@ class Lookups:
             eid, until = prefix.network_address, now + self._settings.negative_s
             self._refused[eid] = reading.refusal
             self._due.set((lambda _: self._refused.pop(eid, None),), until)
-            reading.withdrawn += [Withdrawn(prefix, 0)] * is_confirmed(records)
+        if is_confirmed(records) and not reading.mappings:
+            self._saved.peers = self._others({prefix})
         self.over(now, lookup)
 
     def end(self, prefix: IPNetwork) -> None:
@@ -281,7 +284,8 @@ class Lookups:
         prefix = [*one.mapping.prefixes][turn]
         if one.until <= now:
             self._counters["peer_unconfirmed_removed"] += 1
-            self.over(now, Lookup(prefix, REFRESH, now, reading=Reading(revoked={key})))
+            self._saved.peers = self._others({key})
+            self.over(now, Lookup(prefix, REFRESH, now, expired=key))
             return
         if one.mapping.expires <= now:
             one.servers = ()
@@ -300,16 +304,26 @@ class Lookups:
             expires = self._common.epoch + mapping.confirmed + self._settings.unconfirmed_s
             prefixes = dict.fromkeys(mapping.prefixes, 0)  # whatever a server says is newer
             new = replace(mapping, prefixes=prefixes, expires=expires, confirmed=None)
-            others = self._others({mapping.key, *prefixes})
+            others = self._others({mapping.peer_id, mapping.key, *prefixes} - {0})
             self._saved.peers = (new, *others)[: self._settings.known_peers]
 
     def ended(self, reading: Reading) -> None:
         """Forget the peers that a message says are revoked or gone."""
-        prefixes = (one.prefix for one in reading.withdrawn)
-        self._saved.peers = self._others({*reading.revoked, *prefixes})
+        withdrawn = {withdrawal.peer_id for withdrawal in reading.withdrawals}
+        self._saved.peers = self._others(reading.revoked | withdrawn)
 
-    def _others(self, gone: set[PublicKey | IPNetwork]) -> tuple[Mapping, ...]:
-        return tuple(one for one in self._saved.peers if gone.isdisjoint((one.key, *one.prefixes)))
+    def changed(self, mapping: Mapping) -> None:
+        """Forget a known peer if it has lost one of its prefixes, according to a new mapping."""
+        for known in self._saved.peers:
+            if known.peer_id == mapping.peer_id and known.prefixes.keys() - mapping.prefixes:
+                self._saved.peers = self._others({known.key})
+
+    def _others(self, names: AbstractSet[object]) -> tuple[Mapping, ...]:
+        """Return the known peers that have none of these peer IDs, keys and prefixes."""
+        peers = self._saved.peers
+        return tuple(
+            peer for peer in peers if names.isdisjoint((peer.peer_id, peer.key, *peer.prefixes))
+        )
 
     def known(self, now: float, eid: IPAddress | None = None) -> list[Mapping]:
         """Return the peers that were reached lately, or those that have an overlay address."""

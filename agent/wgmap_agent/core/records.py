@@ -1,7 +1,7 @@
 """What the records of a message say, after everything that must be rejected is taken out.
 
 Rejected: another instance, prefixes outside the overlay or overlapping our own, our own keys,
-revoked keys, locators that no WireGuard peer can be made of. Only map servers send records; these
+revoked peers, locators that no WireGuard peer can be made of. Only map servers send records; these
 checks keep even a confused server from turning our traffic elsewhere.
 """
 
@@ -24,23 +24,21 @@ UNUSABLE = 255  # priority (RFC 9301, section 5.4)
 
 
 @dataclass(frozen=True, slots=True)
-class Withdrawn:
-    """A prefix that nobody has any more, and where the message says so whose it was."""
+class Withdrawal:
+    """A peer that has no mapping left, or none that this agent can use."""
 
-    prefix: IPNetwork
-    version: int  # 0: unknown, it is gone whatever version is known
-    key: PublicKey | None = None
+    peer_id: int
+    prefixes: dict[IPNetwork, int]  # that the message names, with Map-Versions: they tell its age
 
 
 @dataclass(slots=True)
 class Reading:
     """Everything usable in the records of one message."""
 
-    mappings: list[Mapping] = field(default_factory=list)  # one for each key
-    withdrawn: list[Withdrawn] = field(default_factory=list)
-    revoked: set[PublicKey] = field(default_factory=set)  # never to be taken again
+    mappings: list[Mapping] = field(default_factory=list)  # one for each peer
+    withdrawals: list[Withdrawal] = field(default_factory=list)
+    revoked: set[int] = field(default_factory=set)  # IDs of peers
     refusal: Refusal | None = None  # the ICMP error for senders if there is no mapping
-    peers: dict[PublicKey, tuple[list[Locator], list[Record]]] = field(default_factory=dict)
 
 
 class Records:
@@ -55,24 +53,60 @@ class Records:
     def read(
         self, now: float, records: Iterable[Record], within: tuple[IPNetwork, ...] = ()
     ) -> Reading:
-        """Sort records out. ``within``: what they may be about, if not the overlay."""
-        reading, within = Reading(), within or self._identity.overlay
+        """Sort records by peer. ``within``: the allowed prefixes, if not those of the overlay."""
+        reading = Reading()
+        peers: dict[int | bytes | None, list[Record]] = {}
         for record in records:
-            problem = self._problem(record, within) or self._read(record, reading)
-            if problem is not None:
-                self._counters[f"record_rejected_{problem}"] += 1
-        for key, (locators, its) in reading.peers.items():
-            prefixes = {one.eid.prefix: one.version for one in its}
-            expires = now + 60.0 * min(one.ttl_minutes for one in its)
-            confirmed = now if is_confirmed(its) else None
-            has_nat = any(one.private_address or self._is_relay(one) for one in locators)
-            reading.mappings.append(
-                Mapping(key, self._endpoints(locators), prefixes, expires, confirmed, has_nat)
-            )
+            if record.eid.instance != self._identity.instance:
+                self._counters["record_rejected_other_instance"] += 1
+            elif record.peer_id and record.action is Action.AUTHENTICATION_FAILURE:
+                reading.revoked.add(record.peer_id)
+            elif record.peer_id or record.locators:
+                # Map servers have no peer ID, and are told apart by their keys.
+                peers.setdefault(record.peer_id or record.locators[0].key, []).append(record)
+            else:
+                denied = record.action in (Action.POLICY_DENIED, Action.AUTHENTICATION_FAILURE)
+                reading.refusal = Refusal.PROHIBITED if denied else Refusal.UNREACHABLE
         if new := reading.revoked - self._revoked:
             self._saved.revoked = (*self._saved.revoked, *new)[-MAX_REVOKED:]
             self._revoked = set(self._saved.revoked)
+        for group in peers.values():
+            if mapping := self._mapping(now, group, within or self._identity.overlay):
+                reading.mappings.append(mapping)
+            elif group[0].peer_id:
+                reading.withdrawals.append(Withdrawal(group[0].peer_id, _versions(group)))
         return reading
+
+    def _mapping(
+        self, now: float, records: list[Record], within: tuple[IPNetwork, ...]
+    ) -> Mapping | None:
+        """Return the mapping in the records of one peer; None if none of them is usable.
+
+        The first record gives the key and the endpoints.
+        """
+        first = records[0]
+        if not first.ttl_minutes:
+            return None
+        locators = self._usable(first.locators)
+        peer_problem = self._peer_problem(first.peer_id, locators)
+        accepted = []
+        for record in records:
+            if problem := peer_problem or self._prefix_problem(record.eid.prefix, within):
+                self._counters[f"record_rejected_{problem}"] += 1
+            else:
+                accepted.append(record)
+        if not accepted:
+            return None
+        return Mapping(
+            key=key_of(locators[0]),
+            endpoints=self._endpoints(locators),
+            prefixes=_versions(accepted),
+            expires=now + 60.0 * min(record.ttl_minutes for record in accepted),
+            confirmed=now if is_confirmed(accepted) else None,
+            has_nat=any(at.private_address or self._is_relay(at) for at in locators),
+            peer_id=first.peer_id,
+            is_partial=first.partial,
+        )
 
     def caught_up(self, token: SyncToken) -> None:
         """Take in which revocations a server's notification had: those after ``since``."""
@@ -82,38 +116,20 @@ class Records:
         elif token.since <= known:
             self._saved.revocation = max(known, token.number)
 
-    def _problem(self, record: Record, within: tuple[IPNetwork, ...]) -> str | None:
-        prefix = record.eid.prefix
-        if record.eid.instance != self._identity.instance:
-            return "other_instance"
-        if not any(is_inside(prefix, wide) for wide in within):
-            # A negative reply may be about more than the overlay: it installs nothing.
-            return None if record.action and not record.locators else "outside_overlay"
-        own = self._own if record.ttl_minutes and record.locators else ()
-        if overlaps(prefix, own):
-            return "own_prefix"
+    def _peer_problem(self, peer_id: int, usable: list[Locator]) -> str | None:
+        if peer_id in self._revoked:
+            return "revoked_key"
+        if not usable:
+            return "no_usable_endpoint"
+        if key_of(usable[0]) in self.own_keys:
+            return "own_key"
         return None
 
-    def _read(self, record: Record, reading: Reading) -> str | None:
-        """Add what a record says, a positive one to those of its peer; return what is wrong."""
-        revoked = {key_of(one) for one in record.locators if one.key_revoked}
-        reading.revoked |= revoked - self.own_keys
-        if revoked and not record.version:
-            return None  # the key alone counts: the prefix may be somebody else's by now
-        if revoked or not record.ttl_minutes:
-            key = key_of(record.locators[0]) if record.locators else None
-            reading.withdrawn.append(Withdrawn(record.eid.prefix, record.version, key))
-        elif not record.locators:
-            denied = record.action in (Action.POLICY_DENIED, Action.AUTHENTICATION_FAILURE)
-            reading.refusal = Refusal.PROHIBITED if denied else Refusal.UNREACHABLE
-        elif not (usable := self._usable(record.locators)):
-            return "no_usable_endpoint"
-        elif (key := key_of(usable[0])) in self.own_keys:
-            return "own_key"
-        elif key in self._revoked:
-            return "revoked_key"
-        else:
-            reading.peers.setdefault(key, (usable, []))[1].append(record)
+    def _prefix_problem(self, prefix: IPNetwork, within: tuple[IPNetwork, ...]) -> str | None:
+        if not any(is_inside(prefix, wide) for wide in within):
+            return "outside_overlay"
+        if overlaps(prefix, self._own):
+            return "own_prefix"
         return None
 
     def _usable(self, locators: tuple[Locator, ...]) -> list[Locator]:
@@ -122,7 +138,7 @@ class Records:
             one
             for one in locators
             if any(one.key or b"") and one.port and one.priority != UNUSABLE
-            if self._is_possible(one.address)
+            if self._is_possible(one.address) and not one.key_revoked
         ]
         families = {one.version for one in self._common.underlay}
         reachable = [at for at in usable if at.address.version in families or self._is_relay(at)]
@@ -148,6 +164,10 @@ class Records:
                 near.append(Endpoint(own, port))
         found = ordered(locators, self._identity.control_address.packed)
         return tuple(dict.fromkeys((*near, *found)))
+
+
+def _versions(records: Iterable[Record]) -> dict[IPNetwork, int]:
+    return {record.eid.prefix: record.version for record in records}
 
 
 def key_of(locator: Locator) -> PublicKey:

@@ -1,23 +1,26 @@
-"""All tunnels: whose a prefix is, by Map-Version, and what the device and the routes should be.
+"""All tunnels: which peer has which prefix and key, and what the device and the routes should be.
 
-A prefix belongs to one peer of a device (cryptokey routing), so one table drives AllowedIPs and
-routes. Where a message and the table differ about a prefix, only a refresh can tell: its answer
-wins.
+A tunnel belongs to a peer ID, which map servers choose: a peer cannot shed it by changing its key
+or its prefixes. An authoritative message about a peer replaces what is known of that peer.
+
+A prefix and a key each belong to one peer of a device (cryptokey routing), so one table drives
+AllowedIPs and routes. Where a message is older than the table, or contradicts what is known of
+another peer, only a refresh can tell: its answer wins.
 """
 
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from collections.abc import Mapping as Dict
 from dataclasses import replace
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.records import Withdrawn, is_inside, overlaps
-from wgmap_agent.core.schedule import Recent
+from wgmap_agent.core.records import Withdrawal, is_inside, overlaps
 from wgmap_agent.core.tunnel import Event, Phase, Tunnel
 from wgmap_agent.core.types import Common, Entry, Interface, Kind, Mapping, Route, State
 
 VERSIONS = 1 << 12
+MAX_PREFIXES = 256  # of one peer: 128 in a message, and pieces that were looked up one by one
 RELAYED_MTU = 1280  # the least of IPv6: nobody knows the other end's uplink
 LEAVE_S = 1.0  # nothing goes to a relay that was left
 # Between two device dumps, for each peer: at rest, and while handshakes are in progress. A dump
@@ -30,8 +33,16 @@ def is_newer(version: int, than: int) -> bool:
     return version != 0 and (than == 0 or 0 < (version - than) % VERSIONS < VERSIONS // 2)
 
 
+def _kept(now: float, old: Mapping, new: Mapping) -> Dict[IPNetwork, int]:
+    """Return the prefixes that a peer keeps although a new message may not name them."""
+    if new.confirmed is None:
+        return old.prefixes  # that server may know less than we do
+    is_current = old.confirmed is not None and now < old.expires
+    return old.prefixes if new.is_partial and is_current else {}
+
+
 class Tunnels:
-    """The tunnels by key, by prefix and by endpoint."""
+    """The tunnels by peer ID, by key, by prefix and by endpoint."""
 
     def __init__(self, common: Common) -> None:
         self.state = State()  # what the device and the kernel should have for all tunnels
@@ -45,11 +56,13 @@ class Tunnels:
         }
         self._keys = dict[PublicKey, Tunnel]()  # by the newest key of the peer
         self.of_key = self._keys.get
+        self._peers: dict[int, Tunnel] = {}  # by peer ID, where that is known
+        self.of_peer = self._peers.get
+        self._switching: set[Tunnel] = set()  # the device still has the former key of these
         self._owners: dict[IPNetwork, Tunnel] = {}
         self._endpoints: dict[Endpoint, Tunnel] = {}
         self.at = self._endpoints.get
         self._lengths: dict[int, set[int]] = {4: set(), 6: set()}  # that prefixes ever had
-        self._withdrawn = Recent[IPNetwork, int](4_096)  # a late notification brings none back
         self._due.set((self._poll,), 0.0)
         self._began_at = 0.0  # the newest handshake or path
         self._touched: dict[Tunnel, None] = {}
@@ -80,8 +93,11 @@ class Tunnels:
         if now in {tunnel.path.set_at, tunnel.begun}:
             self._began_at = now
             self._due.hasten((self._poll,), now + self._settings.poll_min_s)
+        self._switching.discard(tunnel)
         if tunnel.phase is Phase.CLOSED:
             self._remove(tunnel)
+        elif tunnel.key != tunnel.mapping.key:
+            self._switching.add(tunnel)
         if tunnel.path.left and now == tunnel.path.set_at:
             self._due.set((self._has_left, tunnel), now + LEAVE_S)
 
@@ -135,7 +151,10 @@ class Tunnels:
                 saved = mappings.get(peer.key)
                 expires = saved.expires if saved else now + self._settings.unconfirmed_s
                 prefixes = dict.fromkeys(peer.allowed_ips, 0)  # whatever a server says is newer
-                mappings[peer.key] = Mapping(peer.key, (peer.endpoint,), prefixes, expires, None)
+                peer_id = saved.peer_id if saved else 0
+                mappings[peer.key] = Mapping(
+                    peer.key, (peer.endpoint,), prefixes, expires, None, peer_id=peer_id
+                )
         # Another key of ours had other sessions, which end when the device gets this one.
         is_kept = device.public_key == self._common.identity.data_key
         for mapping in mappings.values():
@@ -144,74 +163,121 @@ class Tunnels:
                 tunnel.adopt(device.peers[mapping.key], now, is_kept=is_kept)
                 self.note(now, tunnel)
 
-    def take(self, now: float, mapping: Mapping, *, new: bool, wins: bool = False) -> Tunnel | None:
-        """Take in what a map server says of a peer; None: there is no tunnel.
+    def find(self, mapping: Mapping) -> Tunnel | None:
+        """Return the tunnel to the peer of a mapping: by key only if the tunnel has no peer ID."""
+        tunnel = self._peers.get(mapping.peer_id) or self._keys.get(mapping.key)
+        return tunnel if tunnel and tunnel.mapping.peer_id in (0, mapping.peer_id) else None
 
-        ``new``: one may be made. ``wins``: it answers a refresh, and names all that the peer has.
+    def take(self, now: float, mapping: Mapping, *, new: bool, wins: bool = False) -> Tunnel | None:
+        """Apply a map server's mapping of a peer, and return its tunnel if it has one then.
+
+        ``new``: a tunnel may be made. ``wins``: the mapping answers a refresh.
         """
-        tunnel, named = self._keys.get(mapping.key), mapping.prefixes.items()
-        taken = {one: v for one, v in named if wins or not self._is_outdated(one, v, tunnel)}
-        if tunnel is None:
-            owner = next((self._owners[one] for one in taken if one in self._owners), None)
-            if owner and owner.mapping.prefixes.keys() <= taken.keys():
-                tunnel = owner  # its peer has switched keys
-        foreign = self._foreign_inside(taken, tunnel)
-        if not wins and mapping.confirmed is not None:
-            stale = (one for one in mapping.prefixes if one not in taken)
-            foreign += [one for one in stale if self._owners.get(one, tunnel) is not tunnel]
-            self.conflicting |= dict.fromkeys(foreign)
-        if not taken:
+        tunnel = self.find(mapping)
+        is_authoritative = mapping.confirmed is not None
+        if tunnel and not wins and self._is_outdated(tunnel, mapping.prefixes):
+            if is_authoritative:
+                self._doubt(tunnel)
             return tunnel
-        old = None if wins else tunnel and tunnel.mapping
-        # A server may lag behind the table, but not behind what is over, or is of a former run.
-        is_over = old and (old.confirmed is None or old.expires <= now)
-        kept = old.prefixes if old and not (is_over and mapping.confirmed is not None) else {}
+        taken = self._free_prefixes(mapping, tunnel, wins=wins)
+        if not taken or self._is_key_taken(mapping.key, tunnel):
+            if tunnel is None or not is_authoritative:
+                return tunnel
+            self.on(Event.WITHDRAWN, now, tunnel)
+            return None
+        kept = {} if tunnel is None or wins else _kept(now, tunnel.mapping, mapping)
         if tunnel is None:
-            idle = (one for one in self._keys.values() if one.phase is Phase.IDLE)
-            if new and len(self._keys) >= self._settings.max_tunnels and (one := next(idle, None)):
-                self.on(Event.TIMEOUT, now, one)  # it can come back as well
-            if not new or len(self._keys) >= self._settings.max_tunnels:
-                self._common.counters["tunnel_setup_limit_reached"] += new
+            if not (new and self._make_room(now)):
                 return None
             tunnel = Tunnel(self._common, mapping, mapping.key, now)
-        for prefix in (*taken, *(foreign if wins else ())):
-            owner = self._owners.get(prefix)
-            if owner is not None and owner is not tunnel:
-                self._lose(now, owner, {prefix})
-        self._replace(now, tunnel, replace(mapping, prefixes={**kept, **taken}))
+        for prefix in (*taken, *(self._foreign_inside(taken, tunnel) if wins else ())):
+            if self._owners.get(prefix) is not tunnel:
+                self.unmap(now, prefix)
+        unnamed = [item for item in kept.items() if item[0] not in taken]
+        prefixes = dict([*unnamed, *taken.items()][-MAX_PREFIXES:])
+        self._replace(now, tunnel, replace(mapping, prefixes=prefixes))
         return tunnel
 
-    def withdraw(self, now: float, gone: Withdrawn, there: Container[IPNetwork] = ()) -> None:
-        """Take in that nobody has a prefix any more; ``there``: what the same message names.
-
-        A mapping may have come narrowed, without what others have inside it: its parts go too.
-        """
-        owner = self._owners.get(gone.prefix)
-        known = owner.mapping.prefixes[gone.prefix] if owner else 0
-        if gone.version and is_newer(known, gone.version):
+    def withdraw(self, now: float, withdrawal: Withdrawal) -> None:
+        """Close the tunnel to a peer that has no usable mapping left."""
+        tunnel = self._peers.get(withdrawal.peer_id)
+        if tunnel is None:
             return
-        self._withdrawn[gone.prefix] = gone.version or known
-        if owner is not None:
-            self._lose(now, owner, {gone.prefix})
-        if gone.key and (whole := self._keys.get(gone.key)):
-            parts = {
-                prefix
-                for prefix, version in whole.mapping.prefixes.items()
-                if is_inside(prefix, gone.prefix) and prefix not in there
-                if not (gone.version and is_newer(version, gone.version))
-            }
-            self._lose(now, whole, parts)
+        if self._is_outdated(tunnel, withdrawal.prefixes):
+            self._doubt(tunnel)
+        else:
+            self.on(Event.WITHDRAWN, now, tunnel)
 
-    def _is_outdated(self, prefix: IPNetwork, version: int, tunnel: Tunnel | None) -> bool:
-        """Say whether the table knows better whose a prefix is than a message about a tunnel."""
-        gone, owner = self._withdrawn.get(prefix), self._owners.get(prefix)
-        is_ours = overlaps(prefix, self._common.identity.prefixes)  # a former run differed
-        if is_ours or (gone is not None and not is_newer(version, gone)):
+    def answered(self, now: float, prefix: IPNetwork, mappings: Iterable[Mapping]) -> None:
+        """Take a prefix from its tunnel if the authoritative answer for it is of another peer."""
+        owner = self._owners.get(prefix)
+        if prefix not in self.conflicting and owner not in map(self.find, mappings):
+            self.unmap(now, prefix)
+
+    def unmap(self, now: float, prefix: IPNetwork) -> None:
+        """Take a prefix from the tunnel that has it, if any."""
+        tunnel = self._owners.get(prefix)
+        if tunnel is None:
+            return
+        rest = dict(tunnel.mapping.prefixes)
+        del rest[prefix]
+        if not rest:
+            self.on(Event.WITHDRAWN, now, tunnel)
+            return
+        self._replace(now, tunnel, replace(tunnel.mapping, prefixes=rest))
+        self._doubt(tunnel)  # a message about its peer was missed
+
+    def _doubt(self, tunnel: Tunnel) -> None:
+        """Have the mapping of a tunnel refreshed."""
+        self.conflicting[next(iter(tunnel.mapping.prefixes))] = None
+
+    def _is_outdated(self, tunnel: Tunnel, named: Dict[IPNetwork, int]) -> bool:
+        """Say whether a message names one of a tunnel's prefixes with an older Map-Version."""
+        known = tunnel.mapping.prefixes
+        return any(is_newer(known.get(prefix, 0), version) for prefix, version in named.items())
+
+    def _is_key_taken(self, key: PublicKey, tunnel: Tunnel | None) -> bool:
+        """Say whether the tunnel to another peer has a key.
+
+        Any peer can register a key that another has given up, so that must not displace a tunnel.
+        """
+        if tunnel is not None and key == tunnel.mapping.key:
+            return False
+        if holder := self._keys.get(key):
+            self._doubt(holder)
             return True
-        known = owner.mapping.prefixes[prefix] if owner else 0
-        if is_newer(version, known) or version == known == 0:
-            return False  # without versions the last word counts
-        return version != known or owner is not tunnel
+        return any(other.key == key for other in self._switching if other is not tunnel)
+
+    def _free_prefixes(
+        self, mapping: Mapping, tunnel: Tunnel | None, *, wins: bool
+    ) -> dict[IPNetwork, int]:
+        """Return the prefixes of a mapping that no other tunnel has a better claim to."""
+        free: dict[IPNetwork, int] = {}
+        disputed = []
+        for prefix, version in mapping.prefixes.items():
+            if overlaps(prefix, self._common.identity.prefixes):
+                continue  # a former run had other prefixes
+            owner = self._owners.get(prefix)
+            known = owner.mapping.prefixes[prefix] if owner else 0
+            if wins or owner is tunnel or not known or is_newer(version, known):
+                free[prefix] = version
+            else:
+                disputed.append(prefix)
+        if not wins and mapping.confirmed is not None:
+            inside = [prefix for prefix in self._foreign_inside(free, tunnel) if prefix not in free]
+            self.conflicting |= dict.fromkeys((*disputed, *inside))
+        return free
+
+    def _make_room(self, now: float) -> bool:
+        """Close an idle tunnel if there are too many; False if all are in use."""
+        if len(self._keys) < self._settings.max_tunnels:
+            return True
+        idle = next((other for other in self._keys.values() if other.phase is Phase.IDLE), None)
+        if idle is None:
+            self._common.counters["tunnel_setup_limit_reached"] += 1
+            return False
+        self.on(Event.TIMEOUT, now, idle)  # it can come back as well
+        return True
 
     def _foreign_inside(self, wide: Dict[IPNetwork, int], tunnel: Tunnel | None) -> list[IPNetwork]:
         """Return others' prefixes inside these: servers name none that holds a foreign one."""
@@ -220,20 +286,14 @@ class Tunnels:
         foreign = (one for one, owner in self._owners.items() if owner is not tunnel)
         return [one for one in foreign if any(is_inside(one, its) for its in wide)]
 
-    def _lose(self, now: float, tunnel: Tunnel, gone: set[IPNetwork]) -> None:
-        rest = {one: v for one, v in tunnel.mapping.prefixes.items() if one not in gone}
-        if not rest:
-            self.on(Event.WITHDRAWN, now, tunnel)
-        elif gone:
-            self._replace(now, tunnel, replace(tunnel.mapping, prefixes=rest))
-
     def _replace(self, now: float, tunnel: Tunnel, mapping: Mapping) -> None:
         self._remove(tunnel)
         tunnel.advertised(mapping, now)
         self._keys[mapping.key] = tunnel
+        if mapping.peer_id:
+            self._peers[mapping.peer_id] = tunnel
         for prefix in mapping.prefixes:
             self._owners[prefix] = tunnel
-            self._withdrawn.pop(prefix, None)
             self._lengths[prefix.version].add(prefix.prefixlen)
         self._endpoints |= dict.fromkeys(mapping.endpoints, tunnel)
         self.note(now, tunnel)
@@ -243,6 +303,7 @@ class Tunnels:
         if self._keys.get(mapping.key) is not tunnel:
             return
         del self._keys[mapping.key]
+        self._peers.pop(mapping.peer_id, None)
         for prefix in mapping.prefixes:
             del self._owners[prefix]
         for endpoint in mapping.endpoints:

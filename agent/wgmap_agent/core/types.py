@@ -20,6 +20,7 @@ from wgmap_agent.core.schedule import Schedule
 from wgmap_agent.core.settings import Settings
 
 CONTROL_PREFIX = IPv6Network("fd77:676d:6170::/64")
+PeerId: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 64)]  # map servers choose it
 
 
 class Interface(StrEnum):
@@ -75,6 +76,8 @@ class Mapping:
     expires: float
     confirmed: float | None  # when a server last answered authoritatively; None: none has
     has_nat: bool = False  # the peer is behind one
+    peer_id: PeerId = 0  # 0: unknown, as of a peer that was found on the device
+    is_partial: bool = False  # the peer has further prefixes that did not fit into the message
 
 
 @dataclass(slots=True)
@@ -83,7 +86,7 @@ class Saved:
 
     nonce: Annotated[int, Field(ge=0, lt=1 << 64)] = 0  # of the last Map-Register
     revocation: Annotated[int, Field(ge=0, lt=1 << 32)] | None = None  # the last that is known
-    revoked: tuple[KeyField, ...] = ()  # keys that are never taken again, oldest first
+    revoked: tuple[PeerId, ...] = ()  # peers that are never accepted again, oldest first
     servers: tuple[ServerInfo, ...] = ()  # learnt; none where they are those configured
     peers: tuple[Mapping, ...] = ()  # that were reached; they expire seconds after 1970
     early: bool = False  # the virtual network lets first packets travel early, as far as is known

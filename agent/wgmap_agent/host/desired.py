@@ -22,6 +22,7 @@ from wgmap.addresses import (
     relay_address,
     relay_prefix,
 )
+from wgmap.lisp.messages import MAX_TTL_MINUTES
 from wgmap.net.routes import MAIN_TABLE, Rule
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
@@ -64,7 +65,7 @@ def identity(config: AgentConfig, control_key: PublicKey, data_key: PublicKey) -
         data_key=data_key,
         data_port=config.data.port,
         servers=tuple(ServerInfo(**dict(one)) for one in config.server),
-        ttl_minutes=section.ttl_minutes,
+        ttl_minutes=min(section.ttl_minutes, MAX_TTL_MINUTES),
         control_prefix=config.control.prefix,
         ranks=tuple((one.prefix, one.priority, one.weight) for one in config.underlay.locator),
         fwmark=config.underlay.fwmark,

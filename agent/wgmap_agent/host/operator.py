@@ -8,7 +8,7 @@ import asyncio
 import ipaddress
 import json
 from collections.abc import Iterable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, TypeAlias
 
 from wgmap import __version__, unixsocket
@@ -152,7 +152,12 @@ class Operator:
 
 def _mapping(eid: IPAddress, traces: Iterable[Trace]) -> Json:
     """Describe the best of what map servers say of an address; raises UnavailableError."""
-    answers = [(bool(one.authoritative), record) for one in traces for record in one.records]
+    answers = [
+        # Only the first records of an answer have all endpoints.
+        (bool(trace.authoritative), replace(record, locators=trace.records[0].locators))
+        for trace in traces
+        for record in trace.records
+    ]
     covering = [one for one in answers if eid in one[1].eid.prefix]
     if not covering:
         raise UnavailableError("no map server answers")

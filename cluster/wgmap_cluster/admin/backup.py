@@ -312,7 +312,9 @@ class Restoring:
             if peer.number in self._keys and not peer.revoked:
                 self._last += 1
                 key = self._keys[peer.number]
-                yield Revocation(self._last, peer.number, peer.instance, peer.prefixes, key)
+                yield Revocation(
+                    self._last, peer.number, peer.instance, peer.prefixes, key, peer.id
+                )
                 yield replace(peer, revoked=True, revision=peer.revision + 1)
             else:
                 yield peer

@@ -4,42 +4,43 @@ Records are bytes, written from rows: the codec would take ten times as long. Al
 ``join`` takes it from them where an answer is not authoritative.
 """
 
-import ipaddress
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from functools import cache, lru_cache, partial
 from ipaddress import IPv6Address
-from typing import TypeAlias
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from wgmap.addresses import prefix_from_bytes, relay_address
-from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Locator, Record
+from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Record
 from wgmap.lisp.records import (
     AFI_LCAF,
     AUTHORITATIVE,
     DEFAULT_PORT,
     NOT_EARLY,
+    PARTIAL,
     REACHABLE,
     TYPE_AFI_LIST,
     TYPE_INSTANCE_ID,
     TYPE_NAT_TRAVERSAL,
     TYPE_SECURITY_KEY,
+    encode_extension,
     encode_record,
 )
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state import rows
-from wgmap_cluster.state.prefixes import around, covers, host, is_host
+from wgmap_cluster.state.prefixes import covers, host, is_host
 from wgmap_cluster.state.rows import Mapping, Place, Revocation, Server
 
 MAX_RECORDS = 128  # of one peer in one answer
 MAX_PIECES = 64  # of one mapping, without those of other peers inside it
-MAX_LOCATORS = 512  # in all of them: some 60 KB, which fit a datagram
+# A peer's further records have only their first locator: agents take its endpoints from the first
+# record. So all records fit into 28 KB, whatever the peer has registered.
+FULL_RECORDS = 4
 MAX_KEPT = 1 << 14  # peers whose records are kept; 10 MB
-MAX_REVOKED = 8  # records of one revocation: the key in any of them takes the whole peer away
-PLAIN_TTL_MINUTES = 60  # plain LISP clients mis-time more than 68 minutes
 UNKNOWN_TTL_MINUTES = 1
 OUTSIDE_TTL_MINUTES = 15
 SERVERS_TTL_MINUTES = 60
@@ -48,14 +49,19 @@ RELAY_PRIORITY = 254  # the last that is used (RFC 9301, section 5.4)
 # The layouts are drawn in ``wgmap.lisp.records``.
 _AFI = {0: b"\0\0", 4: b"\0\1", 16: b"\0\2"}  # by the size of an address
 _A_BYTE = 6  # of a record
+_P_BYTE = 7
 _head = struct.Struct("!IBBBBH").pack
 _lcaf = partial(struct.Struct("!H2xBxH").pack, AFI_LCAF)  # takes type and length
 _plain_locator = struct.Struct("!BBBBH").pack
 _KEY_HEAD = struct.pack("!BBBBH", 1, 0, WIREGUARD_KEY_ALGORITHM, 0, KEY_BYTES)
 _LCAF_BYTES = 8
 
-# All records of a peer, and its prefixes of which only the largest parts are among them.
-PeerRecords: TypeAlias = tuple[list[bytes], list[Place]]
+
+class PeerRecords(NamedTuple):
+    """The records of one peer."""
+
+    records: list[bytes]
+    left_out: list[Place]  # mappings of which only the largest pieces are among them
 
 
 class Answers:
@@ -71,37 +77,60 @@ class Answers:
         self._peers.pop(peer, None)
 
     def of_peer(self, peer: int) -> PeerRecords:
-        """Return all records of a peer, without what belongs to others inside its prefixes."""
+        """Return all records of a peer, without the prefixes of others inside its own."""
         if (known := self._peers.get(peer)) is not None:
             return known
-        mappings = self._tables.mappings_of(peer)
-        found: PeerRecords = [self.write(one) for one in mappings if is_host(one.prefix)], []
-        if len(found[0]) < len(mappings):  # hosts alone, as most peers have, always fit
-            found = self._in_pieces(mappings)
-        elif len(mappings) == 1:  # in a large network, keeping these costs more than it saves
-            return found
+        pieces, left_out = self._pieces(self._tables.mappings_of(peer))
+        records = [self.write(piece, position) for position, piece in enumerate(pieces)]
+        found = PeerRecords(records, left_out)
+        if len(pieces) == 1 and is_host(pieces[0].prefix):
+            return found  # in a large network, keeping these costs more than it saves
         if len(self._peers) >= MAX_KEPT:
             self._peers.popitem(last=False)
         self._peers[peer] = found
         return found
 
-    def _in_pieces(self, mappings: Collection[Mapping]) -> PeerRecords:
-        records, left_out = list[bytes](), list[Place]()
-        most = min(MAX_RECORDS, MAX_LOCATORS // max([1, *(len(one.locators) for one in mappings)]))
+    def _pieces(self, mappings: Collection[Mapping]) -> tuple[list[Mapping], list[Place]]:
+        """Cut other peers' prefixes out of mappings; also return those that did not fit whole."""
+        pieces = [mapping for mapping in mappings if is_host(mapping.prefix)]
+        left_out = []
         for mapping in mappings:
+            if is_host(mapping.prefix):
+                continue
             space = self._tables.space(mapping.instance, len(mapping.prefix) - 1)
-            pieces, are_all = space.pieces(mapping, min(MAX_PIECES, most - len(records)))
-            records += [self.write(replace(mapping, prefix=one)) for one in pieces]
+            prefixes, are_all = space.pieces(mapping, min(MAX_PIECES, MAX_RECORDS - len(pieces)))
+            pieces += [replace(mapping, prefix=prefix) for prefix in prefixes]
             if not are_all:
                 left_out.append(mapping.key)
-        return records, left_out
+        return pieces, left_out
 
-    def write(self, mapping: Mapping) -> bytes:
-        """Write a mapping for agents; with the relay's address where a NAT may be in the way."""
+    def for_lookup(self, mapping: Mapping, place: Place) -> list[bytes]:
+        """Return the records of a mapping's peer, one of which holds the host at ``place``."""
+        records, left_out = self.of_peer(mapping.peer)
+        if not left_out:
+            return records
+        if mapping.key in left_out:
+            part = self.part(mapping, place)
+            if not any(self.write(part, position) in records for position in (0, FULL_RECORDS)):
+                records = [*records, self.write(part, len(records))]
+        return as_partial(records)
+
+    def write(self, mapping: Mapping, position: int = 0) -> bytes:
+        """Write a mapping for agents, as the record at ``position`` among those of its peer.
+
+        The relay's address is added where a NAT may be in the way.
+        """
+        peer = self._tables.peers[mapping.peer]
         if self._relay and mapping.data_key:
-            control = self._tables.peers[mapping.peer].control_address
-            mapping = relayed(mapping, control, self._relay)
-        return record_bytes(mapping)
+            mapping = relayed(mapping, peer.control_address, self._relay)
+        if position >= FULL_RECORDS:
+            mapping = replace(mapping, locators=mapping.locators[:1])
+        return record_bytes(mapping, peer_id=peer.id)
+
+    def withdrawal(self, last: Mapping) -> bytes:
+        """Write the record for a peer that has no mapping left: its last one, with TTL 0."""
+        peer = self._tables.peers[last.peer]
+        return record_bytes(replace(last, locators=(), ttl_minutes=0), peer_id=peer.id)
 
     def part(self, mapping: Mapping, place: Place) -> Mapping:
         """Return the largest part of a mapping around a host that holds no other peer's."""
@@ -115,11 +144,12 @@ class Answers:
         address, tables = asked[1:], self._tables
         overlay = tables.overlay(instance)
         inside = [wide[0] for wide in overlay if covers(wide, asked)]
-        prefix = tables.space(instance, len(address)).free(address, max(inside, default=0))
-        if not inside:
-            fences = (*overlay, tables.cluster.control_prefix)
-            length = max(_apart(fence, address) for fence in fences)
-            prefix = max(prefix, around(address, length))
+        fences = [] if inside else [*overlay, tables.cluster.control_prefix]
+        (_, enrolled), owner = tables.owner(place)
+        if owner:
+            fences += [enrolled, *(mapping.prefix for mapping in tables.mappings_of(owner))]
+        length = max([*inside, *(_apart(fence, address) for fence in fences)])
+        prefix = tables.space(instance, len(address)).free(address, length)
         # Without an overlay nothing is outside.
         return negative(instance, prefix, may_come=bool(inside or not overlay))
 
@@ -139,21 +169,20 @@ def _apart(fence: bytes, address: bytes) -> int:
     return min(fence[0], 8 * len(address) + 1 - differing.bit_length())
 
 
-def record_bytes(mapping: Mapping, *, early: bool = True) -> bytes:
-    """Write a mapping; ``early``: see ``Record``."""
+def record_bytes(mapping: Mapping, *, early: bool = True, peer_id: int = 0) -> bytes:
+    """Write a mapping; ``early`` and ``peer_id``: see ``Record``."""
     prefix, locators = mapping.prefix, mapping.locators
     eid = _AFI[len(prefix) - 1] + prefix[1:]
     if mapping.instance:
         eid = mapping.instance.to_bytes(4) + eid
         eid = _lcaf(TYPE_INSTANCE_ID, len(eid)) + eid
     flags = 0 if early else NOT_EARLY
-    data = _head(
-        mapping.ttl_minutes, len(locators), prefix[0], AUTHORITATIVE, flags, mapping.version
-    )
+    count = len(locators) + bool(peer_id)
+    data = _head(mapping.ttl_minutes, count, prefix[0], AUTHORITATIVE, flags, mapping.version)
     data += eid
     for at in locators:
         data += _keyed(at, mapping.data_key) if mapping.data_key else _plain(at)
-    return data
+    return data + encode_extension(peer_id) if peer_id else data
 
 
 def _plain(at: rows.Locator) -> bytes:
@@ -188,19 +217,16 @@ def join(records: Iterable[bytes], *, authoritative: bool) -> bytes:
     return b"".join(records)
 
 
+def as_partial(records: list[bytes]) -> list[bytes]:
+    """Return the records of a peer with the P bit: pieces that an agent got earlier stay valid."""
+    first = bytearray(records[0])
+    first[_P_BYTE] |= PARTIAL
+    return [bytes(first), *records[1:]]
+
+
 def plain(mapping: Mapping) -> Mapping:
-    """Return what a plain LISP client can bear of a mapping."""
-    return replace(mapping, data_key=b"", ttl_minutes=min(mapping.ttl_minutes, PLAIN_TTL_MINUTES))
-
-
-def withdrawal(mapping: Mapping) -> bytes:
-    """Write the withdrawal of what was a mapping: TTL 0.
-
-    Its key is not revoked: it may come back. An agent that holds only parts of it goes by the key.
-    """
-    nowhere = rows.Locator(bytes(len(mapping.prefix) - 1), DEFAULT_PORT, 255, 0)
-    locators = (mapping.locators or (nowhere,))[:1] if mapping.data_key else ()
-    return record_bytes(replace(mapping, locators=locators, ttl_minutes=0))
+    """Return a mapping without its key, which a plain LISP client cannot read."""
+    return replace(mapping, data_key=b"")
 
 
 def relayed(mapping: Mapping, control: bytes, server: PublicKey) -> Mapping:
@@ -236,17 +262,9 @@ def negative(instance: int, prefix: bytes, *, may_come: bool) -> bytes:
 
 
 @lru_cache(maxsize=1024)
-def revocation(row: Revocation) -> tuple[bytes, ...]:
-    """Write what makes agents drop a revoked peer, and never take its key again.
-
-    Nothing where it never registered a key: then no agent knows it.
-    """
-    prefixes = row.prefixes[:MAX_REVOKED] if row.data_key else ()
-    return tuple(_revoked(row, prefix) for prefix in prefixes)
-
-
-def _revoked(row: Revocation, prefix: bytes) -> bytes:
-    nowhere = ipaddress.ip_address(bytes(len(prefix) - 1))
-    locator = Locator(nowhere, key=row.data_key, key_revoked=True, priority=255, weight=0)
+def revocation(row: Revocation) -> bytes:
+    """Write the record that makes agents drop a revoked peer, and never accept it again."""
+    prefix = row.prefixes[0] if row.prefixes else host(bytes(4))  # a record needs an EID
     eid = Eid(prefix_from_bytes(prefix), row.instance)
-    return encode_record(Record(eid, (locator,), 0, authoritative=True))
+    action = Action.AUTHENTICATION_FAILURE
+    return encode_record(Record(eid, (), 0, action, authoritative=True, peer_id=row.peer_id))

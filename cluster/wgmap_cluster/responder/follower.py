@@ -7,6 +7,7 @@ from itertools import islice
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.tables import Tables
+from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Gone, Mapping, Peer, Place, Revocation, Row, Server
 from wgmap_cluster.stream.messages import Frame
 
@@ -19,9 +20,8 @@ class Effects:
     """What a batch of changes means for the agents that know the former state."""
 
     touched: dict[int, None] = field(default_factory=dict)  # subjects that changed
-    around: dict[int, None] = field(default_factory=dict)  # peers whose room changed
-    withdrawn: list[Mapping] = field(default_factory=list)  # that are gone, or have a new key
-    appeared: list[tuple[Mapping, int]] = field(default_factory=list)  # with the peer around it
+    withdrawn: list[Mapping] = field(default_factory=list)  # that their peer has no more
+    appeared: list[Mapping] = field(default_factory=list)
     revoked: dict[int, Revocation] = field(default_factory=dict)  # by number
     gone: dict[int, None] = field(default_factory=dict)  # agents no longer enrolled
 
@@ -36,23 +36,37 @@ def observe(tables: Tables, row: Row, effects: Effects) -> None:
             effects.touched[SERVER_SET] = None
         case Revocation(number) as revocation if number not in tables.revocations:
             effects.revoked[number] = revocation
-        case Peer(number, revoked=revoked) if old or revoked:
-            effects.gone[number] = None
+        case Peer() as peer:
+            _peer(tables, peer.number, None if old else peer, effects)
+        case _:
+            pass
 
 
 def _mapping(tables: Tables, place: Place, new: Mapping | None, effects: Effects) -> None:
     old = tables.mappings.get(place)
     if old == new:
         return
-    effects.touched |= {one.peer: None for one in (old, new) if one is not None}
-    if old is not None and (new is None or (new.peer, new.data_key) != (old.peer, old.data_key)):
-        effects.withdrawn.append(old)
+    effects.touched |= {mapping.peer: None for mapping in (old, new) if mapping is not None}
     if old is not None and new is not None and old.peer == new.peer:
         return
-    around = [wide.peer for wide in tables.around(place)]
-    effects.around |= dict.fromkeys(around)
+    if old is not None:
+        effects.withdrawn.append(old)
     if new is not None:
-        effects.appeared.append((new, around[0] if around else new.peer))
+        effects.appeared.append(new)
+
+
+def _peer(tables: Tables, number: int, new: Peer | None, effects: Effects) -> None:
+    if new is None or new.revoked:
+        effects.gone[number] = None
+    # Enrolled prefixes are cut out of the mappings around them.
+    for place in _enrolled(tables.peers.get(number)) ^ _enrolled(new):
+        effects.touched |= {mapping.peer: None for mapping in tables.around(place)}
+
+
+def _enrolled(peer: Peer | None) -> set[Place]:
+    if peer is None or peer.revoked:
+        return set()
+    return {(peer.instance, prefix) for prefix in peer.prefixes}
 
 
 def compare(former: Tables, present: Tables, subjects: list[int]) -> Effects:
@@ -64,7 +78,8 @@ def compare(former: Tables, present: Tables, subjects: list[int]) -> Effects:
                 effects.touched[subject] = None
             continue
         before, after = former.held.get(subject, {}), present.held.get(subject, {})
-        if before != after:
+        may_have_other_holes = not all(is_host(prefix) for _, prefix in after)
+        if before != after or may_have_other_holes:
             effects.touched[subject] = None
         effects.withdrawn += [before[place] for place in before.keys() - after.keys()]
     if former.index:  # an empty table had no peers: what was revoked long ago is not new
@@ -124,7 +139,7 @@ class Follower:
                 observe(tables, row, effects)
             tables.put(row)
         tables.index = frame.index
-        for peer in (*effects.touched, *effects.around):
+        for peer in effects.touched:
             self.answers.forget(peer)
         if frame.ends:
             self.tables, self._next, self.has_tables = tables, None, True

@@ -235,11 +235,8 @@ class Lookups:
                 continue
             owner = mapping.peer
             if takes_keys:
-                records, left_out = answers.of_peer(owner)
-                if left_out and mapping.key in left_out:
-                    part = answers.write(answers.part(mapping, place))
-                    parts += [] if part in records else [[part]]
-                if owner not in owners:
+                records = answers.for_lookup(mapping, place)
+                if records not in parts:
                     parts.append(records)
             else:
                 parts.append([record_bytes(plain(answers.part(mapping, place)))])

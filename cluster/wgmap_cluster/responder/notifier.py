@@ -1,12 +1,16 @@
 """Decides which agents are notified of which peers.
 
-Three things are due for an agent: a peer that looked it up, a change of a peer that it looked up,
-and each revocation. The first is sent in the same turn as the answer to the lookup. The others go
-to one agent after another, some in each turn: no lookup waits until thousands are notified.
+Four things are due for an agent: a peer that looked it up, a change of a peer that it looked up,
+each revocation, and the start of this responder. The first is sent in the same turn as the answer
+to the lookup. The others go to one agent after another, some in each turn: no lookup waits until
+thousands are notified.
+
+A revocation goes to the subscribers of its peer before anything else, because they may have a
+tunnel to it. A round to all other agents of the instance follows; one round runs at a time.
 """
 
 import random
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice
@@ -14,6 +18,7 @@ from itertools import chain, islice
 from wgmap.addresses import host_prefix, prefix_from_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
+from wgmap.lisp.sync_token import NOTHING_HELD
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
@@ -27,7 +32,9 @@ from wgmap_cluster.stream.messages import Contact, Known, PeerQuery
 
 BUDGET = 256  # agents that are notified of changes in one turn
 PAUSE_S = 0.01  # before the next turn
-MAX_LOST = 64  # withdrawn prefixes of a peer in a notification; more are left to the TTL
+# Agents that are told of this responder's start in one turn. Each of them repeats its lookups, so
+# it is 2,000 a second, and 100,000 agents take 50 s.
+ANNOUNCEMENTS = 20
 MAX_SOLICITS = 8  # mappings of one subject that a plain client is asked to look up
 MAX_CONTACTS = 500  # in one answer to an operator
 
@@ -36,11 +43,18 @@ MAX_CONTACTS = 500  # in one answer to an operator
 class Change:
     """What agents are notified of in a subject's turn, however often it changes until then."""
 
-    lost: dict[Place, Mapping] = field(default_factory=dict)
-    around: set[int] = field(default_factory=set)  # peers whose subscribers are notified as well
-    revoked: list[Revocation] = field(default_factory=list)  # of REVOCATIONS
-    known: int = 0  # the last revocation before these
+    withdrawn: deque[Mapping] = field(default_factory=lambda: deque(maxlen=MAX_SOLICITS))
     at: float = 0.0  # not before
+
+
+@dataclass(slots=True)
+class Round:
+    """Revocations that all agents of some instances have yet to be notified of."""
+
+    known: int  # the last revocation before these
+    instances: set[int] = field(default_factory=set)
+    notified: Collection[int] = ()  # the agents that got the newest one as its subscribers
+    agents: Iterator[int] | None = None  # that are left; None: the round has not begun
 
 
 class Notifier:
@@ -63,6 +77,11 @@ class Notifier:
         self._changes: dict[int, Change] = {}  # by subject, until its turn comes
         # Those whose turn has come, with the agents that are left.
         self._current: OrderedDict[int, tuple[Change, Iterator[int]]] = OrderedDict()
+        # Subscribers of revoked peers, each with the last revocation before those that it is sent.
+        self._revoked_subscribers = deque[tuple[int, int]]()
+        self._rounds = deque[Round]()  # the running one, and at most one that waits
+        self._unannounced = deque[int]()  # agents that may not know that this responder is new
+        self._announce_at = 0.0
 
     @property
     def _tables(self) -> Tables:
@@ -115,21 +134,36 @@ class Notifier:
         """Notify the agents that a batch of changes concerns."""
         for peer in effects.gone:
             self.outboxes.forget(peer)
-        revoked = [row for row in effects.revoked.values() if row.data_key]
-        if revoked:
-            self._changes.setdefault(REVOCATIONS, Change()).revoked += revoked
-        for subject in effects.touched.keys() - {row.peer for row in revoked}:
+        if effects.revoked:
+            self._revoked(list(effects.revoked.values()), now)
+        for subject in effects.touched:
             self._changes.setdefault(subject, Change())
         for mapping in effects.withdrawn:
-            if mapping.peer in self._changes:
-                self._changes[mapping.peer].lost[mapping.key] = mapping
-        for mapping, around in effects.appeared:
+            self._changes[mapping.peer].withdrawn.append(mapping)
+        for mapping in effects.appeared:
             until = now + 60 * mapping.ttl_minutes
             for agent in self._missed_in(mapping.key, now) - {mapping.peer}:
                 self._subscriptions.add(mapping.peer, agent, now, until)
-            if mapping.peer in self._changes:
-                self._changes[mapping.peer].around.add(around)
         return self._spread(now, BUDGET)
+
+    def _revoked(self, rows: list[Revocation], now: float) -> None:
+        """Queue revocations for the subscribers of their peers, and for the next round."""
+        numbers = reversed(self._tables.revocations)
+        known = next((number for number in numbers if number < rows[0].number), 0)
+        subscribers = {agent for row in rows for agent in self._subscriptions.of(row.peer, now)}
+        self._revoked_subscribers.extend((agent, known) for agent in subscribers)
+        if not self._rounds or self._rounds[-1].agents is not None:
+            self._rounds.append(Round(known))
+        waiting = self._rounds[-1]
+        waiting.instances.update(row.instance for row in rows)
+        waiting.notified = subscribers
+
+    def announce(self) -> None:
+        """Begin to tell all registered agents that this responder has none of their subscriptions.
+
+        Otherwise an idle agent would find out with its next registration, up to five minutes later.
+        """
+        self._unannounced = deque(self._tables.held)
 
     def _missed_in(self, place: Place, now: float) -> set[int]:
         """Return the agents that looked up a host in a prefix when it had no mapping."""
@@ -141,47 +175,54 @@ class Notifier:
         return {agent for one in missed for agent in self._missed.of(one, now)}
 
     def _spread(self, now: float, budget: int) -> list[Action]:
-        """Notify so many agents of changes; of revocations first, for an operator waits."""
+        """Notify so many agents: of revocations first, and then of changes."""
         for subject in [one for one, change in self._changes.items() if change.at <= now]:
             if subject not in self._current:
                 self._begin(subject, self._changes.pop(subject), now)
         actions: list[Action] = []
-        while self._current and budget > 0:
-            budget -= 1
-            subject = REVOCATIONS if REVOCATIONS in self._current else next(iter(self._current))
-            change, agents = self._current[subject]
-            agent = next(agents, None)
-            if agent is None:
-                del self._current[subject]
+        for _ in range(budget):
+            if self._revoked_subscribers:
+                actions += self._send_token(*self._revoked_subscribers.popleft(), now)
+            elif self._rounds:
+                actions += self._continue_round(self._rounds[0], now)
+            elif self._current:
+                actions += self._continue_change(now)
             else:
-                actions += self._notify(agent, subject, change, now)
-                self._current.move_to_end(subject)
+                break
         return actions
+
+    def _continue_round(self, current: Round, now: float) -> list[Action]:
+        """Notify the next agent of the running round, if the round concerns it."""
+        if current.agents is None:
+            current.agents = iter(list(self._tables.held))
+        agent = next(current.agents, None)
+        if agent is None:
+            self._rounds.popleft()
+            return []
+        peer = self._tables.peers.get(agent)
+        if peer is None or peer.instance not in current.instances or agent in current.notified:
+            return []
+        return self._send_token(agent, current.known, now)
+
+    def _continue_change(self, now: float) -> list[Action]:
+        """Notify the next subscriber of the subject whose turn it is."""
+        subject, (change, agents) = next(iter(self._current.items()))
+        agent = next(agents, None)
+        if agent is None:
+            del self._current[subject]
+            return []
+        self._current.move_to_end(subject)
+        return self._notify(agent, subject, change, now)
 
     def _begin(self, subject: int, change: Change, now: float) -> None:
         """Begin to notify the subscribers of a subject; later if it changes too often."""
-        around = [row.peer for row in change.revoked] or change.around
-        found = (self._subscriptions.of(one, now) for one in (subject, *around))
-        subscribers = dict.fromkeys(chain.from_iterable(found))
-        if change.revoked:
-            numbers = reversed(self._tables.revocations)
-            change.known = next((one for one in numbers if one < change.revoked[0].number), 0)
-            self._current[subject] = change, self._all_agents(change.revoked, subscribers)
-        elif subscribers and self._changes_of_each.allows(subject, now):
+        subscribers = self._subscriptions.of(subject, now)
+        if subscribers and self._changes_of_each.allows(subject, now):
             self._current[subject] = change, iter(subscribers)
         elif subscribers:
             self._counters["notification.coalesced"] += 1
             change.at = now + self._changes_of_each.every
             self._changes[subject] = change
-
-    def _all_agents(self, revoked: list[Revocation], first: Collection[int]) -> Iterator[int]:
-        """Yield the agents in the instances of revoked peers, some of them first."""
-        instances = {row.instance for row in revoked}
-        yield from first
-        for agent in list(self._tables.held):
-            peer = self._tables.peers.get(agent)
-            if peer is not None and peer.instance in instances and agent not in first:
-                yield agent
 
     def _notify(self, agent: int, subject: int, change: Change, now: float) -> list[Action]:
         peer = self._tables.peers.get(agent)
@@ -189,12 +230,25 @@ class Notifier:
             return []
         if not self._tables.takes_keys(peer):
             # A mapping that is gone is asked for in vain, and so dropped.
-            changed = {**change.lost, **self._tables.held.get(subject, {})}
-            return self._solicit(peer, changed.values())
+            changed = chain(change.withdrawn, self._tables.mappings_of(subject))
+            return self._solicit(peer, changed)
+        if subject in self._tables.peers and self._tables.peers[subject].revoked:
+            return []  # the revocation says it all
         self._subscribe(subject, agent, now)
         due = self.outboxes.due(agent, subject)
-        due.known = min(due.known, change.known)
-        due.lost = dict([*(due.lost or {}).items(), *change.lost.items()][-MAX_LOST:])
+        due.is_change = True
+        if change.withdrawn:
+            due.withdrawn = change.withdrawn[-1]
+        return self.outboxes.send(due, now)
+
+    def _send_token(self, agent: int, known: int, now: float) -> list[Action]:
+        """Send an agent our sync token, with the revocations after number ``known``."""
+        peer = self._tables.peers.get(agent)
+        if peer is None or peer.revoked or not self._tables.takes_keys(peer):
+            return []
+        due = self.outboxes.due(agent, REVOCATIONS)
+        due.is_change = True
+        due.known = min(due.known, known)
         return self.outboxes.send(due, now)
 
     def _subscribe(self, subject: int, agent: int, now: float) -> None:
@@ -223,11 +277,16 @@ class Notifier:
         actions = self.outboxes.tick(now)
         self._subscriptions.sweep(now, 64)
         self._missed.sweep(now, 64)
+        if self._unannounced and now >= self._announce_at:
+            self._announce_at = now + PAUSE_S
+            for _ in range(min(ANNOUNCEMENTS, len(self._unannounced))):
+                actions += self._send_token(self._unannounced.popleft(), NOTHING_HELD, now)
         return actions + self._spread(now, max(BUDGET - len(actions), BUDGET // 4))
 
     def next_due(self, now: float) -> float:
         """Return when tick() has something to do."""
-        times = [now + PAUSE_S] if self._current else [one.at for one in self._changes.values()]
+        is_busy = self._revoked_subscribers or self._rounds or self._current or self._unannounced
+        times = [now + PAUSE_S] if is_busy else [one.at for one in self._changes.values()]
         return min([self.outboxes.next_due(), *times])
 
     # --------------------------------------------------------------------------- operators

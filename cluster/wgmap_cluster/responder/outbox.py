@@ -23,10 +23,10 @@ from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
 from wgmap.metrics.histogram import Histogram
 from wgmap_cluster.responder.actions import Action, Send
-from wgmap_cluster.responder.answers import join, record_bytes, revocation, withdrawal
+from wgmap_cluster.responder.answers import as_partial, join, record_bytes, revocation
 from wgmap_cluster.responder.follower import SERVER_SET, Follower
 from wgmap_cluster.responder.tables import address_of
-from wgmap_cluster.state.rows import Mapping, Peer, Place
+from wgmap_cluster.state.rows import Mapping, Peer
 from wgmap_cluster.stream.messages import Source
 
 REVOCATIONS = -1  # the subject that is no peer
@@ -73,7 +73,8 @@ class Due:
     subject: int
     nonce: int
     asked: float | None = None  # since when the initiator of a lookup waits; None: there is none
-    lost: dict[Place, Mapping] | None = None  # mappings withdrawn; None: only a lookup is new
+    is_change: bool = False  # False: only a lookup is new
+    withdrawn: Mapping | None = None  # the last one that the subject lost
     known: int = NOTHING_HELD  # the last revocation that the agent knows
     sent: int = 0  # hash of what the acknowledgement of the last attempt repeats
     left: int = 0  # attempts
@@ -134,12 +135,15 @@ class Writer:
     def _records(self, due: Due, instance: int) -> list[bytes]:
         if due.subject == SERVER_SET:
             return list(map(record_bytes, self._follower.answers.servers(instance)))
-        own = self._follower.tables.held.get(due.subject, {})
-        records, left_out = self._follower.answers.of_peer(due.subject)
-        # Parts that are not named may be known with a former key.
-        named = own.keys() - left_out
-        withdrawn = [withdrawal(one) for at, one in (due.lost or {}).items() if at not in named]
-        return withdrawn + records
+        answers = self._follower.answers
+        tables = self._follower.tables
+        records, left_out = answers.of_peer(due.subject)
+        if not records:
+            # It may still have mappings, of which others' prefixes leave nothing.
+            last = next(iter(tables.mappings_of(due.subject)), due.withdrawn)
+            return [answers.withdrawal(last)] if last and last.peer in tables.peers else []
+        # After a change, the pieces that an agent got earlier may be wrong.
+        return as_partial(records) if left_out and not due.is_change else records
 
     def _revocations(self, known: int, instance: int) -> tuple[int, bytes]:
         """Return how many records the first revocations after a number have, and these with a mark.
@@ -160,10 +164,10 @@ class Writer:
     def _revoked_since(self, known: int, instance: int) -> tuple[int, bytes]:
         number, records = known, list[bytes]()
         for row in self._follower.tables.revoked_since(known, MAX_SCANNED):
-            new = revocation(row) if row.instance == instance else ()
-            if len(records) + len(new) > MAX_RECORDS:
-                break
-            records += new
+            if row.instance == instance:
+                if len(records) == MAX_RECORDS:
+                    break
+                records.append(revocation(row))
             number = row.number
         return len(records), b"".join((*records, self._token(number, known)))
 
@@ -230,7 +234,8 @@ class Outboxes:
         if box.waiting:
             box.waiting.pop(due.subject, None)
             box.sent[due.subject] = due
-        if due.asked is None and not due.left and len(box.sent) > MAX_SENT:
+        may_wait = due.asked is None and due.subject != REVOCATIONS
+        if may_wait and not due.left and len(box.sent) > MAX_SENT:
             box.waiting[due.subject] = box.sent.pop(due.subject)
             return []
         due.left, due.wait = CHANGE_ATTEMPTS, FIRST_REPEAT_S
@@ -266,7 +271,8 @@ class Outboxes:
         known = self._writer.known(agent, token, now)
         if known is not None and not self.is_sent(agent.number, REVOCATIONS):
             due = self.due(agent.number, REVOCATIONS)
-            due.known, due.lost = known, {}
+            due.known = known
+            due.is_change = True
             actions += self.send(due, now)
         return actions
 
@@ -353,7 +359,7 @@ class Outboxes:
         if len(self._timed_out) > MAX_TIMED_OUT:
             del self._timed_out[next(iter(self._timed_out))]
         box = self._boxes[due.agent]
-        if due.lost is None or due.is_there:
+        if not due.is_change or due.is_there:
             self._remove(due)  # the initiator asks again, or the agent rejects it
         else:
             box.is_unreachable = True

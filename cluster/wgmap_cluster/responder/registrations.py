@@ -24,7 +24,7 @@ from msgspec import Struct, structs
 from wgmap.addresses import PRIVATE, IPAddress, prefix_from_bytes, prefix_to_bytes
 from wgmap.lisp.auth import sign_like, verify
 from wgmap.lisp.codec import decode, map_notify_header
-from wgmap.lisp.messages import AuthAlgorithm, Eid, Locator, MapRegister, Record
+from wgmap.lisp.messages import MAX_TTL_MINUTES, AuthAlgorithm, Eid, Locator, MapRegister, Record
 from wgmap.lisp.records import encode_record
 from wgmap.lisp.sync_token import CLONED, SyncToken
 from wgmap.metrics.histogram import Histogram
@@ -47,7 +47,6 @@ MAX_KNOWN = 1 << 17  # peers; the oldest makes room. Some 600 bytes each
 MAX_IN_FLIGHT = 4096  # peers whose register is being committed; more: dropped and counted
 TIMEOUT_S = 2.0  # for the end of a proposal: the replica gives up before
 SEEN_EVERY_S = 5.0
-MAX_TTL_MINUTES = 60 * 24 * 31
 WITHDRAWS = 0
 _PRIVATE = tuple(map(prefix_to_bytes, PRIVATE))
 _REFUSALS = {  # what is counted

@@ -88,6 +88,7 @@ class Responder:
                 self._udp.start()
             if not self._is_ready and self._service.follower.is_authoritative(now()):
                 self._is_ready = True
+                self._service.announce()
                 life.tell(life.READY)
 
     async def _tick(self) -> NoReturn:

@@ -156,6 +156,10 @@ class Service:
         tables = self.follower.tables
         return [Attach(tables.index, tables.cluster.id)]
 
+    def announce(self) -> None:
+        """Begin to tell all agents of this responder. Call it once, when it is authoritative."""
+        self._notifier.announce()
+
     def detached(self) -> None:
         """Continue with what we have: the replica is gone."""
         self.follower.detached()

@@ -18,37 +18,39 @@ _FAMILY = {4: AF_INET, 16: AF_INET6}
 
 
 class Space:
-    """The mapped prefixes of one instance and address family: longest match, and the room between.
+    """The prefixes of one instance and address family: longest match, and the room between them.
 
     Nearly all mappings are of hosts, which the tables find by an exact match: only wider prefixes
-    are in the trie. A sorted key is an address and then a length: a prefix comes before all inside.
+    are in the trie. The room depends on enrolled prefixes alone, so no registration changes the
+    records of another peer. A sorted key is an address and then a length: a prefix comes before
+    all that are inside it.
     """
 
-    __slots__ = ("_bits", "_instance", "_mappings", "_order", "_wide")
+    __slots__ = ("_bits", "_order", "_owners", "_wide")
 
-    def __init__(self, instance: int, size: int, mappings: dict[Place, Mapping]) -> None:
-        """Begin empty; ``size`` of an address in bytes, ``mappings``: the table that has them."""
-        self._instance, self._mappings = instance, mappings
+    def __init__(self, size: int, owners: dict[bytes, int]) -> None:
+        """``size``: of an address in bytes. ``owners``: the peer of each enrolled prefix."""
+        self._owners = owners
         self._bits = 8 * size
         self._order = SortedList()
         self._wide = pytricia.PyTricia(self._bits, _FAMILY[size], True)
 
     def __len__(self) -> int:
-        return len(self._order)
+        return len(self._order) + len(self._wide)
 
-    def put(self, mapping: Mapping, *, is_new: bool) -> None:
-        """Take a mapping in, or the next one of its prefix."""
-        prefix = mapping.prefix
-        if is_new:
+    def index_enrolled(self, prefix: bytes) -> None:
+        """Update the order after a prefix was added to ``owners`` or removed from there."""
+        self._order.discard(_key(prefix))
+        if prefix in self._owners:
             self._order.add(_key(prefix))
-        if not is_host(prefix):
-            self._wide.insert(prefix[1:], prefix[0], mapping)
+
+    def put(self, mapping: Mapping) -> None:
+        """Add or replace a mapping that is wider than a host."""
+        self._wide.insert(mapping.prefix[1:], mapping.prefix[0], mapping)
 
     def remove(self, prefix: bytes) -> None:
-        """Take out the mapping of a prefix."""
-        self._order.remove(_key(prefix))
-        if not is_host(prefix):
-            self._wide.delete((prefix[1:], prefix[0]))
+        """Remove a mapping that is wider than a host."""
+        self._wide.delete((prefix[1:], prefix[0]))
 
     def match(self, address: bytes) -> Mapping | None:
         """Return the mapping with the longest prefix that holds an address, but for a host's."""
@@ -56,9 +58,9 @@ class Space:
         return found
 
     def free(self, address: bytes, length: int, peer: int = 0) -> bytes:
-        """Return the largest prefix around an address without a mapping of any other peer.
+        """Return the largest prefix around an address that holds no other peer's enrolled prefix.
 
-        It has ``length`` at least. No mapping that holds the address may be longer than that.
+        It has ``length`` at least. No prefix of another peer that holds the address may be longer.
         """
         value, whole = int.from_bytes(address), around(address, length)
         before = self._order.irange(_key(whole), address, (False, False), reverse=True)
@@ -91,7 +93,7 @@ class Space:
         """Yield the prefixes of other peers; the one after MAX_SCAN counts as such."""
         for count, key in enumerate(keys):
             prefix = key[-1:] + key[:-1]
-            if count == MAX_SCAN or self._mappings[self._instance, prefix].peer != peer:
+            if count == MAX_SCAN or self._owners[prefix] != peer:
                 yield prefix
 
     def _end(self, prefix: bytes) -> bytes:
@@ -117,7 +119,11 @@ class Tables(State):
 
     def _index_peer(self, peer: Peer | None, by: int) -> None:
         super()._index_peer(peer, by)
-        if peer is None or (name := peer.name.lower()) == peer.name:
+        if peer is None:
+            return
+        for prefix in peer.prefixes:
+            self.space(peer.instance, len(prefix) - 1).index_enrolled(prefix)
+        if (name := peer.name.lower()) == peer.name:
             return
         numbers = tuple(one for one in self._lowered.pop(name, ()) if one != peer.number)
         if numbers := (*numbers, *([peer.number] if by > 0 else ())):
@@ -125,16 +131,19 @@ class Tables(State):
 
     def _index_mapping(self, place: Place, old: Mapping | None, new: Mapping | None) -> None:
         super()._index_mapping(place, old, new)
+        if is_host(place[1]):
+            return
         if new is not None:
-            self.space(new.instance, len(new.prefix) - 1).put(new, is_new=old is None)
+            self.space(new.instance, len(new.prefix) - 1).put(new)
         elif old is not None:
             self.space(old.instance, len(old.prefix) - 1).remove(old.prefix)
 
     def space(self, instance: int, size: int) -> Space:
-        """Return the mapped prefixes of an instance with addresses of so many bytes."""
+        """Return the prefixes of an instance with addresses of so many bytes."""
         space = self._spaces.get((instance, size))
         if space is None:
-            space = self._spaces[instance, size] = Space(instance, size, self.mappings)
+            owners = self._owners.setdefault(instance, {})
+            space = self._spaces[instance, size] = Space(size, owners)
         return space
 
     def peer_at(self, address: str) -> Peer | None:
@@ -172,11 +181,11 @@ class Tables(State):
     def find(self, place: Place) -> Mapping | None:
         """Return the mapping that serves a host."""
         found = self.mappings.get(place)
-        if found is None:
-            instance, prefix = place
-            space = self._spaces.get((instance, len(prefix) - 1))
-            found = space.match(prefix[1:]) if space else None
-        return found
+        if found is not None:
+            return found
+        instance, prefix = place
+        found = self.space(instance, len(prefix) - 1).match(prefix[1:])
+        return found if found and self.serves(found, place) else None
 
     def around(self, place: Place) -> list[Mapping]:
         """Return the mappings around a prefix, the narrowest first."""

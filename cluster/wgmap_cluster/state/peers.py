@@ -64,15 +64,26 @@ def _new(state: State, asked: commands.NewPeer, number: int) -> Peer:
         asked.lisp_key,
         asked.lisp_auth,
         asked.limit,
+        id=peer_id(state.cluster.id, number),
     )
     present = state.peer(asked.name)
     if present is None:
         check(state, peer)
         return peer
-    if replace(peer, number=present.number, revision=present.revision) == present:
+    if replace(peer, number=present.number, revision=present.revision, id=present.id) == present:
         return present
     why = "a revoked peer" if present.revoked else "a peer with other values"
     raise RefusedError(Reason.NAME_TAKEN, f"{asked.name}: by {why}")
+
+
+def peer_id(cluster_id: bytes, number: int) -> int:
+    """Return the 63-bit ID for the peer that a cluster enrols under a number.
+
+    Agents remember revoked IDs. Numbers would not do: a cluster that is founded anew, or restored
+    from a backup, gives them out again.
+    """
+    digest = sha256(cluster_id + number.to_bytes(8)).digest()
+    return int.from_bytes(digest[:8]) >> 1
 
 
 def check_apart(peer: Peer, seen: set[object]) -> None:
@@ -169,7 +180,7 @@ def revoke(state: State, command: commands.Revoke) -> Applied:
     rows = (
         *withdraw(state, state.held.get(peer.number, {}).values()),
         replace(peer, revoked=True, revision=peer.revision + 1),
-        Revocation(number, peer.number, peer.instance, peer.prefixes, key),
+        Revocation(number, peer.number, peer.instance, peer.prefixes, key, peer.id),
         *((gone(last),) if last else ()),
         *record(state, command.origin, entry, cluster=cluster),
     )

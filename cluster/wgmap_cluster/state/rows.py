@@ -84,6 +84,7 @@ class Peer(Base, frozen=True, tag=2):
     limit: Octet = 0  # most prefixes and mappings at one time; 0: the default
     revoked: bool = False
     revision: Long = 1  # rises with every change by an operator
+    id: Long = 0  # by which agents know it: unlike its number, unique among all clusters
 
 
 class Registration(Base, frozen=True, tag=3):
@@ -94,7 +95,7 @@ class Registration(Base, frozen=True, tag=3):
     digest: bytes  # of what was registered: equal means "the same again"
     seen: float  # replicated clock
     ttl_minutes: Word  # shortest of its mappings; 0: none is left (withdrawn or expired)
-    data_key: Key = b""  # kept for a revocation after the mappings are gone
+    data_key: Key = b""  # stays reserved for the peer after its mappings are gone
 
     key = property(attrgetter("peer"))
 
@@ -153,7 +154,8 @@ class Revocation(Base, frozen=True, tag=7):
     peer: Long
     instance: Word
     prefixes: Prefixes  # enrolled ones, under which its mappings lay
-    data_key: Key  # the last one; b"" where the peer never had any
+    data_key: Key  # the last one, for operators; b"" where the peer never had any
+    peer_id: Long = 0  # agents go by this alone, because the peer had no say in it
 
 
 class Instance(Base, frozen=True, tag=8):

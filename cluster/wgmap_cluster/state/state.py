@@ -5,7 +5,7 @@ Everything is changed through ``put``, row by row, so that indexes and tables ca
 
 from collections import Counter
 from collections.abc import Collection, Iterator
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any, NamedTuple
 
 from msgspec.structs import force_setattr
@@ -56,7 +56,8 @@ class State:
         self.past: dict[Place, Past] = {}
         self.audit: dict[int, Audit] = {}
         # By number: a copy gets new ones before it has all that are older.
-        self.revocations: dict[int, Revocation] = SortedDict()
+        self._revocations = SortedDict()
+        self.revocations: dict[int, Revocation] = self._revocations
         self.instances: dict[int, Instance] = {}
         self.invitations: dict[str, Invitation] = {}
         self.allocations: dict[int, Allocation] = {}
@@ -217,9 +218,22 @@ class State:
         return (place, exact) if exact else next(self.owners(place), (place, 0))
 
     def match(self, place: Place) -> Mapping | None:
-        """Return the most specific mapping that holds a prefix."""
+        """Return the most specific mapping that holds a prefix, if it serves that prefix."""
         found = (self.mappings.get(wide) for wide in self._mapped.covering(place))
-        return next((one for one in found if one), None)
+        mapping = next(filter(None, found), None)
+        return mapping if mapping and self.serves(mapping, place) else None
+
+    def serves(self, mapping: Mapping, place: Place) -> bool:
+        """Say whether a mapping applies to a prefix inside it.
+
+        It does not apply to prefixes that are enrolled for other peers, even while those peers
+        have no mapping: their packets must be dropped rather than go to somebody else.
+        """
+        return all(
+            owner == mapping.peer
+            for (_, enrolled), owner in self.owners(place)
+            if enrolled[0] > mapping.prefix[0]
+        )
 
     def last_version(self, place: Place) -> int:
         """Return the newest version that a mapping of a prefix may have had before."""
@@ -235,8 +249,8 @@ class State:
 
         Numbers have gaps: a restore continues far above those of its backup.
         """
-        new = takewhile(lambda one: one.number > number, reversed(self.revocations.values()))
-        return list(new)[::-1][:most]
+        newer = self._revocations.irange(minimum=number, inclusive=(False, True))
+        return [self.revocations[each] for each in islice(newer, most)]
 
     def counts(self) -> Counts:
         """Return sizes."""

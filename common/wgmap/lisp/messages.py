@@ -14,6 +14,7 @@ LISP_PORT = 4342
 WIREGUARD_KEY_ALGORITHM = 6  # RFC 8061: Curve25519 with ChaCha20-Poly1305
 NOTIFIES = 1 << 63  # in a Map-Request's nonce: the destination is notified, with the same nonce
 BEGINS = 1 << 62  # ... and: its sender has no session with the destination
+MAX_TTL_MINUTES = 60  # of a mapping: the longest time for which a missed change can go unnoticed
 
 
 class Action(IntEnum):
@@ -84,6 +85,8 @@ class Record:
     authoritative: bool = False
     version: int = 0  # 12 bits, RFC 9302; 0: not used
     early: bool = True  # False: its virtual network has early packets switched off
+    peer_id: int = 0  # 64 bits, chosen by the map servers; 0: none
+    partial: bool = False  # its peer has further prefixes that did not fit into the message
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ record that is asked for often is encoded once and joined to headers from ``code
 
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from struct import Struct
 from typing import NamedTuple, TypeAlias, assert_never
 
 from wgmap.addresses import IPAddress, IPNetwork
@@ -24,6 +25,7 @@ TYPE_AFI_LIST = 1  # RFC 8060, section 4.10.1
 TYPE_INSTANCE_ID = 2  # RFC 8060, section 4.1
 TYPE_NAT_TRAVERSAL = 7  # RFC 8060, section 4.4
 TYPE_SECURITY_KEY = 11  # RFC 8060, section 4.7
+TYPE_VENDOR_SPECIFIC = 255  # RFC 9306, section 4
 
 MAX_NESTING = 4
 KEY_REVOKED = 0x01  # R, the last bit of the key word
@@ -395,18 +397,59 @@ def encode_locator(locator: Locator) -> bytes:
     return bytes(numbers) + write_node(_node(locator))
 
 
+# ------------------------------------------------------------------------------------- extension
+
+
+# +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
+# |  Priority 255 |   Weight 0    | M Priority 255|  M Weight 0   |  a locator that nobody uses
+# |           Flags = 0           |          AFI = 16387          |
+# |     Rsvd1     |     Flags     |  Type = 255   |     Rsvd2     |  RFC 9306, section 4
+# |            Length             |     Rsvd3     |   OUI ...     |
+# |            ... OUI            |        Peer ID, 64 bits ...   |
+# +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
+_EXTENSION_HEAD = bytes((255, 0, 255, 0, 0, 0)) + _write_lcaf(TYPE_VENDOR_SPECIFIC, b"")[:-2]
+_VENDOR = b"\0\x02wg"  # Rsvd3, and an OUI from the locally administered range
+_EXTENSION = Struct(f"!{len(_EXTENSION_HEAD)}sH{len(_VENDOR)}sQ")
+_EXTENSION_LENGTH = len(_VENDOR) + 8
+
+
+def read_extension(reader: Reader) -> int | None:
+    """Read wgmap's extension of a record, and return its peer ID.
+
+    Returns None, and reads nothing, if the next locator is an ordinary one. Bytes behind the peer
+    ID are reserved for later versions and skipped.
+    """
+    start = reader.offset
+    fields = reader.unpack(_EXTENSION)
+    if fields is not None:
+        head, length, vendor, peer_id = fields
+        unknown = length - _EXTENSION_LENGTH
+        if head == _EXTENSION_HEAD and vendor == _VENDOR and 0 <= unknown <= reader.left:
+            reader.take(unknown)
+            return int(peer_id)
+    reader.offset = start
+    return None
+
+
+def encode_extension(peer_id: int) -> bytes:
+    """Write wgmap's extension, which counts as a record's last locator; raises ValueError."""
+    peer_id = wire.bits(peer_id, 64, "peer ID")
+    return _EXTENSION.pack(_EXTENSION_HEAD, _EXTENSION_LENGTH, _VENDOR, peer_id)
+
+
 # --------------------------------------------------------------------------------------- records
 
 
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 # |                          Record TTL                           |  minutes; RFC 9301, 5.4
-# | Locator Count | EID mask-len  | ACT |A|      Reserved       |E|  E: ours
+# | Locator Count | EID mask-len  | ACT |A|     Reserved      |P|E|  P and E: ours
 # | Rsvd  |  Map-Version Number   |            EID-AFI            |  RFC 9302, section 5
 # |                          EID-Prefix                           |
-# |                       Locators, as above                      |
+# |                       Locators, then the extension            |
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 AUTHORITATIVE = 0x10  # A, in the byte of ACT
 NOT_EARLY = 0x01  # E, in the next one
+PARTIAL = 0x02  # P
 _ACTIONS = {int(action): action for action in Action}
 
 
@@ -420,22 +463,38 @@ def read_record(reader: Reader) -> Record:
     if action is None:
         raise reader.error(f"ACT {word >> 5}", start + 6)
     eid = read_prefix(reader, length)
-    locators = tuple(_read_locator(reader) for _ in range(count))
-    early = not reserved & NOT_EARLY
-    return Record(eid, locators, ttl, action, bool(word & AUTHORITATIVE), version, early)
+    locators = [_read_locator(reader) for _ in range(count - 1)]
+    peer_id = read_extension(reader) if count else 0
+    if peer_id is None:
+        locators.append(_read_locator(reader))
+    return Record(
+        eid,
+        tuple(locators),
+        ttl,
+        action,
+        authoritative=bool(word & AUTHORITATIVE),
+        version=version,
+        early=not reserved & NOT_EARLY,
+        peer_id=peer_id or 0,
+        partial=bool(reserved & PARTIAL),
+    )
 
 
 def encode_record(record: Record) -> bytes:
     """Write one mapping record, to be joined behind a header; raises ValueError."""
     word = wire.bits(record.action, 3, "action") << 5 | AUTHORITATIVE * record.authoritative
-    counts = count_of(record.locators, "locators of a record"), record.eid.prefix.prefixlen
+    flags = NOT_EARLY * (not record.early) | PARTIAL * record.partial
+    locators = tuple(map(encode_locator, record.locators))
+    if record.peer_id:
+        locators += (encode_extension(record.peer_id),)
+    counts = count_of(locators, "locators of a record"), record.eid.prefix.prefixlen
     head = (
         wire.unsigned(record.ttl_minutes, 4, "TTL"),
-        bytes((*counts, word, NOT_EARLY * (not record.early))),
+        bytes((*counts, word, flags)),
         wire.bits(record.version, 12, "map version").to_bytes(2, "big"),
         encode_eid(record.eid),
     )
-    return b"".join(head) + b"".join(map(encode_locator, record.locators))
+    return b"".join((*head, *locators))
 
 
 def count_of(items: tuple[object, ...], name: str) -> int:

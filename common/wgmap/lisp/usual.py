@@ -11,6 +11,7 @@ from struct import Struct
 
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.lisp.messages import Action, Eid, Locator, Record
+from wgmap.lisp.records import AUTHORITATIVE, read_extension
 from wgmap.lisp.wire import Reader
 
 # TTL, locators, mask length, ACT and A, reserved, version, AFI (RFC 9301, section 5.4).
@@ -63,12 +64,16 @@ def _read(reader: Reader) -> Record | None:
     if eid is None or action is None or reserved:
         return None
     locators: list[Locator] = []
-    for _ in range(count):
-        locator = _locator(reader)
-        if locator is None:
-            return None
+    while len(locators) < count and (locator := _locator(reader)):
         locators.append(locator)
-    return Record(eid, tuple(locators), ttl, action, bool(word & 0x10), version & 0xFFF)
+    unread = count - len(locators)
+    peer_id = read_extension(reader) if unread == 1 else 0
+    if peer_id is None or unread > 1:
+        return None
+    authoritative = bool(word & AUTHORITATIVE)
+    return Record(
+        eid, tuple(locators), ttl, action, authoritative, version & 0xFFF, peer_id=peer_id
+    )
 
 
 def _eid(reader: Reader, afi: int, length: int) -> Eid | None:
@@ -95,6 +100,7 @@ def _locator(reader: Reader) -> Locator | None:
     if afi not in _LOCATORS:
         return None
     layout, before, between = _LOCATORS[afi]
+    start = reader.offset
     found = reader.unpack(layout)
     if found is None:
         return None
@@ -102,6 +108,7 @@ def _locator(reader: Reader) -> Locator | None:
         found[:13]
     )
     if one != before or two != between or size != 32 or found[13:] != (afi, address) or not port:
+        reader.offset = start
         return None
     return Locator(
         _address(address),

@@ -68,7 +68,9 @@ class Log:
             if known is None or known.record.locators != record.locators:
                 self.versions[prefix] = self.versions.get(prefix, 0) % 4095 + 1
                 changed.append(prefix)
-            stored = replace(record, version=self.versions[prefix], early=self.early)
+            version = self.versions[prefix]
+            peer_id = int.from_bytes(owner.packed[8:])
+            stored = replace(record, version=version, early=self.early, peer_id=peer_id)
             self.mappings[prefix] = Registered(owner, stored, message.nonce)
         return changed
 
@@ -206,13 +208,12 @@ class MapServer:
         """Drop a mapping and tell those who asked for it."""
         gone = self.log.mappings.pop(prefix)
         self.log.versions[prefix] = version = self.log.versions[prefix] % 4095 + 1
-        locators = (
-            tuple(replace(one, key_revoked=True) for one in gone.record.locators) if revoke else ()
-        )
-        record = replace(gone.record, ttl_minutes=0, locators=locators, version=version)
+        action = Action.AUTHENTICATION_FAILURE if revoke else Action.NO_ACTION
+        last = replace(gone.record, ttl_minutes=0, locators=(), version=version, action=action)
+        left = () if revoke else self.log.of(gone.owner)
         for server in (self, *self.peers):
             for agent in sorted(server._asked.get(prefix, set()) - {gone.owner}):
-                server.push(agent, (record,))
+                server.push(agent, left or (last,))
 
     def push(self, destination: IPv6Address, records: tuple[Record, ...]) -> None:
         """Notify an agent of mappings that changed."""

@@ -208,7 +208,7 @@ def test_who_was_revoked_since_does_not_come_back() -> None:
     assert table[Past, (0, prefix("10.66.2.2/32"))] == Past(0, prefix("10.66.2.2/32"), 1025)
     number = 2 + REVOCATION_GAP
     row = table[Revocation, number]
-    assert row == Revocation(number, 2, 0, (prefix("10.66.2.0/24"),), key(77))
+    assert row == Revocation(number, 2, 0, (prefix("10.66.2.0/24"),), key(77), state.peers[2].id)
     there = table[Cluster, 0]
     assert isinstance(there, Cluster)
     assert there.last_revocation >= number

@@ -78,6 +78,7 @@ class Walk:
             rng.choice(tuple(Action)),
             authoritative=rng.random() < 0.7,
             version=rng.choice((0, 1, 4095)),
+            peer_id=rng.randrange(4),
         )
 
     def message(self) -> MapReply | MapNotify:
@@ -123,8 +124,8 @@ class Walk:
             server = next(one for one in control.servers.order(self.now) if one.info.name == name)
             control.lookups.subscribe(self.now, server, mapping)
             control.lookups.remember(mapping)
-        for key in reading.revoked:
-            control.lookups.unsubscribe(key)
+        if answer and answer.expired:
+            control.lookups.unsubscribe(answer.expired)
 
     def check(self) -> None:
         control = self.control

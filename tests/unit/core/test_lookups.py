@@ -15,9 +15,10 @@ from support.core_control import (
     LOW_KEY,
     TARGET,
     Control,
-    locator,
+    id_of,
     net,
     record,
+    revocation,
 )
 from wgmap.addresses import host_prefix
 from wgmap.lisp.messages import Action, Eid, MapNotify, MapReply, Record
@@ -181,26 +182,26 @@ def test_a_reply_that_took_longer_than_the_staleness_limit_has_no_authority() ->
     assert late[2].reading.mappings[0].confirmed is None
 
 
-def test_who_nobody_has_is_refused_for_a_moment_and_withdrawn() -> None:
-    control = Control()
+def test_who_nobody_has_is_refused_for_a_moment_and_forgotten() -> None:
+    control = Control(saved=Saved(peers=(known(),)))
     control.lookups.ask(0.0, TARGET, NONCE)
     answer = control.receive(0.01, "ms1", MapReply(NONCE, (NOBODY,)))
     assert answer is not None
     assert answer.reading.refusal is Refusal.UNREACHABLE
-    assert [one.prefix for one in answer.reading.withdrawn] == [TARGET]
+    assert control.saved.peers == ()
     assert control.lookups.refusal(TARGET.network_address) is Refusal.UNREACHABLE
     control.timer(3.1)
     assert control.lookups.refusal(TARGET.network_address) is None
 
 
 def test_a_non_authoritative_denial_withdraws_nothing() -> None:
-    control = Control()
+    control = Control(saved=Saved(peers=(known(),)))
     control.lookups.ask(0.0, TARGET, NONCE)
     poor = MapReply(NONCE, (replace(NOBODY, authoritative=False),))
     answers = [control.receive(0.01, name, poor) for name in ("ms1", "ms2", "ms3")]
     assert answers[2] is not None
     assert answers[2].reading.refusal is Refusal.UNREACHABLE
-    assert answers[2].reading.withdrawn == []
+    assert control.saved.peers == (known(),)
 
 
 @pytest.mark.parametrize("offset", [1, -1])
@@ -216,8 +217,9 @@ def test_replies_to_other_requests_settle_nothing(offset: int) -> None:
 
 
 def known(key: bytes = LOW_KEY, prefix: str = str(TARGET), confirmed: float = 5.0) -> Mapping:
+    prefixes = {net(prefix): 5}
     return Mapping(
-        *(type(LOW_KEY)(key), (), {net(prefix): 5}), expires=confirmed + 3600, confirmed=confirmed
+        type(LOW_KEY)(key), (), prefixes, confirmed + 3600, confirmed, peer_id=id_of(key)
     )
 
 
@@ -262,8 +264,16 @@ def test_the_oldest_known_peer_makes_room_and_old_ones_are_of_no_use() -> None:
 @pytest.mark.parametrize("how", ["revoked", "withdrawn"])
 def test_a_known_peer_that_ended_is_forgotten_at_once(how: str) -> None:
     control = Control(saved=Saved(peers=(known(),)))
-    gone = record(str(TARGET), locator(key_revoked=how == "revoked"), ttl_minutes=0, version=6)
+    gone = revocation() if how == "revoked" else record(ttl_minutes=0, version=6)
     control.lookups.ended(control.records.read(7.0, [gone]))
+    assert control.saved.peers == ()
+
+
+def test_a_known_peer_that_lost_a_prefix_is_forgotten() -> None:
+    control = Control(saved=Saved(peers=(known(),)))
+    control.lookups.changed(known())
+    assert control.saved.peers == (known(),)
+    control.lookups.changed(known(LOW_KEY, "10.66.3.1/32"))
     assert control.saved.peers == ()
 
 

@@ -12,15 +12,16 @@ from support.core_control import (
     LOW_KEY,
     OWN_KEY,
     Control,
+    id_of,
     locator,
     mark,
     net,
     record,
+    revocation,
 )
 from wgmap.addresses import Endpoint
 from wgmap.lisp.messages import Action, Eid, Record
-from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.records import MAX_REVOKED, Records, Withdrawn, ordered
+from wgmap_agent.core.records import MAX_REVOKED, Records, Withdrawal, ordered
 from wgmap_agent.core.types import Identity, Refusal, Saved
 
 
@@ -57,7 +58,7 @@ BAD = {
 
 @pytest.mark.parametrize("reason", BAD)
 def test_bad_records_are_rejected_and_counted(reason: str) -> None:
-    control = Control(saved=Saved(revoked=(PublicKey(b"r" * 32),)))
+    control = Control(saved=Saved(revoked=(id_of(b"r" * 32),)))
     good = record("10.66.9.1/32", locator(HIGH_KEY))
     reading = control.records.read(1.0, (BAD[reason], good))
     assert [one.key for one in reading.mappings] == [HIGH_KEY]
@@ -88,34 +89,36 @@ def test_an_overlay_that_covers_the_underlay_forbids_only_our_own_prefixes() -> 
 def test_withdrawn_revoked_and_unknown() -> None:
     records = reader()
     gone = record("10.66.2.1/32", locator(), ttl_minutes=0, version=6)
-    assert records.read(1.0, [gone]).withdrawn == [Withdrawn(net("10.66.2.1/32"), 6, LOW_KEY)]
+    withdrawal = Withdrawal(id_of(LOW_KEY), {net("10.66.2.1/32"): 6})
+    assert records.read(1.0, [gone]).withdrawals == [withdrawal]
+    unusable = record("10.66.2.1/32", locator(priority=255), version=6)
+    assert records.read(1.0, [unusable]).withdrawals == [withdrawal]
     for action, refusal in (
         (Action.SEND_MAP_REQUEST, Refusal.UNREACHABLE),
         (Action.POLICY_DENIED, Refusal.PROHIBITED),
     ):
         negative = Record(Eid(net("10.66.2.1/32"), 7), action=action)
         assert records.read(1.0, [negative]).refusal is refusal
-    revoked = record("10.66.2.1/32", locator(key_revoked=True), ttl_minutes=0, version=0)
-    reading = records.read(1.0, [revoked])
-    assert (reading.revoked, reading.withdrawn) == ({LOW_KEY}, [])
-    assert records._saved.revoked == (LOW_KEY,)
-    assert records.read(2.0, [record(version=4000)]).mappings == []
+    reading = records.read(1.0, [revocation()])
+    assert (reading.revoked, reading.withdrawals) == ({id_of(LOW_KEY)}, [])
+    assert records._saved.revoked == (id_of(LOW_KEY),)
 
 
-def test_our_own_former_key_is_no_revocation() -> None:
-    own = record("10.66.1.0/24", locator(OWN_KEY, key_revoked=True), ttl_minutes=0, version=0)
+def test_a_revocation_holds_for_any_key_of_its_peer_and_for_no_other_peer() -> None:
     records = reader()
-    assert records.read(1.0, [own]).revoked == set()
-    assert records._saved.revoked == ()
+    records.read(1.0, [revocation()])
+    other_key = record("10.66.2.1/32", locator(HIGH_KEY), peer_id=id_of(LOW_KEY))
+    assert records.read(2.0, [other_key]).mappings == []
+    other_peer = record("10.66.2.1/32", locator(LOW_KEY), peer_id=5)
+    assert [mapping.peer_id for mapping in records.read(2.0, [other_peer]).mappings] == [5]
 
 
-def test_revoked_keys_are_limited_and_the_oldest_makes_room() -> None:
+def test_revoked_peers_are_limited_and_the_oldest_makes_room() -> None:
     records = reader()
-    for number in range(MAX_REVOKED + 1):
-        key = number.to_bytes(32)
-        records.read(1.0, [record("10.66.2.1/32", locator(key, key_revoked=True), version=0)])
+    for number in range(1, MAX_REVOKED + 2):
+        records.read(1.0, [replace(revocation(), peer_id=number)])
     assert len(records._saved.revoked) == MAX_REVOKED
-    assert records._saved.revoked[0] == PublicKey((1).to_bytes(32))
+    assert records._saved.revoked[0] == 2
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from support.core_control import (
     mark,
     net,
     record,
+    revocation,
 )
 from wgmap.addresses import Endpoint, host_prefix
 from wgmap.lisp import codec
@@ -75,8 +76,7 @@ def test_only_servers_are_listened_to() -> None:
 
 def test_a_notification_is_acknowledged_with_what_is_known_now() -> None:
     control = Control(saved=Saved(revocation=7))
-    revoked = record("10.66.2.1/32", locator(key_revoked=True), ttl_minutes=0, version=0)
-    control.receive(0.0, "ms1", MapNotify(99, (revoked,), xtr=mark(9, 7, FIRST).xtr()))
+    control.receive(0.0, "ms1", MapNotify(99, (revocation(),), xtr=mark(9, 7, FIRST).xtr()))
     assert not control.sent()  # it can wait, what packets wait for can't
     control.timer(0.005)
     ((name, ack),) = control.sent()
@@ -375,10 +375,10 @@ def test_what_no_server_confirms_ends() -> None:
     unconfirmed = replace(of_low(), expires=500.0, confirmed=None)
     use(control, 1.0, None, [unconfirmed])
     use(control, 300.0, None, [replace(unconfirmed, expires=900.0)])  # the time is not prolonged
-    ended = [(at, one) for at, one in control.run(1.0, 2000.0) if one.reading.revoked]
+    ended = [(at, one) for at, one in control.run(1.0, 2000.0) if one.expired]
     ((at, lookup),) = ended
     assert at == pytest.approx(500.0, abs=1)
-    assert lookup.reading.revoked == {LOW_KEY}
+    assert lookup.expired == LOW_KEY
 
 
 def test_each_prefix_of_a_peer_has_its_turn() -> None:

@@ -27,6 +27,7 @@ from wgmap.lisp.messages import (
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, UNKNOWN, SyncToken, marked
 from wgmap_cluster.admin.backup import REVOCATION_GAP
 from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.responder.notifier import ANNOUNCEMENTS
 from wgmap_cluster.responder.outbox import MAX_RECORDS, MAX_SCANNED
 from wgmap_cluster.state.rows import Revocation
 
@@ -44,7 +45,7 @@ ROWS = (
 def gone(number: int, instance: int = 0, *, held: bool = True) -> Revocation:
     where = (prefix(f"10.66.200.{number % 256}/32"),)
     data_key = key(f"x{number}") if held else b""
-    return Revocation(number, 1000 + number, instance, where, data_key)
+    return Revocation(number, 1000 + number, instance, where, data_key, peer_id=number)
 
 
 def lookup(token: SyncToken, *, refresh: bool = False, instance: int = 0) -> bytes:
@@ -81,8 +82,8 @@ def introduced(network: Network) -> SyncToken:
     return token
 
 
-def revoked_keys(notify: MapNotify) -> set[bytes]:
-    return {at.key for one in notify.records for at in one.locators if at.key and at.key_revoked}
+def revoked_ids(notify: MapNotify) -> set[int]:
+    return {record.peer_id for record in notify.records}
 
 
 def test_who_holds_nothing_gets_the_incarnation_and_the_number_alone() -> None:
@@ -125,31 +126,31 @@ def test_a_revocation_that_came_before_older_ones_is_reported() -> None:
     token = introduced(network)
     assert token.number == 3
     (notify,) = catch_up(network.send("a1", lookup(token._replace(number=2))))
-    assert revoked_keys(notify) == {key("x3")}
+    assert revoked_ids(notify) == {3}
 
 
 def test_what_was_missed_is_reported_for_the_own_instance_alone() -> None:
     network = Network(*ROWS, gone(1), gone(2, instance=4), gone(3), gone(4, held=False))
     token = introduced(network)
     (notify,) = catch_up(network.send("a1", lookup(token._replace(number=1))))
-    assert revoked_keys(notify) == {key("x3")}
+    assert revoked_ids(notify) == {3, 4}, "also who has no key: it may have had one"
     assert (token_of(notify).since, token_of(notify).number) == (1, 4)
     (notify,) = catch_up(network.send("a4", lookup(token._replace(number=0), instance=4)), "a4")
-    assert revoked_keys(notify) == {key("x2")}
+    assert revoked_ids(notify) == {2}
 
 
 def test_many_are_sent_piece_by_piece_as_they_are_acknowledged() -> None:
     count = 3 * MAX_RECORDS + 5
     network = Network(*ROWS, *map(gone, range(1, count + 1)))
     token = introduced(network)._replace(number=0)
-    seen: set[bytes] = set()
+    seen: set[int] = set()
     messages = catch_up(network.send("a1", lookup(token)))
     while messages:
         (notify,) = messages
         assert len(encode(notify)) < 4096
         assert token_of(notify).since == token.number
-        assert not seen & revoked_keys(notify)
-        seen |= revoked_keys(notify)
+        assert not seen & revoked_ids(notify)
+        seen |= revoked_ids(notify)
         token = token._replace(number=token_of(notify).number)
         messages = catch_up(network.send("a1", acknowledgement(notify, token)))
     assert len(seen) == count
@@ -194,7 +195,7 @@ def test_a_revocation_carries_its_number_to_all_agents() -> None:
     network = Network(*ROWS, gone(1))
     (notify,) = catch_up(network.change(gone(2)))
     assert (token_of(notify).since, token_of(notify).number) == (1, 2)
-    assert revoked_keys(notify) == {key("x2")}
+    assert revoked_ids(notify) == {2}
 
 
 def test_a_gap_in_the_numbers_costs_no_turns() -> None:
@@ -208,7 +209,22 @@ def test_a_gap_in_the_numbers_costs_no_turns() -> None:
     # And so for an agent that was away.
     (notify,) = catch_up(network.send("a1", lookup(token._replace(number=1))))
     assert (token_of(notify).since, token_of(notify).number) == (1, after)
-    assert revoked_keys(notify) == {key("x3"), key(f"x{after}")}
+    assert revoked_ids(notify) == {3, after}
+
+
+def test_a_new_responder_tells_every_agent_its_incarnation_some_at_a_time() -> None:
+    names = [f"a{number}" for number in range(10, 110)]
+    rows = [row for name in names for row in (enrolled(name), mapped(name, f"10.66.{name[1:]}.1"))]
+    plain = enrolled("a5", plain=True), mapped("a5", "10.66.5.1/32", plain=True)
+    network = Network(*rows, *plain, gone(1))
+    network.service.announce()
+    told: list[str] = []
+    while messages := notifies(actions := network.tick(0.01)):
+        assert len(messages) <= 2 * ANNOUNCEMENTS
+        assert {(notify.records, token_of(notify).number) for _, notify in messages} == {((), 1)}
+        told += [address for address, _ in messages]
+        network.acknowledge(actions)
+    assert told == list(map(control, names))
 
 
 def test_the_sync_token_is_the_end_of_every_message() -> None:

@@ -35,7 +35,11 @@ def expected(rows: dict[str, Mapping], eid: str) -> list[Record] | None:
     best = max(around, key=lambda p: ipaddress.ip_network(p).prefixlen, default=None)
     if best is None:
         return None
-    return [record(row) for row in rows.values() if row.peer == rows[best].peer]
+    return [
+        replace(record(row), peer_id=row.peer)
+        for row in rows.values()
+        if row.peer == rows[best].peer
+    ]
 
 
 def _bytes_of(text: str) -> bytes:
@@ -51,7 +55,7 @@ def _bytes_of(text: str) -> bytes:
 def test_hosts_are_answered_with_all_records_of_their_peer(
     many: list[tuple[str, str, int]], eid: str, fresh: bool
 ) -> None:
-    network = Network(*[enrolled(name) for name in PEERS])
+    network = Network(enrolled("a1", *HOSTS), enrolled("a2", "10.9.2.0/24"), enrolled("a3"))
     rows: dict[str, Mapping] = {}
     for name, where, version in many:
         row = mapped(name, where, version=version)

@@ -2,6 +2,7 @@
 
 import ipaddress
 from dataclasses import replace
+from itertools import chain
 
 import pytest
 from msgspec import structs
@@ -29,7 +30,7 @@ from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, 
 from wgmap.lisp.messages import Action as MapReplyAction
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.notifier import MAX_LOST
+from wgmap_cluster.responder.notifier import BUDGET
 from wgmap_cluster.responder.outbox import CHANGE_ATTEMPTS, LOOKUP_ATTEMPTS, MAX_RECORDS, MAX_SENT
 from wgmap_cluster.state.rows import Instance, Mapping, Row
 from wgmap_cluster.stream.messages import Barrier, ResponderNote
@@ -55,6 +56,11 @@ def told(actions: list[Action], name: str) -> list[MapNotify]:
 
 def prefixes(notify: MapNotify) -> set[str]:
     return {str(record.eid.prefix) for record in notify.records}
+
+
+def revoked_ids(notify: MapNotify) -> list[int]:
+    action = MapReplyAction.AUTHENTICATION_FAILURE
+    return [record.peer_id for record in notify.records if record.action is action]
 
 
 def acknowledge(network: Network, name: str, push: MapNotify) -> None:
@@ -238,57 +244,45 @@ def test_an_unchanged_row_is_no_change() -> None:
     assert network.change(mapped("a2", "10.66.2.1/32")) == []
 
 
-def test_a_withdrawal_has_ttl_0_and_its_key_and_goes_along_with_what_follows() -> None:
+def test_a_notification_names_all_that_a_peer_has_and_nothing_that_it_lost() -> None:
     network = settled(mapped("a2", "fd66::2/128"))
     (push,) = told(network.change(unmapped("fd66::2/128")), "a1")
-    gone, left = push.records
-    assert (str(gone.eid.prefix), gone.ttl_minutes) == ("fd66::2/128", 0)
-    # Whose it was, for those who hold parts of it. Not revoked: that would take the peer away.
-    assert [(at.key, at.key_revoked) for at in gone.locators] == [(key("a2"), False)]
+    (left,) = push.records
     assert (str(left.eid.prefix), left.ttl_minutes) == ("10.66.2.1/32", 60)
-    # Not acknowledged; the next change takes the push's place and must not lose it.
-    (push,) = told(network.change(mapped("a2", "10.66.2.1/32", version=2)), "a1")
-    assert [record.ttl_minutes for record in push.records] == [0, 60]
-    (push,) = told(network.change(mapped("a2", "fd66::2/128", version=3)), "a1")
-    assert [record.ttl_minutes for record in push.records] == [60, 60]
+    assert (left.peer_id, left.partial) == (2, False)
 
 
 def test_the_last_mapping_of_a_peer_is_withdrawn_from_all_who_hold_it() -> None:
     network = settled()
     (push,) = told(network.change(unmapped("10.66.2.1/32")), "a1")
     assert [(str(r.eid.prefix), r.ttl_minutes) for r in push.records] == [("10.66.2.1/32", 0)]
+    assert push.records[0].peer_id == 2
 
 
 def test_a_router_with_many_hosts_of_others_in_its_prefix_is_notified_of_as_any_peer() -> None:
-    others = [mapped("a3", f"10.66.1.{n}/32") for n in range(2, 250, 4)]
-    network = Network(*map(enrolled, ("a1", "a2", "a3")), mapped("a2", "10.66.2.1/32"), *others)
+    others = enrolled("a3", *(f"10.66.1.{n}/32" for n in range(2, 250, 4)))
+    network = Network(enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.1/32"), others)
     network.change(router := mapped("a1", "10.66.1.0/24"))
     actions = network.ask("a1", "10.66.2.1/32")
-    assert "10.66.1.248/29" in prefixes(*told(actions, "a2")), "as the destination of its lookup"
+    (push,) = told(actions, "a2")
+    assert "10.66.1.248/29" in prefixes(push), "as the destination of its lookup"
+    assert push.records[0].partial
     network.acknowledge(actions)
-    network.acknowledge(network.ask("a2", "10.66.1.1/32"))
     moved = structs.replace(mapped("a1", "10.66.1.0/24", rloc=RLOC), version=router.version + 1)
     (push,) = told(network.change(moved), "a2")
     assert {str(one.locators[0].address) for one in push.records} == {RLOC}
-    acknowledge(network, "a2", push)
-    (push,) = told(network.change(structs.replace(moved, data_key=key("new"))), "a2")
-    gone, *there = push.records
-    assert (str(gone.eid.prefix), gone.ttl_minutes) == ("10.66.1.0/24", 0), (
-        "parts that have no room"
-    )
-    assert gone.locators[0].key == key("a1")
-    assert {one.locators[0].key for one in there} == {key("new")}
+    assert not push.records[0].partial, "earlier pieces may be wrong now"
 
 
-def test_a_new_more_specific_mapping_is_pushed_to_who_holds_the_covering_one() -> None:
-    network = Network(*THREE, enrolled("a4"), enrolled("a5"), mapped("a4", "10.66.40.0/24"))
+def test_a_prefix_that_is_enrolled_inside_a_mapping_is_taken_from_who_holds_that() -> None:
+    network = Network(*THREE, enrolled("a40"), mapped("a40", "10.66.40.0/24"))
     network.acknowledge(network.ask("a1", "10.66.40.7/32"))
-    actions = network.change(mapped("a5", "10.66.40.7/32"))
-    pushed = {name for notify in told(actions, "a1") for name in prefixes(notify)}
-    assert pushed == {"10.66.40.7/32"}
+    actions = network.change(enrolled("a5", "10.66.40.0/25"))
+    assert [prefixes(notify) for notify in told(actions, "a1")] == [{"10.66.40.128/25"}]
     network.acknowledge(actions)
-    (push,) = told(network.change(mapped("a5", "10.66.40.7/32", version=2)), "a1")
-    assert push.records[0].version == 2  # and it is notified of its changes from then on
+    assert told(network.change(mapped("a5", "10.66.40.7/32")), "a1") == [], "it costs a40 nothing"
+    (push,) = told(network.change(enrolled("a5", "10.66.40.0/25", revoked=True)), "a1")
+    assert prefixes(push) == {"10.66.40.0/24"}
 
 
 def test_who_missed_an_eid_is_notified_when_it_appears() -> None:
@@ -311,13 +305,6 @@ def test_a_lookup_in_vain_is_of_one_instance_and_displaces_no_other_agents() -> 
     assert told(network.change(mapped("a7", "10.66.4.1/32", instance=7)), "a3") == []
     (push,) = told(network.change(mapped("a4", "10.66.4.1/32")), "a3")
     assert prefixes(push) == {"10.66.4.1/32"}
-
-
-def test_an_agent_is_notified_of_so_many_lost_prefixes_and_the_rest_is_left_to_the_ttl() -> None:
-    many = [f"10.66.200.{n}/32" for n in range(MAX_LOST + 9)]
-    network = settled(*(mapped("a2", where) for where in many))
-    (push,) = told(network.change(*map(unmapped, many)), "a1")
-    assert [record.ttl_minutes for record in push.records].count(0) == MAX_LOST
 
 
 def test_many_changes_of_one_subject_are_put_together() -> None:
@@ -387,7 +374,7 @@ def test_an_unreachable_agent_is_notified_of_what_is_now_when_it_sends_anything(
         assert told(network.tick(10), "a1") == []
     assert waiting(network) == 1, "however often the peer changes"
     (push,) = told(network.ask("a1", "10.66.99.1/32"), "a1")
-    assert [(record.ttl_minutes, record.version) for record in push.records] == [(0, 1), (60, 49)]
+    assert [(record.ttl_minutes, record.version) for record in push.records] == [(60, 49)]
     assert len(told(network.tick(100), "a1")) == CHANGE_ATTEMPTS - 1
     network.acknowledge(network.ask("a1", "10.66.99.1/32"))
     assert waiting(network) == 0
@@ -480,8 +467,7 @@ def test_a_revocation_is_pushed_to_all_agents_and_repeated_long() -> None:
         (push,) = told(actions, name)
         assert prefixes(push) == {"10.66.2.0/24"}
         assert {record.ttl_minutes for record in push.records} == {0}
-        keys = {(at.key, at.key_revoked) for r in push.records for at in r.locators}
-        assert keys == {(key("a2"), True)}
+        assert revoked_ids(push) == [2]
     assert told(actions, "a2") == []
     assert len(told(network.tick(300), "a3")) == CHANGE_ATTEMPTS - 1
     assert network.ask("a2", "10.66.1.1/32") == []
@@ -497,17 +483,39 @@ def test_a_revocation_says_so_also_where_the_mapping_is_the_whole_prefix() -> No
             revocation(2, "a2", "10.66.2.1/32"),
         )
         (push,) = told(network.change(*changes), "a3")
-        assert [at.key_revoked for one in push.records for at in one.locators] == [True]
+        assert revoked_ids(push) == [2]
 
 
-def test_who_missed_the_new_key_of_a_revoked_peer_is_notified_that_the_former_is_gone() -> None:
+def test_subscribers_get_a_second_revocation_while_the_first_goes_to_all_agents() -> None:
+    crowd = range(300, 300 + 4 * BUDGET)
+    rows = [row for n in crowd for row in (enrolled(f"a{n}"), _host(n))]
+    subscriber = f"a{crowd[-1]}"  # the last in a round
+    network = Network(*THREE, *rows)
+    network.acknowledge(network.ask(subscriber, "10.66.3.1/32"))
+    actions = revoked(network, "a2")
+    assert told(actions, subscriber) == []
+    second = revoked(network, "a3")
+    address, first_sent = notifies(second)[0]
+    assert (address, revoked_ids(first_sent)) == (control(subscriber), [3])
+    actions += second + network.tick(0.2)
+    for name in ("a1", f"a{crowd[0]}", f"a{crowd[-2]}"):
+        assert {*chain.from_iterable(map(revoked_ids, told(actions, name)))} == {2, 3}
+
+
+def test_a_peer_that_changes_all_the_time_does_not_delay_its_revocation() -> None:
     network = settled()
-    new_key = structs.replace(version(2), data_key=key("new"))
-    network.change(new_key)  # a1 does not get it
-    revoked_key = structs.replace(revocation(1, "a2", "10.66.2.0/24"), data_key=key("new"))
-    network.change(enrolled("a2", revoked=True), unmapped("10.66.2.1/32"), revoked_key)
-    gone = [one for push in told(network.tick(1), "a1") for one in push.records]
-    assert key("a2") in {one.locators[0].key for one in gone if not one.ttl_minutes}
+    for number in range(2, 100):
+        network.change(version(number))
+    assert [revoked_ids(push) for push in told(revoked(network, "a2"), "a1")] == [[2]]
+
+
+def test_a_plain_client_is_asked_to_look_a_revoked_peer_up_again() -> None:
+    network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
+    network.ask("a5", "10.66.2.1/32")
+    sends = [send for send in sent(revoked(network, "a2")) if send.destination[0] == control("a5")]
+    (smr,) = [decode(send.datagram) for send in sends]
+    assert isinstance(smr, MapRequest)
+    assert smr.source_eid == Eid(ipaddress.ip_network("10.66.2.1/32"))
 
 
 def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
@@ -615,7 +623,9 @@ def test_a_new_copy_tells_those_who_hold_what_is_different_in_it() -> None:
     actions = network.copy(50, *without, mapped("a2", "10.66.2.1/32", version=7))
     (push,) = told(actions, "a1")
     assert push.records[0].version == 7
-    actions = network.copy(60, *without, revocation(1, "a2", "10.66.2.0/24"))
+    actions = network.copy(
+        60, *without, enrolled("a2", revoked=True), revocation(1, "a2", "10.66.2.0/24")
+    )
     (push,) = told(actions, "a1")
     assert prefixes(push) == {"10.66.2.0/24"}
     assert {record.ttl_minutes for record in push.records} == {0}

@@ -65,6 +65,13 @@ class Agent:
         self.sock.sendto(data, self.server)
 
     async def receive(self) -> bytes:
+        """Return the next datagram but for the announcement, which may have been repeated."""
+        while isinstance(message := decode(data := await self.receive_any()), MapNotify):
+            if message.xtr is None or message.records:
+                break
+        return data
+
+    async def receive_any(self) -> bytes:
         loop = asyncio.get_running_loop()
         return await asyncio.wait_for(loop.sock_recv(self.sock, 4096), TIMEOUT_S)
 
@@ -145,10 +152,12 @@ async def _until_ready(rig: Rig) -> None:
 async def test_it_answers_pushes_registers_and_survives_its_replica(rig: Rig) -> None:
     assert await rig.attached() == Attach(0, b"")
     assert rig.link
-    await fill(rig.link, ROWS, 5, 60.0)
-    await _until_ready(rig)
     one, two = rig.agent("127.0.0.11"), rig.agent("127.0.0.12")
     with one.sock, two.sock:
+        await fill(rig.link, ROWS, 5, 60.0)
+        await _until_ready(rig)
+        await _announced(one)
+        await _announced(two)
         reply = await one.ask("10.66.2.1/32")
         assert reply.records[0].authoritative
         assert reply.records[0].locators[0].key == key("a2")
@@ -168,6 +177,15 @@ async def test_it_answers_pushes_registers_and_survives_its_replica(rig: Rig) ->
         assert (await one.ask("10.66.2.1/32")).records[0].authoritative
         assert await rig.attached() == Attach(7, CLUSTER.id)
         assert rig.process.poll() is None
+
+
+async def _announced(agent: Agent) -> None:
+    """Receive the sync token that a new responder sends unasked, and acknowledge it."""
+    notify = decode(await agent.receive_any())
+    assert isinstance(notify, MapNotify)
+    assert notify.xtr is not None
+    assert notify.records == ()
+    agent.send(encode(MapNotifyAck(notify.nonce, (), xtr=notify.xtr)))
 
 
 async def _pushed_until_acknowledged(agent: Agent) -> None:

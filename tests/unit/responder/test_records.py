@@ -43,9 +43,10 @@ mappings = st.builds(
 )
 
 
-@given(mappings)
-def test_a_record_is_written_as_the_codec_writes_it(mapping: Mapping) -> None:
-    assert record_bytes(mapping) == encode_record(record(mapping))
+@given(mappings, st.integers(0, 2**63))
+def test_a_record_is_written_as_the_codec_writes_it(mapping: Mapping, peer_id: int) -> None:
+    expected = encode_record(replace(record(mapping), peer_id=peer_id))
+    assert record_bytes(mapping, peer_id=peer_id) == expected
 
 
 @given(mappings)

@@ -23,9 +23,8 @@ from support.tables import (
     request,
     sent,
     server,
-    unmapped,
 )
-from wgmap.addresses import IPNetwork, prefix_from_bytes
+from wgmap.addresses import IPNetwork
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
     Action,
@@ -113,7 +112,7 @@ def test_an_unknown_eid_in_the_overlay_is_to_be_asked_for_again() -> None:
 
 
 def test_without_a_neighbour_the_negative_answer_is_as_wide_as_the_overlay() -> None:
-    network = Network(enrolled("a1"), mapped("a1", "fd66::1/128"))
+    network = Network(enrolled("a1", "fd66::1/128"), mapped("a1", "fd66::1/128"))
     (record,) = only_reply(network.ask("a1", "10.66.3.1/32")).records
     assert record.eid.prefix == net("10.66.0.0/16")
 
@@ -226,11 +225,18 @@ def test_a_peer_that_asks_too_often_is_limited_and_others_are_not() -> None:
 
 
 def test_a_foreign_mapping_inside_is_left_out_of_the_answer() -> None:
-    network = Network(*TWO, enrolled("a3"), mapped("a3", "10.66.1.128/25"))
+    network = Network(*TWO, enrolled("a3", "10.66.1.128/25"), mapped("a3", "10.66.1.128/25"))
     reply = only_reply(network.ask("a2", "10.66.1.1/32"))
     assert prefixes(reply) == {"10.66.1.0/25"}
     assert reply.records[0].locators[0].key == key("a1")
     assert prefixes(only_reply(network.ask("a2", "10.66.1.200/32"))) == {"10.66.1.128/25"}
+
+
+def test_a_prefix_that_is_enrolled_for_another_peer_is_left_out_also_without_a_mapping() -> None:
+    network = Network(*TWO, enrolled("a3", "10.66.1.128/25"), mapped("a3", "10.66.1.129/32"))
+    assert prefixes(only_reply(network.ask("a2", "10.66.1.1/32"))) == {"10.66.1.0/25"}
+    (record,) = only_reply(network.ask("a2", "10.66.1.200/32")).records
+    assert (record.eid.prefix, record.locators) == (net("10.66.1.192/26"), ())
 
 
 def test_a_peers_own_mapping_inside_is_no_hole() -> None:
@@ -240,7 +246,7 @@ def test_a_peers_own_mapping_inside_is_no_hole() -> None:
 
 
 def test_the_records_of_a_peer_hold_none_of_anothers_addresses_and_all_of_its_own() -> None:
-    network = Network(*TWO, enrolled("a3"), mapped("a3", "10.66.1.77/32"))
+    network = Network(*TWO, enrolled("a3", "10.66.1.77/32"))
     reply = only_reply(network.ask("a2", "10.66.1.1/32"))
     nets = [record.eid.prefix for record in reply.records]
     addresses = [a for a in ipaddress.ip_network("10.66.1.0/24") if any(a in n for n in nets)]
@@ -250,15 +256,15 @@ def test_the_records_of_a_peer_hold_none_of_anothers_addresses_and_all_of_its_ow
 
 
 def test_with_too_many_holes_the_largest_parts_and_the_one_asked_for_are_answered() -> None:
-    hosts = [mapped("a3", f"10.66.1.{n}/32") for n in range(2, 250, 4)]
-    network = Network(*TWO, enrolled("a3"), *hosts)
+    hosts = [f"10.66.1.{n}/32" for n in range(2, 250, 4)]
+    network = Network(*TWO, enrolled("a3", *hosts))
     for asked, part in (("10.66.1.247", "10.66.1.247/32"), ("10.66.1.252", "10.66.1.248/29")):
         reply = only_reply(network.ask("a2", f"{asked}/32"))
         parts = [record.eid.prefix for record in reply.records]
         assert net(part) in parts
         assert len(parts) == len(set(parts)) <= 65
         assert net("10.66.1.248/29") in parts
-        assert not any(prefix_from_bytes(one.prefix).overlaps(at) for one in hosts for at in parts)
+        assert not any(net(host).overlaps(at) for host in hosts for at in parts)
 
 
 def test_many_pieces_with_many_endpoints_fit_a_datagram() -> None:
@@ -267,32 +273,32 @@ def test_many_pieces_with_many_endpoints_fit_a_datagram() -> None:
     holes = [f"10.66.{n}.77/32" for n in (128, 153, 178, 203, 228)]
     holes += [f"fd66::1:{n}/128" for n in ("3333", "6666", "9999", "cccc")]
     ours = (replace(one, locators=tuple(at)) for one in wide)
-    network = Network(*TWO, *ours, *(mapped("a3", one) for one in holes))
+    network = Network(*TWO, *ours, enrolled("a3", *holes))
     records = [
         one for reply in replies(network.ask("a1", "10.66.128.1/32")) for one in reply.records
     ]
     assert any(ipaddress.ip_address("10.66.128.1") in one.eid.prefix for one in records)
+    assert len(records) > 100
+    assert [len(record.locators) for record in records[3:5]] == [8, 1]
+    assert len(encode(MapReply(1, tuple(records)))) < 28_000
 
 
 def test_a_hole_that_closes_makes_the_answer_whole_again() -> None:
-    network = Network(*TWO, enrolled("a3"), mapped("a3", "10.66.1.128/25"))
+    network = Network(*TWO, enrolled("a3", "10.66.1.128/25"))
     assert prefixes(only_reply(network.ask("a2", "10.66.1.1/32"))) == {"10.66.1.0/25"}
-    network.change(unmapped("10.66.1.128/25"))
+    network.change(enrolled("a3"))
     assert prefixes(only_reply(network.ask("a2", "10.66.1.1/32"))) == {"10.66.1.0/24"}
 
 
 # -------------------------------------------------------------------------------- plain LISP
 
 
-def test_a_plain_client_gets_plain_locators_one_record_a_message_and_short_ttls() -> None:
-    network = Network(
-        *TWO, enrolled("a5", plain=True), mapped("a1", "10.66.7.0/24", ttl_minutes=1440)
-    )
+def test_a_plain_client_gets_plain_locators_one_record_a_message() -> None:
+    network = Network(*TWO, enrolled("a5", plain=True), mapped("a1", "10.66.7.0/24"))
     answers = replies(network.ask("a5", "10.66.2.1/32", "10.66.7.1/32"))
     assert [len(reply.records) for reply in answers] == [1, 1]
     for reply in answers:
         (record,) = reply.records
-        assert record.ttl_minutes == 60
         assert [(at.form, at.key) for at in record.locators] == [(LocatorForm.PLAIN, None)]
     assert str(answers[0].records[0].locators[0].address) == "192.0.2.2"
 

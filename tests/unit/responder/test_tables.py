@@ -44,6 +44,10 @@ owned = st.lists(st.tuples(prefixes, st.integers(1, 3)), max_size=12)
 
 def _tables(rows: list[tuple[bytes, int]]) -> Tables:
     tables = Tables()
+    owner = dict(rows)
+    for peer in set(owner.values()):
+        prefixes = tuple(where for where in owner if owner[where] == peer)
+        tables.put(replace(enrolled(f"a{peer}"), prefixes=prefixes))
     for where, peer in rows:
         tables.put(Mapping(0, where, peer, b"", (), 60, 1))
     return tables
@@ -106,7 +110,8 @@ def test_coverings_come_narrowest_first_and_removal_leaves_no_trace(
         wider = [p for p in owner if p != where and network.subnet_of(prefix_from_bytes(p))]  # type: ignore[arg-type]
         around = [_prefix_of(mapping) for mapping in tables.around((0, where))]
         assert around == sorted(wider, key=lambda p: -p[0])
-    assert len(tables.space(0, 4)) == len(owner)
+    wide = [where for where in owner if where[0] < 32]
+    assert len(tables.space(0, 4)) == len(dict(rows)) + len(wide), "enrolled, and in the trie"
 
 
 def test_families_and_instances_do_not_mix() -> None:

@@ -1,0 +1,276 @@
+"""A peer that does not run our agent, among real agent cores and the real map server logic."""
+
+import ipaddress
+import itertools
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from support.core_net import DATA_PORT, Host, Net, key_of
+from support.real_server import SERVER_KEY, RealServer
+from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.lisp.codec import encode
+from wgmap.lisp.messages import (
+    BEGINS,
+    NOTIFIES,
+    Eid,
+    Locator,
+    MapRegister,
+    MapRequest,
+    Record,
+    RequestRecord,
+)
+from wgmap_cluster.state.commands import Done
+
+EXAMPLES = int(os.environ.get("WGMAP_SIM_EXAMPLES", "25"))
+HONEST = 1, 2, 3
+HOSTILE = 50
+NEWCOMER = 200  # gets the hostile peer's address after the revocation
+OWN_ENDPOINT = "192.0.2.66"
+ADDRESS = "10.66.200.1/32"
+SUBNET = "10.66.128.0/17"
+AROUND_THE_HONEST = "10.66.0.0/17"
+
+
+@dataclass(frozen=True)
+class Registration:
+    """The choices that a peer has in a Map-Register."""
+
+    prefixes: tuple[str, ...] = (ADDRESS,)
+    key: bytes = key_of(HOSTILE).public
+    priority: int = 1
+    ttl_minutes: int = 60
+    endpoint: str = OWN_ENDPOINT
+    endpoints: int = 1
+
+
+class Fleet:
+    """Three honest hosts, and a hostile peer. The methods are the steps of a scenario."""
+
+    def __init__(self, delay_s: float = 0.0) -> None:
+        self.net = Net(delay_s)
+        self.server = RealServer(self.net)
+        self.hosts = {number: self.server.host(number) for number in HONEST}
+        self._control = self.server.enrol(HOSTILE, ADDRESS, SUBNET, AROUND_THE_HONEST)
+        self._counter = itertools.count(1)
+        self.wait(1.0)
+
+    def register(self, choices: Registration) -> None:
+        address = ipaddress.ip_address(choices.endpoint)
+        locators = tuple(
+            Locator(address, DATA_PORT + offset, choices.key, priority=choices.priority)
+            for offset in range(choices.endpoints)
+        )
+        records = tuple(
+            Record(Eid(ipaddress.ip_network(prefix)), locators, choices.ttl_minutes)
+            for prefix in choices.prefixes
+        )
+        self.server.datagram(self._control, encode(MapRegister(next(self._counter), records)))
+        self.wait(0.25)
+
+    def look_up(self, victim: int) -> None:
+        """Have the server notify an honest host of the hostile peer."""
+        asked = RequestRecord(Eid(self.hosts[victim].prefixes[0]))
+        nonce = NOTIFIES | BEGINS | next(self._counter)
+        self.server.datagram(self._control, encode(MapRequest(nonce, (self._control,), (asked,))))
+        self.wait(0.25)
+
+    def ping(self, sender: int, address: str) -> None:
+        self.hosts[sender].send(ipaddress.ip_address(address))
+        self.wait(0.25)
+
+    def rotate(self, number: int) -> None:
+        self.hosts[number].rotate(300 + next(self._counter))
+        self.wait(0.25)
+
+    def disconnect(self, number: int) -> None:
+        """Stop an agent; its device keeps its peers."""
+        self.hosts[number].up = False
+
+    def reconnect(self, number: int) -> None:
+        self.hosts[number].up = True
+        self.hosts[number].start()
+        self.wait(0.25)
+
+    def restart_responder(self) -> None:
+        self.server.restart()
+
+    def set_prefixes(self, prefixes: Iterable[str]) -> None:
+        """Change the hostile peer's enrolment, as an operator would."""
+        assert isinstance(self.server.set_prefixes(HOSTILE, *prefixes), Done)
+
+    def wait(self, seconds: float) -> None:
+        self.net.run(seconds)
+
+    def is_answered(self, sender: Host, address: IPAddress) -> bool:
+        number = next(self._counter)
+        sender.send(address, number=number)
+        self.wait(0.5)
+        return number in sender.answered
+
+    def allowed_ips(self, number: int) -> dict[bytes, set[IPNetwork]]:
+        """Return the peers on a host's data device."""
+        peers = self.hosts[number].wg.peers
+        return {key: set(peer.spec.prefixes) for key, peer in peers.items()}
+
+
+honest = st.sampled_from(HONEST)
+subnets = st.builds(
+    lambda third, length: str(ipaddress.ip_network((f"10.66.{third}.1", length), strict=False)),
+    st.sampled_from((0, 4, 128, 200, 201)),
+    st.sampled_from((17, 22, 24, 32)),
+)
+many_hosts = st.builds(
+    lambda third: [f"10.66.{third}.{fourth}/32" for fourth in range(64)], st.integers(200, 203)
+)
+registrations = st.builds(
+    Registration,
+    (st.lists(subnets, min_size=1, max_size=3, unique=True) | many_hosts).map(tuple),
+    # Besides its own keys: those that honest hosts have or had, the server's, and invalid ones.
+    st.sampled_from(
+        [key_of(number).public for number in (HOSTILE, HOSTILE + 1, NEWCOMER, *HONEST)]
+        + [SERVER_KEY, bytes(32), b"\1" + bytes(31)]
+    ),
+    st.sampled_from((1, 1, 255)),
+    st.sampled_from((60, 1, 0, 44_640)),
+    st.sampled_from((OWN_ENDPOINT, "192.0.2.11", "192.0.2.12")),  # also those of honest hosts
+    st.sampled_from((1, 8)),
+)
+steps = st.one_of(
+    st.tuples(st.just(Fleet.register), registrations),
+    st.tuples(st.just(Fleet.look_up), honest),
+    st.tuples(st.just(Fleet.ping), honest, st.sampled_from(("10.66.200.1", "10.66.4.1"))),
+    st.tuples(st.just(Fleet.ping), honest, honest.map("10.66.{}.1".format)),
+    st.tuples(st.sampled_from((Fleet.rotate, Fleet.disconnect, Fleet.reconnect)), honest),
+    st.tuples(st.just(Fleet.set_prefixes), st.sets(st.sampled_from((ADDRESS, SUBNET)), min_size=1)),
+    st.tuples(st.just(Fleet.restart_responder)),
+    st.tuples(st.just(Fleet.wait), st.sampled_from((2.0, 20.0))),
+)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("delay_s", [0.0, 0.02])
+@settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
+@given(plan=st.lists(steps, max_size=12))
+@example(plan=[(Fleet.register, Registration(key=key_of(HOSTILE + 1).public, priority=255))])
+@example(plan=[(Fleet.register, Registration(key=SERVER_KEY))])
+@example(plan=[(Fleet.register, Registration(key=key_of(NEWCOMER).public))])
+@example(
+    plan=[
+        (Fleet.disconnect, 1),
+        (Fleet.set_prefixes, [SUBNET]),
+        (Fleet.register, Registration(("10.66.201.0/24",), key_of(HOSTILE + 1).public)),
+    ]
+)
+def test_a_revocation_removes_the_peer_and_nothing_else_whatever_it_registered(
+    delay_s: float,
+    plan: list[tuple],  # type: ignore[type-arg]
+) -> None:
+    fleet = Fleet(delay_s)
+    fleet.register(Registration())
+    for number in HONEST:
+        fleet.look_up(number)
+        assert key_of(HOSTILE).public in fleet.allowed_ips(number)
+    for step, *arguments in plan:
+        step(fleet, *arguments)
+
+    fleet.server.revoke(HOSTILE)
+    for number, host in fleet.hosts.items():
+        if not host.up:
+            fleet.reconnect(number)
+    fleet.wait(10.0)
+
+    for number in HONEST:
+        prefixes = set().union(*fleet.allowed_ips(number).values())
+        assert prefixes <= {host.prefixes[0] for host in fleet.hosts.values()}
+    fleet.hosts[NEWCOMER] = fleet.server.host(NEWCOMER)
+    fleet.wait(30.0)  # agents look their peers and the servers up again after a restart
+    for sender, receiver in itertools.permutations(fleet.hosts.values(), 2):
+        assert fleet.is_answered(sender, receiver.eid), f"{sender.eid} to {receiver.eid}"
+    for number, host in fleet.hosts.items():
+        others = [other for other in fleet.hosts.values() if other is not host]
+        assert fleet.allowed_ips(number) == {other.wg.key: set(other.prefixes) for other in others}
+        host.agent._lookups.ask(fleet.net.now, host.agent.identity.control_prefix, 1)
+        host.event("timer")
+        fleet.wait(0.1)
+        assert "server_list_rejected" not in host.agent.status(fleet.net.now).counters
+
+
+def test_prefixes_that_a_peer_gave_up_do_not_pile_up() -> None:
+    fleet = Fleet()
+    for third in range(200, 210):
+        prefixes = tuple(f"10.66.{third}.{fourth}/32" for fourth in range(64))
+        fleet.register(Registration(prefixes))
+        fleet.look_up(1)
+        fleet.register(Registration(tuple(prefix.replace(".2", ".1", 1) for prefix in prefixes)))
+    fleet.register(Registration())
+    fleet.wait(2.0)
+    assert fleet.allowed_ips(1) == {key_of(HOSTILE).public: {ipaddress.ip_network(ADDRESS)}}
+
+
+def test_a_peer_cannot_keep_a_prefix_by_registering_what_agents_reject() -> None:
+    fleet = Fleet()
+    fleet.register(Registration((ADDRESS, "10.66.201.0/24")))
+    fleet.look_up(1)
+    assert fleet.allowed_ips(1)
+    fleet.register(Registration(priority=255))
+    assert fleet.allowed_ips(1) == {}
+
+
+def test_a_key_that_a_host_gave_up_does_not_lead_to_its_tunnel() -> None:
+    fleet = Fleet()
+    victim, observer = fleet.hosts[1], fleet.hosts[2]
+    assert fleet.is_answered(observer, victim.eid)
+    former_key = victim.wg.key
+    fleet.disconnect(2)
+    fleet.rotate(1)
+    fleet.register(Registration(key=former_key))
+    observer.up = True  # it was cut off, and has missed the rotation
+    fleet.look_up(2)
+    assert not any(len(prefixes) > 1 for prefixes in fleet.allowed_ips(2).values())
+    fleet.server.revoke(HOSTILE)
+    fleet.wait(2.0)
+    assert fleet.is_answered(observer, victim.eid)
+
+
+def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None:
+    fleet = Fleet()
+    fleet.server.enrol(4, "10.66.4.1/32")  # it never registers
+    fleet.register(Registration((AROUND_THE_HONEST,)))
+    fleet.ping(1, "10.66.4.1")
+    assert (fleet.allowed_ips(1), fleet.hosts[1].rejected) == ({}, 1)
+
+    def is_sent_to_the_hostile_peer(address: str) -> bool:
+        prefixes = fleet.allowed_ips(1)[key_of(HOSTILE).public]
+        return any(ipaddress.ip_address(address) in prefix for prefix in prefixes)
+
+    fleet.ping(1, "10.66.5.1")
+    assert is_sent_to_the_hostile_peer("10.66.5.1")
+    assert not is_sent_to_the_hostile_peer("10.66.4.1")
+    fleet.server.enrol(5, "10.66.5.1/32")
+    fleet.wait(0.5)
+    assert not is_sent_to_the_hostile_peer("10.66.5.1")
+
+
+def test_a_peer_cannot_choose_a_ttl_above_an_hour() -> None:
+    fleet = Fleet()
+    fleet.register(replace(Registration(), ttl_minutes=44_640))
+    assert {mapping.ttl_minutes for mapping in fleet.server.state.mappings.values()} == {60}
+
+
+def test_an_idle_agent_is_subscribed_again_soon_after_a_responder_restarts() -> None:
+    fleet = Fleet()
+    fleet.register(Registration())
+    fleet.hosts[1].send(fleet.hosts[2].eid)
+    fleet.wait(30.0)
+    fleet.restart_responder()
+    fleet.wait(6.0)  # its next registration is minutes away
+    fleet.hosts[2].move("192.0.2.99")
+    fleet.wait(0.5)
+    tunnel = fleet.hosts[1].agent._tunnels.of(fleet.hosts[2].eid)
+    assert tunnel is not None
+    assert [str(endpoint.address) for endpoint in tunnel.mapping.endpoints] == ["192.0.2.99"]
