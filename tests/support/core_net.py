@@ -74,9 +74,12 @@ class Net:
         self.at: dict[IPAddress, Host] = {}
         self.hosts: dict[IPv6Address, Host] = {}
         self.server = Server(self)
-        self.to_server: Callable[[IPv6Address, bytes], None] = self.server.datagram
+        self.to_server: Callable[[IPv6Address, bytes], None] = self._to_model
         self.dead = set[IPAddress]()  # links that carry nothing
         self.lose: tuple[str, Host | None] = ("", None)  # the next one of a kind; who sends first
+
+    def _to_model(self, source: IPv6Address, data: bytes) -> None:
+        self.server.datagram(source, data)
 
     def loses(self, kind: str) -> bool:
         """Say whether to lose this one, once."""
