@@ -185,7 +185,10 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
   since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client that falls behind is dropped.
   A server has 16 streams; one token can hold 8 of them.
-- **Limits.** A token may send 50 requests per second.
+- **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
+  429. A connection without a token is closed after one answer, or after 10 s.
+- **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
+  has the role `admin`, unless it names a lower one in the header `Wgmap-Role`.
 
 """
 

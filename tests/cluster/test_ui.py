@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -333,7 +334,45 @@ def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
         window.keys("\ue015\ue007")
         window.one("#revoke").click()
         window.keys("cpe-berlin-01\ue007")
-        window.says("dialog .outcome.bad", "changes are not allowed")
+        window.says("dialog .outcome.bad", "needs the role operate")
+
+
+def test_the_link_works_once_and_the_tab_survives_a_reload(window: Browser, tmp_path: Path) -> None:
+    socket = tmp_path / "admin.sock"
+    driver = window.driver
+    with ui_server(socket, 5), proxied(socket) as proxy:
+        first_tab = driver.current_window_handle
+        try:
+            window.open(proxy.address)
+            window.says("#health", "healthy")
+            assert proxy.code not in driver.current_url
+            assert not driver.get_cookies(), "other ports of the host would get them"
+            driver.refresh()
+            window.says("#health", "healthy")
+            driver.switch_to.new_window("tab")
+            window.open(proxy.address)
+            window.says("dialog[open]", "This link is no longer valid")
+            assert not window.all(".server")
+            driver.close()
+        finally:
+            driver.switch_to.window(first_tab)
+            window.open("about:blank")
+
+
+def test_a_new_link_for_the_same_port_works_in_the_old_tab(window: Browser, tmp_path: Path) -> None:
+    socket = tmp_path / "admin.sock"
+    with ui_server(socket, 5):
+        try:
+            with proxied(socket) as old:
+                window.open(old.address)
+                window.says("#health", "healthy")
+            with proxied(socket, "--port", str(urlsplit(old.address).port)) as new:
+                window.says("dialog[open]", "This link is no longer valid")
+                window.open(new.address)
+                window.says("#health", "healthy")
+                assert not window.all("dialog[open]")
+        finally:
+            window.open("about:blank")
 
 
 def test_on_a_phone(tmp_path: Path) -> None:

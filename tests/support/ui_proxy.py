@@ -1,13 +1,15 @@
 """``wgmap ui`` as a process, before a cluster's admin socket in a process of its own."""
 
 import http.client
+import json
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
+from urllib.request import ProxyHandler, Request, build_opener
 
 from support.operators import WGMAP
 
@@ -30,9 +32,18 @@ class UiProxy:
     address: str
 
     @property
-    def path(self) -> str:
-        parts = urlsplit(self.address)
-        return f"{parts.path}?{parts.query}"
+    def code(self) -> str:
+        """The single-use code of the printed link."""
+        return urlsplit(self.address).fragment.removeprefix("once=")
+
+    def sign_in(self) -> str:
+        """Exchange the code for the token, as the page does."""
+        url = urljoin(self.address, "/session")
+        request = Request(url, method="POST", headers={"Authorization": f"Bearer {self.code}"})
+        with build_opener(ProxyHandler({})).open(request, timeout=DEADLINE_S) as answer:
+            assert "Set-Cookie" not in answer.headers, "other ports of the host would get it"
+            token: str = json.load(answer)["token"]
+            return token
 
     def get(self, path: str, headers: dict[str, str] | None = None) -> tuple[int, dict[str, str]]:
         return self.ask("GET", path, headers)

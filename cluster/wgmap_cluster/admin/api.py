@@ -5,6 +5,7 @@ Each operation is described where it is done: by its docstring and the types tha
 
 import inspect
 from collections.abc import Iterable
+from functools import cache
 from http import HTTPStatus
 from operator import itemgetter
 from typing import Any, TypeAlias
@@ -67,6 +68,7 @@ def table(of: Operations) -> list[Route]:
         Route("POST", "/v1/restore", of.archive.restore, ADMIN),
     ]
 
+    @cache  # making it stops the process for a tenth of a second
     def describe() -> dict[str, object]:
         """Show the description of this API."""
         return openapi(routes)

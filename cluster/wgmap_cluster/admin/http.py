@@ -4,40 +4,40 @@ It serves the table of ``api``, described at ``/v1/openapi.json``, and the files
 """
 
 import asyncio
+import logging
 from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
+from aiohttp.typedefs import Handler
 
 from wgmap import accepting, unixsocket
 from wgmap.errors import ConfigError
 from wgmap.log import Log
-from wgmap_cluster.admin import api
-from wgmap_cluster.admin.guard import Guard
+from wgmap_cluster.admin import api, ui_files
+from wgmap_cluster.admin.connections import Connections
+from wgmap_cluster.admin.guard import Guard, close_unless_admitted
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.requests import MAX_BODY_BYTES
-from wgmap_cluster.admin.routes import SERVER, Route, problems
-from wgmap_cluster.admin.tokens import TokenFile
+from wgmap_cluster.admin.routes import ROLE, SERVER, Route, problems
+from wgmap_cluster.admin.tokens import ROLE_HEADER, ROLES, TokenFile
 from wgmap_cluster.config import AdminSection
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
-MAX_HANDSHAKES = 256  # at a time: each takes 256 KB; the kernel keeps those that come meanwhile
-
-# The web UI: files of this package, served as they are. They hold no secret.
-UI_FOLDER = Path(__file__).parent / "static"
-UI_FILES = {f"/{one.name}": one for one in UI_FOLDER.iterdir()} | {"/": UI_FOLDER / "index.html"}
-UI_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
-UI_HEADERS = {
-    # Nothing from outside, no inline script or style, in nobody's frame.
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self';"
-    " img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none';"
-    " frame-ancestors 'none'",
-    "Referrer-Policy": "no-referrer",
-    "Cache-Control": "no-cache",  # after an upgrade browsers get the new files
-}
+BACKLOG = 1024  # connections that wait in the kernel: a burst of strangers must not fill it
 _LOG = Log("admin")
+
+
+def _is_server_fault(record: logging.LogRecord) -> bool:
+    """Keep malformed requests out of the log: anybody can send them, and they may quote a token."""
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+
+
+_HTTP_LOG = logging.getLogger("wgmap.admin.http")
+_HTTP_LOG.addFilter(_is_server_fault)
 
 
 class AdminServer:
@@ -75,27 +75,29 @@ class AdminServer:
         assert section.tokens is not None, "the section was checked"
         assert section.listen is not None, "the section was checked"
         context = section.tls()
-        guard = Guard(TokenFile(section.tokens), self._routes, UI_FILES)
-        runner = await self._run(opening, guard)
+        tokens = TokenFile(section.tokens)
+        connections = Connections(tokens)
+        runner = await self._run(opening, Guard(tokens, connections))
         assert runner.server is not None, "it is set up"
         try:
             listener = accepting.bind(section.listen)
             opening.callback(listener.close)
-            listener.listen(accepting.BACKLOG)
+            listener.listen(BACKLOG)
         except OSError as error:
             raise ConfigError(
                 f"admin.listen {section.listen}: {error.strerror or error}"
             ) from error
         listener.setblocking(False)
-        for _ in range(MAX_HANDSHAKES):
-            serving = guard.serve(listener, runner.server, context)
-            opening.callback(asyncio.create_task(serving).cancel)
+        serving = connections.serve(listener, runner.server, context)
+        opening.callback(asyncio.create_task(serving).cancel)
         _LOG.info("admin API over TLS", listen=section.listen)
 
     async def _run(self, opening: AsyncExitStack, guard: Guard | None) -> web.AppRunner:
         runner = web.AppRunner(
             make_app(self._routes, self._operations.name, guard),
             access_log=None,
+            logger=_HTTP_LOG,
+            auto_decompress=False,  # a small body must not become much work
             shutdown_timeout=SHUTDOWN_S,
             keepalive_timeout=KEEPALIVE_S,
         )
@@ -106,23 +108,34 @@ class AdminServer:
 
 def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> web.Application:
     """Make the application of one listener of server ``name``; over TCP there is a guard."""
-    middlewares = [problems] if guard is None else [problems, guard.guarded]
-    app = web.Application(middlewares=middlewares, client_max_size=MAX_BODY_BYTES)
+    authenticate = _socket_role if guard is None else guard.authenticate
+    app = web.Application(middlewares=[problems, authenticate], client_max_size=MAX_BODY_BYTES)
     app[SERVER] = name
-    app.add_routes([web.route(one.method, one.path, one.handle) for one in routes])
-    app.add_routes([web.get(path, _ui_file) for path in UI_FILES])
+    # Unlike add_get and add_routes, add_route adds no HEAD: only what is listed is served.
+    for route in routes:
+        app.router.add_route(route.method, route.path, route.handle)
+    for path in ui_files.FILES:
+        app.router.add_route("GET", path, ui_files.send)
     app.on_response_prepare.append(_harden)
+    if guard is not None:
+        app.on_response_prepare.append(close_unless_admitted)
     return app
+
+
+@web.middleware
+async def _socket_role(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Give a client of the admin socket the role ``admin``, or the one that it asks for.
+
+    The socket's file mode decides who may connect. ``wgmap ui`` asks for less for its browser.
+    """
+    name = request.headers.get(ROLE_HEADER, "admin")
+    if name not in ROLES:
+        raise ConfigError(f"{ROLE_HEADER}: not one of {', '.join(ROLES)}")
+    request[ROLE] = ROLES[name]
+    return await handler(request)
 
 
 async def _harden(_request: web.Request, response: web.StreamResponse) -> None:
     response.headers["Server"] = "wgmap"
     response.headers["X-Content-Type-Options"] = "nosniff"
     response.headers.setdefault("Cache-Control", "no-store")
-
-
-async def _ui_file(request: web.Request) -> web.Response:
-    """Send a file in one piece: a connection without a token may be closed at any moment."""
-    path = UI_FILES[request.path]
-    body, kind = path.read_bytes(), UI_TYPES[path.suffix]
-    return web.Response(body=body, content_type=kind, charset="utf-8", headers=UI_HEADERS)

@@ -110,6 +110,7 @@ class Operations:
         self._note = note
         self._staleness_s = config.server.staleness_s
         self._counters = counters
+        self._digesting = asyncio.Lock()
         self.drill = Drill(has_metrics=config.metrics.listen is not None)
         self.health = Health(self._cluster)
         self.browser = Browser(machine)
@@ -289,8 +290,10 @@ class Operations:
 
     async def digest(self) -> views.DigestView:
         """Sum this server's whole state up, to compare servers by."""
-        applied, copies = self._machine.index, self._machine.copies()
-        value = await asyncio.to_thread(digest, copies)
+        # One at a time: each holds a copy of the tables, and its thread slows the event loop.
+        async with self._digesting:
+            applied = self._machine.index
+            value = await asyncio.to_thread(digest, self._machine.copies())
         return {"applied_index": applied, "digest": value.hex()}
 
     def count(self) -> CountersView:

@@ -50,6 +50,7 @@ READ_BYTES = 64 * 1024
 READ_S = 60.0  # for one piece of what a client sends
 TOTAL = "Total-Count"
 CALLER = web.RequestKey("caller", str)  # of a request whose token is known
+ROLE = web.RequestKey("role", Role)  # the caller's; no operation runs without it
 SERVER = web.AppKey("server", str)  # the name of this one
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 _LOG = Log("admin")
@@ -87,7 +88,12 @@ class Route:
         return create_model("Parameters", __base__=Section, **fields)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Answer a request; raises WgmapErrors."""
+        """Answer a request if the caller's role allows it; raises WgmapErrors.
+
+        This is the only way to the function, and the only check of roles for all listeners.
+        """
+        if request[ROLE] < self.role:
+            return self._forbidden(request)
         answer = self.function(**self._found(request), **await self._given(request))
         if inspect.isawaitable(answer):
             answer = await answer
@@ -101,6 +107,12 @@ class Route:
             answer = answer.rows
         status = HTTPStatus.CREATED if self.creates and answer["changed"] else HTTPStatus.OK
         return web.json_response(answer, headers=headers, status=status)
+
+    def _forbidden(self, request: web.Request) -> web.Response:
+        _LOG.warning("refused", caller=_operator(request), method=self.method, path=self.path)
+        needed = self.role.name.lower()
+        held = request[ROLE].name.lower()
+        return problem(HTTPStatus.FORBIDDEN, f"needs the role {needed}, not {held}")
 
     def _found(self, request: web.Request) -> dict[str, Any]:
         values: dict[str, str] = {}

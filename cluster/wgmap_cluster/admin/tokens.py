@@ -11,6 +11,7 @@ import os
 import re
 import secrets
 import stat
+from collections.abc import Mapping
 from enum import IntEnum
 from pathlib import Path
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from wgmap.errors import ConfigError, ConflictError
 
 MAX_BYTES = 1 << 20
 MAX_TOKEN = 256  # characters
+ROLE_HEADER = "Wgmap-Role"  # on the admin socket: the role to which a client limits itself
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _HASH = re.compile(r"[0-9a-f]{64}")
 _NOBODY = "0" * 64  # no token has this hash: somebody unknown takes as long as somebody known
@@ -30,6 +32,9 @@ class Role(IntEnum):
     READ = 1
     OPERATE = 2
     ADMIN = 3
+
+
+ROLES = {role.name.lower(): role for role in Role}
 
 
 class Holder(NamedTuple):
@@ -52,6 +57,12 @@ def make(name: str, role: Role) -> tuple[str, Holder]:
     return token, Holder(name, role, _digest(token))
 
 
+def bearer_token(headers: Mapping[str, str]) -> str:
+    """Return the bearer token in a request's headers (RFC 6750, 2.1), or ""."""
+    scheme, _, token = headers.get("Authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
 def read(text: str, where: str) -> dict[str, Holder]:
     """Read the file's text; raises ConfigError that names the line, and shows nothing of it."""
     holders: dict[str, Holder] = {}
@@ -67,11 +78,10 @@ def read(text: str, where: str) -> dict[str, Holder]:
 
 
 def _holder(fields: list[str]) -> Holder | None:
-    roles = {role.name.lower(): role for role in Role}
     match fields:
-        case [name, role, digest] if role in roles:
+        case [name, role, digest] if role in ROLES:
             if _NAME.fullmatch(name) and _HASH.fullmatch(digest):
-                return Holder(name, roles[role], digest)
+                return Holder(name, ROLES[role], digest)
     return None
 
 
@@ -107,6 +117,11 @@ class TokenFile:
         holder = self._holders.get(token.partition(".")[0]) if len(token) <= MAX_TOKEN else None
         wanted = holder.digest if holder is not None else _NOBODY
         return holder if hmac.compare_digest(_digest(token), wanted) else None
+
+    def holders(self) -> frozenset[Holder]:
+        """Return the holders of all valid tokens; raises ConfigError as ``check`` does."""
+        self._refresh()
+        return frozenset(self._holders.values())
 
     def _refresh(self) -> None:
         try:

@@ -335,7 +335,7 @@ def _add_tools(top: Level) -> None:
     top.add(
         *("ui", "show the cluster in a browser on this host", later("ui", "ui")),
         option("--port", "N", "local TCP port (default: a free one)", default=0),
-        flag("--read-only", "do not allow changes"),
+        flag("--read-only", "give the browser the role read instead of operate"),
     )
     shell = option("shell", "SHELL", " or ".join(SHELLS), choices=SHELLS)
     top.add("completion", "print a shell's completion", completion, shell)

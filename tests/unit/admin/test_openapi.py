@@ -7,8 +7,8 @@ import pytest
 from aiohttp import web
 
 from support.operators import found
-from wgmap_cluster.admin import api
-from wgmap_cluster.admin.http import UI_FILES, make_app
+from wgmap_cluster.admin import api, ui_files
+from wgmap_cluster.admin.http import make_app
 from wgmap_cluster.admin.routes import Route
 from wgmap_cluster.admin.tokens import Role
 
@@ -23,13 +23,13 @@ async def test_what_is_served_is_described_and_the_other_way_round(routes: list[
     served = {
         (route.method, route.resource.canonical)
         for route in make_app(routes, "ms1").router.routes()
-        if route.resource is not None and route.resource.canonical not in UI_FILES
+        if route.resource is not None and route.resource.canonical not in ui_files.FILES
     }
     document = api.openapi(routes)
     described = {
         (method.upper(), path) for path, item in document["paths"].items() for method in item
     }
-    assert {each for each in served if each[0] != "HEAD"} == described
+    assert served == described
     make_app([*routes, Route("PUT", "/v1/new", _nothing, Role.READ)], "ms1")
     assert len(described) > 20
 

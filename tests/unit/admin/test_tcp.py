@@ -1,13 +1,9 @@
 """The admin API over TCP: TLS, tokens, roles, limits; and nothing of it by default."""
 
 import asyncio
-import socket
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 import pytest
@@ -15,12 +11,12 @@ from aiohttp import web
 
 from support import founded, tls
 from support.eventually import TIMEOUT_S
-from support.operators import Cluster, found, until
+from support.operators import found, until
+from support.tcp_api import Opened, opening, section
 from wgmap.addresses import Endpoint
-from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin import guard, http, tokens
+from wgmap_cluster.admin import http, tokens, ui_files
 from wgmap_cluster.admin.guard import FAILURES, REQUESTS
 from wgmap_cluster.admin.http import AdminServer
 from wgmap_cluster.admin.tokens import Role
@@ -29,83 +25,10 @@ from wgmap_cluster.config import AdminSection
 A1 = {"name": "a1", "prefixes": ["10.66.1.1/32"], "control_key": str(PublicKey(founded.key(1)))}
 
 
-@dataclass
-class Opened:
-    """A server with an open port, and a token of each role."""
-
-    cluster: Cluster
-    url: str
-    trusting: ssl.SSLContext
-    tokens: dict[str, str]
-    file: Path
-
-    async def ask(self, method: str, path: str, token: str | None, **more: Any) -> tuple[int, Any]:
-        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
-        connector = aiohttp.TCPConnector(ssl=self.trusting)
-        async with (
-            aiohttp.ClientSession(connector=connector) as session,
-            session.request(method, self.url + path, headers=headers, **more) as response,
-        ):
-            self.headers = response.headers
-            return response.status, await response.json()
-
-
-def section(folder: Path, files: tls.Files, port: int) -> AdminSection:
-    return AdminSection(
-        listen=Endpoint.parse(f"127.0.0.1:{port}"),
-        certificate=files.certificate,
-        key=files.key,
-        tokens=folder / "tokens",
-    )
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
-
-
-@asynccontextmanager
-async def opening(folder: Path) -> AsyncIterator[Opened]:
-    files, port = tls.make(folder), free_port()
-    made = {}
-    for role in Role:
-        token, holder = tokens.make(role.name.lower(), role)
-        tokens.add(folder / "tokens", holder)
-        made[holder.name] = token
-    cluster = await found(folder / "admin.sock")
-    server = AdminServer(cluster.operations, cluster.socket, section(folder, files, port))
-    await server.start()
-    try:
-        url = f"https://127.0.0.1:{port}"
-        yield Opened(cluster, url, files.trusting(), made, folder / "tokens")
-    finally:
-        await server.stop()
-
-
 @pytest.fixture
 async def opened(tmp_path: Path) -> AsyncIterator[Opened]:
     async with opening(tmp_path) as made:
         yield made
-
-
-async def test_roles(opened: Opened) -> None:
-    asked: dict[tuple[str, str], tuple[str, Any]] = {
-        ("GET", "/v1/status"): ("read", None),
-        ("GET", "/v1/openapi.json"): ("read", None),
-        ("POST", "/v1/peers"): ("operate", A1),
-        ("PATCH", "/v1/instances/0"): ("admin", {"max_mappings": 7}),
-        ("DELETE", "/v1/servers/ms9"): ("admin", None),
-    }
-    for (method, path), (least, body) in asked.items():
-        for name, token in opened.tokens.items():
-            status, answer = await opened.ask(method, path, token, json=body)
-            let_in = Role[name.upper()] >= Role[least.upper()]
-            assert (status != 403) == let_in, (method, path, name, answer)
-            assert status != 500, answer
-            if not let_in:
-                assert least in answer["detail"]
 
 
 async def test_a_stream_of_events_ends_when_its_token_is_revoked(opened: Opened) -> None:
@@ -195,40 +118,6 @@ async def test_no_plain_text_and_no_old_tls(opened: Opened) -> None:
     old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
     _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=old)
     writer.close()
-
-
-async def test_unauthenticated_clients_cannot_hold_connections(
-    opened: Opened, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    port = int(opened.url.rpartition(":")[2])
-
-    async def connect() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        return await asyncio.open_connection("127.0.0.1", port, ssl=opened.trusting)
-
-    monkeypatch.setattr(guard, "TOKEN_S", 0.2)
-    reader, writer = await connect()
-    writer.write(b"GET /v1/st")  # slowly
-    assert await asyncio.wait_for(_ended(reader), 5)
-    monkeypatch.setattr(guard, "MAX_CONNECTIONS", 0)
-    reader, _ = await connect()
-    assert await asyncio.wait_for(_ended(reader), 5)
-
-
-async def test_unauthenticated_clients_that_begin_no_handshake_are_few(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """Each takes memory until its handshake is late."""
-    monkeypatch.setattr(http, "MAX_HANDSHAKES", 2)
-    monkeypatch.setattr(guard, "HANDSHAKE_S", 1.0)
-    async with opening(tmp_path) as opened:
-        port = int(opened.url.rpartition(":")[2])
-        unknown = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
-        began = now()
-        assert (await opened.ask("GET", "/v1/status", opened.tokens["read"]))[0] == 200
-        assert now() - began > 0.5, "it waited for their end"
-        for reader, writer in unknown:
-            assert await _ended(reader)
-            writer.close()
 
 
 async def _ended(reader: asyncio.StreamReader) -> bool:
@@ -344,4 +233,4 @@ async def test_a_file_of_the_ui_is_not_cut_off_after_its_headers(
         connector = aiohttp.TCPConnector(ssl=opened.trusting)
         async with aiohttp.ClientSession(opened.url, connector=connector) as session:
             answer = await session.get("/app.js")
-            assert await answer.read() == http.UI_FILES["/app.js"].read_bytes()
+            assert await answer.read() == ui_files.FILES["/app.js"].read_bytes()

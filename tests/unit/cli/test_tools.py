@@ -237,23 +237,15 @@ def test_the_web_ui_requires_the_printed_address(tmp_path: Path) -> None:
     from support.ui_proxy import opened  # noqa: PLC0415
 
     with opened(tmp_path) as proxy:
+        code = {"Authorization": f"Bearer {proxy.code}"}
         assert proxy.get("/v1/status")[0] == 401
-        assert proxy.get(f"/?once={'x' * 43}")[0] == 401
-        assert proxy.get(proxy.path)[0] == 401  # a guess has used it up
-    with opened(tmp_path) as proxy:
-        status, headers = proxy.get(proxy.path)
-        assert (status, headers["Location"]) == (303, "/")
-        cookie = headers["Set-Cookie"]
-        assert "HttpOnly" in cookie
-        assert "SameSite=Strict" in cookie
-        own = {"Cookie": cookie.partition(";")[0]}
+        assert proxy.get("/v1/status", code)[0] == 401, "the link itself is no token"
+        for guess in ("", "x" * 43, "é"):
+            assert proxy.ask("POST", "/session", {"Authorization": f"Bearer {guess}"})[0] == 401
+        assert proxy.ask("POST", "/session", {**code, "Origin": "http://evil.example"})[0] == 403
+        own = {"Authorization": f"Bearer {proxy.sign_in()}"}  # guesses have not used the code up
         assert proxy.get("/v1/status", own)[0] == 200
-        assert proxy.get(proxy.path)[0] == 401  # good once
+        assert proxy.ask("POST", "/session", code)[0] == 401  # good once
         assert proxy.get("/v1/status", {**own, "Host": "evil.example"})[0] == 403
         assert proxy.get("/v1/status", {**own, "Origin": "http://evil.example"})[0] == 403
-        assert proxy.get("/v1/status", {"Cookie": "wgmap-ui=x"})[0] == 401
-        assert proxy.ask("POST", "/v1/peers/nobody/revoke", own)[0] == 404
-    with opened(tmp_path, "--read-only") as proxy:
-        own = {"Cookie": proxy.get(proxy.path)[1]["Set-Cookie"].partition(";")[0]}
-        assert proxy.get("/v1/status", own)[0] == 200
-        assert proxy.ask("POST", "/v1/peers/nobody/revoke", own)[0] == 403
+        assert proxy.get("/v1/backup", {**own, "Wgmap-Role": "admin"})[0] == 403

@@ -1,6 +1,7 @@
 // Asking the server that this page came from. A token, where one is wanted, stays in this tab.
 
 const KEPT = "wgmap-token";
+const CODE = "#once="; // in the link that `wgmap ui` prints
 
 export class Problem extends Error {
   constructor(status, detail) {
@@ -19,6 +20,18 @@ export function keep(token) {
   sessionStorage.setItem(KEPT, token);
 }
 
+export function hasCode() {
+  return location.hash.startsWith(CODE);
+}
+
+// Exchange the link's single-use code for a token. If that fails, the tab keeps the token it has.
+export async function exchangeCode() {
+  const headers = { Authorization: `Bearer ${location.hash.slice(CODE.length)}` };
+  history.replaceState(null, "", location.pathname);
+  const response = await fetch("/session", { method: "POST", headers }).catch(() => null);
+  if (response?.ok) keep((await response.json()).token);
+}
+
 async function ask(path, options = {}) {
   const headers = { ...options.headers };
   const token = sessionStorage.getItem(KEPT);
@@ -30,9 +43,10 @@ async function ask(path, options = {}) {
     if (error.name === "AbortError") throw error;
     throw new Problem(0, "this server does not answer");
   }
-  if (response.status === 401 && response.headers.has("WWW-Authenticate")) {
+  if (response.status === 401) {
+    const needsLink = response.headers.get("WWW-Authenticate") === 'Bearer realm="ui"';
     // The answer may be late, and about a token that has been replaced since.
-    if (sessionStorage.getItem(KEPT) !== token || (await signIn())) return ask(path, options);
+    if (sessionStorage.getItem(KEPT) !== token || (await signIn(needsLink))) return ask(path, options);
   }
   if (!response.ok) throw await problem(response);
   return response;

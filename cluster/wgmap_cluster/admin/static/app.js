@@ -122,7 +122,7 @@ async function follow() {
 
 let asking = null;
 
-function signIn() {
+function signIn(needsLink) {
   asking ??= new Promise((resolve) => {
     const input = make("input", { type: "password", id: "token", autocomplete: "off", "aria-label": "Token" });
     const form = make(
@@ -133,8 +133,12 @@ function signIn() {
       input,
       make("div", { class: "actions" }, make("button", {}, "Sign in")),
     );
+    const notice = [
+      make("h1", {}, "This link is no longer valid"),
+      make("p", { class: "soft" }, "A link works once, for one tab. Get a new one with: wgmap ui"),
+    ];
     dialog.oncancel = () => resolve(false);
-    dialog.replaceChildren(form);
+    dialog.replaceChildren(...(needsLink ? notice : [form]));
     dialog.showModal();
   }).finally(() => (asking = dialog.oncancel = null));
   return asking;
@@ -185,6 +189,9 @@ function theme() {
 const kept = localStorage.getItem("wgmap-theme");
 if (kept === "dark" || kept === "light") document.documentElement.dataset.theme = kept;
 document.getElementById("theme").addEventListener("click", theme);
+if (api.hasCode()) await api.exchangeCode();
+// A new link for the same port differs only in its fragment, so the browser does not load the page again.
+window.addEventListener("hashchange", () => api.hasCode() && location.reload());
 document.addEventListener("keydown", pressed);
 window.addEventListener("hashchange", () => { panel.close(); render(); view.focus({ preventScroll: true }); window.scrollTo(0, 0); });
 panel.onContacts((name) => { location.hash = "contacts"; panel.close(); lists.contacts.around(name); });

@@ -1,0 +1,87 @@
+"""A cluster in memory whose admin API is open over TLS, in the test's own event loop."""
+
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from support import tls
+from support.operators import Cluster, found
+from wgmap.addresses import Endpoint
+from wgmap_cluster.admin import tokens
+from wgmap_cluster.admin.http import AdminServer
+from wgmap_cluster.admin.tokens import Role
+from wgmap_cluster.config import AdminSection
+
+
+@dataclass
+class Opened:
+    """A server with an open port, and a token of each role."""
+
+    cluster: Cluster
+    url: str
+    trusting: ssl.SSLContext
+    tokens: dict[str, str]
+    file: Path
+
+    @property
+    def port(self) -> int:
+        return int(self.url.rpartition(":")[2])
+
+    async def ask(self, method: str, path: str, token: str | None, **more: Any) -> tuple[int, Any]:
+        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+        connector = aiohttp.TCPConnector(ssl=self.trusting)
+        async with (
+            aiohttp.ClientSession(connector=connector) as session,
+            session.request(method, self.url + path, headers=headers, **more) as response,
+        ):
+            self.headers = response.headers
+            return response.status, await response.json()
+
+    async def text(self, path: str, token: str) -> str:
+        """Return the body of a GET, whatever its status and type."""
+        headers = {"Authorization": f"Bearer {token}"}
+        async with (
+            aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=self.trusting)) as session,
+            session.get(self.url + path, headers=headers) as response,
+        ):
+            return await response.text()
+
+
+def section(folder: Path, files: tls.Files, port: int) -> AdminSection:
+    return AdminSection(
+        listen=Endpoint.parse(f"127.0.0.1:{port}"),
+        certificate=files.certificate,
+        key=files.key,
+        tokens=folder / "tokens",
+    )
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port: int = probe.getsockname()[1]
+        return port
+
+
+@asynccontextmanager
+async def opening(folder: Path) -> AsyncIterator[Opened]:
+    files, port = tls.make(folder), free_port()
+    made = {}
+    for role in Role:
+        token, holder = tokens.make(role.name.lower(), role)
+        tokens.add(folder / "tokens", holder)
+        made[holder.name] = token
+    cluster = await found(folder / "admin.sock")
+    server = AdminServer(cluster.operations, cluster.socket, section(folder, files, port))
+    await server.start()
+    try:
+        url = f"https://127.0.0.1:{port}"
+        yield Opened(cluster, url, files.trusting(), made, folder / "tokens")
+    finally:
+        await server.stop()

@@ -1,0 +1,218 @@
+"""Shares of the API over TCP: neither strangers nor one token can use up what a token needs."""
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from support.eventually import TIMEOUT_S, eventually
+from support.tcp_api import Opened, opening
+from wgmap_cluster.admin import api, connections, operations
+from wgmap_cluster.admin.connections import MAX_ANONYMOUS, MAX_PER_TOKEN, source_of
+from wgmap_cluster.admin.routes import Route
+
+OPERATOR = "127.0.0.1"
+STRANGER = "127.0.0.2"
+
+
+@dataclass
+class Client:
+    """One connection."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+
+    def send(self, token: str, path: str = "/v1/status") -> None:
+        head = f"GET {path} HTTP/1.1\r\nHost: ms1\r\nAuthorization: Bearer {token}\r\n\r\n"
+        self.writer.write(head.encode())
+
+    async def get(self, token: str, path: str = "/v1/status") -> int:
+        """Return the status of a request, and leave the connection open."""
+        self.send(token, path)
+        head = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), TIMEOUT_S)
+        await self.reader.readexactly(int(head.partition(b"Content-Length:")[2].split()[0]))
+        return int(head.split()[1])
+
+    async def rest(self) -> bytes:
+        """Return what arrives until the server closes the connection."""
+        return await asyncio.wait_for(self.reader.read(), TIMEOUT_S)
+
+    def is_closed(self) -> bool:
+        return self.reader.at_eof() or self.reader.exception() is not None
+
+
+@dataclass
+class Site:
+    """A server, and the connections that a test has made to it."""
+
+    opened: Opened
+    clients: list[Client] = field(default_factory=list)
+
+    async def connect(self, source: str = OPERATOR, *, has_tls: bool = True) -> Client:
+        tls = self.opened.trusting if has_tls else None
+        streams = await asyncio.open_connection(
+            "127.0.0.1", self.opened.port, ssl=tls, local_addr=(source, 0)
+        )
+        self.clients.append(Client(*streams))
+        return self.clients[-1]
+
+    async def status(self, role: str) -> int:
+        """Return the status of a request on a new connection."""
+        client = await self.connect()
+        return await client.get(self.opened.tokens[role])
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    # No deadline may make the room that the limits must make.
+    monkeypatch.setattr(connections, "TOKEN_S", 3600.0)
+    monkeypatch.setattr("wgmap_cluster.admin.http.KEEPALIVE_S", 3600.0)
+    async with opening(tmp_path) as opened:
+        made = Site(opened)
+        yield made
+        for client in made.clients:
+            client.writer.transport.abort()
+        for client in made.clients:
+            with suppress(OSError):
+                await client.writer.wait_closed()
+
+
+async def stall(site: Site, source: str, phase: str) -> Client:
+    """Open a connection that stops in a phase, and never shows a token."""
+    client = await site.connect(source, has_tls=phase == "request")
+    client.writer.write({"tcp": b"", "tls": b"\x16\x03\x01", "request": b"GET /v1/st"}[phase])
+    return client
+
+
+@pytest.mark.parametrize("phase", ["tcp", "tls", "request"])
+async def test_strangers_displace_only_each_other(site: Site, phase: str) -> None:
+    token = site.opened.tokens["read"]
+    known = await site.connect(STRANGER)
+    assert await known.get(token) == 200
+    slow = await site.connect()  # the oldest anonymous connection: its token comes last
+    excess = 20
+    strangers = [await stall(site, STRANGER, phase) for _ in range(MAX_ANONYMOUS - 1 + excess)]
+    await eventually(lambda: all(client.is_closed() for client in strangers[:excess]))
+    assert not any(client.is_closed() for client in strangers[excess:])
+    assert await known.get(token) == 200
+    assert await slow.get(token) == 200
+    same_address = await site.connect(STRANGER)
+    assert await same_address.get(token) == 200
+
+
+async def test_strangers_with_many_addresses_lock_nobody_out(site: Site) -> None:
+    sources = (f"127.1.{number // 200}.{1 + number % 200}" for number in range(MAX_ANONYMOUS))
+    strangers = [await stall(site, source, "tcp") for source in sources]
+    assert await site.status("admin") == 200
+    await eventually(strangers[0].is_closed)
+
+
+def test_an_ipv6_subnet_is_one_source() -> None:
+    assert source_of("2001:db8::1") == source_of("2001:db8::ffff:2")
+    assert source_of("2001:db8::1") != source_of("2001:db8:0:1::1")
+    assert source_of("fe80::1%eth0") == source_of("fe80::2")
+
+
+async def test_a_connection_without_a_token_has_a_deadline(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    known = await site.connect()
+    assert await known.get(site.opened.tokens["read"]) == 200
+    strangers = [await stall(site, STRANGER, phase) for phase in ("tcp", "tls", "request")]
+    monkeypatch.setattr(connections, "TOKEN_S", 0.0)
+    await eventually(lambda: all(client.is_closed() for client in strangers))
+    assert await known.get(site.opened.tokens["read"]) == 200
+
+
+@pytest.mark.parametrize(
+    "start",
+    [b"GET /app.js HTTP/1.1", b"GET /v1/status HTTP/1.1", b"GET / HTTP/1.1\r\nExpect: nonsense"],
+)
+async def test_a_connection_without_a_token_gets_one_answer(site: Site, start: bytes) -> None:
+    client = await site.connect(STRANGER)
+    request = start + b"\r\nHost: ms1\r\n"
+    client.writer.write((request + b"\r\n") * 5 + request + b"Connection: close\r\n\r\n")
+    assert (await client.rest()).count(b"HTTP/1.1 ") == 1
+
+
+async def test_one_token_cannot_take_the_connections_of_another(site: Site) -> None:
+    statuses = [await site.status("read") for _ in range(MAX_PER_TOKEN + 3)]
+    assert statuses == [200] * MAX_PER_TOKEN + [429] * 3
+    await eventually(site.clients[-1].is_closed)
+    assert await site.status("admin") == 200
+    first = site.clients[0]
+    assert await first.get(site.opened.tokens["read"]) == 200
+    first.writer.close()
+    await first.writer.wait_closed()
+    assert await site.status("read") == 200
+
+
+async def test_the_connections_of_a_revoked_token_are_closed(site: Site) -> None:
+    assert await site.status("read") == 200
+    assert await site.status("admin") == 200
+    revoked, kept = site.clients
+    lines = site.opened.file.read_text().splitlines(keepends=True)
+    site.opened.file.write_text("".join(line for line in lines if not line.startswith("read ")))
+    await eventually(revoked.is_closed)
+    assert await kept.get(site.opened.tokens["admin"]) == 200
+
+
+async def test_a_token_that_hangs_up_cannot_pile_up_work(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    release = threading.Event()
+    started = []
+
+    def slow_digest(tables: object) -> bytes:
+        started.append(tables)
+        release.wait(TIMEOUT_S)
+        return bytes(32)
+
+    monkeypatch.setattr(operations, "digest", slow_digest)
+    other = await site.connect()
+    try:
+        for _ in range(MAX_PER_TOKEN):
+            client = await site.connect()
+            client.send(site.opened.tokens["read"], "/v1/digest")
+            assert await other.get(site.opened.tokens["admin"]) == 200  # the server has read both
+            client.writer.transport.abort()
+        assert await site.status("read") == 429
+        await eventually(lambda: bool(started))
+        assert len(started) == 1, "the others wait without a thread or a copy of the tables"
+    finally:
+        release.set()
+    await eventually(lambda: len(started) == MAX_PER_TOKEN)
+    assert await site.status("read") == 200
+
+
+async def test_the_description_is_made_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+
+    def describe(routes: Iterable[Route]) -> dict[str, object]:
+        calls.append(routes)
+        return {}
+
+    monkeypatch.setattr(api, "openapi", describe)
+    client = await site.connect()
+    for _ in range(2):
+        assert await client.get(site.opened.tokens["read"], "/v1/openapi.json") == 200
+    assert len(calls) == 1
+
+
+async def test_a_compressed_body_is_not_inflated(site: Site) -> None:
+    request = "POST", "/v1/invitations", site.opened.tokens["operate"]
+    assert (await site.opened.ask(*request, data=b"{}"))[0] == 200
+    assert (await site.opened.ask(*request, data=b"{}", compress="gzip"))[0] == 400
+
+
+async def test_a_malformed_request_is_not_logged(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The parser's message quotes the line, here one with a token."""
+    client = await site.connect()
+    assert await client.get(site.opened.tokens["admin"] + "\x01") == 400
+    assert caplog.text == ""
