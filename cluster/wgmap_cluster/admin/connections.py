@@ -7,6 +7,7 @@ strangers nor other tokens can use up what a token needs.
 """
 
 import asyncio
+import gc
 import ipaddress
 import socket
 from collections import Counter
@@ -26,6 +27,7 @@ MAX_PER_TOKEN = 16  # a browser opens six
 TOKEN_S = 10.0  # from accept until a valid token must have been shown
 SWEEP_S = 1.0  # between two checks of deadlines and tokens
 ACCEPT_RETRY_S = 1.0
+COLLECT_EVERY = 512  # connections between two collections; each takes 0.3 s at 100,000 peers
 _IPV6_SUBNET_BITS = 64
 _LOG = Log("admin.connections")
 
@@ -62,6 +64,7 @@ class Connections:
     def __init__(self, tokens: TokenFile) -> None:
         self._tokens = tokens
         self._open: dict[asyncio.BaseProtocol, Connection] = {}  # the oldest first
+        self._accepted = 0
 
     async def serve(
         self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: SSLContext
@@ -80,6 +83,7 @@ class Connections:
                 protocol = factory()
                 self._open[protocol] = Connection(client, source_of(address[0]), now())
                 self._limit_anonymous()
+                self._limit_garbage()
                 tasks.create_task(_start_tls(client, protocol, tls))
                 # sock_accept does not yield while clients wait, so a flood would stop the loop.
                 await asyncio.sleep(0)
@@ -116,6 +120,17 @@ class Connections:
         counts = Counter(connection.source for connection in anonymous.values())
         # Of equal candidates max returns the first, which is the oldest.
         self._close(max(anonymous, key=lambda protocol: counts[anonymous[protocol].source]))
+
+    def _limit_garbage(self) -> None:
+        """Free the TLS buffers that errors of closed connections hold in reference cycles.
+
+        ``wgmap.garbage`` freezes what is open at one of its looks, and collects that only once an
+        hour. Without a collection by count, strangers could fill gigabytes in that time.
+        """
+        self._accepted += 1
+        if self._accepted % COLLECT_EVERY == 0:
+            gc.unfreeze()
+            gc.collect()
 
     async def _sweep(self) -> NoReturn:
         """Close connections that showed no token in time, or whose token was revoked."""

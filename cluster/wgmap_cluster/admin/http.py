@@ -33,7 +33,8 @@ _LOG = Log("admin")
 
 def _is_server_fault(record: logging.LogRecord) -> bool:
     """Keep malformed requests out of the log: anybody can send them, and they may quote a token."""
-    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+    error = record.exc_info[1] if record.exc_info else None
+    return not isinstance(error, HttpProcessingError | web.RequestPayloadError)
 
 
 _HTTP_LOG = logging.getLogger("wgmap.admin.http")

@@ -1,11 +1,15 @@
 """Shares of the API over TCP: neither strangers nor one token can use up what a token needs."""
 
 import asyncio
+import gc
 import threading
+from asyncio.sslproto import SSLProtocol
 from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
+from weakref import WeakSet
 
 import pytest
 
@@ -109,6 +113,35 @@ async def test_strangers_with_many_addresses_lock_nobody_out(site: Site) -> None
     strangers = [await stall(site, source, "tcp") for source in sources]
     assert await site.status("admin") == 200
     await eventually(strangers[0].is_closed)
+    assert not any(client.is_closed() for client in strangers[1:])
+
+
+async def test_closed_connections_do_not_keep_their_buffers(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As in the admin process, the collector is off and open connections get frozen."""
+    monkeypatch.setattr(connections, "COLLECT_EVERY", 10)
+    alive = WeakSet[SSLProtocol]()
+
+    def tracked(*arguments: Any, **options: Any) -> SSLProtocol:
+        protocol = SSLProtocol(*arguments, **options)
+        alive.add(protocol)
+        return protocol
+
+    monkeypatch.setattr("asyncio.sslproto.SSLProtocol", tracked)
+    gc.disable()
+    try:
+        clients = [await site.connect(STRANGER, has_tls=False) for _ in range(9)]
+        await eventually(lambda: len(alive) == 9)
+        gc.freeze()
+        for client in clients:
+            client.writer.write(b"GET / HTTP/1.1\r\n\r\n")
+            await client.rest()
+        await site.connect(STRANGER, has_tls=False)
+        await eventually(lambda: len(alive) <= 1)
+    finally:
+        gc.unfreeze()
+        gc.enable()
 
 
 def test_an_ipv6_subnet_is_one_source() -> None:
