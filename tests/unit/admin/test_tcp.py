@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import aiohttp
@@ -33,13 +34,15 @@ async def opened(tmp_path: Path) -> AsyncIterator[Opened]:
 
 async def test_a_stream_of_events_ends_when_its_token_is_revoked(opened: Opened) -> None:
     connector = aiohttp.TCPConnector(ssl=opened.trusting)
-    async with aiohttp.ClientSession(opened.url, connector=connector) as session:
-        streams = {
-            name: await session.get(
-                "/v1/events?follow=true", headers={"Authorization": f"Bearer {token}"}
-            )
-            for name, token in opened.tokens.items()
-        }
+    async with (
+        aiohttp.ClientSession(opened.url, connector=connector) as session,
+        AsyncExitStack() as responses,
+    ):
+        streams = {}
+        for name, token in opened.tokens.items():
+            headers = {"Authorization": f"Bearer {token}"}
+            request = session.get("/v1/events?follow=true", headers=headers)
+            streams[name] = await responses.enter_async_context(request)
         lines = opened.file.read_text().splitlines(keepends=True)
         opened.file.write_text("".join(one for one in lines if not one.startswith("read")))
         with pytest.raises(aiohttp.ClientPayloadError):
