@@ -50,15 +50,17 @@ clean-lab: setup ## End this checkout's test runs and the lab in .lab
 	@cd tests && ../scripts/as-root ../.venv/bin/python -m support.contained
 	@scripts/as-root .venv/bin/wgmap-chaos lab down
 
-fuzz: setup ## Fuzz parsers, agent and API for FUZZ_SECONDS each; findings stay in .fuzz
+fuzz: setup ## Fuzz parsers, agent, responder and API for FUZZ_SECONDS each; findings stay in .fuzz
 	.venv/bin/python -m pip install --quiet 'atheris>=3'
-	mkdir -p .fuzz/corpus .fuzz/uapi .fuzz/agent
+	mkdir -p .fuzz/corpus .fuzz/uapi .fuzz/agent .fuzz/hostile
 	PYTHONPATH=tests .venv/bin/python tests/fuzz/fuzz_codec.py -max_total_time=$(FUZZ_SECONDS) \
 		-max_len=2048 -artifact_prefix=.fuzz/ .fuzz/corpus tests/fuzz/corpus
 	PYTHONPATH=tests .venv/bin/python tests/fuzz/fuzz_uapi.py -max_total_time=$(FUZZ_SECONDS) \
 		-max_len=2048 -artifact_prefix=.fuzz/ .fuzz/uapi tests/fuzz/uapi
 	PYTHONPATH=tests .venv/bin/python tests/fuzz/fuzz_agent.py -max_total_time=$(FUZZ_SECONDS) \
 		-max_len=2048 -len_control=0 -artifact_prefix=.fuzz/ .fuzz/agent
+	PYTHONPATH=tests .venv/bin/python tests/fuzz/fuzz_hostile.py -max_total_time=$(FUZZ_SECONDS) \
+		-max_len=256 -len_control=0 -artifact_prefix=.fuzz/ .fuzz/hostile tests/fuzz/hostile
 	WGMAP_API_SECONDS=$(FUZZ_SECONDS) WGMAP_API_SEED=$$(date +%s) $(PYTEST) tests/cluster/test_api.py
 
 test-kernel: setup ## Test the kernel's WireGuard in a virtual machine (5 min)

@@ -47,9 +47,9 @@ class Tunnels(ControlTunnels):
 class Registering:
     """Commands are applied at once, or when the test says so (``held``)."""
 
-    def __init__(self, driver: Driver | None = None) -> None:
+    def __init__(self, driver: Driver | None = None, tunnels: Tunnels | None = None) -> None:
         self.driver = driver or Driver()
-        self.tunnels = Tunnels()
+        self.tunnels = tunnels or Tunnels()
         self.now = 1000.0
         self.service = Service(SETTINGS, random.Random(1), self.tunnels)
         self.service.attached(self.now)

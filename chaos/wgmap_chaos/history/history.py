@@ -6,9 +6,11 @@ from typing import Any
 from wgmap_chaos.history.records import (
     Call,
     Contact,
+    DeviceDump,
     Fault,
     Final,
     Flow,
+    HostilePeer,
     Late,
     Logged,
     Op,
@@ -31,6 +33,8 @@ class History:
     faults: list[Fault] = field(default_factory=list)
     flows: list[Flow] = field(default_factory=list)
     contacts: list[Contact] = field(default_factory=list)
+    hostile: list[HostilePeer] = field(default_factory=list)
+    dumps: list[DeviceDump] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     vanished: list[Vanished] = field(default_factory=list)
     logged: list[Logged] = field(default_factory=list)
@@ -46,6 +50,8 @@ class History:
             Fault: self.faults,
             Flow: self.flows,
             Contact: self.contacts,
+            HostilePeer: self.hostile,
+            DeviceDump: self.dumps,
             Sample: self.samples,
             Vanished: self.vanished,
             Logged: self.logged,

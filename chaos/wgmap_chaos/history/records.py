@@ -119,6 +119,24 @@ class Contact(_Record):
     duration_s: float | None  # until the first reply; None: none came
 
 
+class HostilePeer(_Record):
+    """What a hostile peer did between its enrolment and its revocation."""
+
+    kind: Literal["hostile"] = "hostile"
+    name: str
+    sent: int  # datagrams
+    accepted: int  # registrations whose acknowledgement it saw
+
+
+class DeviceDump(_Record):
+    """The hostile peers on an agent's data device."""
+
+    kind: Literal["dump"] = "dump"
+    agent: str
+    at: float  # just before the device was read
+    prefixes: dict[str, int]  # name of a hostile peer -> number of its allowed IPs
+
+
 class Sample(_Record):
     """A process as it is."""
 
@@ -171,6 +189,18 @@ class Settled(_Record):
 
 
 Record: TypeAlias = Annotated[
-    Run | Call | Late | Fault | Flow | Contact | Sample | Vanished | Logged | Final | Settled,
+    Run
+    | Call
+    | Late
+    | Fault
+    | Flow
+    | Contact
+    | HostilePeer
+    | DeviceDump
+    | Sample
+    | Vanished
+    | Logged
+    | Final
+    | Settled,
     Field(discriminator="kind"),
 ]

@@ -81,22 +81,27 @@ class Operators:
         await self._do(Op.BACKUP, "", read)
 
     async def _do(self, op: Op, key: str, work: Callable[[Client], Any]) -> Outcome:
-        """Try on one server after the other until it is done or certainly refused."""
-        begun, outcome, error, name = now(), Outcome.UNKNOWN, "", ""
-        for _ in range(TRIES):
-            name = self._rng.choice(self._site.servers)
-            path = self._site.server(name).admin_socket
-            try:
-                await asyncio.to_thread(work, Client(path))
-                outcome, error = Outcome.OK, ""
-                break
-            except UnavailableError as failure:
-                error = str(failure)
-            except WgmapError as failure:
-                outcome, error = Outcome.FAIL, str(failure)
-                break
-            await asyncio.sleep(PAUSE_S)
-        ended = None if outcome is Outcome.UNKNOWN else now()
-        told = {"outcome": outcome, "begun": begun, "ended": ended, "server": name, "error": error}
-        self._record(Call.model_validate({"who": "operator", "op": op, "key": key, **told}))
-        return outcome
+        call = await operate(self._site, self._rng, op, key, work)
+        self._record(call)
+        return call.outcome
+
+
+async def operate(site: Site, rng: Random, op: Op, key: str, work: Callable[[Client], Any]) -> Call:
+    """Try on one server after the other until it is done or certainly refused."""
+    begun, outcome, error, name = now(), Outcome.UNKNOWN, "", ""
+    for _ in range(TRIES):
+        name = rng.choice(site.servers)
+        path = site.server(name).admin_socket
+        try:
+            await asyncio.to_thread(work, Client(path))
+            outcome, error = Outcome.OK, ""
+            break
+        except UnavailableError as failure:
+            error = str(failure)
+        except WgmapError as failure:
+            outcome, error = Outcome.FAIL, str(failure)
+            break
+        await asyncio.sleep(PAUSE_S)
+    ended = None if outcome is Outcome.UNKNOWN else now()
+    told = {"outcome": outcome, "begun": begun, "ended": ended, "server": name, "error": error}
+    return Call.model_validate({"who": "operator", "op": op, "key": key, **told})

@@ -46,9 +46,9 @@ class Tunnel:
         self._unanswered: float | None = None  # since when something was sent and nothing came
         self._held: deque[bytes] = deque(maxlen=HELD)
 
-    def say(self, data: bytes) -> None:
-        """Send a LISP message, after a handshake where one is due."""
-        packet = inner.datagram(self._address, self.server.control, (LISP_PORT, LISP_PORT), data)
+    def say(self, data: bytes, port: int = LISP_PORT) -> None:
+        """Send a datagram to a port of the server, after a handshake where one is due."""
+        packet = inner.datagram(self._address, self.server.control, (LISP_PORT, port), data)
         if self._session is None or self._is_due():
             self._held.append(packet)
             self._initiate()

@@ -25,6 +25,7 @@ from wgmap_chaos.lab.topology import Nat
 from wgmap_chaos.load import agents, flows, place, probes
 from wgmap_chaos.load.client import SimulatedClient
 from wgmap_chaos.load.fleet import Fleet, Rates, identity
+from wgmap_chaos.load.hostile import HostilePeers
 from wgmap_chaos.load.operators import Operators
 from wgmap_chaos.whole import settling
 from wgmap_chaos.whole.injector import Injector
@@ -108,6 +109,8 @@ class _Chaos:
         load = scenario.load
         rates = Rates(load.registers, load.lookups, load.refreshes, load.askers)
         self._fleet = Fleet(rates, self._rng("fleet"), self._record)
+        seed = scenario.run.seed
+        self._hostile = HostilePeers(self._site, netns, self._places, seed, self._record)
         self._site.servers_changed = self._notify_clients
         self._probes: probes.Probes | None = None
 
@@ -171,6 +174,7 @@ class _Chaos:
         self._places = place.servers(self._site.lab)
         for client in (*self._fleet.clients, *self._fleet.retired):
             client.know(self._places)
+        self._hostile.know(self._places)
         if self._probes is not None:
             self._probes.know(self._places)
 
@@ -214,10 +218,11 @@ class _Chaos:
             tasks.create_task(operators.run(load.operators))
             tasks.create_task(contacts.run(load.contacts))
             tasks.create_task(rotations.run(load.rotations))
+            tasks.create_task(self._hostile.run(load.hostile, self._scenario.bounds.converge_s))
             try:
                 yield
             finally:
-                for one in (self._fleet, operators, contacts, rotations):
+                for one in (self._fleet, operators, contacts, rotations, self._hostile):
                     one.stop()
 
 

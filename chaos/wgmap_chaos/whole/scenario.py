@@ -38,6 +38,7 @@ class LoadSection(Section):
     flow: Rate = 20.0  # packets of each flow
     contacts: Rate = 0.5
     rotations: Rate = 0.05  # of agents' data keys
+    hostile: Rate = 20.0  # datagrams of a hostile peer; a flood counts as one
     # clients that ask: they are notified of changes
     askers: Annotated[int, Field(ge=1, le=2000)] = 3
     probes: Annotated[float, Field(ge=0, le=100)] = 20.0  # calls of each kind, for the gaps alone

@@ -14,6 +14,7 @@ from wgmap_chaos.checkers import (
     dataflow,
     durability,
     health,
+    hostile,
     mapping,
     notifications,
     revocation,
@@ -23,9 +24,11 @@ from wgmap_chaos.history import file
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import (
     Call,
+    DeviceDump,
     Fault,
     Final,
     Flow,
+    HostilePeer,
     Logged,
     Op,
     Outcome,
@@ -185,6 +188,54 @@ def test_a_revoked_key_authoritatively_and_a_registration_of_its_peer() -> None:
     assert len(served) == 2
     assert "took a registration of l1" in served[0]
     assert "0.100 s after its revocation" in served[1]
+
+
+# -------------------------------------------------------------------------------- hostile peers
+
+
+def dump(at: float, **prefixes: int) -> DeviceDump:
+    return DeviceDump(agent="a1", at=at, prefixes=prefixes)
+
+
+def attacked(*records: Record, accepted: int = 1) -> History:
+    """Return a history in which the revocation of x0 is acknowledged at 20.5."""
+    peer = HostilePeer(name="x0", sent=9, accepted=accepted)
+    return told(peer, operated(Op.REVOKE, "x0", 20.0), *records)
+
+
+def test_an_agent_drops_a_hostile_peer_in_time() -> None:
+    assert hostile.check(attacked(dump(1.0, x0=128), dump(22.4, x0=1), dump(23.0))).held
+
+
+@pytest.mark.parametrize("prefixes", [0, 1])
+def test_an_agent_keeps_a_revoked_peer(prefixes: int) -> None:
+    (text,) = hostile.check(attacked(dump(22.6, x0=prefixes), dump(90.0))).broken
+    assert "a1 still held the revoked x0 at 22.600" in text
+
+
+def test_an_agent_holds_more_prefixes_than_servers_name() -> None:
+    (text,) = hostile.check(attacked(dump(1.0, x0=129), dump(2.0, x0=1), dump(23.0))).broken
+    assert "a1 held 129 prefixes of x0" in text
+
+
+def test_a_fault_near_a_revocation_excuses_an_agent_until_convergence() -> None:
+    faults = fault("cut", 19.0), fault("cut", 60.0)
+    assert hostile.check(attacked(*faults, dump(92.9, x0=1), dump(94.0))).held
+    assert hostile.check(attacked(*faults, dump(93.1, x0=1), dump(94.0))).broken
+    assert hostile.check(attacked(fault("cut", 1.0), faults[1], dump(23.0, x0=1))).broken
+
+
+@pytest.mark.parametrize(
+    "history",
+    [
+        attacked(dump(1.0), dump(23.0)),
+        attacked(dump(1.0, x0=1)),
+        attacked(dump(1.0, x0=1), dump(23.0), accepted=0),
+    ],
+    ids=["no agent knew it", "no later dump", "no registration"],
+)
+def test_a_hostile_peer_without_effect_proves_nothing(history: History) -> None:
+    assert hostile.check(history).word == "not tested"
 
 
 # ------------------------------------------------------------------------------------ staleness

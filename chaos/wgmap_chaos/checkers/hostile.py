@@ -1,0 +1,56 @@
+"""An agent's device holds few prefixes for a hostile peer, and nothing after its revocation."""
+
+from collections.abc import Iterator
+
+from wgmap_chaos.checkers.notifications import AFTER_S
+from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.history.history import History
+from wgmap_chaos.history.records import DeviceDump, Op, Outcome
+
+MAX_PREFIXES = 128  # servers name no more in a message about one peer
+
+
+def check(history: History) -> Result:
+    """Check each pair of a hostile peer that registered and an agent that came to know it."""
+    checked = 0
+    broken: list[str] = []
+    agents = sorted({dump.agent for dump in history.dumps})
+    for peer in history.hostile:
+        deadline = _deadline(history, peer.name)
+        for agent in agents:
+            dumps = [dump for dump in history.dumps if dump.agent == agent]
+            holding = [dump for dump in dumps if peer.name in dump.prefixes]
+            if not holding:
+                continue
+            broken += _violations(peer.name, holding, deadline)
+            is_decided = dumps[-1].at > min(holding[-1].at, deadline)
+            if peer.accepted and is_decided:
+                checked += 1
+    accepted = sum(peer.accepted for peer in history.hostile)
+    what = f"times that an agent knew one of {len(history.hostile)} ({accepted} registrations)"
+    return Result("hostile peers", checked, what, tuple(broken))
+
+
+def _violations(name: str, holding: list[DeviceDump], deadline: float) -> Iterator[str]:
+    largest = max(holding, key=lambda dump: dump.prefixes[name])
+    if (count := largest.prefixes[name]) > MAX_PREFIXES:
+        yield f"{largest.agent} held {count} prefixes of {name} at {largest.at:.3f}"
+    last = holding[-1]
+    if last.at > deadline:
+        yield f"{last.agent} still held the revoked {name} at {last.at:.3f}, after {deadline:.3f}"
+
+
+def _deadline(history: History, name: str) -> float:
+    """Return when every agent must have dropped a peer; infinity: it was not revoked.
+
+    A fault may keep the notification from an agent. Then the bound for convergence applies.
+    """
+    for call in history.of(Op.REVOKE, Outcome.OK):
+        if call.key != name or call.ended is None:
+            continue
+        notified = call.ended + history.run.push_s
+        faults = history.faults
+        if any(fault.begun < notified and call.begun < fault.healed + AFTER_S for fault in faults):
+            return max(call.ended, *(fault.healed for fault in faults)) + history.run.converge_s
+        return notified
+    return float("inf")
