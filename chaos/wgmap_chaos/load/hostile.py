@@ -111,11 +111,8 @@ class HostilePeers:
         """Revoke the present peer, and enrol no other; call it once all faults are healed."""
         self._stopped.set()
 
-    async def run(self, rate: float, converge_s: float) -> None:
-        """Run until stopped, and then until no agent holds a hostile peer or ``converge_s`` ends.
-
-        ``rate``: datagrams per second; 0: there are no hostile peers.
-        """
+    async def run(self, rate: float) -> None:
+        """Run until stopped; ``rate``: datagrams per second, 0 for no hostile peers."""
         if not rate:
             return
         async with asyncio.TaskGroup() as tasks:
@@ -123,6 +120,9 @@ class HostilePeers:
             while not lives.done():
                 await self._dump_all()
                 await asyncio.wait([lives], timeout=DUMP_INTERVAL_S)
+
+    async def settle(self, converge_s: float) -> None:
+        """Dump the devices until none holds a hostile peer, or for ``converge_s``."""
         deadline = now() + converge_s
         while True:
             is_late = now() > deadline  # the checker needs a dump from after the deadline

@@ -132,7 +132,10 @@ class _Chaos:
                     await self._injector().run(self._scenario.run.minutes * 60)
                     healed = now()
                 promised_s = self._scenario.bounds.converge_s
-                await settling.settle(self._site, healed, promised_s, self._record)
+                await asyncio.gather(
+                    settling.settle(self._site, healed, promised_s, self._record),
+                    self._hostile.settle(promised_s),
+                )
         finally:
             watch.cancel()
         clients = [*self._fleet.clients, *self._fleet.retired]
@@ -218,7 +221,7 @@ class _Chaos:
             tasks.create_task(operators.run(load.operators))
             tasks.create_task(contacts.run(load.contacts))
             tasks.create_task(rotations.run(load.rotations))
-            tasks.create_task(self._hostile.run(load.hostile, self._scenario.bounds.converge_s))
+            tasks.create_task(self._hostile.run(load.hostile))
             try:
                 yield
             finally:
