@@ -10,6 +10,7 @@ import random
 import socket
 from collections import Counter, deque
 from collections.abc import Iterable
+from itertools import islice
 
 from support.agent_check import Choices
 from support.founded import CONTROL, ORIGIN, Driver, address_of, bootstrap, enrol, key, server
@@ -241,7 +242,9 @@ class Siege:
             self.send(datagram)
 
     def attack(self) -> None:
-        for datagram in self.attacker.attack():
+        # A long attack takes as much time as twenty other inputs, so most are cut short.
+        count = None if self.choices.number(32) == 31 else 5
+        for datagram in islice(self.attacker.attack(), count):
             for _ in range(min(datagram.copies, MAX_COPIES)):
                 self.send(datagram)
 
@@ -304,6 +307,9 @@ class Siege:
         self.foreign_keys.append(self.honest.secret.public)
 
     def revoke(self) -> None:
+        if not self.choices.number(2):
+            for datagram in self.attacker.hide():
+                self.send(datagram)
         self.reached["known when revoked"] += bool(self.hostile_tunnels(self.victim))
         self.server.driver.done(Revoke("hostile", ORIGIN))
         self.deliver(self.server.follow())
@@ -404,9 +410,13 @@ class Siege:
     def check_honest_packet(self) -> None:
         """Check that a packet of the victim still reaches the honest agent."""
         packet = ip_packet(eid(VICTIM), eid(HONEST), str(self.now).encode())
-        self.victim.agent.packet(self.now, packet)
-        self.settle()
-        assert packet in self.honest.delivered, "the victim no longer reaches the honest peer"
+        # These two have no WireGuard handshakes, so their tunnel may time out with the first try.
+        for _ in range(2):
+            self.victim.agent.packet(self.now, packet)
+            self.settle()
+            if packet in self.honest.delivered:
+                return
+        raise AssertionError("the victim no longer reaches the honest peer")
 
 
 def check_siege(data: bytes) -> Counter[str]:

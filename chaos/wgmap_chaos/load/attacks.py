@@ -125,7 +125,10 @@ class Attacker:
 
     def hide(self) -> Iterator[Datagram]:
         """Register what makes the servers' view differ from the agents', to outlive revocation."""
+        previous = self.key
         self.key = self._any_key()
+        if self.key == previous:
+            self.key = next(key for key in self.secrets if key != previous)
         priority = self._pick((UNUSABLE, 1))
         prefix = self._pick((self._home(), *self._new_hosts(1)))
         yield self._register([prefix], [replace(self._locator(), priority=priority)])
