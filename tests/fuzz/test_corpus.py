@@ -1,16 +1,30 @@
-"""The corpora: one is what the vectors are, and neither holds an input that breaks its reader."""
+"""The corpora: one is what the vectors are, and none holds an input that breaks its reader."""
 
 from pathlib import Path
 
 import pytest
 
 from fuzz.make_corpus import seeds
+from support.hostile_check import check_siege
 from support.lisp_check import check_bytes
 from support.uapi_check import accept, check_answer
 
 CORPUS = Path(__file__).parent / "corpus"
 FILES = sorted(CORPUS.iterdir())
 ANSWERS = sorted((Path(__file__).parent / "uapi").iterdir())
+SIEGES = Path(__file__).parent / "hostile"
+# What each input is there for: a counter of the responder, or of ``Siege.reached``.
+REACHES = {
+    "early-packet": "delivered",
+    "early-packet-with-a-foreign-source": "known",
+    "foreign-key": "rejected.data_key_taken",
+    "foreign-prefix": "rejected.not_owner",
+    "join": "joined",
+    "name": "name",
+    "prefixes-change-faster-than-notifications": "notification.coalesced",
+    "refresh": "refresh.received",
+    "unusable-key-before-revocation": "known",
+}
 
 
 def test_every_vector_is_a_seed() -> None:
@@ -31,3 +45,9 @@ def test_answers_break_nothing(path: Path) -> None:
 def test_some_of_the_answers_are_accepted() -> None:
     accepted = {path.name for path in ANSWERS if accept(path.read_bytes()) is not None}
     assert accepted == {"one-peer", "two-peers-with-zone", "empty", "key-in-capitals"}
+
+
+@pytest.mark.parametrize("path", sorted(SIEGES.iterdir()), ids=lambda path: path.name)
+def test_a_hostile_peer_breaks_nothing(path: Path) -> None:
+    reached = check_siege(path.read_bytes())
+    assert reached[REACHES[path.name]], "the input no longer does what its name says"

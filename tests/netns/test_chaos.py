@@ -36,6 +36,7 @@ def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
     history = file.read(run.run(scenario, tmp_path / "out", "tests/netns/test_chaos.py"))
     results = checkers.check(history)
     assert all(one.held for one in results), text(results)
+    assert any(dump.sessions for dump in history.dumps), "a hostile peer had a session"
     names = [fault.name for fault in history.faults]
     assert len(names) >= LEAST
     assert len({*names}) >= min(len(names) // 3, len(MAIN) - 3), "they are of all kinds"

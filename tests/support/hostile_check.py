@@ -208,6 +208,7 @@ class Siege:
             foreign_keys=self.foreign_keys,
         )
         self.attacker = Attacker(knowledge, self.choices.number)
+        self.hides = self.choices.number(2) == 1  # just before its revocation
         self.is_revoked = False
         self.settle()
 
@@ -307,10 +308,10 @@ class Siege:
         self.foreign_keys.append(self.honest.secret.public)
 
     def revoke(self) -> None:
-        if not self.choices.number(2):
+        self.reached["known"] += bool(self.hostile_tunnels(self.victim))
+        if self.hides:
             for datagram in self.attacker.hide():
                 self.send(datagram)
-        self.reached["known when revoked"] += bool(self.hostile_tunnels(self.victim))
         self.server.driver.done(Revoke("hostile", ORIGIN))
         self.deliver(self.server.follow())
         self.settle()

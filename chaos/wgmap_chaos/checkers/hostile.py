@@ -27,7 +27,9 @@ def check(history: History) -> Result:
             if peer.accepted and is_decided:
                 checked += 1
     accepted = sum(peer.accepted for peer in history.hostile)
-    what = f"times that an agent knew one of {len(history.hostile)} ({accepted} registrations)"
+    sessions = {(dump.agent, name) for dump in history.dumps for name in dump.sessions}
+    effect = f"{accepted} registrations, {len(sessions)} sessions"
+    what = f"times that an agent knew one of {len(history.hostile)} ({effect})"
     return Result("hostile peers", checked, what, tuple(broken))
 
 

@@ -135,6 +135,7 @@ class DeviceDump(_Record):
     agent: str
     at: float  # just before the device was read
     prefixes: dict[str, int]  # name of a hostile peer -> number of its allowed IPs
+    sessions: tuple[str, ...] = ()  # those of them that have completed a handshake
 
 
 class Sample(_Record):

@@ -141,6 +141,11 @@ class SimulatedClient:
                 tunnel = Tunnel(self.identity.key, self.identity.control, one, self._send)
             self._tunnels[one.endpoint] = tunnel
 
+    def keep_alive(self) -> None:
+        """Send a keepalive through each tunnel, or begin its handshake."""
+        for tunnel in self._tunnels.values():
+            tunnel.keep_alive()
+
     # ------------------------------------------------------------------------------- calls
 
     async def register(self) -> Call:

@@ -1,14 +1,15 @@
 """Hostile peers, one after another: each is enrolled, attacks for a while, and is revoked.
 
-They have real control tunnels and no data plane. Meanwhile the data devices of the real agents are
-dumped, to record what they hold for these peers.
+They have real control tunnels, and WireGuard sessions with the agents that carry no packets.
+Meanwhile the data devices of the agents are dumped, to record what they hold for these peers.
 """
 
 import asyncio
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import replace
 from ipaddress import ip_network
 from random import Random
 
@@ -34,8 +35,12 @@ SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_pre
 SUBNETS6: Sequence[IPNetwork] = list(ip_network("fd66::bad:0:0/106").subnets(new_prefix=112))
 FIRST_LIFE_S = 5.0  # so that one revocation falls into the warm-up, where no fault excuses a delay
 LIFE_S = (5.0, 30.0)
+KEEPALIVES = 4  # the first ones begin the handshake
+KEEPALIVE_INTERVAL_S = 0.3
 DUMP_INTERVAL_S = 1.0
 DUMP_TIMEOUT_S = 3.0
+NONE = "(none)"  # an empty field of ``wg show dump``
+LAST_HANDSHAKE = 4  # a column there
 NONCE = slice(4, 12)  # RFC 9301, section 5.7
 
 
@@ -97,6 +102,7 @@ class HostilePeers:
         self._record = record
         self._client: HostileClient | None = None
         self._foreign_keys: list[bytes] = [server.key for server in servers]
+        self._devices: dict[str, ServerEndpoint] = {}  # of the agents, by name
         self._key_owners: dict[bytes, str] = {}
         self._subnet_owners: dict[IPNetwork, str] = {}
         self._stopped = asyncio.Event()
@@ -177,11 +183,22 @@ class HostilePeers:
         while now() < end and not self._stopped.is_set():
             await client.send(attacker.attack() if client.accepted else attacker.introduce(), rate)
         await client.send(attacker.introduce(), rate)
+        await self._connect(client, rng)
         await self._dump_all()
         await client.send(attacker.hide(), rate)
         await self._change(rng, Op.REVOKE, name, f"/v1/peers/{name}/revoke", {})
         await client.send(attacker.introduce(), rate)  # a revoked peer does not stop by itself
         self._record(HostilePeer(name=name, sent=client.sent, accepted=len(client.accepted)))
+
+    async def _connect(self, client: HostileClient, rng: Random) -> None:
+        """Establish a session with each agent: one that has none keeps asking the servers."""
+        attacker = client.attacker
+        identity = replace(client.identity, key=attacker.secrets[attacker.key])
+        devices = self._devices.values()
+        with closing(SimulatedClient(identity, self._netns, devices, rng, lambda _: None)) as data:
+            for _ in range(KEEPALIVES):
+                await asyncio.sleep(KEEPALIVE_INTERVAL_S)
+                data.keep_alive()
 
     async def _change(
         self, rng: Random, op: Op, name: str, path: str, body: dict[str, object]
@@ -213,12 +230,24 @@ class HostilePeers:
         with suppress(LabError):  # a fault has taken the device away
             text = await asyncio.to_thread(shell.run, argv, timeout_s=DUMP_TIMEOUT_S)
             device, *peers = (line.split("\t") for line in text.splitlines())
-            if device[1] != "(none)" and PublicKey.parse(device[1]) not in self._foreign_keys:
-                self._foreign_keys.append(PublicKey.parse(device[1]))
+            self._learn(agent, device)
             held = self._held(peers)
-            self._record(DeviceDump(agent=agent.name, at=at, prefixes=held))
+            keys = [PublicKey.parse(peer[0]) for peer in peers if peer[LAST_HANDSHAKE] != "0"]
+            sessions = tuple(self._key_owners[key] for key in keys if key in self._key_owners)
+            self._record(DeviceDump(agent=agent.name, at=at, prefixes=held, sessions=sessions))
             return not held
         return False
+
+    def _learn(self, agent: AgentEntry, device: Sequence[str]) -> None:
+        """Note an agent's key and endpoint, which a lookup would tell any peer."""
+        _, text, port, _ = device
+        if text == NONE:
+            return
+        key = PublicKey.parse(text)
+        endpoint = str(self._site.seen(agent.name)[0]), int(port)
+        self._devices[agent.name] = ServerEndpoint(agent.name, endpoint, key, agent.control)
+        if key not in self._foreign_keys:
+            self._foreign_keys.append(key)
 
     def _held(self, peers: Iterable[Sequence[str]]) -> dict[str, int]:
         """Count the allowed IPs of each hostile peer in the lines of ``wg show dump``.
@@ -229,7 +258,7 @@ class HostilePeers:
         for key, _, _, allowed_ips, *_ in peers:
             if owner := self._key_owners.get(PublicKey.parse(key)):
                 held[owner] += 0
-            for text in allowed_ips.split(",") if allowed_ips != "(none)" else ():
+            for text in allowed_ips.split(",") if allowed_ips != NONE else ():
                 address = ip_network(text).network_address
                 held.update(name for net, name in self._subnet_owners.items() if address in net)
         return dict(held)
