@@ -139,7 +139,8 @@ class Attacker:
         prefixes = dict.fromkeys(self._any_prefix() for _ in range(1 + self._number(3)))
         locators = [self._odd_locator() for _ in range(self._pick((1, 2, 3, 0)))]
         ttl_minutes = self._pick(TTLS_MINUTES)
-        records = tuple(Record(Eid(prefix), tuple(locators), ttl_minutes) for prefix in prefixes)
+        template = self._forged(Record(Eid(self._home()), tuple(locators), ttl_minutes))
+        records = tuple(replace(template, eid=Eid(prefix)) for prefix in prefixes)
         # No registration can follow the greatest nonce, so that one is rare.
         step = MAX_NONCE if self._number(64) == 1 else self._pick((1, 1, 1, 1 << 32, 0, -1))
         nonce = min(max(self._nonce + step, 0), MAX_NONCE)
@@ -206,6 +207,15 @@ class Attacker:
         self.contacts.append(nonce)
         records = tuple(RequestRecord(Eid(host_prefix(address))) for address in addresses)
         return MapRequest(nonce, (self.knowledge.control,), records)
+
+    def _forged(self, record: Record) -> Record:
+        """Sometimes fill in the fields of a record that only servers may set."""
+        if self._number(4) != 1:
+            return record
+        seen = [other.peer_id for message in self._notifications for other in message.records[:1]]
+        peer_id = self._pick((*seen, 1, (1 << 64) - 1))
+        version = self._pick((1, 2048, 4095))
+        return replace(record, peer_id=peer_id, version=version, authoritative=True, partial=True)
 
     def _token(self) -> XtrId | None:
         if not self._number(3):

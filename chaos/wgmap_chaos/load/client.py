@@ -141,10 +141,10 @@ class SimulatedClient:
                 tunnel = Tunnel(self.identity.key, self.identity.control, one, self._send)
             self._tunnels[one.endpoint] = tunnel
 
-    def keep_alive(self) -> None:
-        """Send a keepalive through each tunnel, or begin its handshake."""
+    def broadcast(self, data: bytes) -> None:
+        """Send a datagram through each tunnel, after a handshake where one is due."""
         for tunnel in self._tunnels.values():
-            tunnel.keep_alive()
+            tunnel.say(data)
 
     # ------------------------------------------------------------------------------- calls
 

@@ -33,10 +33,10 @@ from wgmap_cluster.cli.client import Client
 # Between the addresses of the agents and those of the simulated clients. They are used in turn.
 SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_prefix=24))
 SUBNETS6: Sequence[IPNetwork] = list(ip_network("fd66::bad:0:0/106").subnets(new_prefix=112))
-FIRST_LIFE_S = 5.0  # so that one revocation falls into the warm-up, where no fault excuses a delay
+FIRST_LIFE_S = 4.0  # so that one revocation falls into the warm-up, where no fault excuses a delay
 LIFE_S = (5.0, 30.0)
-KEEPALIVES = 4  # the first ones begin the handshake
-KEEPALIVE_INTERVAL_S = 0.3
+CONNECT_TRIES = 4
+CONNECT_INTERVAL_S = 0.55  # a tunnel initiates at most twice a second
 DUMP_INTERVAL_S = 1.0
 DUMP_TIMEOUT_S = 3.0
 NONE = "(none)"  # an empty field of ``wg show dump``
@@ -196,9 +196,10 @@ class HostilePeers:
         identity = replace(client.identity, key=attacker.secrets[attacker.key])
         devices = self._devices.values()
         with closing(SimulatedClient(identity, self._netns, devices, rng, lambda _: None)) as data:
-            for _ in range(KEEPALIVES):
-                await asyncio.sleep(KEEPALIVE_INTERVAL_S)
-                data.keep_alive()
+            for _ in range(CONNECT_TRIES):
+                # The device drops this packet for its source address, but it confirms the session.
+                data.broadcast(b"")
+                await asyncio.sleep(CONNECT_INTERVAL_S)
 
     async def _change(
         self, rng: Random, op: Op, name: str, path: str, body: dict[str, object]
