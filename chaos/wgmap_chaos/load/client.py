@@ -141,6 +141,11 @@ class SimulatedClient:
                 tunnel = Tunnel(self.identity.key, self.identity.control, one, self._send)
             self._tunnels[one.endpoint] = tunnel
 
+    def broadcast(self, data: bytes) -> None:
+        """Send a datagram through each tunnel, after a handshake where one is due."""
+        for tunnel in self._tunnels.values():
+            tunnel.say(data)
+
     # ------------------------------------------------------------------------------- calls
 
     async def register(self) -> Call:
