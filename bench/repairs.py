@@ -38,7 +38,7 @@ HOST = {
         "sysctl -w net.ipv4.conf.$1.rp_filter=1",
         "sysctl -n net.ipv4.conf.$1.rp_filter | grep -cx 1",
     ),
-    "firewall rules": ("nft flush ruleset", "nft list ruleset"),
+    "firewall rules": ("nft flush ruleset", "nft --terse list ruleset"),
     "control device: peer": ("wg set $2 peer $(wg show $2 peers) remove", "wg show $2 peers"),
     "control device: key": ("wg set $2 private-key /dev/null", "wg show $2 public-key"),
     "data device: peer": ("wg set $1 peer $3 remove", "wg show $1 peers | grep -cF $3"),
@@ -66,7 +66,9 @@ def prepare(bench: Bench) -> None:
     agent.config.write_text(f"{agent.config.read_text()}\n[underlay]\nfwmark = 30583\n")
     os.kill(bench.groups()["agent"][0], signal.SIGHUP)
     run(bench, "ip link add docker0 up type bridge")
-    run(bench, "until ip rule | grep -q fwmark && nft list tables | grep -q .; do sleep 0.1; done")
+    run(
+        bench, "until ip rule | grep -q fwmark && nft list chains | grep -q nat; do sleep 0.1; done"
+    )
 
 
 def measure(bench: Bench, sizes: Sequence[int], turns: int) -> None:

@@ -17,7 +17,7 @@ NEIGHBOURS = {
     "docker": ("systemctl start docker", "systemctl stop docker docker.socket containerd"),
 }
 HOST, PEER = "a1", "a2"
-COUNT_RULES = "nft list ruleset | wc -l"
+COUNT_RULES = "nft --terse list ruleset | wc -l"
 MEGABYTES = 20
 SERVE = (
     f"head -c {MEGABYTES}M /dev/urandom > /tmp/big && systemd-run --unit=big"

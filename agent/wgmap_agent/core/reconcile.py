@@ -23,7 +23,7 @@ CALLED = {
     Kind.LINK: "the state and MTU of the {0} interface",
     Kind.ADDRESS: "the address {1} of the {0} interface",
     Kind.RULE: "the policy rule with priority {0.priority}",
-    Kind.NAT: "the nftables table {0}",
+    Kind.FIREWALL: "the nftables table {0}",
     Kind.PEER: "the WireGuard peer {1} of the {0} interface",
     Kind.ROUTE: "the route to {0}",
 }
@@ -91,7 +91,7 @@ class Kernel:
     def failed(self, now: float, change: Change, error: str) -> None:
         """Take in that a change could not be applied."""
         # A table is replaced in one transaction: the old one has stayed.
-        is_there = change.old if change.new is None or change.kind is Kind.NAT else None
+        is_there = change.old if change.new is None or change.kind is Kind.FIREWALL else None
         self._differs(now, (change.kind, change.name), is_there, error)
 
     def _differs(self, now: float, entry: Entry, value: object, error: str = "") -> None:

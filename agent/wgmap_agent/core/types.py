@@ -127,7 +127,7 @@ class Kind(StrEnum):
     LINK = "link"  # Interface -> MTU
     ADDRESS = "address"  # (Interface, IPNetwork of one address) -> True
     RULE = "rule"  # name -> what the host part understands
-    NAT = "nat"  # name of a table -> its rules
+    FIREWALL = "firewall"  # name of a table of nftables -> its rules
     PEER = "peer"  # (Interface, PublicKey) -> Peer
     ROUTE = "route"  # IPNetwork -> Route
 

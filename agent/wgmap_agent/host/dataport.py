@@ -8,6 +8,7 @@ from wgmap.net import rawport
 from wgmap.reflection import ANSWER
 from wgmap_agent.core.sealing import Type
 
+MESSAGE_TYPES = (*Type, ANSWER)  # the first byte of what the agent reads
 RECEIVE_BYTES = 4 << 20  # of a socket: early packets come in bursts
 _MTU_DISCOVER = {socket.AF_INET: (socket.IPPROTO_IP, 10), socket.AF_INET6: (41, 23)}
 
@@ -19,7 +20,7 @@ class DataPort:
         """``mark``: of the tunnels' own packets. Raises OSError, where there is no IPv6 too."""
         self._port = port
         self._heard: rawport.Received | None = None  # the last message
-        self.socket = rawport.open_raw(family, port, (*Type, ANSWER), RECEIVE_BYTES)
+        self.socket = rawport.open_raw(family, port, MESSAGE_TYPES, RECEIVE_BYTES)
         self.close = self.socket.close
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
         self.socket.setsockopt(*_MTU_DISCOVER[family], 0)  # as WireGuard's: they may be fragmented

@@ -36,7 +36,7 @@ from wgmap_agent.core.types import (
     ServerInfo,
     State,
 )
-from wgmap_agent.host import containers
+from wgmap_agent.host import firewall
 from wgmap_agent.host.kernel import DUMMY, FAMILIES, RUNNING, UP, Address, Kernel, Link
 
 RULES = 4342  # priority of our policy rules: before the main table
@@ -172,8 +172,11 @@ def look(
     state |= {(Kind.RULE, rule): True for rule in _rules(config, there.networks, relays)}
     bridges = [one.name for one in links.values() if re.fullmatch(config.tun.masquerade, one.name)]
     outputs = config.tun.interface, config.data.interface
-    if rules := containers.rules(bridges, outputs, preferred.values(), who.prefixes):
-        state[Kind.NAT, kernel.nat.name] = rules
+    state[Kind.FIREWALL, kernel.firewall.name] = (
+        firewall.tunnel_chain(kernel.names, config.data.port, config.control.port)
+        + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
+        + firewall.container_chain(bridges, outputs, preferred.values(), who.prefixes)
+    )
     return there.addresses, state
 
 

@@ -1,4 +1,4 @@
-"""What the kernel has of ours: links, addresses, policy rules, routes and NAT rules.
+"""What the kernel has of ours: links, addresses, policy rules, routes and firewall rules.
 
 It is read, compared (``core.reconcile``) and changed one difference at a time. Ours, and nothing
 else is ever removed: all addresses of our interfaces, the routes over them, the policy rules
@@ -23,9 +23,9 @@ from wgmap.net import rtnetlink as rtnl
 from wgmap.net.errors import NetworkError
 from wgmap.net.rtnetlink import ADDRESS, LINK, PROTOCOL, ROUTE, attribute, message, number
 from wgmap_agent.core.types import Change, Interface, Kind, Route, State
-from wgmap_agent.host import containers
+from wgmap_agent.host import firewall
 
-KINDS: Final = frozenset((Kind.LINK, Kind.ADDRESS, Kind.RULE, Kind.NAT, Kind.ROUTE))
+KINDS: Final = frozenset((Kind.LINK, Kind.ADDRESS, Kind.RULE, Kind.FIREWALL, Kind.ROUTE))
 METRIC = 4342  # behind the routes of the kernel and of others: they are never replaced by ours
 # RFC 7600, section 4.8: an address that stands for none. Of link scope: nothing is sent from it.
 DUMMY = IPv4Network("192.0.0.8/32")
@@ -79,8 +79,8 @@ class Kernel:
         self.names, self._table = names, table
         self._own: dict[int, Interface] = {}  # by index, as they were read last
         self._reading, self._changing = rtnl.Netlink(), rtnl.Netlink()  # two threads may be at it
-        self.nat = containers.Table(names[Interface.TUN])
-        self.events = rtnl.listen(socket.NETLINK_ROUTE, _GROUPS), *self.nat.events
+        self.firewall = firewall.Table(names[Interface.TUN])
+        self.events = rtnl.listen(socket.NETLINK_ROUTE, _GROUPS), *self.firewall.events
 
     def close(self) -> None:
         """Close the sockets."""
@@ -107,8 +107,8 @@ class Kernel:
         for header, found in self._reading.dump(rtnl.RTM_GETRULE, ROUTE):
             if number(found.get(_FRA_PROTOCOL)) == PROTOCOL and header[7] == _TO_TABLE:
                 state[Kind.RULE, _rule(header, found)] = True
-        if rules := self.nat.read():
-            state[Kind.NAT, self.nat.name] = rules
+        if rules := self.firewall.read():
+            state[Kind.FIREWALL, self.firewall.name] = rules
         state.update(((Kind.ROUTE, name), route) for name, route in self._routes(own))
         return state
 
@@ -192,7 +192,7 @@ class Kernel:
                 return Changed.STATE
             for (_, kind, _, _, port), body in rtnl.parts(data, rtnl.HEADER):
                 if events.proto == rtnl.NETLINK_NETFILTER:
-                    if self.nat.name.encode() in body:  # each event names its table
+                    if self.firewall.name.encode() in body:  # each event names its table
                         changed = Changed.STATE
                 elif port != self._changing.port:
                     is_route = kind in {rtnl.RTM_NEWROUTE, rtnl.RTM_DELROUTE}
@@ -201,8 +201,8 @@ class Kernel:
 
     def apply(self, change: Change) -> None:
         """Have the kernel follow one difference; raises NetworkError (ENODEV: no interface)."""
-        if change.kind is Kind.NAT:
-            self.nat.write(None if change.new is None else str(change.new))
+        if change.kind is Kind.FIREWALL:
+            self.firewall.write(None if change.new is None else str(change.new))
             return
         try:
             self._changing.ask(self._request(change))

@@ -321,7 +321,7 @@ class Loop:
 
     async def _change(self, change: Change) -> None:
         with self._trying(change):
-            if change.kind is Kind.NAT:  # it runs a program
+            if change.kind is Kind.FIREWALL:  # it runs a program
                 await asyncio.to_thread(self._kernel.apply, change)
             elif change.kind in KINDS:
                 self._kernel.apply(change)

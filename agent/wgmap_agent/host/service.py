@@ -204,6 +204,6 @@ async def down(path: Path) -> None:
         await backend.remove(config.control.interface)
         Tun(config.tun.interface, persistent=False).close()  # it goes with that
         for (kind, name), value in kernel.read().items():
-            if kind in {Kind.RULE, Kind.NAT}:  # all else went with the interfaces
+            if kind in {Kind.RULE, Kind.FIREWALL}:  # all else went with the interfaces
                 kernel.apply(Change(kind, name, value, None))
         config.agent.socket.unlink(missing_ok=True)

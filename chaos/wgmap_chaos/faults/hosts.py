@@ -10,8 +10,8 @@ from random import Random
 
 from wgmap.addresses import IPAddress
 from wgmap.net.rtnetlink import PROTOCOL
-from wgmap_agent.host.containers import table_name
 from wgmap_agent.host.desired import RULES
+from wgmap_agent.host.firewall import table_name
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until
 from wgmap_chaos.faults.kind import Effect, Kind
@@ -118,15 +118,15 @@ async def containers(site: Site, rng: Random) -> AsyncIterator[Effect]:
     agent = site.agent(rng.choice(site.agents))
     table = f"table inet {table_name(agent.tun)}"
 
-    async def has_table() -> bool:
-        return table in await _sh(agent, "nft list tables")
+    async def has_chain() -> bool:
+        return any("chain containers" in line for line in await _sh(agent, "nft list chains"))
 
     bridge = "ip link add docker0 up type bridge; ip addr add 172.17.0.1/16 dev docker0"
     await _sh(agent, bridge)
-    await until(has_table, f"{agent.name} has rules for containers")
+    await until(has_chain, f"{agent.name} has rules for containers")
     await _sh(agent, f"nft delete {table}")
     yield Effect((agent.name,))
-    await until(has_table, f"{agent.name} has its rules for containers again")
+    await until(has_chain, f"{agent.name} has its rules for containers again")
     await _sh(agent, "ip link delete docker0")
 
 

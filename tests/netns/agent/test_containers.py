@@ -42,9 +42,11 @@ async def test_only_foreign_addresses_of_containers_are_translated(tmp_path: Pat
         host = bed.one.namespace
         host.run("sh", "-ec", MORE_ADDRESSES, bed.one.lan.name)
         families = list(zip(bed.two.eids, bed.one.eids, FOREIGN, ROUTED, strict=True))
-        assert host.run("nft", "list", "tables") == "", "no container, no connection tracking"
+        assert "type nat" not in host.run("nft", "list", "chains"), (
+            "no container, no connection tracking"
+        )
         host.ip("link", "add", "docker0", "type", "bridge")
-        await eventually(lambda: "wgmap" in host.run("nft", "list", "tables"), "a table")
+        await eventually(lambda: "type nat" in host.run("nft", "list", "chains"), "a chain")
         for target, _, foreign, routed in families:  # the LAN is not that bridge
             assert await first_seen(bed, target, foreign, routed) == (routed, routed)
 

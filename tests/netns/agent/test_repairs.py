@@ -66,7 +66,7 @@ class Host:
                 run("wg", "set", self.names[one], "listen-port", "0", "private-key", "/dev/null")
             case Kind.PEER, (device, key):
                 run("wg", "set", self.names[device], "peer", str(key), "remove")
-            case Kind.NAT, _:
+            case Kind.FIREWALL, _:
                 run("nft", "flush", "ruleset")
             case _:
                 with self.agent.namespace.entered():
@@ -93,7 +93,7 @@ async def test_what_others_remove_is_set_again(tmp_path: Path, each: bool) -> No
         host = Host(bed.one)
         with closing(host.kernel):
             routes = {(Kind.ROUTE, prefix) for prefix in bed.two.prefixes}
-            late = {*routes, (Kind.NAT, host.kernel.nat.name)}
+            late = {*routes, (Kind.FIREWALL, host.kernel.firewall.name)}
             await eventually(lambda: late <= host.state().keys(), "the tunnel is in use")
             before = host.state()
             assert {kind for kind, _ in before} == set(Kind), "a kind that nothing here removes"

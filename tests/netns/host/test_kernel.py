@@ -17,7 +17,7 @@ from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import Schedule
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Change, Interface, Kind, Route, State
-from wgmap_agent.host import containers
+from wgmap_agent.host import firewall
 from wgmap_agent.host.kernel import DUMMY, Changed, Kernel
 
 pytestmark = pytest.mark.netns
@@ -189,12 +189,12 @@ def test_our_own_changes_are_not_reported(kernel: Kernel, host: Namespace) -> No
 def test_nat_rules_for_the_most_prefixes_and_odd_names_are_read_back(bed: Netbed) -> None:
     own = [EID4, *(ipaddress.ip_network(f"10.77.{number}.0/25") for number in range(63))]
     bridges = ["docker0", 'br"', "br*", "br\udcff"]
-    rules = containers.rules(bridges, ["tun+", "data"], [EID4.network_address], own)
+    rules = firewall.container_chain(bridges, ["tun+", "data"], [EID4.network_address], own)
     with bed.namespace("nat").entered():
-        table = containers.Table("tun+")
+        table = firewall.Table("tun+")
         with closing(table.events[0]):
             table.write(rules)
             assert table.read() == rules
             table.write(None)
             assert table.read() is None
-    assert rules.startswith('iifname { "docker0" } ')
+    assert '\niifname { "docker0" } ' in rules

@@ -130,7 +130,7 @@ NAMES = {
     Kind.LINK: (Interface.TUN, "the state and MTU of the tun interface"),
     Kind.ADDRESS: ((Interface.TUN, PREFIX), "the address 10.66.2.1/32 of the tun interface"),
     Kind.RULE: (Rule(family=4, priority=4342, table=254), "the policy rule with priority 4342"),
-    Kind.NAT: ("wgmap_wgm-tun", "the nftables table wgmap_wgm-tun"),
+    Kind.FIREWALL: ("wgmap_wgm-tun", "the nftables table wgmap_wgm-tun"),
     Kind.PEER: ((Interface.DATA, KEY), f"the WireGuard peer {KEY} of the data interface"),
     Kind.ROUTE: (PREFIX, "the route to 10.66.2.1/32"),
 }
