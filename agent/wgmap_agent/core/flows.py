@@ -19,6 +19,7 @@ from wgmap_agent.core.sealing import Head, Seal, Secrets, Type, read_head
 from wgmap_agent.core.tunnel import NEVER, Event, Phase, Tunnel
 from wgmap_agent.core.tunnels import Tunnels
 from wgmap_agent.core.types import Common
+from wgmap_agent.core.unknown import UnknownContacts
 
 HELLO = 0  # number of a packet without content
 OPENER = b"\xff"  # opens our firewall for the peer's packets; WireGuard drops it (RFC 3948, 2.3)
@@ -81,10 +82,10 @@ class Flows:
         self._flows: dict[Tunnel | IPAddress, Flow] = {}  # those with packets or a contact
         self._due = common.due
         self._numbers = itertools.count(HELLO + 1)
-        self._contacts: dict[int, Contact] = {}
+        # By ID. Peers choose the IDs, so one of them must not displace another's contact.
+        self._contacts: dict[int, dict[Tunnel, Contact]] = {}
         self._newest = Recent[PublicKey, int](common.settings.max_tunnels)  # older IDs are replays
-        # Source and message: these came before the notification of their contact.
-        self._unknown: dict[int, list[tuple[Endpoint, bytes]]] = {}
+        self._unknown = UnknownContacts(common)
         self._last_id = 0
         self._room = 0  # so many packets may come until they are counted again
 
@@ -121,12 +122,11 @@ class Flows:
 
     def found(self, tunnel: Tunnel) -> bool:
         """Give a tunnel the packets that waited for its peer's mapping; True: there are some."""
-        found: list[Tunnel | IPAddress] = []
-        for prefix in tunnel.mapping.prefixes:
-            if prefix.prefixlen == prefix.max_prefixlen:
-                found.append(prefix.network_address)
-            else:
-                found += [at for at in self._flows if not isinstance(at, Tunnel) if at in prefix]
+        prefixes = tunnel.mapping.prefixes
+        found: list[IPAddress] = [prefix.network_address for prefix in prefixes]
+        if any(prefix.prefixlen < prefix.max_prefixlen for prefix in prefixes):
+            addresses = (to for to in self._flows if not isinstance(to, Tunnel))
+            found = [address for address in addresses if self._tunnels.of(address) is tunnel]
         waited = [self._flows.pop(one) for one in found if one in self._flows]
         for one in waited:
             flow = self._flows.setdefault(tunnel, Flow())
@@ -215,20 +215,10 @@ class Flows:
         self, now: float, tunnel: Tunnel, nonce: int, *, asked: bool, event: Event = Event.CONTACT
     ) -> None:
         """Begin a contact, or confirm one that began with our lookup of a known peer."""
-        key, known = tunnel.mapping.key, self._contacts.get(nonce)
-        # Another tunnel's is over, or two agents chose the same ID: then the last one has it.
-        known = known if known and known.tunnel is tunnel else None
-        if not asked:
-            if known is not None or nonce & AGE == self._newest.get(key):
-                return  # a map server repeats its notification, maybe long after the contact
-            if nonce & AGE <= self._newest.get(key, 0):  # its clock was set back, or a replay
-                # A server that was stopped announces old lookups. Who has lost a session sends
-                # nothing through it, and asks again.
-                if event is not Event.CONTACT or not tunnel.is_receiving:
-                    self._tunnels.on(event, now, tunnel)
-                return
-            self._newest[key] = nonce & AGE
-            tunnel.contacted(now)
+        key = tunnel.mapping.key
+        known = self._contacts.get(nonce, {}).get(tunnel)
+        if not asked and (known is not None or not self._admit_contact(now, tunnel, nonce, event)):
+            return
         contact = known or self._add(now, tunnel, nonce, asked=asked)
         if contact.key != key:  # it has switched keys since we knew it
             seals = self.secrets.seals(nonce, key, asked=asked)
@@ -240,12 +230,38 @@ class Flows:
             # What went before the map server's answer may have met an old key or a closed firewall.
             if copy.times > 1 or (known is not None and copy.contact is contact):
                 copy.times, copy.again_at = 0, 0.0
+                if not asked:  # it goes again, and then to every endpoint
+                    tunnel.charge(now, 1 + len(tunnel.path.endpoints))
         if known is None:
             tunnel.path.search()
-            self._tunnels.on(event, now, tunnel)
+            self._on_contact(now, tunnel, event, asked=asked)
         self._open(contact, asked=asked)
-        for source, data in self._unknown.pop(nonce, ()):
-            self.received(now, source, data)
+        for held in self._unknown.take(nonce):
+            self.received(now, held.source, held.data)
+
+    def _admit_contact(self, now: float, tunnel: Tunnel, nonce: int, event: Event) -> bool:
+        """Take in the ID of a peer's contact; True if it is new and within the peer's share."""
+        key = tunnel.mapping.key
+        if nonce & AGE == self._newest.get(key):
+            return False  # a map server repeats its notification, maybe long after the contact
+        if not tunnel.admit(now, self._settings.contact_cost):
+            return False
+        if nonce & AGE <= self._newest.get(key, 0):  # its clock was set back, or a replay
+            # A server that was stopped announces old lookups. Who has lost a session sends
+            # nothing through it, and asks again.
+            if event is not Event.CONTACT or not tunnel.is_receiving:
+                self._on_contact(now, tunnel, event, asked=False)
+            return False
+        self._newest[key] = nonce & AGE
+        tunnel.contacted(now)
+        return True
+
+    def _on_contact(self, now: float, tunnel: Tunnel, event: Event, *, asked: bool) -> None:
+        """Pass a contact's event to its tunnel; a peer that began it pays for what follows."""
+        self._tunnels.on(event, now, tunnel)
+        if tunnel.todo and not asked:
+            route_cost = self._settings.prefix_cost * len(tunnel.mapping.prefixes)
+            tunnel.charge(now, self._settings.event_cost + route_cost)
 
     def _open(self, contact: Contact, *, asked: bool) -> None:
         """Open our firewall and NAT for the peer, unless a first packet does."""
@@ -259,18 +275,20 @@ class Flows:
     def _add(self, now: float, tunnel: Tunnel, nonce: int, *, asked: bool) -> Contact:
         key = tunnel.mapping.key
         seals = self.secrets.seals(nonce, key, asked=asked)
-        contact = self._contacts[nonce] = Contact(tunnel, key, seals)
-        self._due.set((self._forget, nonce), now + 2 * self._settings.retry_max_s)
+        contact = Contact(tunnel, key, seals)
+        self._contacts.setdefault(nonce, {})[tunnel] = contact
+        self._due.set((self._forget, nonce, tunnel), now + 2 * self._settings.retry_max_s)
         return contact
 
-    def _forget(self, now: float, nonce: int) -> None:
-        """Forget a contact that is over, or that no map server told us of."""
-        self._unknown.pop(nonce, None)
-        contact = self._contacts.get(nonce)
-        if contact is not None and self._flows.get(contact.tunnel, Flow()).contact is contact:
-            self._due.set((self._forget, nonce), now + self._settings.retry_max_s)
-        else:
-            self._contacts.pop(nonce, None)
+    def _forget(self, now: float, nonce: int, tunnel: Tunnel) -> None:
+        """Forget a contact, unless it is still in use."""
+        contacts = self._contacts[nonce]
+        if self._flows.get(tunnel, Flow()).contact is contacts[tunnel]:
+            self._due.set((self._forget, nonce, tunnel), now + self._settings.retry_max_s)
+            return
+        del contacts[tunnel]
+        if not contacts:
+            del self._contacts[nonce]
 
     def _seal(self, seals: list[Seal], kind: Type, number: int, data: bytes, *to: Endpoint) -> None:
         for seal in seals:
@@ -287,23 +305,26 @@ class Flows:
         """Take in a message whose head was read; False: it is rejected."""
         if head.contact not in self._contacts:
             self._begin_by_peer(now, source, head, data)
-        contact = self._contacts.get(head.contact)
-        if contact is None:
-            has_room = sum(map(len, self._unknown.values())) < self._settings.unknown
-            if has_room:
-                self._unknown.setdefault(head.contact, []).append((source, data))
-                self._due.set((self._forget, head.contact), now + self._settings.repeat_s)
-            return has_room
-        payload = contact.open(data)
-        if payload is None or contact.tunnel.phase is Phase.CLOSED:
-            return False
+        if head.contact not in self._contacts:
+            return self._unknown.hold(now, head.contact, source, data)
+        for tunnel, contact in self._contacts[head.contact].items():
+            payload = None if tunnel.phase is Phase.CLOSED else contact.open(data)
+            if payload is not None:
+                # Only authentic messages count, or anybody could spend the share of a peer.
+                return tunnel.admit(now, 1) and self._accept(now, source, head, contact, payload)
+        return False
+
+    def _accept(
+        self, now: float, source: Endpoint, head: Head, contact: Contact, payload: bytes
+    ) -> bool:
+        """Take in an authentic message; False: it is rejected."""
         if head.type == Type.ACKNOWLEDGEMENT:
             newest = int.from_bytes(payload) & AGE
             self._newest[contact.key] = max(newest, self._newest.get(contact.key, 0))
             self._acknowledged(now, source, contact.tunnel, head.number)
             return True
         if contact.tunnel.path.heard(source):
-            self._answer_search(contact, source)
+            self._answer_search(now, contact, source)
         if head.number != HELLO and head.number not in contact.received:
             if not (self._is_early and self._is_carried(contact, payload)):
                 return False
@@ -329,13 +350,14 @@ class Flows:
         tunnel.answered(now, source, None if copy is None else now - copy.sent)
         self._tunnels.note(now, tunnel)
 
-    def _answer_search(self, contact: Contact, source: Endpoint) -> None:
+    def _answer_search(self, now: float, contact: Contact, source: Endpoint) -> None:
         """Send to where a peer wrote from: its NAT is open for us now, and was not before."""
         seals, path = contact.seals[:1], contact.tunnel.path
         self._seal(seals, Type.PACKET, HELLO, b"", source)
         for number, copy in self._flows.get(contact.tunnel, Flow()).copies.items():
             if copy.contact is contact and path.allows(len(copy.packet)):
                 self._seal(seals, Type.PACKET, number, copy.packet, source)
+                contact.tunnel.charge(now, 1)
 
     def _begin_by_peer(self, now: float, source: Endpoint, head: Head, data: bytes) -> None:
         """Begin a contact with a known peer, before a map server notifies us of it."""

@@ -46,6 +46,7 @@ class Subscription:
     mapping: Mapping
     servers: tuple[Server, ...] = ()
     until: float = NEVER  # it is withdrawn then, for no server in touch with the quorum knows it
+    remembered_at: float = -NEVER
     tries: int = 0
 
 
@@ -231,8 +232,13 @@ class Lookups:
         """Note a server's record of a peer in use, by reply or notification; None: known peer."""
         new = Subscription(mapping, until=mapping.expires)
         one = self._subscriptions.setdefault(mapping.key, new)
+        old = one.mapping
         one.mapping = mapping
-        if is_up:  # its mapping may be confirmed only now
+        is_changed = (old.endpoints, old.prefixes) != (mapping.endpoints, mapping.prefixes)
+        # Its mapping may be confirmed only now. Remembering goes through all known peers, and a
+        # peer can cause hundreds of notifications a second.
+        if is_up and (is_changed or old.confirmed is None or now >= one.remembered_at + SELDOM_S):
+            one.remembered_at = now
             self.remember(mapping)
         if mapping.confirmed is None or server is None:
             wait = backoff(1.0, SELDOM_S, one.tries - 1, self._common.rng) if one.tries else 0.0

@@ -18,6 +18,7 @@ from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_agent.core.packet import is_unicast, is_within
 from wgmap_agent.core.types import Common, Mapping, Refusal
 
+DYNAMIC_PORTS = range(49152, 65536)  # assigned to no service (RFC 6335, section 6)
 MAX_ENDPOINTS = 8  # of a peer
 MAX_REVOKED = 4096  # the oldest makes room
 UNUSABLE = 255  # priority (RFC 9301, section 5.4)
@@ -145,7 +146,9 @@ class Records:
             own = one.private_address
             if outside and own and one.address == outside.address and self._is_possible(own):
                 port = next((at.port for at in locators if self._is_relay(at)), DEFAULT_PORT)
-                near.append(Endpoint(own, port))
+                # Nothing proves this address, so the peer must not aim us at a service in our LAN.
+                if port in DYNAMIC_PORTS or port == self._identity.data_port:
+                    near.append(Endpoint(own, port))
         found = ordered(locators, self._identity.control_address.packed)
         return tuple(dict.fromkeys((*near, *found)))
 

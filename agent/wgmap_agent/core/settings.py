@@ -15,6 +15,13 @@ class Settings:
     repeat_s: float = 0.3  # until the first repeat, while the distance of the peer is not known
     unknown: int = 256  # early packets that came before the notification; kept until the repeat
 
+    # The work that one peer may cause, counted in early messages (some 50 us each).
+    share_per_s: float = 1_000.0
+    share_burst_s: float = 8.0  # ahead: 400 contacts, for as many hosts of a subnet, and packets
+    contact_cost: int = 10  # its keys are derived, and kept for 10 s
+    event_cost: int = 200  # a contact that leads to a lookup, a handshake or a device dump,
+    prefix_cost: int = 5  # and two changes of the route to each prefix of the peer
+
     # Lookups.
     hedge_rtts: float = 2.0  # after so many round trips the other servers are asked,
     hedge_min_s: float = 0.004  # which is above a server's p99 without any delay

@@ -108,6 +108,7 @@ class Tunnel:
     received_at: float = -NEVER  # the last dump that showed something from the peer
     quiet_at: float = -NEVER
     pause_at: float = NEVER  # unless more data is received by then
+    paid_at: float = 0.0  # by then the peer's share covers all the work that it has caused
 
     def __post_init__(self) -> None:
         settings, endpoints = self.common.settings, self.mapping.endpoints
@@ -120,6 +121,18 @@ class Tunnel:
         """Whether the peer was sending through the session at the last device dump."""
         is_recent = self.read_at - self.received_at < self.common.settings.pause_s
         return self.phase is Phase.UP and is_recent
+
+    def charge(self, now: float, cost: int) -> None:
+        """Count work that the peer has caused, in early messages; it may overdraw its share."""
+        self.paid_at = max(self.paid_at, now) + cost / self.common.settings.share_per_s
+
+    def admit(self, now: float, cost: int) -> bool:
+        """Charge work that the peer asks for; False if its share is used up: it is not done."""
+        if self.paid_at - now >= self.common.settings.share_burst_s:
+            self.common.counters["peer_rate_limited"] += 1
+            return False
+        self.charge(now, cost)
+        return True
 
     def on(self, event: Event, now: float) -> None:
         """Take in an event."""

@@ -12,6 +12,7 @@ from dataclasses import replace
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.prefixes import PrefixTable
 from wgmap_agent.core.records import Withdrawn, is_inside, overlaps
 from wgmap_agent.core.schedule import Recent
 from wgmap_agent.core.tunnel import Event, Phase, Tunnel
@@ -45,10 +46,9 @@ class Tunnels:
         }
         self._keys = dict[PublicKey, Tunnel]()  # by the newest key of the peer
         self.of_key = self._keys.get
-        self._owners: dict[IPNetwork, Tunnel] = {}
+        self._owners = PrefixTable[Tunnel]()
         self._endpoints: dict[Endpoint, Tunnel] = {}
         self.at = self._endpoints.get
-        self._lengths: dict[int, set[int]] = {4: set(), 6: set()}  # that prefixes ever had
         self._withdrawn = Recent[IPNetwork, int](4_096)  # a late notification brings none back
         self._due.set((self._poll,), 0.0)
         self._began_at = 0.0  # the newest handshake or path
@@ -61,12 +61,7 @@ class Tunnels:
 
     def of(self, address: IPAddress) -> Tunnel | None:
         """Return the tunnel with the longest prefix that holds an address."""
-        host = host_prefix(address)
-        for length in sorted(self._lengths[address.version], reverse=True):
-            prefix = host if length == host.prefixlen else host.supernet(new_prefix=length)
-            if prefix in self._owners:
-                return self._owners[prefix]
-        return None
+        return self._owners.longest_match(address)
 
     def on(self, event: Event, now: float, tunnel: Tunnel) -> None:
         """Have a tunnel take in an event."""
@@ -215,10 +210,12 @@ class Tunnels:
 
     def _foreign_inside(self, wide: Dict[IPNetwork, int], tunnel: Tunnel | None) -> list[IPNetwork]:
         """Return others' prefixes inside these: servers name none that holds a foreign one."""
-        if all(max(self._lengths[one.version], default=0) <= one.prefixlen for one in wide):
-            return []  # the usual case: hosts
-        foreign = (one for one, owner in self._owners.items() if owner is not tunnel)
-        return [one for one in foreign if any(is_inside(one, its) for its in wide)]
+        return [
+            prefix
+            for outer in wide
+            for prefix, owner in self._owners.inside(outer)
+            if owner is not tunnel and prefix != outer
+        ]
 
     def _lose(self, now: float, tunnel: Tunnel, gone: set[IPNetwork]) -> None:
         rest = {one: v for one, v in tunnel.mapping.prefixes.items() if one not in gone}
@@ -234,7 +231,6 @@ class Tunnels:
         for prefix in mapping.prefixes:
             self._owners[prefix] = tunnel
             self._withdrawn.pop(prefix, None)
-            self._lengths[prefix.version].add(prefix.prefixlen)
         self._endpoints |= dict.fromkeys(mapping.endpoints, tunnel)
         self.note(now, tunnel)
 

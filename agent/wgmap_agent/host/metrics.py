@@ -34,6 +34,7 @@ COUNTERS = (
     Counted("notification_received", "Notifications of map servers."),
     Counted("packet_dropped_*", "Packets out of the TUN that are not carried.", "reason"),
     Counted("peer_failover", "Peers that went to another of their endpoints."),
+    Counted("peer_rate_limited", "Contacts and early messages beyond the share of their peer."),
     Counted("peer_unconfirmed_removed", "Peers removed: no server confirmed them in time."),
     Counted("queue_dropped", "Packets dropped: too many wait for their tunnels."),
     Counted("read_failed", "Errors of sockets and of the TUN."),
