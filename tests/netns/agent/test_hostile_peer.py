@@ -3,6 +3,7 @@
 import asyncio
 import json
 import socket
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -28,6 +29,8 @@ DATA_PORT, CONTROL_PORT = 51820, 51822
 MARKED: Sections = {"underlay": {"fwmark": 4242}}
 IP_TRANSPARENT = 19  # lets a socket send from an address that its host does not have
 FLOOD = 30_000  # messages: several times what the agent's socket holds
+MESSAGES_PER_S = 2_000  # as docs/architecture.md says
+MESSAGE_BURST = 2_500
 EARLY = b"\xe1" + bytes(39)
 
 
@@ -186,18 +189,21 @@ async def test_a_flood_leaves_room_for_the_messages_of_others(tmp_path: Path, ve
         with host.entered():  # a socket like the agent's, which nobody reads meanwhile
             port = DataPort(socket.AF_INET6 if version == 6 else socket.AF_INET, DATA_PORT, mark=0)
         with closing(port):
+            began = time.monotonic()
             for address in flooders:
                 with udp_socket(host, address) as flooder:
                     flooder.sendto(EARLY + bytes(60_000), (own, DATA_PORT))
                     for _ in range(FLOOD // len(flooders)):
                         flooder.sendto(EARLY, (own, DATA_PORT))
+            share = MESSAGE_BURST + MESSAGES_PER_S * (time.monotonic() - began + 0.1)
+            messages = read_all(port)
+            assert set(messages) == {EARLY}, "only the short ones"
+            assert len(messages) <= share
             with udp_socket(host, other) as sender:
                 sender.sendto(EARLY + b"other", (own, DATA_PORT))
-            messages: list[bytes] = []
 
             def has_arrived() -> bool:
                 messages.extend(read_all(port))
                 return EARLY + b"other" in messages
 
             await eventually(has_arrived, "the other sender's message")
-        assert set(messages) == {EARLY, EARLY + b"other"}
