@@ -15,7 +15,8 @@ from dataclasses import replace
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.records import Withdrawal, is_inside, overlaps
+from wgmap_agent.core.prefixes import PrefixTable
+from wgmap_agent.core.records import Withdrawal, overlaps
 from wgmap_agent.core.tunnel import Event, Phase, Tunnel
 from wgmap_agent.core.types import Common, Entry, Interface, Kind, Mapping, Route, State
 
@@ -59,10 +60,9 @@ class Tunnels:
         self._peers: dict[int, Tunnel] = {}  # by peer ID, where that is known
         self.of_peer = self._peers.get
         self._switching: set[Tunnel] = set()  # the device still has the former key of these
-        self._owners: dict[IPNetwork, Tunnel] = {}
-        self._endpoints: dict[Endpoint, Tunnel] = {}
-        self.at = self._endpoints.get
-        self._lengths: dict[int, set[int]] = {4: set(), 6: set()}  # that prefixes ever had
+        self._owners = PrefixTable[Tunnel]()
+        # A peer behind the same NAT as another can register that one's endpoint as well.
+        self._endpoints: dict[Endpoint, list[Tunnel]] = {}
         self._due.set((self._poll,), 0.0)
         self._began_at = 0.0  # the newest handshake or path
         self._touched: dict[Tunnel, None] = {}
@@ -74,12 +74,11 @@ class Tunnels:
 
     def of(self, address: IPAddress) -> Tunnel | None:
         """Return the tunnel with the longest prefix that holds an address."""
-        host = host_prefix(address)
-        for length in sorted(self._lengths[address.version], reverse=True):
-            prefix = host if length == host.prefixlen else host.supernet(new_prefix=length)
-            if prefix in self._owners:
-                return self._owners[prefix]
-        return None
+        return self._owners.longest_match(address)
+
+    def at(self, endpoint: Endpoint) -> tuple[Tunnel, ...]:
+        """Return the tunnels whose peers have registered an endpoint."""
+        return tuple(self._endpoints.get(endpoint, ()))
 
     def on(self, event: Event, now: float, tunnel: Tunnel) -> None:
         """Have a tunnel take in an event."""
@@ -264,8 +263,7 @@ class Tunnels:
             else:
                 disputed.append(prefix)
         if not wins and mapping.confirmed is not None:
-            inside = [prefix for prefix in self._foreign_inside(free, tunnel) if prefix not in free]
-            self.conflicting |= dict.fromkeys((*disputed, *inside))
+            self.conflicting |= dict.fromkeys((*disputed, *self._foreign_inside(free, tunnel)))
         return free
 
     def _make_room(self, now: float) -> bool:
@@ -281,10 +279,12 @@ class Tunnels:
 
     def _foreign_inside(self, wide: Dict[IPNetwork, int], tunnel: Tunnel | None) -> list[IPNetwork]:
         """Return others' prefixes inside these: servers name none that holds a foreign one."""
-        if all(max(self._lengths[one.version], default=0) <= one.prefixlen for one in wide):
-            return []  # the usual case: hosts
-        foreign = (one for one, owner in self._owners.items() if owner is not tunnel)
-        return [one for one in foreign if any(is_inside(one, its) for its in wide)]
+        return [
+            prefix
+            for outer in wide
+            for prefix, owner in self._owners.inside(outer)
+            if owner is not tunnel and prefix != outer
+        ]
 
     def _replace(self, now: float, tunnel: Tunnel, mapping: Mapping) -> None:
         self._remove(tunnel)
@@ -294,8 +294,8 @@ class Tunnels:
             self._peers[mapping.peer_id] = tunnel
         for prefix in mapping.prefixes:
             self._owners[prefix] = tunnel
-            self._lengths[prefix.version].add(prefix.prefixlen)
-        self._endpoints |= dict.fromkeys(mapping.endpoints, tunnel)
+        for endpoint in set(mapping.endpoints):
+            self._endpoints.setdefault(endpoint, []).append(tunnel)
         self.note(now, tunnel)
 
     def _remove(self, tunnel: Tunnel) -> None:
@@ -306,8 +306,9 @@ class Tunnels:
         self._peers.pop(mapping.peer_id, None)
         for prefix in mapping.prefixes:
             del self._owners[prefix]
-        for endpoint in mapping.endpoints:
-            if self._endpoints.get(endpoint) is tunnel:
+        for endpoint in set(mapping.endpoints):
+            self._endpoints[endpoint].remove(tunnel)
+            if not self._endpoints[endpoint]:
                 del self._endpoints[endpoint]
 
     def refresh(self) -> set[Entry]:

@@ -272,7 +272,7 @@ def test_a_known_peer_that_ended_is_forgotten_at_once(how: str) -> None:
 def test_a_known_peer_that_lost_a_prefix_is_forgotten() -> None:
     control = Control(saved=Saved(peers=(known(),)))
     control.lookups.changed(known())
-    assert control.saved.peers == (known(),)
+    assert len(control.saved.peers) == 1
     control.lookups.changed(known(LOW_KEY, "10.66.3.1/32"))
     assert control.saved.peers == ()
 

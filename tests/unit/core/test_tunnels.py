@@ -100,6 +100,19 @@ def test_a_peer_does_not_get_the_key_of_another_tunnel(is_switching: bool) -> No
     assert bool(all_.conflicting) != is_switching, "its peer may have another key by now"
 
 
+def test_a_peer_that_registers_the_endpoint_of_another_does_not_take_it_along() -> None:
+    all_ = tunnels()
+    first = take(all_, ONE, n10_66_2_1x32=1)
+    assert first is not None
+    endpoints = first.mapping.endpoints
+    thief = replace(mapping(OTHER, {"10.66.3.1/32": 1}), endpoints=endpoints)
+    second = all_.take(0.0, thief, new=True)
+    assert second is not None
+    assert all_.at(endpoints[0]) == (first, second)
+    all_.on(Event.WITHDRAWN, 0.0, second)
+    assert all_.at(endpoints[0]) == (first,)
+
+
 def test_a_tunnel_that_was_found_on_the_device_learns_its_peer_id() -> None:
     all_ = tunnels()
     found = replace(mapping(ONE, {"10.66.2.1/32": 0}, None), peer_id=0)
