@@ -110,6 +110,10 @@ bench-scalability: setup ## Measure lookups with up to a million mappings agains
 	mkdir -p build
 	.venv/bin/python bench/scalability.py --out build
 
+bench-hostile: setup ## Measure lookups while another peer sends its worst (4 min; less with SHORT=--short)
+	mkdir -p build
+	@scripts/as-root unshare --net .venv/bin/python bench/hostile.py --out build $(SHORT)
+
 bench-control-channel: setup ## Measure a lookup by LISP, gRPC and HTTP (2 min); installs gRPC
 	.venv/bin/python -m pip install --quiet grpcio grpcio-tools
 	mkdir -p build

@@ -18,6 +18,8 @@ def read_query(data: bytes) -> dns.message.Message:
 
     Names point to each other, so a datagram full of them would take a third of a second.
     """
+    if len(data) > MAX_BYTES:
+        raise FormError
     if data[4:6] != b"\x00\x01":  # QDCOUNT (RFC 1035, section 4.1.1)
         raise FormError
     query = dns.message.from_wire(data, question_only=True)

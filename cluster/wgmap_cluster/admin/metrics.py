@@ -51,7 +51,7 @@ RESPONDER = (
     Counted("peer_notification.timed_out", "Peer notifications that were never acknowledged."),
     Counted("names.received", "DNS queries for names of peers that were answered."),
     Counted("probe.answered", "Probes of agents that ask for their outside port, answered."),
-    Counted("probe.limited", "Probes not answered: more than 50,000 in a second."),
+    Counted("probe.limited", "Probes not answered: over 500 a second from one source, or 50,000."),
     Counted("probe.rejected", "Probes not answered: their sender doesn't know this server's key."),
     Counted("join.received", "Requests of hosts that join."),
     Counted("notification.acknowledged", "Notifications that were acknowledged."),

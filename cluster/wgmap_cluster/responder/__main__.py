@@ -70,7 +70,7 @@ def _settings(config: ServerConfig, udp: socket.socket) -> Settings:
     # Without tunnels a source address proves nothing: an unknown host could use up the limit of a
     # peer. The replica limits what it accepts, and load generators send as fast as they can.
     if config.control.insecure_listen:
-        return Settings(address, timeout_s, requests=None, registers=None)
+        return Settings(address, timeout_s, requests=None, registers=None, fan_out=None)
     return Settings(address, timeout_s, relay=relay_key(config))
 
 
@@ -85,7 +85,7 @@ async def _run(config: ServerConfig, udp: socket.socket, others: list[socket.soc
         Reflector(probes, control.port, control.key.public, service.counters)
     for one in others:
         if one not in probes:
-            Names(one, service.follower, service.counters).start()
+            Names(one, service.follower, service.counters, service.budget).start()
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with ending(task.cancel):

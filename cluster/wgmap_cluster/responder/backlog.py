@@ -2,7 +2,8 @@
 
 Packets wait for lookups. Registrations and refreshes come after them: nearly all are renewals,
 which change nothing. Even in an endless flood of lookups they get a small share, so that no agent
-that is up expires.
+that is up expires. Acknowledgements alternate with them: one change of a popular peer brings one
+from each of its subscribers, and no lookup is to wait for thousands of those.
 
 Within a class the sources take turns: a source that sends a thousand datagrams waits for its own,
 and one that sends a single one waits for one of each other source at most.
@@ -16,7 +17,12 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from wgmap.lisp.codec import TYPE_ENCAPSULATED, TYPE_MAP_REGISTER, TYPE_MAP_REQUEST
+from wgmap.lisp.codec import (
+    TYPE_ENCAPSULATED,
+    TYPE_MAP_NOTIFY_ACK,
+    TYPE_MAP_REGISTER,
+    TYPE_MAP_REQUEST,
+)
 from wgmap_cluster.stream.messages import Source
 
 MOST = 4096  # datagrams of a class; when it is full the newest is shed and counted
@@ -67,28 +73,43 @@ class Backlog:
     """Datagrams in the order in which they are to be served; bounded."""
 
     def __init__(self, counters: Counter[str], most: int = MOST) -> None:
-        """Shed datagrams are counted: ``shed.lookup``, ``shed.later``, ``shed.late``."""
+        """Shed datagrams are counted: ``shed.lookup``, ``.later``, ``.ack``, ``.late``."""
         self._counters = counters
         self._first, self._later = Turns(most), Turns(most)
+        self._acks = Turns(most)
         self._turn = 0
+        self._is_turn_of_acks = False
 
     @property
     def waiting(self) -> int:
         """How many wait."""
-        return self._first.count + self._later.count
+        return self._first.count + self._later.count + self._acks.count
 
     def add(self, data: bytes, source: Source, at: float, until: float | None = None) -> None:
         """Take a datagram in, or shed it; ``at`` and ``until``: see Waiting."""
-        later = is_later(data)
-        if not (self._later if later else self._first).add(Waiting(data, source, at, until)):
-            self._counters["shed.later" if later else "shed.lookup"] += 1
+        if is_later(data):
+            turns = self._later
+            counter = "shed.later"
+        elif data and data[0] >> 4 == TYPE_MAP_NOTIFY_ACK:
+            turns = self._acks
+            counter = "shed.ack"
+        else:
+            turns = self._first
+            counter = "shed.lookup"
+        if not turns.add(Waiting(data, source, at, until)):
+            self._counters[counter] += 1
 
     def take(self) -> Iterator[Waiting]:
         """Take out one after the other, those first that cannot wait."""
         while self.waiting:
             self._turn = (self._turn + 1) % SHARE
-            is_first = self._first.count and (self._turn or not self._later.count)
-            yield (self._first if is_first else self._later).take()
+            others = self._later.count + self._acks.count
+            if self._first.count and (self._turn or not others):
+                yield self._first.take()
+                continue
+            self._is_turn_of_acks = not self._is_turn_of_acks
+            is_ack = self._acks.count and (self._is_turn_of_acks or not self._later.count)
+            yield (self._acks if is_ack else self._later).take()
 
     def is_late(self, waiting: Waiting, now: float) -> bool:
         """Tell whether what was taken is not worth serving any more, and count it if so."""

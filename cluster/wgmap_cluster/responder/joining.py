@@ -13,11 +13,13 @@ from wgmap.joining import Answer, Request, Status, decode, encode
 from wgmap_cluster import agent_config
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
 from wgmap_cluster.state import commands, joining
 from wgmap_cluster.state.commands import Join, Origin
 from wgmap_cluster.stream.messages import Ended, Propose, Source
 
 MAX_IN_FLIGHT = 256  # hosts whose command is being committed; more: dropped and counted
+MAX_IN_FLIGHT_EACH = MAX_IN_FLIGHT // 4  # of one invitation
 TIMEOUT_S = 2.0  # for the end of a proposal: the replica gives up before
 MAX_NAME = 40  # a number may come behind it
 _BY_REPLICA = Origin("replica", "", "")  # it says who asked, and when
@@ -42,6 +44,8 @@ class Joining:
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
         """Serve a request; raises RefusedError."""
         self._counters["join.received"] += 1
+        if len(data) > MAX_JOIN_BYTES:
+            raise RefusedError("malformed")
         try:
             request = decode(data, Request)
         except ValueError as error:
@@ -57,7 +61,8 @@ class Joining:
             if one.command.control_key == command.control_key:
                 self._asked[number] = one._replace(source=source)
                 return
-        if len(self._asked) >= MAX_IN_FLIGHT:
+        own = sum(asked.command.invitation == invitation for asked in self._asked.values())
+        if len(self._asked) >= MAX_IN_FLIGHT or own >= MAX_IN_FLIGHT_EACH:
             raise RefusedError("join_overload")
         self._number -= 1
         self._asked[self._number] = Asked(command, source, now)

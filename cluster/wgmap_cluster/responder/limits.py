@@ -1,46 +1,93 @@
-"""How much a sender may ask for: the rates, and what a datagram counts for."""
+"""A peer's share of a responder: its budget, and the price of each kind of work.
+
+The unit of work is one usual lookup, or one packet that is sent. A peer pays for what it causes.
+Work in which another peer has a say is on an account of its own, so that nobody can spend what a
+peer needs for its lookups and registrations. ``bench/hostile.py`` checks the prices.
+"""
 
 from dataclasses import dataclass
+from typing import TypeAlias
 
 from wgmap.addresses import IPAddress
-from wgmap.lisp.codec import TYPE_ENCAPSULATED, TYPE_MAP_REGISTER, TYPE_MAP_REQUEST
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.rate_limit import Limit, Unlimited
 
-REQUEST_BYTES = 160  # the usual request, also an encapsulated one, is shorter
-REGISTER_BYTES = 1024  # two prefixes of a host with several addresses
-_COUNT = 3  # the record count of a Map-Request (RFC 9301, section 5.2)
-_INNER = {4: 20, 6: 40}  # bytes of the inner IP header, by version
-_OUTER, _UDP = 4, 8
+Rate: TypeAlias = tuple[float, int]  # per second, and burst
+
+PACKET_BYTES = 1400  # about what one packet of a control tunnel carries
+MAX_REQUEST_BYTES = 1500  # of a Map-Request; 32 IPv6 records in an instance take 1,024
+MAX_JOIN_BYTES = 512  # of a request to join; today's have at most 300
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What a responder does not learn from its replica; a limit: rate per second, and burst."""
+    """What a responder does not learn from its replica. See Budget for the first three rates."""
 
     address: IPAddress  # of the map service
     timeout_s: float = 1.0  # of a refresh, until its turn after the barrier; the staleness bound
-    requests: tuple[float, int] | None = (2000.0, 4000)  # of each peer; None: no limit
-    registers: tuple[float, int] | None = (50.0, 200)  # of each peer; None: no limit
-    joins: tuple[float, int] = (10.0, 20)  # through each tunnel of an invitation
-    from_each: tuple[float, int] = (200.0, 400)  # notifications for the lookups of one initiator
-    to_each: tuple[float, int] = (500.0, 1000)  # the same, to one destination
-    changes_of_each: tuple[float, int] = (5.0, 20)  # of one subject; more are coalesced
+    requests: Rate | None = (3000.0, 6000)  # None: no limit
+    registers: Rate | None = (10.0, 400)  # None: no limit
+    fan_out: Rate | None = (400.0, 30_000)  # None: no limit
+    joins: Rate = (10.0, 20)  # through each tunnel of an invitation
+    # These three protect the agents that are notified, not the responder.
+    from_each: Rate = (200.0, 400)  # notifications for the lookups of one initiator
+    to_each: Rate = (500.0, 1000)  # the same, to one destination
+    changes_of_each: Rate = (5.0, 20)  # of one subject; more are coalesced
     relay: PublicKey | None = None  # this server's control key (``relay_address``); None: no relay
 
 
-def weight(data: bytes) -> int:
-    """Return how many of the usual requests, or registrations, a datagram is worth; at least 1.
+class Budget:
+    """The accounts of all peers, each by peer number.
 
-    By what it asks for, and by its length: a limit of datagrams alone would leave it to a sender
-    how much work each of them is.
+    Attributes:
+        requests: Lookups, DNS queries and anything unknown that the peer sends, and the
+            notifications that its lookups cause, with their repeats.
+        registers: Its Map-Registers, in usual registrations: each may be an entry of the Raft log.
+        acks: Its Map-Notify-Acks, and the catch-ups that they end. Other peers decide how many
+            there are and how long. Those pay at least as much, so one of them cannot empty this.
+        large_answers: The packets after the first one of each answer to it. The peer that is
+            looked up decides on their number. While this is empty, other answers are still sent.
+        fan_out: Notifications of its changes to its subscribers, with their repeats. While this
+            is empty, its next change waits.
     """
-    kind = data[0] >> 4 if data else 0
-    if kind == TYPE_MAP_REGISTER:
-        return 1 + len(data) // REGISTER_BYTES
-    by_length = 1 + len(data) // REQUEST_BYTES
-    at = _COUNT
-    if kind == TYPE_ENCAPSULATED and len(data) > _OUTER:
-        at += _OUTER + _UDP + _INNER.get(data[_OUTER] >> 4, 0)
-    elif kind != TYPE_MAP_REQUEST:
-        return by_length
-    return max(by_length, data[at]) if len(data) > at else by_length
+
+    def __init__(self, settings: Settings) -> None:
+        self.requests = _account(settings.requests)
+        self.registers = _account(settings.registers)
+        self.acks = _account(settings.requests)
+        self.large_answers = _account(settings.requests)
+        self.fan_out = _account(settings.fan_out)
+
+
+def _account(rate: Rate | None) -> Limit:
+    return Unlimited() if rate is None else Limit(*rate)
+
+
+def packets(size: int) -> int:
+    """Return how many packets carry a datagram of ``size`` bytes; at least 1."""
+    return 1 + size // PACKET_BYTES
+
+
+def decoding_price(size: int, records: int) -> int:
+    """Return the price of a Map-Request of ``size`` bytes that needs the general codec.
+
+    Nothing interrupts the work on a datagram, so the delay that it causes others grows with the
+    square of its duration (the Pollaczek-Khinchine formula), and so does the price.
+    """
+    lookups = 3 + records + size // 32  # the duration, as measured for the worst layouts
+    return lookups * lookups
+
+
+def register_price(data: bytes, held: int) -> int:
+    """Return how many usual registrations a Map-Register counts for, without parsing it.
+
+    ``held``: the number of its sender's mappings. A short message may withdraw them all, or have
+    them all in its answer.
+    """
+    records = data[3] if len(data) > 3 else 0  # RFC 9301, section 5.6
+    return 1 + len(data) // 512 + max(records, held) // 4
+
+
+def catch_up_price(size: int) -> int:
+    """Return the price of finding and encoding ``size`` bytes of revocations."""
+    return 16 + size // 32

@@ -9,10 +9,12 @@ from msgspec import Struct
 
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import Encapsulated, MapRequest
+from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
 from wgmap_cluster.responder.actions import Action, Again, RefusedError, Send
 from wgmap_cluster.responder.answers import join, plain, record_bytes
 from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_price, packets
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import Trace
 from wgmap_cluster.state.prefixes import covers, host
@@ -23,6 +25,7 @@ MAX_RECORDS = 32  # of one request
 MAX_COUNT = 255  # records of one message
 MAX_REPLY = 32 * 1024  # bytes; a longer answer travels in several datagrams
 MAX_WAITING = 4096  # refreshes
+MAX_WAITING_EACH = MAX_WAITING // 4  # of one peer
 MAX_BARRIERS = 4  # asked of the replica at a time
 
 # Type 1 without flags but perhaps I and s, one ITR-RLOC, one record (RFC 9301, section 5.2): the
@@ -43,6 +46,8 @@ _HOST_BYTES = {
 }
 _REPLY_HEADS = [bytes((0x20, 0, 0, count)) for count in range(MAX_COUNT + 1)]  # section 5.4
 _TRACED = TRACED.to_bytes(4)
+_INSTANCE_HEAD = AFI_LCAF.to_bytes(2) + bytes((0, 0, TYPE_INSTANCE_ID, 0))  # RFC 8060, section 4.1
+_INSTANCE_BYTES = 12  # that, a length and the instance; then comes the AFI of the address
 
 
 class Request(Struct, frozen=True):
@@ -55,13 +60,15 @@ class Request(Struct, frozen=True):
     reply_to: Source
 
 
-def read_usual(data: bytes, source: Source) -> Request | None:
+def read_usual(data: bytes, source: Source, instance: int = 0) -> Request | None:
     """Read a request of the usual shape; None: it has another one.
 
-    Agents in instance 0 ask for one host, with no flag set but I, and s in a refresh. That one
+    Agents ask for one host in their instance, with no flag set but I, and s in a refresh. That one
     shape, which nearly all requests have, is read without the codec, and to the same result.
     """
     head = _REQUEST_HEADS.get(data[:4])
+    if instance:
+        data = _without_instance(data, 12, instance) or data  # the source EID may be absent
     source_eid = _SOURCE_BYTES.get(data[12:14])
     if head is None or source_eid is None:
         return None
@@ -70,13 +77,28 @@ def read_usual(data: bytes, source: Source) -> Request | None:
     if locator is None:
         return None
     at += 6 + locator
+    if instance:
+        data = _without_instance(data, at - 2, instance)
     size = _HOST_BYTES.get(data[at - 4 : at])
     token, is_refresh = head
     if size is None or len(data) != at + size + token:
         return None
     end = at + size
     prefix = data[at - 3 : at - 2] + data[at:end]
-    return Request(data[4:12], ((0, prefix),), is_refresh, data[end:], source)
+    return Request(data[4:12], ((instance, prefix),), is_refresh, data[end:], source)
+
+
+def _without_instance(data: bytes, at: int, instance: int) -> bytes:
+    """Return a request without the LCAF around the address at an offset.
+
+    b"": there is no LCAF of this instance around a plain address.
+    """
+    end = at + _INSTANCE_BYTES
+    size = _ADDRESS_BYTES.get(data[end : end + 2])
+    if size is None:
+        return b""
+    expected = _INSTANCE_HEAD + (6 + size).to_bytes(2) + instance.to_bytes(4)
+    return data[:at] + data[end:] if data[at:end] == expected else b""
 
 
 def read_any(data: bytes, instance: int, source: Source) -> Request:
@@ -119,6 +141,7 @@ class Refreshes:
         self._number = 0
         self._next: list[tuple[bytes, Source]] = []
         self._out: dict[int, tuple[float, list[tuple[bytes, Source]]]] = {}  # since when
+        self._of_peer: Counter[str] = Counter()  # how many wait, by control address
 
     def __len__(self) -> int:
         return len(self._next) + sum(len(waiting) for _, waiting in self._out.values())
@@ -127,10 +150,11 @@ class Refreshes:
         """Take a refresh in; raises RefusedError."""
         if not self._follower.is_attached:
             raise RefusedError("refresh_no_replica")
-        if len(self) >= MAX_WAITING:
+        if len(self) >= MAX_WAITING or self._of_peer[source[0]] >= MAX_WAITING_EACH:
             raise RefusedError("refresh_too_many")
         self._counters["refresh.received"] += 1
         self._next.append((data, source))
+        self._of_peer[source[0]] += 1
         return self._ask(now)
 
     def _ask(self, now: float) -> list[Action]:
@@ -144,21 +168,30 @@ class Refreshes:
     def done(self, number: int, now: float, *, ok: bool) -> list[Action]:
         """Have what waited for a barrier served, each in its turn and in time."""
         asked, waiting = self._out.pop(number, (now, []))
+        self._release(waiting)
         if not ok:
             self._counters["refresh.rejected"] += len(waiting)
             waiting = []
         return [*(Again(*one, asked + self._timeout_s) for one in waiting), *self._ask(now)]
 
+    def _release(self, waiting: list[tuple[bytes, Source]]) -> None:
+        for _, (address, _) in waiting:
+            self._of_peer[address] -= 1
+            if not self._of_peer[address]:
+                del self._of_peer[address]
+
     def detached(self) -> None:
         """Forget what waits: the replica is gone."""
         self._counters["refresh.lost"] += len(self)
         self._out.clear()
+        self._of_peer.clear()
         self._next = []
 
     def tick(self, now: float) -> list[Action]:
         """Forget the refreshes whose barrier did not come back in time."""
         while self.next_due() <= now:
             _, waiting = self._out.pop(next(iter(self._out)))
+            self._release(waiting)
             self._counters["refresh.timed_out"] += len(waiting)
         return self._ask(now)
 
@@ -172,8 +205,14 @@ class Lookups:
     """Serves the requests of enrolled peers."""
 
     def __init__(
-        self, follower: Follower, notifier: Notifier, refreshes: Refreshes, counters: Counter[str]
+        self,
+        follower: Follower,
+        notifier: Notifier,
+        refreshes: Refreshes,
+        counters: Counter[str],
+        budget: Budget,
     ) -> None:
+        self._budget = budget
         self._follower, self._notifier = follower, notifier
         self._refreshes, self._counters = refreshes, counters
 
@@ -184,11 +223,11 @@ class Lookups:
 
         Raises RefusedError and CodecError.
         """
-        request = read_usual(data, source) if peer.instance == 0 else None
-        request = request or read_any(data, peer.instance, source)
+        request = read_usual(data, source, peer.instance) or self._decode(peer, data, source, now)
         if until is None:
             self._counters["lookup.received"] += 1
             if request.is_refresh:
+                self._budget.requests.charge(peer.number, now, 1)  # it is served twice
                 return self._refreshes.add(data, source, now)
         elif now >= until:
             self._counters["refresh.timed_out"] += 1
@@ -196,12 +235,27 @@ class Lookups:
         authoritative = until is not None or self._follower.is_authoritative(now)
         return self._answer(peer, request, now, authoritative=authoritative)
 
+    def _decode(self, peer: Peer, data: bytes, source: Source, now: float) -> Request:
+        """Read a request with the general codec, at its sender's cost; raises as read_any()."""
+        if len(data) > MAX_REQUEST_BYTES:
+            raise RefusedError("too_long")
+        records = 0
+        try:
+            request = read_any(data, peer.instance, source)
+            records = len(request.eids)
+        finally:
+            self._budget.requests.charge(peer.number, now, decoding_price(len(data), records))
+        return request
+
     def _answer(
         self, peer: Peer, request: Request, now: float, *, authoritative: bool
     ) -> Iterator[Action]:
         nonce = int.from_bytes(request.nonce)
         takes_keys = self._follower.tables.takes_keys(peer)
         parts, owners = self._find(peer, request, now, takes_keys=takes_keys)
+        extra = packets(sum(map(len, chain.from_iterable(parts)))) - 1
+        if extra and not self._budget.large_answers.allows(peer.number, now, extra):
+            raise RefusedError("answer_limited")
         # The first packet waits for both. The destination has more to do before it comes.
         notified = 0
         for owner, ttl_minutes in owners.items():
@@ -217,6 +271,7 @@ class Lookups:
         # a plain LISP client has no mark of ours
         if takes_keys and request.token[16:20] == _TRACED:
             self._counters["lookup.traced"] += 1
+            self._budget.requests.charge(peer.number, now, 1)  # for the report
             trace = Trace(nonce, request.reply_to, self._follower.tables.index, now)
             yield from self._notifier.outboxes.trace(notified, peer.number, trace)
         yield from self._notifier.outboxes.received(peer, request.token, now)

@@ -18,7 +18,7 @@ from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
 from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
-from wgmap_cluster.responder.limits import Settings
+from wgmap_cluster.responder.limits import Budget, Settings
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables, address_of
@@ -47,7 +47,12 @@ class Notifier:
     """The subscriptions of all agents, and what they are notified of."""
 
     def __init__(
-        self, follower: Follower, settings: Settings, rng: random.Random, counters: Counter[str]
+        self,
+        follower: Follower,
+        settings: Settings,
+        rng: random.Random,
+        counters: Counter[str],
+        budget: Budget,
     ) -> None:
         self._follower = follower
         self._address = settings.address
@@ -56,8 +61,9 @@ class Notifier:
         self._from_each = Limit(*settings.from_each)
         self._to_each = Limit(*settings.to_each)
         self._changes_of_each = Limit(*settings.changes_of_each)
-        self.outboxes = Outboxes(follower, rng, counters)
-        self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20)
+        self._fan_out = budget.fan_out
+        self.outboxes = Outboxes(follower, rng, counters, budget)
+        self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20, per_agent=1 << 17)
         self._missed = Subscriptions(most_each=64, most=4096)  # to addresses without a mapping
         self._missed_by_each = Limit(1.0, 64)
         self._changes: dict[int, Change] = {}  # by subject, until its turn comes
@@ -167,6 +173,10 @@ class Notifier:
             numbers = reversed(self._tables.revocations)
             change.known = next((one for one in numbers if one < change.revoked[0].number), 0)
             self._current[subject] = change, self._all_agents(change.revoked, subscribers)
+        elif subscribers and (debt_s := self._fan_out.debt_s(subject, now)):
+            self._counters["notification.coalesced"] += 1
+            change.at = now + debt_s + PAUSE_S
+            self._changes[subject] = change
         elif subscribers and self._changes_of_each.allows(subject, now):
             self._current[subject] = change, iter(subscribers)
         elif subscribers:

@@ -12,21 +12,24 @@ often as to any other agent: the initiator waits, and this agent may just be bac
 
 import heapq
 import random
+from bisect import bisect_right
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 from math import inf
 from typing import NamedTuple
 
-from wgmap.lisp.codec import decode, encode, map_notify_header
+from wgmap.lisp.codec import encode, map_notify_header
 from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
 from wgmap.metrics.histogram import Histogram
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import join, record_bytes, revocation, withdrawal
 from wgmap_cluster.responder.follower import SERVER_SET, Follower
+from wgmap_cluster.responder.limits import Budget, catch_up_price, packets
 from wgmap_cluster.responder.tables import address_of
-from wgmap_cluster.state.rows import Mapping, Peer, Place
+from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
 from wgmap_cluster.stream.messages import Source
 
 REVOCATIONS = -1  # the subject that is no peer
@@ -41,6 +44,7 @@ LAST_REPEAT_S = 3.0  # RFC 9301, section 5.7
 TRACE_S = 1.0  # then a trace is reported with the next attempt, without an acknowledgement
 MAX_SENT = 128  # to one agent, unacknowledged: then changes wait, for its socket has little room
 MAX_DUE = 1 << 16  # for all agents, 60 MB; the one that sent nothing for longest makes room
+MAX_DUE_EACH = MAX_DUE // 8  # for one agent: then it makes room itself
 MAX_TIMED_OUT = 4096  # pairs that are remembered, the last ones
 # Seconds to the destination and back, in steps that separate a site from a continent.
 NOTIFIED_S = (
@@ -96,6 +100,8 @@ class Writer:
         self._incarnation = incarnation
         self._current = -1, b""  # the last revocation, and the sync token of agents that know it
         self._kept: dict[tuple[bytes, int, int, int], tuple[int, bytes]] = {}
+        self._numbers: list[int] = []  # of all revocations, in order
+        self._numbers_of = b"", 0  # the cluster and its last revocation when that list was made
 
     def known(self, agent: Peer, token: bytes, now: float) -> int | None:
         """Return the last revocation that an agent knows, if there are more for it.
@@ -159,13 +165,23 @@ class Writer:
 
     def _revoked_since(self, known: int, instance: int) -> tuple[int, bytes]:
         number, records = known, list[bytes]()
-        for row in self._follower.tables.revoked_since(known, MAX_SCANNED):
+        for row in self._after(known):
             new = revocation(row) if row.instance == instance else ()
             if len(records) + len(new) > MAX_RECORDS:
                 break
             records += new
             number = row.number
         return len(records), b"".join((*records, self._token(number, known)))
+
+    def _after(self, known: int) -> Iterator[Revocation]:
+        """Return the first MAX_SCANNED revocations after a number, without visiting the others."""
+        tables = self._follower.tables
+        version = tables.cluster.id, self._last()
+        if self._numbers_of != version or len(self._numbers) != len(tables.revocations):
+            self._numbers = list(tables.revocations)
+            self._numbers_of = version
+        first = bisect_right(self._numbers, known)
+        return map(tables.revocations.__getitem__, self._numbers[first : first + MAX_SCANNED])
 
     def _last(self) -> int:
         return next(reversed(self._follower.tables.revocations), 0)
@@ -197,7 +213,10 @@ class Outbox:
 class Outboxes:
     """The outboxes of all agents for which something is due."""
 
-    def __init__(self, follower: Follower, rng: random.Random, counters: Counter[str]) -> None:
+    def __init__(
+        self, follower: Follower, rng: random.Random, counters: Counter[str], budget: Budget
+    ) -> None:
+        self._budget = budget
         self._writer = Writer(follower, rng.randbytes(16))
         self._rng = rng
         self._counters = counters
@@ -212,6 +231,9 @@ class Outboxes:
 
     def due(self, agent: int, subject: int) -> Due:
         """Have a subject due for an agent. The caller adds why, and has it sent."""
+        box = self._boxes.get(agent)
+        if box is not None and len(box.sent) + len(box.waiting) >= MAX_DUE_EACH:
+            self._counters["notification.queue_full"] += self.forget(agent)
         if self._count >= MAX_DUE:
             self._counters["notification.queue_full"] += self.forget(next(iter(self._boxes)))
         box = self._boxes.get(agent)
@@ -267,11 +289,15 @@ class Outboxes:
         if known is not None and not self.is_sent(agent.number, REVOCATIONS):
             due = self.due(agent.number, REVOCATIONS)
             due.known, due.lost = known, {}
-            actions += self.send(due, now)
+            catch_up = self.send(due, now)
+            # The next one needs this one's acknowledgement, so that account sets the pace.
+            size = sum(len(action.datagram) for action in catch_up if isinstance(action, Send))
+            self._budget.acks.charge(agent.number, now, catch_up_price(size))
+            actions += catch_up
         return actions
 
     def acknowledged(self, agent: int, ack: bytes, now: float) -> list[Action]:
-        """Take in a Map-Notify-Ack; raises CodecError."""
+        """Take in a Map-Notify-Ack. It is compared with what was sent, and never parsed."""
         box, repeated = self._boxes.get(agent), hash(body(ack))
         for due in box.sent.values() if box else ():  # the oldest first, as they are acknowledged
             if due.sent == repeated:
@@ -280,7 +306,6 @@ class Outboxes:
                 if due.asked is not None:
                     self.peer_notifications.observe(now - due.asked)
                 return [due.trace.report(notified=True, acknowledged=now)] if due.trace else []
-        decode(ack)  # only one that repeats nothing that was sent last needs the codec
         self._counters["notification.unknown_ack"] += 1
         return []
 
@@ -340,6 +365,9 @@ class Outboxes:
         if message is None:
             self._remove(due)
             return []
+        if due.subject not in (REVOCATIONS, SERVER_SET):  # only operators cause those
+            account = self._budget.fan_out if due.asked is None else self._budget.requests
+            account.charge(due.subject, now, packets(len(message.datagram)))
         due.sent = hash(body(message.datagram))
         due.left -= 1
         due.at = now + due.wait

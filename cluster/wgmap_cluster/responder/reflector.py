@@ -8,13 +8,15 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from wgmap import reflection
+from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.net import rawport
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.rate_limit import Limit
 
 ANSWERS = 50_000  # per second, for all agents together
-MAX_A_TURN = 64  # probes that are read before lookups get their turn
+PER_SOURCE = 500.0, 2000  # per second, and burst: many agents may be behind one NAT
+MAX_A_TURN = 4  # probes that are read before lookups get their turn
 
 
 class Reflector:
@@ -26,6 +28,7 @@ class Reflector:
         """``key``: of the control interface. Begins at once, on the running loop."""
         self._port, self._key, self._counters = port, reflection.mac_key(key), counters
         self._limit = Limit(ANSWERS, ANSWERS // 10)
+        self._source_limit = Limit(*PER_SOURCE)
         for one in sockets:
             asyncio.get_running_loop().add_reader(one, self._read, one)
 
@@ -43,8 +46,14 @@ class Reflector:
         data = reflection.answer(self._key, received.data, received.source, wall)
         if data is None:  # it doesn't know our key, and uses nothing of the limit up
             self._counters["probe.rejected"] += 1
-        elif not self._limit.allows(None, now()):
+        elif not self._allows(received.source.address):
             self._counters["probe.limited"] += 1
         else:
             rawport.answer(opened, received, self._port, data)
             self._counters["probe.answered"] += 1
+
+    def _allows(self, source: IPAddress) -> bool:
+        """Count a probe. What exceeds the limit of its source takes nothing from the common one."""
+        at = now()
+        network = source.packed[:8]  # an IPv6 host has a whole /64 to send from
+        return self._source_limit.allows(network, at) and self._limit.allows(None, at)

@@ -10,10 +10,11 @@ from math import inf
 
 from wgmap.lisp.codec import (
     TYPE_ENCAPSULATED,
+    TYPE_MAP_NOTIFY,
     TYPE_MAP_NOTIFY_ACK,
     TYPE_MAP_REGISTER,
+    TYPE_MAP_REPLY,
     TYPE_MAP_REQUEST,
-    decode,
 )
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
@@ -24,7 +25,7 @@ from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.joining import Joining
-from wgmap_cluster.responder.limits import Settings, weight
+from wgmap_cluster.responder.limits import Budget, Settings, packets, register_price
 from wgmap_cluster.responder.lookups import Lookups, Refreshes
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.registrations import Registrations
@@ -57,14 +58,15 @@ class Service:
         self.tunnels = tunnels
         self.counters: Counter[str] = Counter()
         self.follower = Follower(settings.relay)
-        self._notifier = Notifier(self.follower, settings, rng, self.counters)
+        self.budget = Budget(settings)
+        self._notifier = Notifier(self.follower, settings, rng, self.counters, self.budget)
         self._refreshes = Refreshes(self.follower, settings.timeout_s, self.counters)
-        self._lookups = Lookups(self.follower, self._notifier, self._refreshes, self.counters)
+        self._lookups = Lookups(
+            self.follower, self._notifier, self._refreshes, self.counters, self.budget
+        )
         self._registrations = Registrations(self.follower, tunnels, self.counters)
         self._joining = Joining(self.follower, self.counters)
         self._join_limit = Limit(*settings.joins)
-        self._request_limit = Limit(*settings.requests) if settings.requests else None
-        self._register_limit = Limit(*settings.registers) if settings.registers else None
         self._note_at = 0.0
         self._reachable: set[int] = set()  # agents, in this period
         self._formerly_reachable: set[int] = set()  # in the last one, but not in this one
@@ -85,13 +87,18 @@ class Service:
                 return True
             self.counters[f"rejected.{'join_limited' if is_invited else 'unknown_source'}"] += 1
             return False
-        limit, reason = self._request_limit, "limited"
-        if data and data[0] >> 4 == TYPE_MAP_REGISTER:
-            limit, reason = self._register_limit, "registration_limited"
-        if limit is None or limit.allows(peer.number, now, weight(data)):
-            return True
-        self.counters[f"rejected.{reason}"] += 1
-        return False
+        kind = data[0] >> 4 if data else 0
+        reason = "limited"
+        if kind == TYPE_MAP_REGISTER:
+            reason = "registration_limited"
+            price = register_price(data, len(self.follower.tables.mappings_of(peer.number)))
+            is_paid = self.budget.registers.allows(peer.number, now, price)
+        else:
+            account = self.budget.acks if kind == TYPE_MAP_NOTIFY_ACK else self.budget.requests
+            is_paid = account.allows(peer.number, now, packets(len(data)))
+        if not is_paid:
+            self.counters[f"rejected.{reason}"] += 1
+        return is_paid
 
     def serve(
         self, data: bytes, source: Source, now: float, until: float | None = None
@@ -128,8 +135,8 @@ class Service:
             return self._register(data, source, peer, now, looked=until is not None)
         if kind == TYPE_MAP_NOTIFY_ACK:
             return self._acknowledged(data, peer, now)
-        decode(data)
-        raise RefusedError("unexpected_type")
+        is_lisp = kind in (TYPE_MAP_REPLY, TYPE_MAP_NOTIFY)
+        raise RefusedError("unexpected_type" if is_lisp else "malformed")
 
     def _acknowledged(self, ack: bytes, peer: Peer, now: float) -> list[Action]:
         reports = self._notifier.outboxes.acknowledged(peer.number, ack, now)

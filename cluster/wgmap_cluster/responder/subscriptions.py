@@ -4,7 +4,7 @@ Of the million that there may be nearly all are the only one of their subject, s
 and only the several of one subject are in a table of their own.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from math import inf
 from typing import TypeAlias
@@ -35,10 +35,13 @@ class Subscriptions:
     """For each subject (a peer, or the server set) the agents that know its mapping.
 
     At most ``most_each`` agents a subject and ``most`` in all: the oldest makes room for a new
-    one and counts as ``dropped``. Nothing here outlives the process: agents ask again.
+    one and counts as ``evicted``. An agent that has ``per_agent`` gets no more, which counts the
+    same: it cannot push out those of all others. Nothing here outlives the process.
     """
 
-    def __init__(self, most_each: int, most: int) -> None:
+    def __init__(self, most_each: int, most: int, per_agent: float = inf) -> None:
+        self._per_agent = per_agent
+        self._of_agent: Counter[int] = Counter()
         self._most_each = most_each
         self._most = most
         self._held: dict[int, Subscription | _Several] = {}
@@ -62,6 +65,9 @@ class Subscriptions:
             if known.until >= until:
                 return
             self._remove(known)
+        elif self._of_agent[agent] >= self._per_agent:
+            self.evicted += 1
+            return
         elif isinstance(held, dict) and len(held) >= self._most_each:
             self._remove(next(iter(held.values())))
             self.evicted += 1
@@ -129,6 +135,7 @@ class Subscriptions:
         else:
             self._held[one.subject] = {held.agent: held, one.agent: one}
         self._count += 1
+        self._of_agent[one.agent] += 1
         self._order.append(one)
         if one.subject != SERVER_SET:
             self._recent.append(one)
@@ -144,3 +151,6 @@ class Subscriptions:
         if not isinstance(held, dict) or not held:
             del self._held[one.subject]
         self._count -= 1
+        self._of_agent[one.agent] -= 1
+        if not self._of_agent[one.agent]:
+            del self._of_agent[one.agent]

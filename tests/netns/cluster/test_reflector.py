@@ -32,3 +32,31 @@ async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) ->
             await until_true(lambda: counters.total() == PROBES, "all probes are read", 20)
             asyncio.get_running_loop().remove_reader(raw)
     assert 0 < counters["probe.answered"] <= RATE * (0.1 + time.monotonic() - began)
+
+
+async def test_one_source_cannot_use_up_the_answers_of_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reflector, "now", lambda: 0.0)
+    monkeypatch.setattr(reflector, "ANSWERS", 1000)  # 100 at once
+    monkeypatch.setattr(reflector, "PER_SOURCE", (1.0, 10), raising=False)
+    key = PrivateKey.generate().public
+    counters = Counter[str]()
+    probe = reflection.probe(reflection.mac_key(key), bytes(reflection.NONCE_BYTES))
+    with (
+        socket.socket(type=socket.SOCK_DGRAM) as flood,
+        socket.socket(type=socket.SOCK_DGRAM) as other,
+    ):
+        flood.bind(("127.0.0.1", 0))
+        other.bind(("127.0.0.2", 0))
+        address = flood.getsockname()
+        with rawport.open_raw(socket.AF_INET, address[1], (reflection.PROBE,), 1 << 20) as raw:
+            reflector.Reflector([raw], address[1], key, counters)
+            for _ in range(PROBES):
+                flood.sendto(probe, address)
+            await until_true(lambda: counters.total() == PROBES, "the flood is read", 20)
+            answered = counters["probe.answered"]
+            other.sendto(probe, address)
+            await until_true(lambda: counters.total() > PROBES, "the other probe is read", 20)
+            asyncio.get_running_loop().remove_reader(raw)
+    assert counters["probe.answered"] == answered + 1

@@ -84,6 +84,19 @@ def test_a_flood_of_lookups_leaves_a_share_to_the_others() -> None:
     assert served == {LOOKUP: 20 * (SHARE - 1), REGISTER: 20}
 
 
+def test_the_acknowledgements_of_many_subscribers_delay_no_lookup_and_no_registration() -> None:
+    waiting, counters = backlog(most=1000)
+    ack = encode(MapNotifyAck(1, ()))
+    for number in range(1000):
+        waiting.add(ack, (f"fd77::{number}", 4342), 0.0)
+    waiting.add(REGISTER, A1, 0.0)
+    waiting.add(LOOKUP, A2, 0.0)
+    served = [each.data for each in waiting.take()]
+    assert served[:3] == [LOOKUP, ack, REGISTER]
+    assert served.count(ack) == 1000
+    assert not counters
+
+
 def test_what_waited_for_too_long_is_not_served_but_counted() -> None:
     waiting, counters = backlog()
     waiting.add(LOOKUP, A1, at=5.0)

@@ -1,5 +1,6 @@
 """The responder answers hosts that join: the log decides, and each change costs one entry."""
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from support.tables import SETTINGS, Network, enrolled, key, packed, server, told
@@ -7,7 +8,7 @@ from wgmap.config import parse
 from wgmap.joining import MESSAGE, Answer, Request, Status, decode, encode
 from wgmap_agent.config import Identity
 from wgmap_cluster.responder.actions import Action, Send
-from wgmap_cluster.responder.joining import host_name
+from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, host_name
 from wgmap_cluster.state import joining
 from wgmap_cluster.state.commands import Join
 from wgmap_cluster.state.rows import Invitation
@@ -83,6 +84,23 @@ def test_an_invitation_opens_nothing_else() -> None:
     assert made.service.counters["rejected.malformed"] == 1
     flood = [made.service.admits(MESSAGE, (AT, 1), made.now) for _ in range(99)]
     assert sum(flood) < SETTINGS.joins[1]
+
+
+def test_a_long_request_is_refused_by_its_length() -> None:
+    made = network()
+    for padding, proposals in ((1000, 0), (100, 1)):  # a field of a later release is skipped
+        data = MESSAGE + msgpack.encode([key("k"), "web1", [0] * padding])
+        assert len(list(made.service.serve(data, (AT, 40000), made.now))) == proposals
+
+
+def test_one_invitation_leaves_room_for_the_hosts_of_another() -> None:
+    made = network()
+    elsewhere = "fd77:676d:6170::def"
+    made.change(replace(ROW, id="i2", keys=(key("other"),), addresses=(packed(elsewhere),)))
+    for number in range(MAX_IN_FLIGHT):
+        data = encode(Request(key(f"k{number}"), "web"))
+        list(made.service.serve(data, (AT, 40000), made.now))
+    assert told(ask(made, at=elsewhere))
 
 
 def test_names_of_hosts_are_made_names_of_peers() -> None:

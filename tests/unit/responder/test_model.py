@@ -70,7 +70,7 @@ def test_hosts_are_answered_with_all_records_of_their_peer(
         assert list(reply.records) == [replace(r, authoritative=fresh) for r in records]
 
 
-def test_an_acknowledgement_that_is_not_its_push_to_the_byte_is_read() -> None:
+def test_an_acknowledgement_that_is_not_its_push_to_the_byte_is_unknown() -> None:
     network = Network(
         *(enrolled("a1"), enrolled("a2"), enrolled("a3")),
         *(mapped("a1", "10.66.1.1/32"), mapped("a2", "10.66.2.1/32")),
@@ -83,9 +83,9 @@ def test_an_acknowledgement_that_is_not_its_push_to_the_byte_is_read() -> None:
     network.send("a3", ack)  # nothing is out to that one
     network.send("a2", ack[:-1])
     network.send("a2", ack + b"\0")
-    assert (counters["notification.unknown_ack"], counters["rejected.malformed"]) == (1, 2)
+    assert counters["notification.unknown_ack"] == 3
     network.send("a2", ack)
     assert counters["notification.acknowledged"] == 1
     assert not [s for s in network.tick(60.0) if isinstance(s, Send)]
     network.send("a2", ack)
-    assert counters["notification.unknown_ack"] == 2
+    assert counters["notification.unknown_ack"] == 4

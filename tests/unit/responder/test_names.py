@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from support.tables import Network, control, enrolled
+from support.tables import SETTINGS, Network, control, enrolled
 from wgmap.names import MAX_ADDRESSES, MAX_BYTES, read_query
-from wgmap_cluster.responder.names import PER_PEER, Names
+from wgmap_cluster.responder.names import PRICE, Names
 from wgmap_cluster.state.rows import Peer, Row
 
 A1 = enrolled("a1", "10.66.1.1/32", "fd66::1/128", "10.77.1.0/24")
@@ -25,7 +25,8 @@ class Server:
     def __init__(self, *rows: Row) -> None:
         self.counters = Counter[str]()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread:
-            self.names = Names(unread, Network(*rows).service.follower, self.counters)
+            service = Network(*rows).service
+            self.names = Names(unread, service.follower, self.counters, service.budget)
 
     def ask(self, name: str, kind: str = "A", who: str = "a1") -> tuple[int, list[str]]:
         query = dns.message.make_query(name, kind).to_wire()
@@ -33,6 +34,7 @@ class Server:
         assert answer is not None
         assert len(answer) <= MAX_BYTES
         message = dns.message.from_wire(answer)
+        assert dns.message.from_wire(query).is_response(message)
         return message.rcode(), [str(one) for found in message.answer for one in found]
 
 
@@ -83,9 +85,11 @@ def test_an_answer_needs_no_tcp_however_many_addresses_there_are() -> None:
 
 def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
     server, query = Server(A1, enrolled("a2")), dns.message.make_query("a1.wgmap", "A").to_wire()
-    answers = [server.names.answer(query, control("a1"), 0.0) for _ in range(2 * PER_PEER[1])]
+    assert SETTINGS.requests
+    burst = SETTINGS.requests[1] // PRICE
+    answers = [server.names.answer(query, control("a1"), 0.0) for _ in range(2 * burst)]
     answered = sum(one is not None for one in answers)
-    assert answered == pytest.approx(PER_PEER[1], abs=1)
+    assert answered == pytest.approx(burst, abs=1)
     assert server.ask("a1.wgmap", who="a2") == (NOERROR, ["10.66.1.1"])
     assert server.names.answer(query, control("a3"), 0.0) is None, "it is no peer"
     assert server.counters["rejected.names_limited"] == len(answers) - answered
@@ -108,3 +112,35 @@ def test_of_a_query_only_one_name_is_read() -> None:
     assert (str(message.answer[0][0]), message.edns) == ("10.66.1.1", 0)
     with pytest.raises(FormError):
         read_query(query[:5] + b"\x02" + query[6:26] + query[12:])
+
+
+def test_a_long_query_is_refused_by_its_length() -> None:
+    server = Server(A1)
+    longest = dns.message.make_query("a1.wgmap", "A").to_wire().ljust(MAX_BYTES, b"\0")
+    assert server.names.answer(longest, control("a1"), 0.0)
+    assert read_query(longest).question
+    assert server.names.answer(longest + b"\0", control("a1"), 0.0) is None
+    with pytest.raises(FormError):
+        read_query(longest + b"\0")
+
+
+LABELS = [b"a1", b"A1", b"a1.wgmap", b"\xff", b"x" * 63, b"1", b"66", b"10", b"256", b"in-addr"]
+
+
+@given(
+    st.lists(st.sampled_from(LABELS), max_size=6),
+    st.sampled_from([b"wgmap", b"arpa"]),
+    st.sampled_from([1, 12, 28, 255]),
+    st.integers(0, 8),
+)
+def test_whatever_is_answered_is_the_answer_to_that_query_for_a_dns_library(
+    labels: list[bytes], domain: bytes, kind: int, cut: int
+) -> None:
+    name = b"".join(bytes((len(label),)) + label for label in (*labels, domain, b""))
+    whole = b"\0\7\1\0\0\1" + bytes(6) + name + kind.to_bytes(2) + b"\0\1"
+    query = whole[: len(whole) - cut]
+    answer = Server(A1).names.answer(query, control("a1"), 0.0)
+    if domain == b"wgmap":
+        assert (answer is not None) == (not cut and len(name) <= 255)
+    if answer is not None:
+        assert dns.message.from_wire(query).is_response(dns.message.from_wire(answer))

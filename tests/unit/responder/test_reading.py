@@ -1,6 +1,7 @@
 """Requests of the usual shape are read without the codec, and to the same result."""
 
 import ipaddress
+from dataclasses import replace
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -39,18 +40,34 @@ def test_the_usual_request_is_read_as_the_codec_reads_it(message: MapRequest) ->
     assert read_usual(data, SOURCE) == read_any(data, 0, SOURCE)
 
 
-@given(requests, st.data())
-def test_what_is_read_without_the_codec_is_always_a_good_request(
-    message: MapRequest, data: st.DataObject
+def in_instance(message: MapRequest, instance: int) -> bytes:
+    """Encode a request with its EIDs in an instance."""
+    source = message.source_eid and Eid(message.source_eid.prefix, instance)
+    records = tuple(RequestRecord(Eid(record.eid.prefix, instance)) for record in message.records)
+    return encode(replace(message, source_eid=source, records=records))
+
+
+@given(requests, st.sampled_from([0, 7, 8]), st.sampled_from([0, 7, 8]))
+def test_it_is_read_in_the_instance_of_its_sender_and_in_no_other(
+    message: MapRequest, asked: int, own: int
 ) -> None:
-    raw = bytearray(encode(message))
+    data = in_instance(message, asked)
+    expected = read_any(data, own, SOURCE) if asked == own else None
+    assert read_usual(data, SOURCE, own) == expected
+
+
+@given(requests, st.sampled_from([0, 7]), st.data())
+def test_what_is_read_without_the_codec_is_always_a_good_request(
+    message: MapRequest, instance: int, data: st.DataObject
+) -> None:
+    raw = bytearray(in_instance(message, instance))
     for _ in range(data.draw(st.integers(0, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(raw[: data.draw(st.integers(0, len(raw)))] if data.draw(st.booleans()) else raw)
-    usual = read_usual(cut, SOURCE)
+    usual = read_usual(cut, SOURCE, instance)
     if usual is None:
         return
-    assert usual == read_any(cut, 0, SOURCE)
+    assert usual == read_any(cut, instance, SOURCE)
     read = decode(cut)
     assert isinstance(read, MapRequest)
     (record,) = read.records

@@ -26,7 +26,7 @@ from support.tables import (
     unmapped,
 )
 from wgmap.addresses import IPNetwork, prefix_from_bytes
-from wgmap.lisp.codec import decode, encode
+from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, decode, encode
 from wgmap.lisp.messages import (
     Action,
     Eid,
@@ -177,7 +177,9 @@ def test_malformed_vectors_get_no_answer_and_are_counted(bad: dict[str, str]) ->
     assert sent(actions) == []
     counted = [name for name in network.service.counters if name.startswith("rejected.")]
     at_service = {"bad-mac": "rejected.authentication"}.get(bad["name"], "rejected.probe")
-    assert counted == [at_service if bad["level"] == "service" else "rejected.malformed"]
+    is_parsed = int(bad["hex"][:1] or "0", 16) not in (TYPE_MAP_REPLY, TYPE_MAP_NOTIFY)
+    by_codec = "rejected.malformed" if is_parsed else "rejected.unexpected_type"
+    assert counted == [at_service if bad["level"] == "service" else by_codec]
 
 
 @pytest.mark.parametrize("good", VECTORS["good"], ids=lambda good: good["name"])
@@ -214,9 +216,10 @@ def test_any_bytes_from_an_agent_are_survived() -> None:
 def test_a_peer_that_asks_too_often_is_limited_and_others_are_not() -> None:
     network = Network(*TWO)
     assert SETTINGS.requests
-    answered = sum(bool(replies(network.ask("a1", "10.66.2.1/32"))) for _ in range(5000))
-    assert answered == SETTINGS.requests[1]
-    assert network.service.counters["rejected.limited"] == 5000 - answered
+    lookup = request("10.66.2.1/32", nonce=1)
+    answered = sum(bool(network.send("a1", lookup)) for _ in range(7000))
+    assert answered == pytest.approx(SETTINGS.requests[1], abs=1)
+    assert network.service.counters["rejected.limited"] == 7000 - answered
     assert replies(network.ask("a2", "10.66.1.1/32"))
     network.now += 1
     assert replies(network.ask("a1", "10.66.2.1/32"))

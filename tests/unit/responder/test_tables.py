@@ -280,10 +280,9 @@ def test_refreshes_share_a_barrier_that_was_asked_for_after_they_came() -> None:
 
 
 def test_waiting_refreshes_are_bounded() -> None:
-    network = Network(*TWO)
+    network = Network(*(enrolled(f"a{n}") for n in range(1, 9)))
     for n in range(MAX_WAITING + 10):
-        network.now += 0.0005  # within the limit of requests
-        network.ask("a1" if n % 2 else "a2", "10.66.2.1/32", refresh=True)
+        network.ask(f"a{1 + n % 8}", "10.66.2.1/32", refresh=True)
     assert network.service.counters["rejected.refresh_too_many"] == 10
 
 
