@@ -31,6 +31,7 @@ import results
 from lookups import attacks
 from lookups.attacks import ATTACKS, HONEST, HOSTILE, OFFLINE, ONLINE, Attack, address, lookup
 from lookups.replica import fill, listening
+
 from wgmap import reflection
 from wgmap.lisp.codec import MAX_DATAGRAM, TYPE_MAP_NOTIFY, acknowledgement
 from wgmap.lisp.messages import LISP_PORT
@@ -205,7 +206,7 @@ def subscribe() -> None:
 
 def ask(seconds: float) -> dict[str, list[float]]:
     """Look hosts up at both responders; return the latencies of each in microseconds."""
-    rng = random.Random(1)
+    rng = random.Random(1)  # noqa: S311  # nothing secret
     requests = [lookup(peer) for peer in ONLINE]
     latencies: dict[str, list[float]] = {ATTACKED: [], QUIET: []}
     pending: dict[bytes, tuple[str, float]] = {}  # by nonce: the server, and when it was asked

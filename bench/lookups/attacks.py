@@ -97,7 +97,7 @@ def _many_records() -> Iterator[bytes]:
 
 
 def _old_tokens() -> Iterator[bytes]:
-    numbers = random.Random(1).sample(range(REVOCATIONS), 1000)
+    numbers = random.Random(1).sample(range(REVOCATIONS), 1000)  # noqa: S311
     tokens = (SyncToken(bytes(16), number).encode() for number in numbers)
     return itertools.cycle([lookup(HONEST, token=token) for token in tokens])
 
@@ -110,7 +110,7 @@ def _dense(head: bytes, size: int) -> bytes:
 def _registers(prefixes: int, endpoints: int) -> Iterator[bytes]:
     """Change every endpoint in each registration."""
     at = IPv4Address(address(HOSTILE))
-    rng = random.Random(1)
+    rng = random.Random(1)  # noqa: S311  # nothing secret
     versions = []
     for first in range(100, 800, 100):
         ports = range(first, first + endpoints)

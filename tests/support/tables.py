@@ -36,7 +36,8 @@ from wgmap_cluster.state.rows import (
 from wgmap_cluster.stream.messages import BarrierDone, Frame, Lease, Source, ToReplica
 
 CONTROL = ipaddress.IPv6Address("fd77:676d:6170::")
-SETTINGS = Settings(CONTROL + 0xFFFF)
+# With long turns, one call returns all notifications of a small network.
+SETTINGS = Settings(CONTROL + 0xFFFF, notifications_per_turn=256)
 NONCE = NOTIFIES | BEGINS | 77  # of a first contact
 
 

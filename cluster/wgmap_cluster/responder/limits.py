@@ -33,6 +33,7 @@ class Settings:
     from_each: Rate = (200.0, 400)  # notifications for the lookups of one initiator
     to_each: Rate = (500.0, 1000)  # the same, to one destination
     changes_of_each: Rate = (5.0, 20)  # of one subject; more are coalesced
+    notifications_per_turn: int = 4  # changes and repeats; then the socket is read again
     relay: PublicKey | None = None  # this server's control key (``relay_address``); None: no relay
 
 
@@ -90,4 +91,4 @@ def register_price(data: bytes, held: int) -> int:
 
 def catch_up_price(size: int) -> int:
     """Return the price of finding and encoding ``size`` bytes of revocations."""
-    return 16 + size // 32
+    return 16 + size // 16

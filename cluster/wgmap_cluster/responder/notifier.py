@@ -25,8 +25,6 @@ from wgmap_cluster.responder.tables import Tables, address_of
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
 from wgmap_cluster.stream.messages import Contact, Known, PeerQuery
 
-BUDGET = 256  # agents that are notified of changes in one turn
-PAUSE_S = 0.01  # before the next turn
 MAX_LOST = 64  # withdrawn prefixes of a peer in a notification; more are left to the TTL
 MAX_SOLICITS = 8  # mappings of one subject that a plain client is asked to look up
 MAX_CONTACTS = 500  # in one answer to an operator
@@ -61,6 +59,7 @@ class Notifier:
         self._from_each = Limit(*settings.from_each)
         self._to_each = Limit(*settings.to_each)
         self._changes_of_each = Limit(*settings.changes_of_each)
+        self._per_turn = settings.notifications_per_turn
         self._fan_out = budget.fan_out
         self.outboxes = Outboxes(follower, rng, counters, budget)
         self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20, per_agent=1 << 17)
@@ -135,7 +134,7 @@ class Notifier:
                 self._subscriptions.add(mapping.peer, agent, now, until)
             if mapping.peer in self._changes:
                 self._changes[mapping.peer].around.add(around)
-        return self._spread(now, BUDGET)
+        return self._spread(now, self._per_turn)
 
     def _missed_in(self, place: Place, now: float) -> set[int]:
         """Return the agents that looked up a host in a prefix when it had no mapping."""
@@ -175,7 +174,7 @@ class Notifier:
             self._current[subject] = change, self._all_agents(change.revoked, subscribers)
         elif subscribers and (debt_s := self._fan_out.debt_s(subject, now)):
             self._counters["notification.coalesced"] += 1
-            change.at = now + debt_s + PAUSE_S
+            change.at = now + debt_s + self._changes_of_each.every
             self._changes[subject] = change
         elif subscribers and self._changes_of_each.allows(subject, now):
             self._current[subject] = change, iter(subscribers)
@@ -230,14 +229,14 @@ class Notifier:
 
     def tick(self, now: float) -> list[Action]:
         """Repeat what is due, and notify more agents of changes."""
-        actions = self.outboxes.tick(now)
+        actions = self.outboxes.tick(now, self._per_turn)
         self._subscriptions.sweep(now, 64)
         self._missed.sweep(now, 64)
-        return actions + self._spread(now, max(BUDGET - len(actions), BUDGET // 4))
+        return actions + self._spread(now, max(self._per_turn - len(actions), 1))
 
     def next_due(self, now: float) -> float:
         """Return when tick() has something to do."""
-        times = [now + PAUSE_S] if self._current else [one.at for one in self._changes.values()]
+        times = [now] if self._current else [one.at for one in self._changes.values()]
         return min([self.outboxes.next_due(), *times])
 
     # --------------------------------------------------------------------------- operators

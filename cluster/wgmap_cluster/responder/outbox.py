@@ -329,10 +329,10 @@ class Outboxes:
 
     # -------------------------------------------------------------------------------- time
 
-    def tick(self, now: float) -> list[Action]:
-        """Send again what was not acknowledged in time."""
+    def tick(self, now: float, count: int) -> list[Action]:
+        """Send again what was not acknowledged in time, ``count`` messages in one call."""
         actions: list[Action] = []
-        while (due := self._next()) and due.at <= now:
+        while len(actions) < count and (due := self._next()) and due.at <= now:
             if due.left:
                 due.is_there = self._boxes[due.agent].received_at > due.at - due.wait
                 due.wait = min(2 * due.wait, LAST_REPEAT_S)

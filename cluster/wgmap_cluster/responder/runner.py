@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -46,6 +47,7 @@ class Responder:
         self._reading = False
         self._link: Link[ToReplica, ToFollower] | None = None
         self._is_ready = False  # since the first lease
+        self._wake = asyncio.Event()  # the service has work for tick() now
 
     async def run(self) -> NoReturn:
         """Serve until cancelled."""
@@ -78,6 +80,8 @@ class Responder:
         while True:
             for message in await link.receive():
                 self._do(self._service.feed(message, began := now()))
+                if self._service.is_notifying(began):
+                    self._wake.set()
                 worked_s += now() - began
                 if worked_s > SERVE_S:
                     await asyncio.sleep(0)  # lookups may have come, and packets wait for them
@@ -93,8 +97,14 @@ class Responder:
     async def _tick(self) -> NoReturn:
         while True:
             self._do(self._service.tick(now()))
+            if self._service.is_notifying(now()):
+                await asyncio.sleep(0)  # the rest follows as soon as lookups have had their turn
+                continue
             wait = self._service.next_tick(now()) - now()
-            await asyncio.sleep(min(max(wait, SHORTEST_SLEEP_S), LONGEST_SLEEP_S))
+            self._wake.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(max(wait, SHORTEST_SLEEP_S), LONGEST_SLEEP_S)):
+                    await self._wake.wait()
 
     def _datagram(self, data: bytes, source: SocketAddress) -> None:
         where = source[0], source[1]

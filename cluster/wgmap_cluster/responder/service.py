@@ -223,6 +223,10 @@ class Service:
             self._note_at if self.follower.is_attached else inf,
         )
 
+    def is_notifying(self, now: float) -> bool:
+        """Say whether notifications are due that did not fit into the last turn."""
+        return self._notifier.next_due(now) <= now
+
     def _next_period(self, now: float) -> None:
         is_next = now < self._period_ends + PERIOD_S
         self._formerly_reachable = self._reachable if is_next else set()

@@ -14,6 +14,7 @@ from msgspec import structs
 from support.replica import map_register
 from support.tables import (
     NONCE,
+    SETTINGS,
     Network,
     control,
     enrolled,
@@ -30,6 +31,7 @@ from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import SyncToken
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action, Send
+from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.state.rows import Locator, Revocation, Row
 
@@ -195,6 +197,20 @@ def test_the_changes_of_a_peer_are_paced_by_what_its_subscribers_are_sent() -> N
     later = of_type(network.tick(60.0), TYPE_MAP_NOTIFY)
     informed = {send.destination[0] for send in later if send.datagram[16:] == newest.datagram[12:]}
     assert informed >= {control(f"a{number}") for number in subscribers}
+
+
+def test_changes_and_their_repeats_are_sent_a_few_in_each_turn() -> None:
+    """A lookup that comes meanwhile waits for one turn."""
+    subscribers = range(10, 310)
+    network = Network(*hosts(1, *subscribers), settings=Settings(SETTINGS.address))
+    for number in subscribers:
+        network.ask(f"a{number}", address(1), nonce=1)
+    turns = [sent(network.change(mapped("a1", address(1), version=2)))]
+    for now in (network.now, network.now + outbox.FIRST_REPEAT_S):
+        while network.service.next_tick(now) <= now:
+            turns.append(sent(network.service.tick(now)))
+    assert max(map(len, turns)) <= 5
+    assert sum(map(len, turns)) == 2 * len(subscribers)
 
 
 # ------------------------------------------------------------------------------------ catch-up
