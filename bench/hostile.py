@@ -309,12 +309,14 @@ def write(path: Path, found: list[Result]) -> None:
 def main() -> None:
     """Measure each attack, and publish the table."""
     parser = results.parser(__doc__, "hostile")
-    parser.add_argument("--short", action="store_true", help="2 s for each attack instead of 10")
+    parser.add_argument(
+        "--short", action="store_true", help="2 s for each attack, during its bursts"
+    )
     parser.add_argument("--only", default="", help="only the attacks with this in their name")
     options = parser.parse_args()
     logging.disable(logging.WARNING)  # each responder warns when its replica is ended
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)  # noqa: S607
-    warm_up_s, seconds = (0.5, 1.5) if options.short else (3.0, 7.0)
+    warm_up_s, seconds = (0.5, 1.5) if options.short else (4.0, 6.0)
     found = []
     for attack in ATTACKS:
         if options.only in attack.name:

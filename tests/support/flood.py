@@ -18,7 +18,7 @@ from wgmap.lisp.messages import Eid, Locator, MapRequest, Record, RequestRecord
 from wgmap_chaos.lab import inventory
 from wgmap_chaos.lab.inventory import AgentEntry
 
-# Three times what a peer may ask, a hundred times what it may register.
+# Twice what a peer may ask, a hundred times what it may register.
 A_SECOND = 6000
 BURST = 60
 DISTINCT = 4096  # datagrams, again and again

@@ -26,7 +26,7 @@ class Settings:
     address: IPAddress  # of the map service
     timeout_s: float = 1.0  # of a refresh, until its turn after the barrier; the staleness bound
     requests: Rate | None = (3000.0, 6000)  # None: no limit
-    registers: Rate | None = (10.0, 400)  # None: no limit
+    registers: Rate | None = (50.0, 1000)  # None: no limit
     fan_out: Rate | None = (400.0, 30_000)  # None: no limit
     joins: Rate = (10.0, 20)  # through each tunnel of an invitation
     # These three protect the agents that are notified, not the responder.
@@ -86,7 +86,8 @@ def register_price(data: bytes, held: int) -> int:
     them all in its answer.
     """
     records = data[3] if len(data) > 3 else 0  # RFC 9301, section 5.6
-    return 1 + len(data) // 512 + max(records, held) // 4
+    excess = len(data) // 512 + max(records, held) // 4  # 0 for a usual host
+    return 1 + 4 * excess  # long work delays others more: see decoding_price()
 
 
 def catch_up_price(size: int) -> int:

@@ -343,14 +343,13 @@ def test_where_nobody_knows_the_servers_the_control_prefix_is_denied_whole(eid: 
 def test_who_registers_too_often_is_limited() -> None:
     network = Network(*TWO)
     data = bytes.fromhex(next(v["hex"] for v in VECTORS["good"] if v["name"] == "10-map-register"))
-    for _ in range(1000):
+    for _ in range(2000):
         network.send("a1", data)
     assert SETTINGS.registers
-    taken, counters = SETTINGS.registers[1], network.service.counters
-    assert (counters["registration.received"], counters["rejected.registration_limited"]) == (
-        taken,
-        1000 - taken,
-    )
+    counters = network.service.counters
+    taken = counters["registration.received"]
+    assert taken == pytest.approx(SETTINGS.registers[1], abs=1)
+    assert counters["rejected.registration_limited"] == 2000 - taken
     network.send("a2", data)
     assert counters["registration.received"] == taken + 1
 
