@@ -172,7 +172,7 @@ def agents() -> None:
 def hostile(attack: Attack) -> None:
     """Send an attack until killed."""
     udp = socket.socket(type=socket.SOCK_DGRAM)
-    udp.bind((address(HOSTILE), 0))
+    udp.bind((address(attack.sender), 0))
     started = time.monotonic()
     for count, data in enumerate(attack.datagrams()):
         if count % attack.together == 0:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cache
 from ipaddress import IPv4Address, IPv4Network
 
-from wgmap import reflection
+from wgmap import joining, reflection
 from wgmap.addresses import prefix_to_bytes
 from wgmap.lisp import messages
 from wgmap.lisp.codec import encode
@@ -20,6 +20,7 @@ from wgmap_cluster.state.commands import MAX_PREFIXES
 from wgmap_cluster.state.rows import (
     MAX_LOCATORS,
     Cluster,
+    Invitation,
     Locator,
     Mapping,
     Peer,
@@ -30,6 +31,7 @@ from wgmap_cluster.state.rows import (
 HOSTILE = 1  # peer numbers
 HONEST = 2
 ROUTER = 3  # has the largest mapping that there can be
+INVITED = 4  # no peer: the address of an invitation's tunnel
 ONLINE = range(10, 2010)  # hosts that acknowledge notifications
 OFFLINE = range(2010, 4010)
 REVOCATIONS = 20_000
@@ -69,6 +71,8 @@ def _rows(*, is_hostile_large: bool) -> Iterator[Row]:
         locators = tuple(Locator(packed, port, 1, 100) for port in ports)
         for index in range(MAX_PREFIXES if is_large else 1):
             yield Mapping(0, prefix_to_bytes(host(peer, index)), peer, _key(peer), locators, 60, 1)
+    tunnel = IPv4Address(address(INVITED)).packed
+    yield Invitation("i1", "{host}", 0, (), (_key(INVITED),), (tunnel,), 3600.0, 1000, replaces=0)
     for number in range(1, REVOCATIONS + 1):
         peer = OFFLINE.stop + number
         yield Revocation(number, peer, 0, (prefix_to_bytes(host(peer)),), _key(peer))
@@ -94,6 +98,17 @@ def _contacts() -> Iterator[bytes]:
 
 def _many_records() -> Iterator[bytes]:
     return itertools.cycle([lookup(*ONLINE[at : at + 32]) for at in range(0, 1600, 32)])
+
+
+def _encapsulated() -> Iterator[bytes]:
+    at = IPv4Address(address(HOSTILE))
+    inner = MapRequest(1, (at,), (RequestRecord(Eid(host(HONEST))),))
+    return itertools.repeat(encode(messages.Encapsulated(at, 1, at, messages.LISP_PORT, inner)))
+
+
+def _joins() -> Iterator[bytes]:
+    name = "x" * joining.MAX_HOST
+    return (joining.encode(joining.Request(_key(-n % 2**32), name)) for n in itertools.count(1))
 
 
 def _old_tokens() -> Iterator[bytes]:
@@ -134,6 +149,7 @@ class Attack:
     datagrams: Callable[[], Iterator[bytes]]
     per_second: float
     port: str = "lisp"  # or "dns", "probe"
+    sender: int = HOSTILE
     together: int = 1  # datagrams that are sent without a pause
     is_large: bool = False  # the hostile peer has the largest mapping
     is_popular: bool = False  # all hosts that are online have looked it up
@@ -151,6 +167,7 @@ ATTACKS = (
     Attack("contacts by the largest mapping", _contacts, 2000, is_large=True),
     Attack("lookups of the largest mapping", _repeat(lookup(ROUTER)), 2000),
     Attack("lookups with 32 records", _many_records, 200),
+    Attack("encapsulated lookups", _encapsulated, 2000),
     Attack("old sync tokens", _old_tokens, 1000),
     Attack("dense requests of 150 bytes", _repeat(_dense(_REQUEST, 130)), 2000),
     Attack("dense requests of 1.4 KB", _repeat(_dense(_REQUEST, 1400)), 300),
@@ -163,6 +180,7 @@ ATTACKS = (
     Attack("dense registrations of 64 KB", _repeat(_dense(b"\x30\0\0\1" + _RECORD, _LONGEST)), 20),
     Attack("DNS queries of 255 bytes", _repeat(_query(b"\1a" * 124 + b"\5wgmap")), 1000, "dns"),
     Attack("DNS queries of 64 KB", _repeat(_query(b"\1a" * 32_000)), 100, "dns"),
+    Attack("requests to join", _joins, 100, sender=INVITED),
     Attack("NAT probes", _repeat(_PROBE), 4000, "probe"),
     Attack("a flood of 50,000 lookups a second", _repeat(lookup(HONEST)), 50_000, together=50),
 )

@@ -42,10 +42,11 @@ class Budget:
 
     Attributes:
         requests: Lookups, DNS queries and anything unknown that the peer sends, and the
-            notifications that its lookups cause, with their repeats.
+            notifications that its lookups cause, with their repeats. A destination that
+            acknowledges nothing makes a lookup of itself cost eight notifications, and no more.
         registers: Its Map-Registers, in usual registrations: each may be an entry of the Raft log.
         acks: Its Map-Notify-Acks, and the catch-ups that they end. Other peers decide how many
-            there are and how long. Those pay at least as much, so one of them cannot empty this.
+            there are and how long. While this is empty, notifications are repeated, at their cost.
         large_answers: The packets after the first one of each answer to it. The peer that is
             looked up decides on their number. While this is empty, other answers are still sent.
         fan_out: Notifications of its changes to its subscribers, with their repeats. While this

@@ -239,6 +239,8 @@ class Lookups:
         """Read a request with the general codec, at its sender's cost; raises as read_any()."""
         if len(data) > MAX_REQUEST_BYTES:
             raise RefusedError("too_long")
+        if self._budget.requests.debt_s(peer.number, now):  # by what was admitted together with it
+            raise RefusedError("limited")
         records = 0
         try:
             request = read_any(data, peer.instance, source)

@@ -24,7 +24,7 @@ SHORTEST_SLEEP_S = 0.005
 # Reading is much faster than serving, so a flood is sorted (and shed) here and not in the kernel's
 # buffer, which has no classes.
 READ_A_TURN = 256
-SERVE_S = 0.0005  # then new datagrams are read: one may be of the source whose turn is next
+SERVE_S = 0.0001  # then new datagrams are read: one may be of the source whose turn is next
 # Small collections, so that no answer waits for more than a few milliseconds. Cycles are rare here
 # (tasks, a connection), so collecting often keeps little alive.
 GARBAGE_S, GARBAGE = 1.0, 5000

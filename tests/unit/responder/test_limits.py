@@ -115,6 +115,15 @@ def test_requests_that_need_the_codec_are_paid_by_their_length(
     assert 0 < sum(parsed) < 25_000
 
 
+def test_requests_that_were_admitted_together_are_not_parsed_on_credit(parsed: list[int]) -> None:
+    network = Network(*hosts(1))
+    source = control("a1"), 4342
+    several = request(*map(address, range(100, 132)))
+    for _ in range(sum(network.service.admits(several, source, network.now) for _ in range(100))):
+        list(network.service.serve(several, source, network.now))
+    assert 0 < len(parsed) < 5
+
+
 def test_many_lookups_in_one_datagram_cost_more_than_as_many_datagrams() -> None:
     network = Network(*hosts(1, 2))
     several = request(*map(address, range(100, 132)))
@@ -254,6 +263,7 @@ def test_catching_up_is_paced_and_completes() -> None:
     network = with_revocations(count)
     actions = network.send("a1", knowing(0))
     reached = []
+    newest = 0
     for _ in range(100):
         while catch_ups := of_type(actions, TYPE_MAP_NOTIFY):
             newest = SyncToken.decode(catch_ups[-1].datagram[-24:]).number
