@@ -24,7 +24,9 @@ SHORTEST_SLEEP_S = 0.005
 # Reading is much faster than serving, so a flood is sorted (and shed) here and not in the kernel's
 # buffer, which has no classes.
 READ_A_TURN = 256
-SERVE_S = 0.0001  # then new datagrams are read: one may be of the source whose turn is next
+SERVE_S = 0.0005  # then new datagrams are read: one may be of the source whose turn is next
+# The same while one source is served alone. For all sources it would cost a third of the capacity.
+SERVE_ALONE_S = 0.0001
 # Small collections, so that no answer waits for more than a few milliseconds. Cycles are rare here
 # (tasks, a connection), so collecting often keeps little alive.
 GARBAGE_S, GARBAGE = 1.0, 5000
@@ -42,7 +44,8 @@ class Responder:
         self._udp = UdpEndpoint(udp, self._datagram, READ_A_TURN, after=self._after_reading)
         self._backlog = Backlog(service.counters)
         self._serving = False  # in a later turn of the loop
-        self._at_once_until = 0.0  # lookups are answered as they are read; 0: none was read yet
+        self._at_once_since = 0.0  # lookups are answered as they are read; 0: none was read yet
+        self._last_served = ""  # address of the source
         self._socket = state_dir / SOCKET_NAME
         self._reading = False
         self._link: Link[ToReplica, ToFollower] | None = None
@@ -111,13 +114,13 @@ class Responder:
         at = now()
         if not self._service.admits(data, where, at):
             return
-        if self._is_at_once(data, at):
+        if self._is_at_once(data, where[0], at):
             self._do(self._service.serve(data, where, at))
             self._service.took.observe(now() - at)
         else:
             self._backlog.add(data, where, at)
 
-    def _is_at_once(self, data: bytes, at: float) -> bool:
+    def _is_at_once(self, data: bytes, address: str, at: float) -> bool:
         """Say whether to answer a lookup before more is read.
 
         While nothing waits that delays no other datagram by more than SERVE_S. What comes after
@@ -125,12 +128,18 @@ class Responder:
         """
         if self._backlog.waiting or not is_lookup(data):
             return False
-        if not self._at_once_until:
-            self._at_once_until = at + SERVE_S
-        return at < self._at_once_until
+        if not self._at_once_since:
+            self._at_once_since = at
+        return at < self._at_once_since + self._slice_s(address)
+
+    def _slice_s(self, address: str) -> float:
+        """Note which source is served, and return for how long to serve without reading."""
+        is_alone = address == self._last_served
+        self._last_served = address
+        return SERVE_ALONE_S if is_alone else SERVE_S
 
     def _after_reading(self) -> None:
-        self._at_once_until = 0.0
+        self._at_once_since = 0.0
         if self._backlog.waiting and not self._serving:
             self._serve()  # without a turn of the loop: nothing else waits
 
@@ -148,7 +157,7 @@ class Responder:
             at = now()  # the end of this one and the beginning of the next: the clock is not free
             if is_lookup(waiting.data):
                 self._service.took.observe(at - waiting.at)
-            if at - began > SERVE_S:
+            if at - began > self._slice_s(waiting.source[0]):
                 break
         if self._backlog.waiting:
             self._serve_soon()
