@@ -79,6 +79,8 @@ class RealServer:
 
     def _tick(self) -> None:
         self._execute(self.service.tick(self._net.now))
+        while self.service.is_notifying(self._net.now):
+            self._execute(self.service.tick(self._net.now))
         self._net.after(TICK_S, self._tick)
 
     def _execute(self, actions: Iterable[Action]) -> None:

@@ -23,18 +23,17 @@ from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
 from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
-from wgmap_cluster.responder.limits import Settings
+from wgmap_cluster.responder.limits import Budget, Settings
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables, address_of
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
 from wgmap_cluster.stream.messages import Contact, Known, PeerQuery
 
-BUDGET = 256  # agents that are notified of changes in one turn
-PAUSE_S = 0.01  # before the next turn
-# Agents that are told of this responder's start in one turn. Each of them repeats its lookups, so
-# it is 2,000 a second, and 100,000 agents take 50 s.
+# Agents are told of this responder's start in batches. Each of them repeats its lookups, so it is
+# 2,000 a second, and 100,000 agents take 50 s.
 ANNOUNCEMENTS = 20
+ANNOUNCE_EVERY_S = 0.01
 MAX_SOLICITS = 8  # mappings of one subject that a plain client is asked to look up
 MAX_CONTACTS = 500  # in one answer to an operator
 
@@ -61,7 +60,12 @@ class Notifier:
     """The subscriptions of all agents, and what they are notified of."""
 
     def __init__(
-        self, follower: Follower, settings: Settings, rng: random.Random, counters: Counter[str]
+        self,
+        follower: Follower,
+        settings: Settings,
+        rng: random.Random,
+        counters: Counter[str],
+        budget: Budget,
     ) -> None:
         self._follower = follower
         self._address = settings.address
@@ -70,8 +74,10 @@ class Notifier:
         self._from_each = Limit(*settings.from_each)
         self._to_each = Limit(*settings.to_each)
         self._changes_of_each = Limit(*settings.changes_of_each)
-        self.outboxes = Outboxes(follower, rng, counters)
-        self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20)
+        self._per_turn = settings.notifications_per_turn
+        self._fan_out = budget.fan_out
+        self.outboxes = Outboxes(follower, rng, counters, budget)
+        self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20, per_agent=1 << 17)
         self._missed = Subscriptions(most_each=64, most=4096)  # to addresses without a mapping
         self._missed_by_each = Limit(1.0, 64)
         self._changes: dict[int, Change] = {}  # by subject, until its turn comes
@@ -144,7 +150,7 @@ class Notifier:
             until = now + 60 * mapping.ttl_minutes
             for agent in self._missed_in(mapping.key, now) - {mapping.peer}:
                 self._subscriptions.add(mapping.peer, agent, now, until)
-        return self._spread(now, BUDGET)
+        return self._spread(now, self._per_turn)
 
     def _revoked(self, rows: list[Revocation], now: float) -> None:
         """Queue revocations for the subscribers of their peers, and for the next round."""
@@ -217,11 +223,14 @@ class Notifier:
     def _begin(self, subject: int, change: Change, now: float) -> None:
         """Begin to notify the subscribers of a subject; later if it changes too often."""
         subscribers = self._subscriptions.of(subject, now)
-        if subscribers and self._changes_of_each.allows(subject, now):
+        if not subscribers:
+            return
+        debt_s = self._fan_out.debt_s(subject, now)
+        if not debt_s and self._changes_of_each.allows(subject, now):
             self._current[subject] = change, iter(subscribers)
-        elif subscribers:
+        else:
             self._counters["notification.coalesced"] += 1
-            change.at = now + self._changes_of_each.every
+            change.at = now + debt_s + self._changes_of_each.every
             self._changes[subject] = change
 
     def _notify(self, agent: int, subject: int, change: Change, now: float) -> list[Action]:
@@ -274,19 +283,22 @@ class Notifier:
 
     def tick(self, now: float) -> list[Action]:
         """Repeat what is due, and notify more agents of changes."""
-        actions = self.outboxes.tick(now)
+        actions = self.outboxes.tick(now, self._per_turn)
         self._subscriptions.sweep(now, 64)
         self._missed.sweep(now, 64)
         if self._unannounced and now >= self._announce_at:
-            self._announce_at = now + PAUSE_S
+            self._announce_at = now + ANNOUNCE_EVERY_S
             for _ in range(min(ANNOUNCEMENTS, len(self._unannounced))):
                 actions += self._send_token(self._unannounced.popleft(), NOTHING_HELD, now)
-        return actions + self._spread(now, max(BUDGET - len(actions), BUDGET // 4))
+        return actions + self._spread(now, max(self._per_turn - len(actions), 1))
 
     def next_due(self, now: float) -> float:
         """Return when tick() has something to do."""
-        is_busy = self._revoked_subscribers or self._rounds or self._current or self._unannounced
-        times = [now + PAUSE_S] if is_busy else [one.at for one in self._changes.values()]
+        if self._revoked_subscribers or self._rounds or self._current:
+            return now
+        times = [change.at for change in self._changes.values()]
+        if self._unannounced:
+            times.append(self._announce_at)
         return min([self.outboxes.next_due(), *times])
 
     # --------------------------------------------------------------------------- operators

@@ -18,13 +18,14 @@ from itertools import islice
 from math import inf
 from typing import NamedTuple
 
-from wgmap.lisp.codec import decode, encode, map_notify_header
+from wgmap.lisp.codec import encode, map_notify_header
 from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
 from wgmap.metrics.histogram import Histogram
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import as_partial, join, record_bytes, revocation
 from wgmap_cluster.responder.follower import SERVER_SET, Follower
+from wgmap_cluster.responder.limits import Budget, catch_up_price, packets
 from wgmap_cluster.responder.tables import address_of
 from wgmap_cluster.state.rows import Mapping, Peer
 from wgmap_cluster.stream.messages import Source
@@ -41,6 +42,7 @@ LAST_REPEAT_S = 3.0  # RFC 9301, section 5.7
 TRACE_S = 1.0  # then a trace is reported with the next attempt, without an acknowledgement
 MAX_SENT = 128  # to one agent, unacknowledged: then changes wait, for its socket has little room
 MAX_DUE = 1 << 16  # for all agents, 60 MB; the one that sent nothing for longest makes room
+MAX_DUE_EACH = MAX_DUE // 8  # for one agent: then it makes room itself
 MAX_TIMED_OUT = 4096  # pairs that are remembered, the last ones
 # Seconds to the destination and back, in steps that separate a site from a continent.
 NOTIFIED_S = (
@@ -201,7 +203,10 @@ class Outbox:
 class Outboxes:
     """The outboxes of all agents for which something is due."""
 
-    def __init__(self, follower: Follower, rng: random.Random, counters: Counter[str]) -> None:
+    def __init__(
+        self, follower: Follower, rng: random.Random, counters: Counter[str], budget: Budget
+    ) -> None:
+        self._budget = budget
         self._writer = Writer(follower, rng.randbytes(16))
         self._rng = rng
         self._counters = counters
@@ -216,6 +221,9 @@ class Outboxes:
 
     def due(self, agent: int, subject: int) -> Due:
         """Have a subject due for an agent. The caller adds why, and has it sent."""
+        box = self._boxes.get(agent)
+        if box is not None and len(box.sent) + len(box.waiting) >= MAX_DUE_EACH:
+            self._counters["notification.queue_full"] += self.forget(agent)
         if self._count >= MAX_DUE:
             self._counters["notification.queue_full"] += self.forget(next(iter(self._boxes)))
         box = self._boxes.get(agent)
@@ -273,11 +281,15 @@ class Outboxes:
             due = self.due(agent.number, REVOCATIONS)
             due.known = known
             due.is_change = True
-            actions += self.send(due, now)
+            catch_up = self.send(due, now)
+            # The next one needs this one's acknowledgement, so that account sets the pace.
+            size = sum(len(action.datagram) for action in catch_up if isinstance(action, Send))
+            self._budget.acks.charge(agent.number, now, catch_up_price(size))
+            actions += catch_up
         return actions
 
     def acknowledged(self, agent: int, ack: bytes, now: float) -> list[Action]:
-        """Take in a Map-Notify-Ack; raises CodecError."""
+        """Take in a Map-Notify-Ack. It is compared with what was sent, and never parsed."""
         box, repeated = self._boxes.get(agent), hash(body(ack))
         for due in box.sent.values() if box else ():  # the oldest first, as they are acknowledged
             if due.sent == repeated:
@@ -286,7 +298,6 @@ class Outboxes:
                 if due.asked is not None:
                     self.peer_notifications.observe(now - due.asked)
                 return [due.trace.report(notified=True, acknowledged=now)] if due.trace else []
-        decode(ack)  # only one that repeats nothing that was sent last needs the codec
         self._counters["notification.unknown_ack"] += 1
         return []
 
@@ -310,10 +321,10 @@ class Outboxes:
 
     # -------------------------------------------------------------------------------- time
 
-    def tick(self, now: float) -> list[Action]:
-        """Send again what was not acknowledged in time."""
+    def tick(self, now: float, count: int) -> list[Action]:
+        """Send again what was not acknowledged in time, ``count`` messages in one call."""
         actions: list[Action] = []
-        while (due := self._next()) and due.at <= now:
+        while len(actions) < count and (due := self._next()) and due.at <= now:
             if due.left:
                 due.is_there = self._boxes[due.agent].received_at > due.at - due.wait
                 due.wait = min(2 * due.wait, LAST_REPEAT_S)
@@ -346,6 +357,9 @@ class Outboxes:
         if message is None:
             self._remove(due)
             return []
+        if due.subject not in (REVOCATIONS, SERVER_SET):  # only operators cause those
+            account = self._budget.fan_out if due.asked is None else self._budget.requests
+            account.charge(due.subject, now, packets(len(message.datagram)))
         due.sent = hash(body(message.datagram))
         due.left -= 1
         due.at = now + due.wait

@@ -30,7 +30,6 @@ from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, 
 from wgmap.lisp.messages import Action as MapReplyAction
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.notifier import BUDGET
 from wgmap_cluster.responder.outbox import CHANGE_ATTEMPTS, LOOKUP_ATTEMPTS, MAX_RECORDS, MAX_SENT
 from wgmap_cluster.state.rows import Instance, Mapping, Row
 from wgmap_cluster.stream.messages import Barrier, ResponderNote
@@ -487,7 +486,7 @@ def test_a_revocation_says_so_also_where_the_mapping_is_the_whole_prefix() -> No
 
 
 def test_subscribers_get_a_second_revocation_while_the_first_goes_to_all_agents() -> None:
-    crowd = range(300, 300 + 4 * BUDGET)
+    crowd = range(300, 1300)
     rows = [row for n in crowd for row in (enrolled(f"a{n}"), _host(n))]
     subscriber = f"a{crowd[-1]}"  # the last in a round
     network = Network(*THREE, *rows)
