@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.state.commands import NewerCommandError, require_readable, version_of_rows
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import (
     HIGHEST_VERSION,
@@ -71,6 +72,7 @@ class Head(Struct, frozen=True, array_like=True, tag=1):
     wall: str
     server: str
     servers: tuple[tuple[str, bytes], ...]  # names and public control keys
+    version: int = 1  # the first that reads all rows (``state.commands``)
 
 
 class Rows(Struct, frozen=True, array_like=True, tag=2):
@@ -116,7 +118,8 @@ def write(state: State, index: int, wall: str, server: str, keys: Keys | None) -
     rows = [list(state.tables[table_of(kind)].values()) for kind in KEPT]
     servers = tuple((one.name, one.control_key) for one in state.servers.values())
     control_prefix = text(state.cluster.control_prefix)
-    head = Head(state.cluster.id, control_prefix, index, wall, server, servers)
+    version = version_of_rows(chain.from_iterable(rows))
+    head = Head(state.cluster.id, control_prefix, index, wall, server, servers, version)
     yield MAGIC
     digest, count = hashlib.sha256(MAGIC), 0
     first: list[Frame] = [head] if keys is None else [head, keys]
@@ -156,6 +159,10 @@ class Reader:
             self._take(len(MAGIC))
         while (frame := self._next()) is not None:
             if isinstance(frame, Head):
+                try:
+                    require_readable(frame.version, "a backup")
+                except NewerCommandError as error:
+                    raise BackupError(str(error)) from error
                 self._head = frame
             elif self._head is None:
                 raise BackupError("the backup does not begin with its head")

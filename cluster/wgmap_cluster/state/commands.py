@@ -4,17 +4,19 @@ A command is one byte, the first version that reads it, and a msgpack array ``[n
 An older server stops at a newer command: if it passed it by, it would differ from the others for
 ever. So whoever adds a command gives it ``SINCE``; a field that is added comes last, has a
 default, and is named in ``ADDED``: with its default older servers read the command as before.
+The same holds for rows and for the structs inside commands and rows: each has its own ``ADDED``.
 
 Addresses and prefixes are judged before a command is proposed, where people get an error; here
 only their form is checked, for all servers must decide alike.
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 from enum import StrEnum
-from functools import reduce
+from functools import cache, reduce
 from hashlib import sha256
 from operator import or_
-from typing import Annotated, ClassVar, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple, get_args
 
 import msgspec
 from msgspec import Meta, Struct
@@ -35,6 +37,7 @@ from wgmap_cluster.state.rows import (
     Row,
     Server,
     Word,
+    unpack,
 )
 
 VERSION = 1  # the newest that this server reads
@@ -56,7 +59,7 @@ class CommandError(ValueError):
 
 
 class NewerCommandError(Exception):
-    """A command of a version that this server does not read."""
+    """A command, or rows that commands made, of a version that this server does not read."""
 
 
 def check(
@@ -319,18 +322,65 @@ class Withdraw(Command, frozen=True, tag=17):
     origin: Origin
 
 
-_DECODER: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(
-    reduce(or_, Command.__subclasses__())  # all of the above
-)
+AnyCommand: Any = reduce(or_, Command.__subclasses__())  # the union of all of the above
+_DECODER: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(AnyCommand)
 
 
-def version_of(command: Command) -> int:
-    """Return the first version that reads this command."""
-    version = command.SINCE
-    for one in msgspec.structs.fields(command) if command.ADDED else ():
-        if one.name in command.ADDED and getattr(command, one.name) != one.default:
-            version = max(version, command.ADDED[one.name])
+def version_of(value: Struct) -> int:
+    """Return the first version that reads a command or a row without losing any part of it."""
+    kind = type(value)
+    version: int = getattr(kind, "SINCE", 1)
+    for name, added_in in getattr(kind, "ADDED", {}).items():
+        if getattr(value, name) != _default(kind, name):
+            version = max(version, added_in)
+    for name in _nesting_fields(kind):
+        version = max(version, _version_of_nested(getattr(value, name)))
+    if isinstance(value, RestoreRows):
+        with suppress(ValueError):  # Every version refuses bytes that are no rows.
+            version = max(version, version_of_rows(unpack(value.rows)))
     return version
+
+
+def version_of_rows(rows: Iterable[Row]) -> int:
+    """Return the first version that reads all of these rows."""
+    return max(map(version_of, rows), default=1)
+
+
+def _version_of_nested(value: object) -> int:
+    if isinstance(value, Struct):
+        return version_of(value)
+    if isinstance(value, dict):
+        return _version_of_nested(tuple(value.items()))
+    if isinstance(value, tuple | list | set | frozenset):
+        return max(map(_version_of_nested, value), default=1)
+    return 1
+
+
+@cache
+def _default(kind: type[Struct], name: str) -> object:
+    return next(field.default for field in msgspec.structs.fields(kind) if field.name == name)
+
+
+@cache
+def _nesting_fields(kind: type[Struct]) -> tuple[str, ...]:
+    """Return the names of the fields that can contain structs; the others need no visit."""
+    fields = msgspec.structs.fields(kind)
+    return tuple(field.name for field in fields if _mentions_struct(field.type))
+
+
+def _mentions_struct(annotation: object) -> bool:
+    if isinstance(annotation, type) and issubclass(annotation, Struct):
+        return True
+    return any(map(_mentions_struct, get_args(annotation)))
+
+
+def require_readable(version: int, subject: str) -> None:
+    """Raise NewerCommandError if ``subject``, such as "a snapshot", has too new a version."""
+    if version > VERSION:
+        raise NewerCommandError(
+            f"{subject} of version {version}; this server reads up to {VERSION}:"
+            " start the release that wrote it"
+        )
 
 
 def encode(command: Command) -> bytes:
@@ -343,11 +393,8 @@ def encode(command: Command) -> bytes:
 
 def decode(data: bytes) -> Command:
     """Read a command; raises CommandError saying what is wrong with it, or NewerCommandError."""
-    if data and data[0] > VERSION:
-        raise NewerCommandError(
-            f"a command of version {data[0]}; this server reads up to {VERSION}:"
-            " start the release that wrote it"
-        )
+    if data:
+        require_readable(data[0], "a command")
     try:
         return _DECODER.decode(memoryview(data)[1:])
     except msgspec.DecodeError as error:

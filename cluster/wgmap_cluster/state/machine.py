@@ -12,7 +12,7 @@ from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, Refused
 from wgmap_cluster.state.rows import Row, pack, unpack
 from wgmap_cluster.state.state import State
 
-SNAPSHOT_FORMAT = 2
+SNAPSHOT_FORMAT = 3
 PIECE_BYTES = 64 * 1024
 MOST_ROWS = 200_000  # of changes that are kept; the oldest go
 # What is possible while a backup is being restored.
@@ -39,7 +39,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Join: joining.join,
     commands.Withdraw: joining.withdraw,
 }
-_HEAD = msgspec.msgpack.Decoder(tuple[int, int])
+_HEAD = msgspec.msgpack.Decoder(tuple[int, int, int])  # format, index, version of the rows
 
 
 class SnapshotError(ValueError):
@@ -144,8 +144,7 @@ class Machine:
 
     def snapshot(self) -> Iterable[bytes]:
         """Copy the tables (shallow) now; the pieces may be drawn later, in another thread."""
-        head = msgspec.msgpack.encode((SNAPSHOT_FORMAT, self.index))
-        return chain([head], pack(chain.from_iterable(self.copies()), PIECE_BYTES))
+        return _snapshot_pieces(self.index, self.copies())
 
     def copies(self) -> list[list[Row]]:
         """Return all rows as they are now, table by table."""
@@ -155,12 +154,15 @@ class Machine:
         """Replace the whole state; raises SnapshotError and then changes nothing."""
         state = State()
         try:
-            form, index = _HEAD.decode(next(pieces, b""))
+            form, index, version = _HEAD.decode(next(pieces, b""))
             if form != SNAPSHOT_FORMAT:
                 raise SnapshotError(f"format {form}; this version reads {SNAPSHOT_FORMAT}")
+            commands.require_readable(version, "a snapshot")
             for piece in pieces:
                 for row in unpack(piece):
                     state.put(row)
+        except commands.NewerCommandError as error:
+            raise SnapshotError(str(error)) from error
         except msgspec.DecodeError as error:
             raise SnapshotError(f"not a snapshot: {error}") from error
         self.state = state
@@ -193,6 +195,13 @@ class Copy(Machine):
         elif ends:
             self.state, self._next = self._next, None
             self.changes.restart(index)
+
+
+def _snapshot_pieces(index: int, tables: list[list[Row]]) -> Iterator[bytes]:
+    # The rows' version, not this server's: until a new field is used, older servers can follow.
+    version = commands.version_of_rows(chain.from_iterable(tables))
+    yield msgspec.msgpack.encode((SNAPSHOT_FORMAT, index, version))
+    yield from pack(chain.from_iterable(tables), PIECE_BYTES)
 
 
 def decide(state: State, command: commands.Command) -> Applied:
