@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 from wgmap.addresses import IPAddress
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.net.errors import NetworkError
+from wgmap.net.socket_filter import bind_to_interface
 
 RECEIVE_BUFFER_BYTES = 4 << 20
 SO_RCVBUFFORCE = 33  # asm-generic/socket.h; not limited by net.core.rmem_max
@@ -38,7 +39,7 @@ def open_socket(
 ) -> socket.socket:
     """Open a non-blocking UDP socket; raises NetworkError.
 
-    With ``interface`` it is bound to that (SO_BINDTODEVICE): packets that come in by another one
+    With ``interface`` it is bound to that: packets that come in by another one, or from this host,
     do not reach it, whatever their destination. An address alone does not keep them out, because
     the kernel takes packets to any of its addresses on any interface (the weak host model).
 
@@ -53,7 +54,7 @@ def open_socket(
             opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_shared)
         if interface is not None:
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+            bind_to_interface(opened, interface)
         _widen(opened, receive_buffer)
         opened.bind((str(address), port))
     except OSError as error:

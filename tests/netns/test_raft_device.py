@@ -72,15 +72,15 @@ def net() -> Iterator[Net]:
         net.close()
 
 
-async def reaches(net: Net, device: str) -> bool:
-    """Tell whether someone in B gets a connection to the port in A over a device."""
+async def reaches(net: Net, device: str, host: int = 1) -> bool:
+    """Tell whether someone in B (or A: ``host`` 0) connects to the port in A over a device."""
     code = (
         "import socket,sys\n"
         "s = socket.socket(socket.AF_INET6); s.settimeout(1.5)\n"
         "s.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, sys.argv[1].encode())\n"
         "sys.exit(s.connect_ex(('fd00:77::1', 4343)) != 0)\n"
     )
-    arguments = ("ip", "netns", "exec", net.names[1], "python3", "-c", code, device)
+    arguments = ("ip", "netns", "exec", net.names[host], "python3", "-c", code, device)
     process = await asyncio.create_subprocess_exec(*arguments)
     return await asyncio.wait_for(process.wait(), 10) == 0
 
@@ -120,6 +120,8 @@ async def test_only_the_mesh_device_reaches_the_port(
         route = ("route", "add", "fd00:77::1/128", "via", via, "dev", "under", "metric", "1")
         ip("-n", net.names[1], "-6", *route)
         assert await reaches(net, "mesh")
+        ip("-n", net.names[0], "link", "set", "lo", "up")
+        assert not await reaches(net, "mesh", host=0)  # a local user, over loopback
         assert not await reaches(net, "under")  # although the kernel has the address
         ip("-n", net.names[1], "-6", "route", "del", "fd00:77::1/128", "dev", "under")
 

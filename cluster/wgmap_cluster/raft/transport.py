@@ -28,6 +28,7 @@ import msgpack
 
 from wgmap import accepting
 from wgmap.addresses import Endpoint
+from wgmap.net.socket_filter import bind_to_interface
 from wgmap_cluster.raft.interface import LogError, Member, TemporaryError
 from wgmap_cluster.raft.library import now
 from wgmap_cluster.raft.messages import MAX_FRAME_BYTES
@@ -245,8 +246,7 @@ class MeshTransport(Wire):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         try:
             if self._device is not None:
-                device = self._device.encode() + b"\0"
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device)
+                bind_to_interface(sock, self._device)
         except OSError as error:
             sock.close()
             msg = f"cannot bind to {self._device}: {error.strerror}"

@@ -15,6 +15,7 @@ from wgmap.net.errors import NetworkError
 from wgmap.net.netlink import Network
 from wgmap.net.rawport import open_raw
 from wgmap.net.rtnetlink import PROTOCOL
+from wgmap.net.socket_filter import bind_to_interface
 from wgmap.udp import open_socket
 from wgmap.wg import probe
 from wgmap.wg.device import Device
@@ -80,7 +81,7 @@ async def keep_port(
         device = await ensure(await probe.choose(), network, control)
         bound = index_of(name)
         for one in sockets:
-            one.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, name.encode())
+            bind_to_interface(one, name)
         return device
 
     async def compare(_: Device) -> None:

@@ -5,7 +5,6 @@ socket gets copies of them and sends from the same port, so through the same fir
 mappings. Only its opening requires CAP_NET_RAW: another process may inherit it.
 """
 
-import ctypes
 import socket
 import struct
 from collections.abc import Collection
@@ -13,18 +12,19 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
 from wgmap.addresses import Endpoint, IPAddress
+from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter
 from wgmap.udp import SO_RCVBUFFORCE
 
 _MAX_DATAGRAM = 65535
 _UDP = struct.Struct("!HHHH")  # RFC 768: source port, destination port, length, checksum
 _CHECKSUM_AT = 6
 _IPV4_AT = 12  # source and destination in the IPv4 header (RFC 791, section 3.1)
-_INSTRUCTION = struct.Struct("HBBI")  # sock_filter: code, jump if true, jump if false, value
-_SO_ATTACH_FILTER, _IP_PKTINFO = 26, 8
+_IP_PKTINFO = 8
 _ANCILLARY = 64  # bytes for the address that was written to
 # X is where the UDP header begins: with IPv4 what comes in begins at the IP header.
 _FIND_UDP = {socket.AF_INET: (0xB1, 0, 0, 0), socket.AF_INET6: (0x01, 0, 0, 0)}
-_LOAD_HALF, _LOAD_BYTE, _IF_EQUAL, _RETURN = 0x48, 0x50, 0x15, 0x06
+_LOAD_HALF = 0x48
+_LOAD_BYTE = 0x50
 
 
 class Received(NamedTuple):
@@ -44,9 +44,7 @@ def open_raw(
     """
     opened = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP)
     try:
-        code = ctypes.create_string_buffer(_program(family, port, types))
-        attached = struct.pack("HL", len(code) // _INSTRUCTION.size, ctypes.addressof(code))
-        opened.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, attached)
+        attach_filter(opened, _program(family, port, types))
         opened.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, receive_buffer)
         if family == socket.AF_INET6:  # where a checksum is no choice; the kernel fills it in
             opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _CHECKSUM_AT)
@@ -57,19 +55,18 @@ def open_raw(
     return opened
 
 
-def _program(family: socket.AddressFamily, port: int, types: Collection[int]) -> bytes:
+def _program(family: socket.AddressFamily, port: int, types: Collection[int]) -> list[Instruction]:
     """Write a filter (socket(7), BPF): destination port, then the first byte of the message."""
     count = len(types)
-    steps = [
+    return [
         _FIND_UDP[family],
         (_LOAD_HALF, 0, 0, 2),
-        (_IF_EQUAL, 0, count + 1, port),
+        (IF_EQUAL, 0, count + 1, port),
         (_LOAD_BYTE, 0, 0, _UDP.size),
-        *((_IF_EQUAL, count - done, 0, kind) for done, kind in enumerate(types)),
-        (_RETURN, 0, 0, 0),
-        (_RETURN, 0, 0, _MAX_DATAGRAM),
+        *((IF_EQUAL, count - done, 0, kind) for done, kind in enumerate(types)),
+        (RETURN, 0, 0, 0),
+        (RETURN, 0, 0, _MAX_DATAGRAM),
     ]
-    return b"".join(_INSTRUCTION.pack(*step) for step in steps)
 
 
 def receive(opened: socket.socket) -> Received:

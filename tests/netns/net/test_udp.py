@@ -5,6 +5,8 @@
 
 import asyncio
 import ipaddress
+import select
+import socket
 
 import pytest
 
@@ -13,6 +15,7 @@ from wgmap.udp import SocketAddress, UdpEndpoint, open_socket
 
 pytestmark = pytest.mark.netns
 
+IP_FREEBIND = 15  # linux/in.h; it requires no privilege
 SEND = """
 import socket, sys
 family = socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET
@@ -62,3 +65,37 @@ async def test_a_neighbour_cannot_reach_it(inner: str, underlay: str, neighbour:
         assert bound.counters.received == 0
         for endpoint in (bound, open_one, outer):
             endpoint.close()
+
+
+@pytest.mark.parametrize(
+    ("listen", "destination"),
+    [("fd55::1", "fd55::1"), ("::", "fd55::1"), ("::", "fe80::1"), ("::", "ff02::1")],
+    ids=["server", "agent", "link-local", "multicast"],
+)
+def test_a_local_user_cannot_pose_as_a_neighbour(listen: str, destination: str) -> None:
+    with netbed("wg") as bed:
+        here = bed.namespace("n")
+        other = bed.namespace("o")
+        interface, _ = bed.veth(here, other, ["fd55::1/64", "fe80::1/64"], ["fd55::2/64"])
+        with other.entered():
+            neighbour = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+        with here.entered():
+            bound = open_socket(ipaddress.ip_address(listen), 4342, interface)
+            witness = open_socket(ipaddress.ip_address(listen), 4344)
+            forger = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+            index = socket.if_nametoindex(interface)
+        with neighbour, bound, witness, forger:
+            forger.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+            forger.bind(("fd55::2", 0))
+            for port in (4342, 4344):
+                forger.sendto(b"forged", (destination, port, 0, index))
+            assert first_datagram(witness) == (b"forged", "fd55::2")
+            neighbour.sendto(b"genuine", ("fd55::1", 4342))
+            assert first_datagram(bound) == (b"genuine", "fd55::2")
+
+
+def first_datagram(receiver: socket.socket) -> tuple[bytes, str]:
+    """Wait for a datagram; return its payload and source address."""
+    select.select([receiver], [], [], 10)
+    data, source = receiver.recvfrom(100)
+    return data, source[0]

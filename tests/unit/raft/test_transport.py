@@ -39,6 +39,7 @@ async def test_what_comes_right_behind_a_hello_may_be_large(tmp_path: Path) -> N
         await log.stop()
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="a filter on a TCP socket may need CAP_NET_ADMIN")
 async def test_a_server_without_descriptors_listens_again_once_it_has_some(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,47 @@
+"""Classic BPF filters on sockets (socket(7), linux/filter.h), and binding to an interface."""
+
+import ctypes
+import socket
+import struct
+from collections.abc import Sequence
+from typing import TypeAlias
+
+Instruction: TypeAlias = tuple[int, int, int, int]  # code, jump if true, jump if false, value
+
+LOAD_WORD = 0x20  # BPF_LD | BPF_W | BPF_ABS
+IF_EQUAL = 0x15  # BPF_JMP | BPF_JEQ | BPF_K
+RETURN = 0x06  # BPF_RET | BPF_K: the value is the number of bytes to keep
+_WHOLE_PACKET = 0xFFFFFFFF
+_PACKET_TYPE = 0xFFFFF004  # SKF_AD_OFF + SKF_AD_PKTTYPE
+_ARRIVAL_INTERFACE = 0xFFFFF008  # SKF_AD_OFF + SKF_AD_IFINDEX
+_SO_ATTACH_FILTER = 26
+_SO_BINDTOIFINDEX = 62
+_INSTRUCTION = struct.Struct("HBBI")  # sock_filter
+
+
+def attach_filter(sock: socket.socket, program: Sequence[Instruction]) -> None:
+    """Replace the socket's filter; raises OSError."""
+    code = ctypes.create_string_buffer(b"".join(_INSTRUCTION.pack(*step) for step in program))
+    sock_fprog = struct.pack("HL", len(program), ctypes.addressof(code))
+    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, sock_fprog)
+
+
+def bind_to_interface(sock: socket.socket, interface: str) -> None:
+    """Restrict a UDP or TCP socket to unicast packets that arrive on an interface; raises OSError.
+
+    Inside our tunnels the source address proves identity. SO_BINDTODEVICE alone does not protect
+    it: a packet that a local program sends to one of the interface's addresses counts as arriving
+    there, and any user can choose its source (IP_FREEBIND). The filter sees the real device, which
+    is loopback, or for a multicast copy the packet type. Accepted connections inherit the filter.
+    """
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+    index = sock.getsockopt(socket.SOL_SOCKET, _SO_BINDTOIFINDEX)
+    program = [
+        (LOAD_WORD, 0, 0, _ARRIVAL_INTERFACE),
+        (IF_EQUAL, 0, 3, index),
+        (LOAD_WORD, 0, 0, _PACKET_TYPE),
+        (IF_EQUAL, 0, 1, socket.PACKET_HOST),
+        (RETURN, 0, 0, _WHOLE_PACKET),
+        (RETURN, 0, 0, 0),
+    ]
+    attach_filter(sock, program)
