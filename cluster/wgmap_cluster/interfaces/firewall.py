@@ -11,19 +11,22 @@ import json
 import socket
 from asyncio.subprocess import PIPE
 from contextlib import suppress
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 from wgmap.addresses import relay_prefix
 from wgmap.errors import WgmapError
 from wgmap.lisp.messages import LISP_PORT
+from wgmap.log import Log
 from wgmap.names import DNS_PORT
 from wgmap.net.changes import RECEIVE_BYTES
 from wgmap.net.rtnetlink import NETLINK_NETFILTER, NFTABLES_GROUP, listen
 from wgmap_cluster.config import ControlSection
-from wgmap_cluster.interfaces.setup import TunnelSpec
+from wgmap_cluster.interfaces.setup import RETRY_S, TunnelSpec
 
 TABLES = "netdev wgmap_control", "inet wgmap_ports"  # family and name
 MAX_SENDERS = 262_144  # that are limited one by one; of more nothing is relayed
+PAUSE_S = 0.05  # after a repair, so that a fight with another program cannot fill a processor
+_LOG = Log("interfaces.firewall")
 
 
 class FirewallError(WgmapError):
@@ -80,23 +83,51 @@ class Firewall:
         """``wanted``: by ``rules``. Listens to changes from now on."""
         self._wanted, self._applied = wanted, ""  # the latter as nft lists it
         self._changes = listen(NETLINK_NETFILTER, NFTABLES_GROUP)
+        self._applying = asyncio.Lock()
         self.close = self._changes.close
 
     async def apply(self) -> None:
         """Have our rules in force, and no older ones of ours; raises FirewallError."""
-        with suppress(BlockingIOError):  # only later changes matter
-            while True:
-                _receive(self._changes)
-        if not self._applied or await _listed() != self._applied:
-            former = "".join(f"table {one}\ndelete table {one}\n" for one in TABLES)
+        async with self._applying:
+            with suppress(BlockingIOError):  # only later changes matter
+                while True:
+                    _receive(self._changes)
+            if not self._applied or await _listed() != self._applied:
+                await self._load()
+
+    async def _load(self) -> None:
+        """Replace our tables, until two loads in a row are listed alike.
+
+        Otherwise a change between loading and listing would count as ours from then on.
+        """
+        former = "".join(f"table {one}\ndelete table {one}\n" for one in TABLES)
+        previous = None
+        while self._applied != previous:
+            previous = self._applied
             await _nft("-f", "-", text=former + self._wanted)
             self._applied = await _listed()
 
-    async def changed(self) -> None:
-        """Return when any program has changed rules, of whatever table."""
+    async def keep(self) -> NoReturn:
+        """Repair the rules as soon as they change: without them, agents reach every port."""
+        while True:
+            try:
+                await self.apply()
+            except FirewallError as error:
+                _LOG.warning("firewall rules cannot be set", reason=error, retry_in_s=RETRY_S)
+                await asyncio.sleep(RETRY_S)
+            else:
+                await asyncio.sleep(PAUSE_S)
+                await self._changed()
+
+    async def _changed(self) -> None:
+        """Return when the kernel reports a change that names one of our tables, or loses some."""
         loop = asyncio.get_running_loop()
-        with suppress(OSError):  # so many that some are lost
-            await loop.sock_recv(self._changes, RECEIVE_BYTES)
+        names = [table.split()[1].encode() for table in TABLES]
+        with suppress(OSError):
+            while True:
+                report = await loop.sock_recv(self._changes, RECEIVE_BYTES)
+                if any(name in report for name in names):
+                    return
 
 
 def _receive(changes: socket.socket) -> None:

@@ -3,8 +3,8 @@
 import asyncio
 import errno
 import socket
-from asyncio import FIRST_COMPLETED
 from collections.abc import Iterable
+from contextlib import suppress
 
 from wgmap import reflection
 from wgmap.lisp.messages import LISP_PORT
@@ -89,16 +89,12 @@ async def keep_port(
             if index_of(name) != bound:
                 raise NetworkError(name, errno.ENODEV)
             await connect(network, control)
-            await firewall.apply()
-            wakeups = [
-                asyncio.ensure_future(one) for one in (anext(aiter(changes)), firewall.changed())
-            ]
-            try:
-                ended = await asyncio.wait(wakeups, timeout=REST_S, return_when=FIRST_COMPLETED)
-                await asyncio.gather(*ended[0])  # where it failed the interface is opened again
-            finally:
-                for one in wakeups:
-                    one.cancel()
+            await firewall.apply()  # an interface that was made again has no rules
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REST_S):
+                    await anext(aiter(changes))
         await asyncio.sleep(INTERVAL_S)
 
-    await keep(opened, compare)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(firewall.keep())
+        tasks.create_task(keep(opened, compare))

@@ -7,6 +7,7 @@ import asyncio
 import ipaddress
 import json
 import socket
+import subprocess
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, ControlSection
 from wgmap_cluster.interfaces.firewall import Firewall, rules
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
+from wgmap_cluster.supervisor import port as supervisor_port
 
 pytestmark = pytest.mark.netns
 CONTROL = ControlSection()
@@ -185,17 +187,28 @@ async def test_one_sender_cannot_fill_the_relay(site: Site, limit: str) -> None:
     firewall.close()
 
 
-async def test_rules_that_another_program_removes_come_back(site: Site) -> None:
+async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor_port, "INTERVAL_S", 3600.0)
+    monkeypatch.setattr(supervisor_port, "REST_S", 3600.0)
     firewall = await site.firewall()
-    before = site.server.run("nft", "-s", "list", "ruleset")
+    wanted = site.server.run("nft", "-s", "list", "ruleset")
+    saved = site.server.run("nft", "list", "ruleset")
     with site.server.entered():
-        await firewall.apply()  # takes note of what it did itself
-    waiting = asyncio.create_task(firewall.changed())
-    site.server.run("nft", "flush", "ruleset")
-    await asyncio.wait_for(waiting, 5)
-    with site.server.entered():
-        await firewall.apply()
-    assert site.server.run("nft", "-s", "list", "ruleset") == before
+        async with Network() as network, asyncio.TaskGroup() as tasks:
+            keeping = tasks.create_task(supervisor_port.keep_port((), site.spec, network, firewall))
+            for change in (
+                "flush ruleset",
+                "flush ruleset",
+                "flush chain netdev wgmap_control relay",
+                saved,  # An operator's saved rules must load, although they double ours.
+            ):
+                subprocess.run(["nft", "-f", "-"], input=change, text=True, check=True)  # noqa: ASYNC221
+                async with asyncio.timeout(DEADLINE_S):
+                    while site.server.run("nft", "-s", "list", "ruleset") != wanted:  # noqa: ASYNC110
+                        await asyncio.sleep(0.02)
+            keeping.cancel()
     firewall.close()
 
 
