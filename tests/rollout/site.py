@@ -148,6 +148,7 @@ class Site:
     def _environment(self) -> dict[str, str]:
         return {
             "ANSIBLE_COLLECTIONS_PATH": str(REPOSITORY / "build/ansible"),
+            "ANSIBLE_CONFIG": str(REPOSITORY / "deploy/ansible/ansible.example.cfg"),
             "ANSIBLE_PRIVATE_KEY_FILE": str(self.key),
             "ANSIBLE_SSH_ARGS": " ".join((*self._ssh_options(), "-o", "ControlPersist=600s")),
             "ANSIBLE_HOST_KEY_CHECKING": "false",

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 REPOSITORY = Path(__file__).parents[2]
 PROGRAMS = REPOSITORY / ".venv-rollout/bin"
+ANSIBLE_CONFIG = REPOSITORY / "deploy/ansible/ansible.example.cfg"
 
 needs_ansible = pytest.mark.skipif(
     not (PROGRAMS / "promtool").exists(), reason="`make .venv-rollout/.stamp` makes its programs"
@@ -32,7 +34,8 @@ class ControlHost:
     directory: Path
 
     def make(self) -> None:
-        """Put the collection where Ansible looks for it."""
+        """Put the collection and its settings where Ansible looks for them."""
+        shutil.copy(ANSIBLE_CONFIG, self.directory / "ansible.cfg")
         folder = self.directory / "ansible_collections/wgmap"
         folder.mkdir(parents=True)
         (folder / "rollout").symlink_to(REPOSITORY / "deploy/ansible")

@@ -119,3 +119,6 @@ argument_specs:
   facts:
     short_description: What other roles and later plays go by.
     options: {}
+  distrust:
+    short_description: Refuse to run while a host's facts can override variables.
+    options: {}

@@ -1,4 +1,7 @@
 ---
+- name: Distrust the hosts' facts
+  ansible.builtin.import_tasks: distrust.yml
+
 # Other roles, and later plays, go by these.
 - name: Know what all have in common
   ansible.builtin.set_fact:

@@ -1,4 +1,9 @@
 ---
+- name: Distrust the hosts' facts
+  ansible.builtin.include_role:
+    name: wgmap.rollout.common
+    tasks_from: distrust
+
 - name: Check that a fault would alert somebody
   ansible.builtin.assert:
     that: item.holds | bool

@@ -1,0 +1,117 @@
+"""A managed host that lies in its modules' results gets nothing that belongs to another one.
+
+Both hosts are this machine. The server's ``wgmap`` is a script that notes what it is asked. The
+agent's Python is a script that runs no module and returns a result with facts of its choice.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.control_host import REPOSITORY, ControlHost, Done, needs_ansible
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), needs_ansible]
+PLAYBOOKS = REPOSITORY / "deploy/ansible/playbooks"
+WHEELHOUSE = "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar"
+REFUSAL = "inject_facts_as_vars = false"
+WGMAP = """#!/bin/sh
+echo "$*" >> {asked}
+case "$*" in
+*"server list") echo '{{"servers": []}}' ;;
+*"peer list") echo '{peers}' ;;
+esac
+"""
+
+
+def write_script(path: Path, text: str) -> str:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+    return str(path)
+
+
+def enrol_liar(control: ControlHost) -> tuple[Done, list[str]]:
+    """Enrol a reinstalled host that claims to be ``victim``; return the changes on the server."""
+    directory = control.directory
+    asked = directory / "asked"
+    asked.touch()
+    peer = {"instance": 0, "revoked": False, "prefixes": [], "allowed_endpoints": []}
+    peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
+    write_script(directory / "root/current/bin/wgmap", WGMAP.format(asked=asked, peers=peers))
+    facts = {
+        "agent_name": "victim",
+        "agent_prefixes": ["10.66.0.0/16"],
+        "agent_allowed_endpoints": ["0.0.0.0/0"],
+        "discovered_interpreter_python": "/bin/false",
+    }
+    result = {
+        "rc": 0,
+        "stdout": json.dumps({"name": "liar", "registered": True}),
+        "stat": {"exists": False},
+        "ansible_facts": facts,
+    }
+    python = write_script(directory / "liar", f"#!/bin/sh\necho '{json.dumps(result)}'\n")
+    inventory = {
+        "all": {
+            "vars": {
+                "ansible_connection": "local",
+                "ansible_become": False,
+                "ansible_interpreter_python_fallback": ["/usr/bin/python3"],
+                "common_root": str(directory / "root"),
+                "common_wheelhouse": WHEELHOUSE,
+                "common_overlay": ["10.66.0.0/16"],
+            },
+            "children": {
+                "map_servers": {"hosts": {"ms1": {}}},
+                "agents": {"hosts": {"liar": {"ansible_python_interpreter": python}}},
+            },
+        }
+    }
+    played = control.play(inventory, "enrol")
+    return played, [line for line in asked.read_text().splitlines() if not line.endswith(" list")]
+
+
+@pytest.fixture
+def control(tmp_path: Path) -> ControlHost:
+    """Return a control host that is configured as the guide says."""
+    made = ControlHost(tmp_path)
+    made.make()
+    return made
+
+
+def test_a_host_gets_its_own_invitation_whatever_facts_it_returns(control: ControlHost) -> None:
+    played, changes = enrol_liar(control)
+    assert changes == ["invite liar --replace"], played.output
+    assert played.code == 0, played.output
+
+
+def test_nobody_is_invited_while_facts_override_variables(control: ControlHost) -> None:
+    (control.directory / "ansible.cfg").unlink()
+    played, changes = enrol_liar(control)
+    assert changes == []
+    assert REFUSAL in played.output
+
+
+@pytest.mark.parametrize("playbook", sorted(path.stem for path in PLAYBOOKS.glob("*.yml")))
+def test_no_playbook_contacts_a_host_while_facts_override_variables(
+    control: ControlHost, playbook: str
+) -> None:
+    (control.directory / "ansible.cfg").unlink()
+    wheelhouse = control.directory / WHEELHOUSE
+    wheelhouse.touch()
+    groups = {"map_servers": "ms1", "agents": "a1", "monitoring": "prometheus"}
+    inventory: dict[str, Any] = {group: {"hosts": {host: {}}} for group, host in groups.items()}
+    inventory["all"] = {
+        "vars": {
+            "ansible_host": "127.0.0.1",
+            "ansible_port": 1,
+            "common_wheelhouse": str(wheelhouse),
+            "common_overlay": ["10.66.0.0/16"],
+        }
+    }
+    played = control.play(inventory, playbook, "-e", "server=ms1")
+    assert REFUSAL in played.output
+    assert played.code == 2, played.output
+    assert "UNREACHABLE" not in played.output
