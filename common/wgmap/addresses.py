@@ -93,18 +93,29 @@ def control_address(prefix: IPv6Network, control_key: bytes) -> IPv6Address:
     return IPv6Address(prefix.network_address.packed[:8] + suffix)
 
 
-@lru_cache(64)
-def relay_prefix(server_key: bytes) -> IPv6Network:
-    """Return the /64 in which a map server relays to its agents, by its public control key."""
+def relay_range(server_key: bytes) -> IPv6Network:
+    """Return the /32 that contains a map server's relay prefixes of all instances."""
+    return relay_prefix(server_key).supernet(new_prefix=32)
+
+
+@lru_cache(1024)
+def relay_prefix(server_key: bytes, instance: int = 0) -> IPv6Network:
+    """Return the /64 in which a map server, given by its control key, relays for an instance.
+
+    Bytes 4 to 7 differ between any two instances, so the server separates them by comparing source
+    and destination, without a table of peers.
+    """
     digest = hashlib.sha256(b"wgmap relay" + server_key).digest()
-    return IPv6Network((b"\xfd" + digest[:7] + bytes(8), 64))
+    network = int.from_bytes(b"\xfd" + digest[:7]) ^ instance
+    return IPv6Network((network.to_bytes(8) + bytes(8), 64))
 
 
-def relay_address(server_key: bytes, control_address: IPv6Address) -> IPv6Address:
+def relay_address(
+    server_key: bytes, control_address: IPv6Address, instance: int = 0
+) -> IPv6Address:
     """Return where a map server relays to the agent that has this control address.
 
     Everyone can compute it: nothing is allocated.
     """
-    return IPv6Address(
-        relay_prefix(server_key).network_address.packed[:8] + control_address.packed[8:]
-    )
+    prefix = relay_prefix(server_key, instance)
+    return IPv6Address(prefix.network_address.packed[:8] + control_address.packed[8:])

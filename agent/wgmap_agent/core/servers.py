@@ -164,7 +164,8 @@ class Servers:
         peers = {}
         for one in self.all:
             at, key = one.info.endpoint, one.info.control_key
-            prefixes = host_prefix(one.info.control_address), relay_prefix(key)
+            relay = relay_prefix(key, self._common.identity.instance)
+            prefixes = host_prefix(one.info.control_address), relay
             name = Interface.CONTROL, key
             peers[name] = Peer(at, prefixes, self._keepalive_s, one.resets)
         return peers
@@ -271,7 +272,8 @@ class Servers:
         for server in before.values():
             self._owes_nothing(server)
             self.changed(now, server)
-        relays = (relay_prefix(one.info.control_key) for one in self.all)
+        instance = self._common.identity.instance
+        relays = (relay_prefix(one.info.control_key, instance) for one in self.all)
         self._common.relays.clear()
         self._common.relays |= {one.network_address.packed[:8] for one in relays}
 

@@ -160,9 +160,9 @@ def look(
     state[Kind.DEVICE, control] = Device(control_key, config.control.port, who.fwmark)
     state[Kind.ADDRESS, (control, host_prefix(address))] = True
     state[Kind.ROUTE, who.control_prefix] = Route(control, address)
-    relays = {relay_prefix(one.control_key): one.control_key for one in servers}
+    relays = {relay_prefix(one.control_key, who.instance): one.control_key for one in servers}
     for relay, key in relays.items():  # where peers reach us by this server
-        at = relay_address(key, address)
+        at = relay_address(key, address, who.instance)
         state[Kind.ADDRESS, (control, host_prefix(at))] = True
         state[Kind.ROUTE, relay] = Route(control, at)
     for interface in (Interface.TUN, Interface.DATA):

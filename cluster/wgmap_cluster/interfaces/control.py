@@ -65,7 +65,7 @@ class ControlPlan:
             self._invited.update(tunnels)
         elif row.control_key and not row.revoked:  # plain LISP clients have no key
             control = IPv6Address(row.control_address)
-            relayed = [relay_address(self._relay, control)] if self._relay else []
+            relayed = [relay_address(self._relay, control, row.instance)] if self._relay else []
             tunnels[PublicKey(row.control_key)] = tuple(map(host_prefix, (control, *relayed)))
         if tunnels:
             self._keys[row.key] = tuple(tunnels)

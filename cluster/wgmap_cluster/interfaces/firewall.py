@@ -3,6 +3,7 @@
 Whoever has a key for a control tunnel would reach every port of this machine otherwise, past the
 firewall that it has. The relay passes WireGuard's packets from one control tunnel into another one,
 within the kernel: AllowedIPs choose the tunnel, and the machine does not become a router.
+AllowedIPs also prove the source address, which contains the sender's instance (``relay_prefix``).
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from asyncio.subprocess import PIPE
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
-from wgmap.addresses import relay_prefix
+from wgmap.addresses import relay_range
 from wgmap.errors import WgmapError
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.log import Log
@@ -26,6 +27,12 @@ from wgmap_cluster.interfaces.setup import RETRY_S, TunnelSpec
 TABLES = "netdev wgmap_control", "inet wgmap_ports"  # family and name
 MAX_SENDERS = 262_144  # that are limited one by one; of more nothing is relayed
 PAUSE_S = 0.05  # after a repair, so that a fight with another program cannot fill a processor
+_SOURCE_BIT = 64  # offsets in the IPv6 header (RFC 8200, section 3)
+_DESTINATION_BIT = 192
+# Bytes 4 to 7 of the source address, each paired with the same byte of the destination.
+_INSTANCE_BYTES = [
+    f"@nh,{_SOURCE_BIT + bit},8 . @nh,{_DESTINATION_BIT + bit},8" for bit in (32, 40, 48, 56)
+]
 _LOG = Log("interfaces.firewall")
 
 
@@ -38,10 +45,14 @@ def rules(control: ControlSection, spec: TunnelSpec) -> str:
 
     Of datagrams in fragments the first one decides: without it the others are nothing.
     """
-    relay, rate, total = relay_prefix(spec.key.public), control.relay_rate, control.relay_total
+    relay, rate, total = relay_range(spec.key.public), control.relay_rate, control.relay_total
     data_ports = ", ".join(map(str, control.relay_ports))
+    # nft cannot compare two fields, but it can look them up in a set of all equal pairs.
+    equal_bytes = ", ".join(f"{value} . {value}" for value in range(256))
+    same_instance = " ".join(f"{pair} @equal_bytes" for pair in _INSTANCE_BYTES)
     relayed = f"""
-        ip6 saddr {relay} udp sport {{ {data_ports} }} udp dport {{ {data_ports} }} \
+        ip6 saddr {relay} {same_instance} \
+            udp sport {{ {data_ports} }} udp dport {{ {data_ports} }} \
             add @senders {{ ip6 saddr limit rate {rate} mbytes/second }} \
             limit rate {total} mbytes/second \
             counter name relayed fwd to "{spec.interface}"
@@ -58,6 +69,7 @@ table {tunnels} {{
     counter relayed {{ }}
     counter relay_dropped {{ }}
     set senders {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
+    set equal_bytes {{ typeof {_INSTANCE_BYTES[0]}; elements = {{ {equal_bytes} }} }}
     chain relay {{
         {relayed if control.relay else ""}
         counter name relay_dropped drop
@@ -143,7 +155,7 @@ class Relayed(NamedTuple):
 
     packets: int
     bytes: int
-    dropped: int  # packets: over a limit, or not of a data tunnel
+    dropped: int  # packets: over a limit, or not of a data tunnel within one instance
 
 
 async def relayed() -> Relayed:

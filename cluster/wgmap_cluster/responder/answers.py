@@ -214,7 +214,7 @@ def relayed(mapping: Mapping, control: bytes, server: PublicKey) -> Mapping:
         return mapping
     ports = [at.port for at in hidden if at.address == control]
     direct = [at for at in mapping.locators if at.address != control]
-    address = relay_address(server, IPv6Address(control)).packed
+    address = relay_address(server, IPv6Address(control), mapping.instance).packed
     relay = rows.Locator(address, ports[0] if ports else DEFAULT_PORT, RELAY_PRIORITY, 100)
     return replace(mapping, locators=(*direct, relay))
 

@@ -7,24 +7,31 @@ with the very prefixes of a1 and a2.
 import ipaddress
 import json
 import os
+import select
 import signal
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from support.lab import Lab, execute, program, running_lab, wait_until
+from support.netns import Namespace
 from support.voice import KEY, Voice, ports
-from wgmap.addresses import IPNetwork, control_address, host_prefix
+from wgmap.addresses import Endpoint, IPNetwork, control_address, host_prefix
 from wgmap.lisp.messages import Locator
+from wgmap.net import rawport
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY, STATE
 from wgmap_chaos.lab import removal, toml, topology
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.settings import agent_settings
+from wgmap_chaos.moves.natted import tunnel
+from wgmap_cluster.config import CONTROL_PORT
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
 INSTANCE = 7
+DATA_PORT = 51820
 NEW = bytes([70]) + KEY[1:]
 
 
@@ -62,7 +69,9 @@ def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> Non
     )
     plan = topology.plan(lab.directory, 3, 4)
     place = next(one for one in plan.agents if one.name == agent.name)
-    agent.config.write_text(toml.dumps(agent_settings(plan, place, printed)))
+    settings = agent_settings(plan, place, printed)
+    settings["agent"]["control_port"] = CONTROL_PORT  # With this, it asks for a relay.
+    agent.config.write_text(toml.dumps(settings))
 
 
 def data_key(lab: Lab, agent: AgentEntry) -> str:
@@ -121,6 +130,57 @@ def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> 
     assert set(peers(lab, a1)) == {keys["a2"]}
     assert not resolve(lab, str(shared), INSTANCE)["found"]
     assert resolve(lab, str(shared), 0)["found"]
+
+
+def test_the_relay_stays_within_an_instance(twice: Lab) -> None:
+    lab = twice
+    a1, a2, b1, b2 = lab.file.agents
+    with lab.only_port(b1.netns, CONTROL_PORT), lab.only_port(b2.netns, CONTROL_PORT):
+        assert lab.ping(b1, a2, eid=a2.eids[0]) is not None  # b2 has the addresses of a2
+        wait_until(lambda: tunnel(b1, a2).get("path") == "relay", "b1 reaches b2 by the relay")
+        target = Endpoint.parse(tunnel(b1, a2)["endpoint"])
+
+        # a1 has learned that address somehow, and routes it into its tunnel to that server.
+        pid = a1.pids["agent"]
+        assert pid is not None
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: not removal.alive(pid), "a1 is dead")
+        allowed = lab.run(a1.netns, "wg", "show", a1.control_interface, "allowed-ips")
+        [(server_key, own_prefix)] = [
+            (line.split()[0], ipaddress.IPv6Network(prefix))
+            for line in allowed.splitlines()
+            for prefix in line.split()[1:]
+            if target.address in ipaddress.IPv6Network(prefix).supernet(new_prefix=32)
+        ]
+        source = own_prefix[int.from_bytes(a1.control.packed[8:])]
+        route = f"{target.address}/128", "dev", a1.control_interface, "src", str(source)
+        lab.run(a1.netns, "ip", "route", "add", *route)
+        widen = "peer", server_key, "allowed-ips", "::/0"
+        lab.run(a1.netns, "wg", "set", a1.control_interface, *widen)
+        neighbour = Endpoint(own_prefix[int.from_bytes(a2.control.packed[8:])], DATA_PORT)
+
+        with (
+            data_port(a1) as from_a1,
+            data_port(a2) as at_a2,
+            data_port(b1) as from_b1,
+            data_port(b2) as at_b2,
+        ):
+            rawport.send(from_a1, target, DATA_PORT, b"!stranger")
+            rawport.send(from_a1, neighbour, DATA_PORT, b"!neighbour")
+            assert next_message(at_a2) == b"!neighbour"  # so the server has seen the first one
+            rawport.send(from_b1, target, DATA_PORT, b"!member")
+            assert next_message(at_b2) == b"!member"
+
+
+def data_port(agent: AgentEntry) -> socket.socket:
+    """Open a raw socket on a host's data port, for messages that begin with "!"."""
+    with Namespace(agent.netns).entered():
+        return rawport.open_raw(socket.AF_INET6, DATA_PORT, b"!", 1 << 16)
+
+
+def next_message(receiver: socket.socket) -> bytes:
+    select.select([receiver], [], [], 10)
+    return rawport.receive(receiver).data
 
 
 def resolve(lab: Lab, eid: str, instance: int) -> dict[str, object]:

@@ -23,7 +23,7 @@ from wgmap.addresses import (
     control_address,
     host_prefix,
     relay_address,
-    relay_prefix,
+    relay_range,
 )
 from wgmap.net.netlink import Network
 from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
@@ -83,13 +83,13 @@ class Site:
         own = control_address(CONTROL.prefix, key.public)
         self.spec = TunnelSpec(bed.name("c"), key, CONTROL_PORT, own, CONTROL.prefix)
 
-    async def agent(self, name: str, network: str) -> Agent:
+    async def agent(self, name: str, network: str, instance: int = 0) -> Agent:
         """Make an agent, whose tunnel works when this returns."""
         namespace, key = self.bed.namespace(name), PrivateKey.generate()
         ends = [f"{network}.1/24"], [f"{network}.2/24"]
         self.bed.veth(self.server, namespace, *ends, label=name)
         control = control_address(CONTROL.prefix, key.public)
-        relay = relay_address(self.spec.key.public, control)
+        relay = relay_address(self.spec.key.public, control, instance)
         with self.server.entered():
             device = await self.backend.open(self.spec.interface)
         peer = PeerConfig(key.public, allowed_ips=(host_prefix(control), host_prefix(relay)))
@@ -97,7 +97,7 @@ class Site:
         await device.close()
         with namespace.entered():
             tunnel = await self.backend.open(self.bed.name(f"t{name}"))
-        routes = host_prefix(self.spec.address), relay_prefix(self.spec.key.public)
+        routes = host_prefix(self.spec.address), relay_range(self.spec.key.public)
         endpoint = Endpoint(ipaddress.ip_address(f"{network}.1"), CONTROL_PORT)
         server = PeerConfig(self.spec.key.public, endpoint, routes)
         await tunnel.configure(DeviceConfig(key, peers=(server,)))
@@ -155,6 +155,23 @@ async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> Non
         firewall.close()
         firewall = await site.firewall(ControlSection(relay=False))
         assert not passes(sender, receiver, wait_s=SILENCE_S)
+    firewall.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("instance", [1, 1 << 8, 1 << 16, 1 << 31])
+async def test_the_relay_compares_every_byte_of_the_instance(site: Site, instance: int) -> None:
+    """These agents accept any relay address, so only the server separates them."""
+    firewall = await site.firewall()
+    stranger = await site.agent("a", "192.0.2")
+    member = await site.agent("b", "198.51.100", instance)
+    target = await site.agent("d", "203.0.113", instance)
+    with target.udp(target.relay, DATA_PORT) as receiver:
+        with stranger.udp(stranger.relay, DATA_PORT) as sender:
+            sender.sendto(b"stranger", receiver.getsockname())
+        wait_until(lambda: site.counted("relay_dropped")[0] == 1, "the packet is dropped")
+        with member.udp(member.relay, DATA_PORT) as sender:
+            assert passes(sender, receiver, b"member")
     firewall.close()
 
 
