@@ -7,6 +7,7 @@ import asyncio
 import ipaddress
 import json
 import socket
+import subprocess
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from wgmap.addresses import (
     control_address,
     host_prefix,
     relay_address,
-    relay_prefix,
+    relay_range,
 )
 from wgmap.net.netlink import Network
 from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
@@ -30,6 +31,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, ControlSection
 from wgmap_cluster.interfaces.firewall import Firewall, rules
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
+from wgmap_cluster.supervisor import port as supervisor_port
 
 pytestmark = pytest.mark.netns
 CONTROL = ControlSection()
@@ -81,13 +83,13 @@ class Site:
         own = control_address(CONTROL.prefix, key.public)
         self.spec = TunnelSpec(bed.name("c"), key, CONTROL_PORT, own, CONTROL.prefix)
 
-    async def agent(self, name: str, network: str) -> Agent:
+    async def agent(self, name: str, network: str, instance: int = 0) -> Agent:
         """Make an agent, whose tunnel works when this returns."""
         namespace, key = self.bed.namespace(name), PrivateKey.generate()
         ends = [f"{network}.1/24"], [f"{network}.2/24"]
         self.bed.veth(self.server, namespace, *ends, label=name)
         control = control_address(CONTROL.prefix, key.public)
-        relay = relay_address(self.spec.key.public, control)
+        relay = relay_address(self.spec.key.public, control, instance)
         with self.server.entered():
             device = await self.backend.open(self.spec.interface)
         peer = PeerConfig(key.public, allowed_ips=(host_prefix(control), host_prefix(relay)))
@@ -95,7 +97,7 @@ class Site:
         await device.close()
         with namespace.entered():
             tunnel = await self.backend.open(self.bed.name(f"t{name}"))
-        routes = host_prefix(self.spec.address), relay_prefix(self.spec.key.public)
+        routes = host_prefix(self.spec.address), relay_range(self.spec.key.public)
         endpoint = Endpoint(ipaddress.ip_address(f"{network}.1"), CONTROL_PORT)
         server = PeerConfig(self.spec.key.public, endpoint, routes)
         await tunnel.configure(DeviceConfig(key, peers=(server,)))
@@ -156,6 +158,23 @@ async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> Non
     firewall.close()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("instance", [1, 1 << 8, 1 << 16, 1 << 31])
+async def test_the_relay_compares_every_byte_of_the_instance(site: Site, instance: int) -> None:
+    """These agents accept any relay address, so only the server separates them."""
+    firewall = await site.firewall()
+    stranger = await site.agent("a", "192.0.2")
+    member = await site.agent("b", "198.51.100", instance)
+    target = await site.agent("d", "203.0.113", instance)
+    with target.udp(target.relay, DATA_PORT) as receiver:
+        with stranger.udp(stranger.relay, DATA_PORT) as sender:
+            sender.sendto(b"stranger", receiver.getsockname())
+        wait_until(lambda: site.counted("relay_dropped")[0] == 1, "the packet is dropped")
+        with member.udp(member.relay, DATA_PORT) as sender:
+            assert passes(sender, receiver, b"member")
+    firewall.close()
+
+
 async def test_agents_reach_the_map_service_and_no_other_port_of_the_server(site: Site) -> None:
     agent = await site.agent("a", "192.0.2")
     own = site.spec.address
@@ -185,17 +204,28 @@ async def test_one_sender_cannot_fill_the_relay(site: Site, limit: str) -> None:
     firewall.close()
 
 
-async def test_rules_that_another_program_removes_come_back(site: Site) -> None:
+async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor_port, "INTERVAL_S", 3600.0)
+    monkeypatch.setattr(supervisor_port, "REST_S", 3600.0)
     firewall = await site.firewall()
-    before = site.server.run("nft", "-s", "list", "ruleset")
+    wanted = site.server.run("nft", "-s", "list", "ruleset")
+    saved = site.server.run("nft", "list", "ruleset")
     with site.server.entered():
-        await firewall.apply()  # takes note of what it did itself
-    waiting = asyncio.create_task(firewall.changed())
-    site.server.run("nft", "flush", "ruleset")
-    await asyncio.wait_for(waiting, 5)
-    with site.server.entered():
-        await firewall.apply()
-    assert site.server.run("nft", "-s", "list", "ruleset") == before
+        async with Network() as network, asyncio.TaskGroup() as tasks:
+            keeping = tasks.create_task(supervisor_port.keep_port((), site.spec, network, firewall))
+            for change in (
+                "flush ruleset",
+                "flush ruleset",
+                "flush chain netdev wgmap_control relay",
+                saved,  # An operator's saved rules must load, although they double ours.
+            ):
+                subprocess.run(["nft", "-f", "-"], input=change, text=True, check=True)  # noqa: ASYNC221
+                async with asyncio.timeout(DEADLINE_S):
+                    while site.server.run("nft", "-s", "list", "ruleset") != wanted:  # noqa: ASYNC110
+                        await asyncio.sleep(0.02)
+            keeping.cancel()
     firewall.close()
 
 
