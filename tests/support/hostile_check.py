@@ -192,7 +192,8 @@ class Siege:
         self.choices = Choices(data)
         self.reached = Counter[str]()  # how far the messages got
         self.server = MapServer()
-        self.names = Names(dns_socket, self.server.service.follower, self.server.service.counters)
+        service = self.server.service
+        self.names = Names(dns_socket, service.follower, service.counters, service.budget)
         self.victim = Host(VICTIM, self.now)
         self.honest = Host(HONEST, self.now)
         self.hosts = self.victim, self.honest

@@ -274,7 +274,7 @@ def test_a_known_peer_that_lost_a_prefix_is_forgotten() -> None:
     control.lookups.changed(known())
     assert len(control.saved.peers) == 1
     control.lookups.changed(known(LOW_KEY, "10.66.3.1/32"))
-    assert control.saved.peers == ()
+    assert list(control.saved.peers) == []
 
 
 # ----------------------------------------------------------------------------------- the operator
