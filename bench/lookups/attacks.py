@@ -65,7 +65,7 @@ def _rows(*, is_hostile_large: bool) -> Iterator[Row]:
     for peer in (HOSTILE, HONEST, ROUTER, *ONLINE, *OFFLINE):
         packed = IPv4Address(address(peer)).packed
         subnet = prefix_to_bytes(host(peer).supernet(new_prefix=24))
-        yield Peer(peer, f"p{peer}", _key(peer)[::-1], packed, 0, (subnet,))
+        yield Peer(peer, f"p{peer}", _key(peer)[::-1], packed, 0, (subnet,), id=peer)
         is_large = peer == ROUTER or (peer == HOSTILE and is_hostile_large)
         ports = range(1, MAX_LOCATORS + 1 if is_large else 2)
         locators = tuple(Locator(packed, port, 1, 100) for port in ports)
@@ -75,7 +75,7 @@ def _rows(*, is_hostile_large: bool) -> Iterator[Row]:
     yield Invitation("i1", "{host}", 0, (), (_key(INVITED),), (tunnel,), 3600.0, 1000, replaces=0)
     for number in range(1, REVOCATIONS + 1):
         peer = OFFLINE.stop + number
-        yield Revocation(number, peer, 0, (prefix_to_bytes(host(peer)),), _key(peer))
+        yield Revocation(number, peer, 0, (prefix_to_bytes(host(peer)),), _key(peer), peer)
 
 
 def lookup(*peers: int, nonce: int = 1, refresh: bool = False, token: bytes = b"") -> bytes:

@@ -34,7 +34,7 @@ def rows(mappings: int, *, keys: bool) -> Iterator[Row]:
 
 def _peer(number: int, name: str, address: int, *prefixes: bytes) -> Peer:
     key = name.encode().ljust(32, b".")
-    return Peer(number, name, key, struct.pack("!I", address), 0, prefixes)
+    return Peer(number, name, key, struct.pack("!I", address), 0, prefixes, id=number)
 
 
 def _mapping(number: int, *, keys: bool) -> Mapping:
@@ -54,7 +54,7 @@ def write_records(path: Path, mappings: int, *, keys: bool) -> None:
     One is encoded; in the others address, key and locator are put in their places.
     """
     number = 0x5A5A5A  # no other bytes of the record are like those that are made of it
-    record = bytearray(record_bytes(_mapping(number, keys=keys)))
+    record = bytearray(record_bytes(_mapping(number, keys=keys), peer_id=int(keys)))
     eid, rloc = (record.index(struct.pack("!I", base + number)) for base in (_EIDS, _RLOCS))
     key = record.index(_key(number)) if keys else None
     with path.open("wb") as file:

@@ -219,7 +219,7 @@ def deaf(agent: AgentEntry) -> Iterator[None]:
     nothing = Loss(agent.netns, agent.underlay_port, "udp sport 51822", 1 << 20)
     with losing(nothing) as losses:
         yield
-        assert losses.lost() != [0], "something was kept away"
+        wait_until(lambda: losses.lost() != [0] or None, "an answer of a server was dropped")
 
 
 def lives(lab: Lab, measured: Path, source: AgentEntry, target: AgentEntry) -> None:

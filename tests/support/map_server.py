@@ -144,8 +144,10 @@ class MapServer:
             changed = peer.records != message.records
             peer.nonce = message.nonce
             peer.version += 1
+            peer_id = int.from_bytes(peer.address.packed[8:])
             peer.records = tuple(
-                replace(one, version=peer.version, authoritative=True) for one in message.records
+                replace(record, version=peer.version, authoritative=True, peer_id=peer_id)
+                for record in message.records
             )
             if changed:
                 for subscriber in peer.subscribers:

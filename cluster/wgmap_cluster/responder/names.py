@@ -21,7 +21,7 @@ from wgmap.clock import now
 from wgmap.names import DOMAIN, MAX_ADDRESSES, MAX_BYTES
 from wgmap.udp import SocketAddress, UdpEndpoint
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.limits import Budget
+from wgmap_cluster.responder.limits import Budget, packets
 from wgmap_cluster.state.prefixes import host, is_host
 from wgmap_cluster.state.rows import Peer
 
@@ -55,9 +55,13 @@ class Query(NamedTuple):
 
 
 def read(data: bytes) -> Query:
-    """Read the header and the question, and nothing after them; raises ValueError."""
-    if not _HEADER.size < len(data) <= MAX_BYTES:
-        raise ValueError("too short or too long")
+    """Read the header and the question; raises ValueError.
+
+    At most 271 bytes are looked at. The rest may be padding: ``wgmap-agent doctor`` tests the MTU
+    with it.
+    """
+    if len(data) <= _HEADER.size:
+        raise ValueError("too short")
     number, flags, questions, _, _, additional = _HEADER.unpack_from(data)
     if questions != 1 or flags & _NO_QUERY_FLAGS:
         raise ValueError("not a query for one name")
@@ -109,7 +113,7 @@ class Names:
         asker = self._follower.tables.peer_at(source)
         if asker is None:
             self._counters["rejected.unknown_source"] += 1
-        elif not self._budget.requests.allows(asker.number, now, PRICE):
+        elif not self._budget.requests.allows(asker.number, now, PRICE * packets(len(data))):
             self._counters["rejected.names_limited"] += 1
         else:
             try:

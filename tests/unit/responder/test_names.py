@@ -114,12 +114,19 @@ def test_of_a_query_only_one_name_is_read() -> None:
         read_query(query[:5] + b"\x02" + query[6:26] + query[12:])
 
 
-def test_a_long_query_is_refused_by_its_length() -> None:
+def test_a_long_name_is_refused_and_padding_is_paid_for() -> None:
     server = Server(A1)
+    long_name = b"\0\1\1\0\0\1" + bytes(6) + b"\1a" * 32_000 + b"\5wgmap\0\0\1\0\1"
+    assert server.names.answer(long_name, control("a1"), 0.0) is None
+    assert server.counters["rejected.malformed"] == 1
+    padded = dns.message.make_query("a1.wgmap", "A").to_wire().ljust(64_000, b"\0")
+    answers = [server.names.answer(padded, control("a1"), 0.0) for _ in range(20)]
+    assert 0 < sum(map(bool, answers)) < 20
+
+
+def test_an_agent_refuses_a_long_query_by_its_length() -> None:
     longest = dns.message.make_query("a1.wgmap", "A").to_wire().ljust(MAX_BYTES, b"\0")
-    assert server.names.answer(longest, control("a1"), 0.0)
     assert read_query(longest).question
-    assert server.names.answer(longest + b"\0", control("a1"), 0.0) is None
     with pytest.raises(FormError):
         read_query(longest + b"\0")
 
