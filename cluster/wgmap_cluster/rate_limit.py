@@ -4,6 +4,8 @@ from collections.abc import Hashable
 from math import inf
 
 SWEEP_S = 1.0  # at least between two sweeps: one takes milliseconds, and may free nothing
+# Others wait with a debtor: the subscribers of a peer, and an operator who takes its prefixes away.
+MAX_DEBT_S = 10.0
 
 
 class Limit:
@@ -32,10 +34,14 @@ class Limit:
         return True
 
     def charge(self, name: Hashable, now: float, times: int) -> None:
-        """Count what has happened already. Nothing is allowed until a debt is paid off."""
+        """Count what has happened already. Nothing is allowed until a debt is paid off.
+
+        Debt beyond MAX_DEBT_S is waived.
+        """
         if len(self._full_at) >= self._most:
             name = self._bucket(name, now)
-        self._full_at[name] = max(self._full_at.get(name, now), now) + times * self.every
+        full_at = max(self._full_at.get(name, now), now) + times * self.every
+        self._full_at[name] = min(full_at, now + self._slack + MAX_DEBT_S)
 
     def debt_s(self, name: Hashable, now: float) -> float:
         """Return the seconds until a name's debt is paid off; 0 if it has none."""

@@ -2,6 +2,7 @@
 
 import ipaddress
 import itertools
+import math
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -10,8 +11,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from support.core_net import DATA_PORT, Host, Net, key_of
-from support.real_server import SERVER_KEY, RealServer
+from support.core_net import DATA_PORT, Host, Net, key_of, server_info
+from support.real_servers import Cluster
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import (
@@ -24,12 +25,14 @@ from wgmap.lisp.messages import (
     Record,
     RequestRecord,
 )
+from wgmap_agent.core.types import Saved
 from wgmap_cluster.state.commands import Done
 
 EXAMPLES = int(os.environ.get("WGMAP_SIM_EXAMPLES", "25"))
 HONEST = 1, 2, 3
 HOSTILE = 50
 NEWCOMER = 200  # gets the hostile peer's address after the revocation
+SERVER_KEY = server_info(1).control_key
 OWN_ENDPOINT = "192.0.2.66"
 ADDRESS = "10.66.200.1/32"
 SUBNET = "10.66.128.0/17"
@@ -51,11 +54,11 @@ class Registration:
 class Fleet:
     """Three honest hosts, and a hostile peer. The methods are the steps of a scenario."""
 
-    def __init__(self, delay_s: float = 0.0) -> None:
+    def __init__(self, delay_s: float = 0.0, servers: int = 1) -> None:
         self.net = Net(delay_s)
-        self.server = RealServer(self.net)
-        self.hosts = {number: self.server.host(number) for number in HONEST}
-        self._control = self.server.enrol(HOSTILE, ADDRESS, SUBNET, AROUND_THE_HONEST)
+        self.cluster = Cluster(self.net, servers)
+        self.hosts = {number: self.cluster.host(number) for number in HONEST}
+        self._control = self.cluster.enrol(HOSTILE, ADDRESS, SUBNET, AROUND_THE_HONEST)
         self._counter = itertools.count(1)
         self.wait(1.0)
 
@@ -69,15 +72,17 @@ class Fleet:
             Record(Eid(ipaddress.ip_network(prefix)), locators, choices.ttl_minutes)
             for prefix in choices.prefixes
         )
-        self.server.datagram(self._control, encode(MapRegister(next(self._counter), records)))
+        register = encode(MapRegister(next(self._counter), records))
+        self.cluster.responders[0].receive(self._control, register)
         self.wait(0.25)
 
-    def look_up(self, victim: int) -> None:
+    def look_up(self, victim: int, server: int = 0, wait_s: float = 0.25) -> None:
         """Have the server notify an honest host of the hostile peer."""
         asked = RequestRecord(Eid(self.hosts[victim].prefixes[0]))
         nonce = NOTIFIES | BEGINS | next(self._counter)
-        self.server.datagram(self._control, encode(MapRequest(nonce, (self._control,), (asked,))))
-        self.wait(0.25)
+        request = encode(MapRequest(nonce, (self._control,), (asked,)))
+        self.cluster.responders[server].receive(self._control, request)
+        self.wait(wait_s)
 
     def ping(self, sender: int, address: str) -> None:
         self.hosts[sender].send(ipaddress.ip_address(address))
@@ -97,11 +102,11 @@ class Fleet:
         self.wait(0.25)
 
     def restart_responder(self) -> None:
-        self.server.restart()
+        self.cluster.responders[0].restart()
 
     def set_prefixes(self, prefixes: Iterable[str]) -> None:
         """Change the hostile peer's enrolment, as an operator would."""
-        assert isinstance(self.server.set_prefixes(HOSTILE, *prefixes), Done)
+        assert isinstance(self.cluster.set_prefixes(HOSTILE, *prefixes), Done)
 
     def wait(self, seconds: float) -> None:
         self.net.run(seconds)
@@ -178,7 +183,7 @@ def test_a_revocation_removes_the_peer_and_nothing_else_whatever_it_registered(
     for step, *arguments in plan:
         step(fleet, *arguments)
 
-    fleet.server.revoke(HOSTILE)
+    fleet.cluster.revoke(HOSTILE)
     for number, host in fleet.hosts.items():
         if not host.up:
             fleet.reconnect(number)
@@ -187,7 +192,7 @@ def test_a_revocation_removes_the_peer_and_nothing_else_whatever_it_registered(
     for number in HONEST:
         prefixes = set().union(*fleet.allowed_ips(number).values())
         assert prefixes <= {host.prefixes[0] for host in fleet.hosts.values()}
-    fleet.hosts[NEWCOMER] = fleet.server.host(NEWCOMER)
+    fleet.hosts[NEWCOMER] = fleet.cluster.host(NEWCOMER)
     fleet.wait(30.0)  # agents look their peers and the servers up again after a restart
     for sender, receiver in itertools.permutations(fleet.hosts.values(), 2):
         assert fleet.is_answered(sender, receiver.eid), f"{sender.eid} to {receiver.eid}"
@@ -232,14 +237,14 @@ def test_a_key_that_a_host_gave_up_does_not_lead_to_its_tunnel() -> None:
     observer.up = True  # it was cut off, and has missed the rotation
     fleet.look_up(2)
     assert not any(len(prefixes) > 1 for prefixes in fleet.allowed_ips(2).values())
-    fleet.server.revoke(HOSTILE)
+    fleet.cluster.revoke(HOSTILE)
     fleet.wait(2.0)
     assert fleet.is_answered(observer, victim.eid)
 
 
 def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None:
     fleet = Fleet()
-    fleet.server.enrol(4, "10.66.4.1/32")  # it never registers
+    fleet.cluster.enrol(4, "10.66.4.1/32")  # it never registers
     fleet.register(Registration((AROUND_THE_HONEST,)))
     fleet.ping(1, "10.66.4.1")
     assert (fleet.allowed_ips(1), fleet.hosts[1].rejected) == ({}, 1)
@@ -251,7 +256,7 @@ def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None
     fleet.ping(1, "10.66.5.1")
     assert is_sent_to_the_hostile_peer("10.66.5.1")
     assert not is_sent_to_the_hostile_peer("10.66.4.1")
-    fleet.server.enrol(5, "10.66.5.1/32")
+    fleet.cluster.enrol(5, "10.66.5.1/32")
     fleet.wait(0.5)
     assert not is_sent_to_the_hostile_peer("10.66.5.1")
 
@@ -259,7 +264,7 @@ def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None
 def test_a_peer_cannot_choose_a_ttl_above_an_hour() -> None:
     fleet = Fleet()
     fleet.register(replace(Registration(), ttl_minutes=44_640))
-    assert {mapping.ttl_minutes for mapping in fleet.server.state.mappings.values()} == {60}
+    assert {mapping.ttl_minutes for mapping in fleet.cluster.state.mappings.values()} == {60}
 
 
 def test_an_idle_agent_is_subscribed_again_soon_after_a_responder_restarts() -> None:
@@ -274,3 +279,73 @@ def test_an_idle_agent_is_subscribed_again_soon_after_a_responder_restarts() -> 
     tunnel = fleet.hosts[1].agent._tunnels.of(fleet.hosts[2].eid)
     assert tunnel is not None
     assert [str(endpoint.address) for endpoint in tunnel.mapping.endpoints] == ["192.0.2.99"]
+
+
+# --------------------------------------------------------------------- a server without a quorum
+
+CUT_OFF = 2
+LOST_SUBNET = "10.66.201.0/24"
+
+
+def with_two_prefixes() -> Fleet:
+    """Return three servers, and a hostile peer that has registered an address and a subnet."""
+    fleet = Fleet(0.002, servers=3)
+    fleet.register(Registration((ADDRESS, LOST_SUBNET)))
+    return fleet
+
+
+def test_a_server_that_is_cut_off_does_not_give_a_peer_a_prefix_back() -> None:
+    fleet = with_two_prefixes()
+    fleet.cluster.responders[CUT_OFF].cut_off()
+    fleet.look_up(1)
+    fleet.wait(10.0)
+    fleet.set_prefixes([ADDRESS])
+    for _ in range(20):
+        fleet.wait(0.5)
+        fleet.look_up(1, CUT_OFF, wait_s=0.003)  # before any lookup of the victim is answered
+        assert fleet.allowed_ips(1) == {key_of(HOSTILE).public: {ipaddress.ip_network(ADDRESS)}}
+
+
+def test_a_server_that_is_cut_off_lets_a_revoked_peer_in_only_once() -> None:
+    fleet = with_two_prefixes()
+    fleet.cluster.responders[CUT_OFF].cut_off()
+    fleet.cluster.revoke(HOSTILE)
+    fleet.wait(2.0)
+    fleet.hosts[1].saved = Saved()  # it has forgotten the revocation
+    fleet.hosts[1].boot()
+    fleet.wait(10.0)
+    has_tunnel = []
+    for _ in range(200):
+        fleet.look_up(1, CUT_OFF, wait_s=0.003)
+        has_tunnel.append(bool(fleet.allowed_ips(1)))
+        fleet.wait(0.02)
+    assert has_tunnel[0], "without a quorum, peers must still be able to meet"
+    assert not any(has_tunnel[10:])
+
+
+def test_a_change_that_was_sent_without_a_lease_is_confirmed_later() -> None:
+    fleet = with_two_prefixes()
+    fleet.look_up(1)
+    fleet.wait(10.0)
+    for responder in fleet.cluster.responders:
+        responder.set_lease(0.0)
+    fleet.set_prefixes([ADDRESS])
+    fleet.wait(0.5)
+    for responder in fleet.cluster.responders:
+        responder.set_lease(math.inf)
+    fleet.wait(30.0)
+    assert fleet.allowed_ips(1) == {key_of(HOSTILE).public: {ipaddress.ip_network(ADDRESS)}}
+
+
+@pytest.mark.parametrize("cut_off", range(3))
+def test_an_agent_subscribes_at_the_two_servers_that_have_a_quorum(cut_off: int) -> None:
+    fleet = Fleet(0.002, servers=3)
+    fleet.wait(40.0)
+    fleet.cluster.responders[cut_off].cut_off()
+    agent = fleet.hosts[1].agent
+    before = agent.status(fleet.net.now).counters.get("mapping_refreshed", 0)
+    assert fleet.is_answered(fleet.hosts[1], fleet.hosts[2].eid)
+    fleet.wait(60.0)
+    counters = agent.status(fleet.net.now).counters
+    assert counters["now.peers_subscriptions_0"] == counters["now.peers_subscriptions_1"] == 0
+    assert counters["mapping_refreshed"] - before <= 4

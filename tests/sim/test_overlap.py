@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from support import founded
 from support.core_net import Net
-from support.real_server import RealServer
+from support.real_servers import Cluster
 from wgmap.addresses import prefix_from_bytes
 from wgmap_cluster.state.commands import Done
 
@@ -31,34 +31,34 @@ class Overlay:
 
     def __init__(self) -> None:
         self.net = Net()
-        self.server = RealServer(self.net)
-        self.host = self.server.host(1)
+        self.cluster = Cluster(self.net)
+        self.host = self.cluster.host(1)
         self._nonces = itertools.count(1)
         for owner in OWNERS:
-            self.server.enrol(owner)
+            self.cluster.enrol(owner)
         self.net.run(SETTLE_S)
 
     def enrolled(self, owner: int) -> list[str]:
-        peer = self.server.state.peer(f"a{owner}")
+        peer = self.cluster.state.peer(f"a{owner}")
         assert peer is not None
         return [str(prefix_from_bytes(prefix)) for prefix in peer.prefixes]
 
     def enrol(self, owner: int, prefix: IPv4Network) -> None:
         """Give a prefix to a peer, which does not register it yet."""
         self.remove(owner, prefix)
-        result = self.server.set_prefixes(owner, *self.enrolled(owner), str(prefix))
+        result = self.cluster.set_prefixes(owner, *self.enrolled(owner), str(prefix))
         assert isinstance(result, Done)
 
     def register(self, owner: int, prefix: IPv4Network) -> None:
         """Give a prefix to a peer, which registers all of its prefixes."""
         self.enrol(owner, prefix)
         command = founded.register(owner, next(self._nonces), *self.enrolled(owner), at="192.0.2.9")
-        assert isinstance(self.server.apply(command), Done)
+        assert isinstance(self.cluster.apply(command), Done)
 
     def remove(self, _: int, prefix: IPv4Network) -> None:
         """Take a prefix from the peer that has it, if any."""
         for owner in OWNERS:
-            self.server.set_prefixes(owner, *{*self.enrolled(owner)} - {str(prefix)})
+            self.cluster.set_prefixes(owner, *{*self.enrolled(owner)} - {str(prefix)})
 
     def send(self, _: int, prefix: IPv4Network) -> None:
         """Send a packet to the first address of a prefix."""
@@ -69,7 +69,7 @@ class Overlay:
 
     def served(self, address: IPv4Address) -> bytes | None:
         """Return the key of the peer that has an address, by the tables."""
-        mapping = self.server.state.match((0, b"\x20" + address.packed))
+        mapping = self.cluster.state.match((0, b"\x20" + address.packed))
         return None if mapping is None else mapping.data_key
 
     def held(self, address: IPv4Address) -> bytes | None:
@@ -113,7 +113,7 @@ def test_what_an_agent_holds_is_what_the_tables_say(
 
 def test_pieces_that_did_not_fit_into_one_answer_add_up_until_their_mapping_changes() -> None:
     overlay = Overlay()
-    overlay.server.set_prefixes(3, *(f"10.66.7.{fourth}/32" for fourth in range(2, 250, 4)))
+    overlay.cluster.set_prefixes(3, *(f"10.66.7.{fourth}/32" for fourth in range(2, 250, 4)))
     overlay.register(2, IPv4Network("10.66.7.0/24"))
     first, second = (ipaddress.IPv4Network(f"10.66.7.{fourth}/32") for fourth in (243, 247))
     overlay.send(0, first)

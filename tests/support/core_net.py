@@ -74,12 +74,14 @@ class Net:
         self.at: dict[IPAddress, Host] = {}
         self.hosts: dict[IPv6Address, Host] = {}
         self.server = Server(self)
-        self.to_server: Callable[[IPv6Address, bytes], None] = self._to_model
+        self.servers: tuple[ServerInfo, ...] = (server_info(1),)
+        # By control address: what receives the datagrams of agents there.
+        self.receivers: dict[IPv6Address, Callable[[IPv6Address, bytes], None]] = {}
         self.dead = set[IPAddress]()  # links that carry nothing
         self.lose: tuple[str, Host | None] = ("", None)  # the next one of a kind; who sends first
 
-    def _to_model(self, source: IPv6Address, data: bytes) -> None:
-        self.server.datagram(source, data)
+    def to_server(self, server: IPv6Address, source: IPv6Address, data: bytes) -> None:
+        self.receivers.get(server, self.server.datagram)(source, data)
 
     def loses(self, kind: str) -> bool:
         """Say whether to lose this one, once."""
@@ -434,9 +436,6 @@ class Host:
     def start(self) -> None:
         """Start the agent: the kernel and the device stay as they are."""
         self.run += 1
-        server = ServerInfo(
-            "ms1", key_of(99).public, Endpoint(ipaddress.ip_address("192.0.2.1"), 51822), SERVER
-        )
         identity = Identity(
             0,
             self.prefixes,
@@ -444,7 +443,7 @@ class Host:
             self.control,
             self.wg.key,
             DATA_PORT,
-            (server,),
+            self.net.servers,
             60,
         )
         base: State = {(Kind.ROUTE, OVERLAY): Route(Interface.TUN, self.eid)}
@@ -459,12 +458,14 @@ class Host:
 
     def control_device(self) -> DeviceState:
         """Return a control device whose tunnels always work."""
-        key = key_of(99).public
         handshake = EPOCH + self.net.now // 120 * 120
-        own = host_prefix(SERVER), relay_prefix(key)
         made = None if self.net.server.dead else handshake
-        peer = PeerState(key, None, own, self.control_keepalive_s, made, 0, 0)
-        return DeviceState("ctl", None, 51822, {key: peer})
+        peers = {}
+        for server in self.net.servers:
+            key = server.control_key
+            own = host_prefix(server.control_address), relay_prefix(key)
+            peers[key] = PeerState(key, None, own, self.control_keepalive_s, made, 0, 0)
+        return DeviceState("ctl", None, 51822, peers)
 
     # ------------------------------------------------------------------------------------- the loop
 
@@ -485,10 +486,10 @@ class Host:
                 net.send(source, endpoint, "early", source, message())
         for packet in replies.deliver:
             self.arrive(packet)
-        for _, datagram in replies.datagrams:
+        for server, datagram in replies.datagrams:
             is_lost = datagram[0] >> 4 == 1 and net.loses("request")
             if net.rng.random() >= net.loss and not is_lost:
-                net.after(net.delay, net.to_server, self.control, datagram)
+                net.after(net.delay, net.to_server, server, self.control, datagram)
         self.rejected += len(replies.errors)
         for change in effects.changes:
             self._apply(change)
@@ -609,6 +610,12 @@ class Host:
         """Return the phase of the tunnel to another host."""
         tunnel = self.agent._tunnels.of(other.eid)
         return None if tunnel is None else tunnel.phase
+
+
+def server_info(number: int) -> ServerInfo:
+    """Return map server 1, 2 or 3."""
+    endpoint = Endpoint(ipaddress.ip_address(f"192.0.2.{number}"), 51822)
+    return ServerInfo(f"ms{number}", key_of(100 - number).public, endpoint, SERVER + number - 1)
 
 
 def key_of(number: int) -> PrivateKey:

@@ -126,6 +126,7 @@ class Agent:
         ):
             self._lookups.reported(server, message)
             reading = self._records.read(now, message.records)
+            reading.mappings = list(filter(None, map(self._tunnels.trusted_part, reading.mappings)))
             self._take(now, reading, server, message.nonce, asked=False)
 
     def polled(self, now: float, asked: float, device: Interface, state: DeviceState) -> None:

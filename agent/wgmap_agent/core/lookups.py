@@ -22,6 +22,7 @@ from wgmap_agent.core.types import Common, Mapping, Refusal
 
 CONTACT, DOUBT, REFRESH = 0b11, 0b10, 0  # the first bits of a nonce, which say why
 HEDGE_MAX_S = 0.5  # what is known of a round trip may be wrong
+MAX_DOUBLINGS = 5  # of the wait until a second server is asked again
 KNOWN_S = 1.5  # then known peers answer, although some server may still do so
 
 
@@ -49,7 +50,8 @@ class Subscription:
     servers: tuple[Server, ...] = ()
     until: float = NEVER  # it is withdrawn then, for no server in touch with the quorum knows it
     remembered_at: float = -NEVER
-    tries: int = 0
+    tries: int = 0  # records without authority, since the last one with it
+    refreshes: int = 0  # since the last one that added a server
 
 
 @dataclass(slots=True)
@@ -243,16 +245,25 @@ class Lookups:
         if is_up and (is_changed or old.confirmed is None or now >= one.remembered_at + SELDOM_S):
             one.remembered_at = now
             self.remember(mapping)
+        is_progress = False
         if mapping.confirmed is None or server is None:
             wait = backoff(1.0, SELDOM_S, one.tries - 1, self._common.rng) if one.tries else 0.0
             one.tries += 1
         else:
             one.tries, one.until = 0, NEVER
+            is_progress = server not in one.servers or len(one.servers) >= 2
+            if is_progress:
+                one.refreshes = 0
             one.servers = tuple({*one.servers, server})
             # A second server may lag behind the first one by the staleness limit.
-            wait = 1.25 * self._settings.staleness_s if len(one.servers) < 2 else NEVER
+            wait = 1.25 * self._settings.staleness_s * 2 ** min(one.refreshes, MAX_DOUBLINGS)
+            wait = wait if len(one.servers) < 2 else NEVER
         at = min(now + max(wait, self._all_s()), mapping.expires, one.until)
-        self._due.set((self._refresh, mapping.key), at)
+        refresh = self._refresh, mapping.key
+        if is_progress or refresh not in self._due:
+            self._due.set(refresh, at)
+        else:  # a peer can cause notifications at will, so they must not put a refresh off
+            self._due.hasten(refresh, at)
 
     def unsubscribe(self, key: PublicKey) -> None:
         """Forget a peer that is no longer in use."""
@@ -295,10 +306,16 @@ class Lookups:
             return
         if one.mapping.expires <= now:
             one.servers = ()
-        others = (other for other in self._servers.responsive(now) if other not in one.servers)
-        if len(one.servers) < 2 and (server := next(others, None)):
+        servers = self._servers.responsive(now)
+        if one.mapping.confirmed is not None:  # otherwise any server may confirm it
+            is_enough = len(one.servers) >= 2
+            servers = [] if is_enough else [other for other in servers if other not in one.servers]
+        if servers:
             if prefix not in self.out and len(self.out) < self._settings.max_lookups:  # else later
                 self._counters["mapping_refreshed"] += 1
+                # Servers take turns, because one may answer without authority for a long time.
+                server = servers[one.refreshes % len(servers)]
+                one.refreshes += 1
                 self._begin(now, prefix, self._common.rng.getrandbits(62), server)
         elif one.mapping.expires > now:
             again = one.mapping.expires

@@ -17,10 +17,12 @@ from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.prefixes import PrefixTable
 from wgmap_agent.core.records import Withdrawal, overlaps
+from wgmap_agent.core.schedule import Recent
 from wgmap_agent.core.tunnel import Event, Phase, Tunnel
 from wgmap_agent.core.types import Common, Entry, Interface, Kind, Mapping, Route, State
 
 VERSIONS = 1 << 12
+MAX_REFUTED = 4096  # the oldest makes room
 MAX_PREFIXES = 256  # of one peer: 128 in a message, and pieces that were looked up one by one
 RELAYED_MTU = 1280  # the least of IPv6: nobody knows the other end's uplink
 LEAVE_S = 1.0  # nothing goes to a relay that was left
@@ -59,6 +61,8 @@ class Tunnels:
         self.of_key = self._keys.get
         self._peers: dict[int, Tunnel] = {}  # by peer ID, where that is known
         self.of_peer = self._peers.get
+        # Peers that a server without authority named, and one with authority did not confirm.
+        self._refuted = Recent[int, None](MAX_REFUTED)
         self._switching: set[Tunnel] = set()  # the device still has the former key of these
         self._owners = PrefixTable[Tunnel]()
         # A peer behind the same NAT as another can register that one's endpoint as well.
@@ -167,6 +171,25 @@ class Tunnels:
         tunnel = self._peers.get(mapping.peer_id) or self._keys.get(mapping.key)
         return tunnel if tunnel and tunnel.mapping.peer_id in (0, mapping.peer_id) else None
 
+    def trusted_part(self, mapping: Mapping) -> Mapping | None:
+        """Return what may be taken from a notification; None if nothing may.
+
+        A peer can choose the server that notifies us, and so one that is cut off from the quorum
+        and has missed a revocation, or the loss of a prefix. Such a notification gives no prefix
+        to a known peer, and a new peer gets a tunnel only until it is refuted.
+        """
+        if mapping.confirmed is not None:
+            return mapping
+        tunnel = self.find(mapping)
+        if tunnel is None:
+            return None if mapping.peer_id in self._refuted else mapping
+        known = tunnel.mapping.prefixes
+        prefixes = {prefix: v for prefix, v in mapping.prefixes.items() if prefix in known}
+        # Either way the mapping is unconfirmed then, and is looked up again.
+        if not prefixes:
+            return replace(tunnel.mapping, confirmed=None)
+        return replace(mapping, prefixes=prefixes)
+
     def take(self, now: float, mapping: Mapping, *, new: bool, wins: bool = False) -> Tunnel | None:
         """Apply a map server's mapping of a peer, and return its tunnel if it has one then.
 
@@ -174,6 +197,8 @@ class Tunnels:
         """
         tunnel = self.find(mapping)
         is_authoritative = mapping.confirmed is not None
+        if is_authoritative:
+            self._refuted.pop(mapping.peer_id, None)
         if tunnel and not wins and self._is_outdated(tunnel, mapping.prefixes):
             if is_authoritative:
                 self._doubt(tunnel)
@@ -210,8 +235,11 @@ class Tunnels:
     def answered(self, now: float, prefix: IPNetwork, mappings: Iterable[Mapping]) -> None:
         """Take a prefix from its tunnel if the authoritative answer for it is of another peer."""
         owner = self._owners.get(prefix)
-        if prefix not in self.conflicting and owner not in map(self.find, mappings):
-            self.unmap(now, prefix)
+        if owner is None or prefix in self.conflicting or owner in map(self.find, mappings):
+            return
+        if owner.mapping.confirmed is None:
+            self._refuted[owner.mapping.peer_id] = None
+        self.unmap(now, prefix)
 
     def unmap(self, now: float, prefix: IPNetwork) -> None:
         """Take a prefix from the tunnel that has it, if any."""

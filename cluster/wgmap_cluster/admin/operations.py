@@ -202,7 +202,7 @@ class Operations:
     ) -> views.RevocationsView:
         """Show what was revoked after a number, oldest first."""
         state = self._machine.state
-        found = state.revoked_since(since, limit)
+        found = list(state.revoked_since(since, limit))
         newest = state.cluster.last_revocation
         last = found[-1].number if found else newest
         return {

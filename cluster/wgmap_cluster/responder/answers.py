@@ -30,13 +30,15 @@ from wgmap.lisp.records import (
     encode_record,
 )
 from wgmap.wg.keys import KEY_BYTES, PublicKey
-from wgmap_cluster.responder.tables import Tables
+from wgmap_cluster.responder.tables import Space, Tables
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.prefixes import covers, host, is_host
 from wgmap_cluster.state.rows import Mapping, Place, Revocation, Server
 
 MAX_RECORDS = 128  # of one peer in one answer
 MAX_PIECES = 64  # of one mapping, without those of other peers inside it
+MAX_STEPS = 384  # prefixes that are examined to find the pieces of all mappings of one peer
+MAX_FENCES = 4  # mappings of an address's owner that are compared to widen a negative answer
 # A peer's further records have only their first locator: agents take its endpoints from the first
 # record. So all records fit into 28 KB, whatever the peer has registered.
 FULL_RECORDS = 4
@@ -92,17 +94,25 @@ class Answers:
 
     def _pieces(self, mappings: Collection[Mapping]) -> tuple[list[Mapping], list[Place]]:
         """Cut other peers' prefixes out of mappings; also return those that did not fit whole."""
-        pieces = [mapping for mapping in mappings if is_host(mapping.prefix)]
-        left_out = []
+        pieces = []
+        with_holes = []
         for mapping in mappings:
-            if is_host(mapping.prefix):
-                continue
-            space = self._tables.space(mapping.instance, len(mapping.prefix) - 1)
-            prefixes, are_all = space.pieces(mapping, min(MAX_PIECES, MAX_RECORDS - len(pieces)))
+            if is_host(mapping.prefix) or self._space(mapping).pieces(mapping, 1, 1)[0]:
+                pieces.append(mapping)
+            else:
+                with_holes.append(mapping)
+        left_out = []
+        for mapping in with_holes:
+            room = min(MAX_PIECES, MAX_RECORDS - len(pieces))
+            steps = MAX_STEPS // len(with_holes)
+            prefixes, are_all = self._space(mapping).pieces(mapping, room, steps)
             pieces += [replace(mapping, prefix=prefix) for prefix in prefixes]
             if not are_all:
                 left_out.append(mapping.key)
         return pieces, left_out
+
+    def _space(self, mapping: Mapping) -> Space:
+        return self._tables.space(mapping.instance, len(mapping.prefix) - 1)
 
     def for_lookup(self, mapping: Mapping, place: Place) -> list[bytes]:
         """Return the records of a mapping's peer, one of which holds the host at ``place``."""
@@ -134,9 +144,8 @@ class Answers:
 
     def part(self, mapping: Mapping, place: Place) -> Mapping:
         """Return the largest part of a mapping around a host that holds no other peer's."""
-        address = place[1][1:]
-        space = self._tables.space(mapping.instance, len(address))
-        return replace(mapping, prefix=space.free(address, mapping.prefix[0], mapping.peer))
+        prefix = self._space(mapping).free(place[1][1:], mapping.prefix[0], mapping.peer)
+        return replace(mapping, prefix=prefix)
 
     def negative(self, place: Place) -> bytes:
         """Return the record of a host without a mapping, as wide as it is true."""
@@ -146,8 +155,11 @@ class Answers:
         inside = [wide[0] for wide in overlay if covers(wide, asked)]
         fences = [] if inside else [*overlay, tables.cluster.control_prefix]
         (_, enrolled), owner = tables.owner(place)
-        if owner:
-            fences += [enrolled, *(mapping.prefix for mapping in tables.mappings_of(owner))]
+        mappings = tables.mappings_of(owner)
+        if len(mappings) > MAX_FENCES:
+            fences.append(asked)
+        elif owner:
+            fences += [enrolled, *(mapping.prefix for mapping in mappings)]
         length = max([*inside, *(_apart(fence, address) for fence in fences)])
         prefix = tables.space(instance, len(address)).free(address, length)
         # Without an overlay nothing is outside.

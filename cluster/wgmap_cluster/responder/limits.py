@@ -14,6 +14,9 @@ from wgmap_cluster.rate_limit import Limit, Unlimited
 
 Rate: TypeAlias = tuple[float, int]  # per second, and burst
 
+# Of a change with a prefix wider than a host, in usual registrations. Other peers' prefixes are cut
+# out of it again, which takes up to 5 ms.
+WIDE_PREFIX_PRICE = 16
 PACKET_BYTES = 1400  # about what one packet of a control tunnel carries
 MAX_REQUEST_BYTES = 1500  # of a Map-Request; 32 IPv6 records in an instance take 1,024
 MAX_JOIN_BYTES = 512  # of a request to join; today's have at most 300
@@ -30,8 +33,8 @@ class Settings:
     fan_out: Rate | None = (400.0, 30_000)  # None: no limit
     joins: Rate = (10.0, 20)  # through each tunnel of an invitation
     # These three protect the agents that are notified, not the responder.
-    from_each: Rate = (200.0, 400)  # notifications for the lookups of one initiator
-    to_each: Rate = (500.0, 1000)  # the same, to one destination
+    per_pair: Rate = (50.0, 400)  # notifications of one initiator to one destination, by their size
+    to_each: Rate = (500.0, 1000)  # notifications of all initiators to one destination
     changes_of_each: Rate = (5.0, 20)  # of one subject; more are coalesced
     notifications_per_turn: int = 4  # changes and repeats; then the socket is read again
     relay: PublicKey | None = None  # this server's control key (``relay_address``); None: no relay
@@ -41,20 +44,22 @@ class Budget:
     """The accounts of all peers, each by peer number.
 
     Attributes:
-        requests: Lookups, DNS queries and anything unknown that the peer sends, and the
-            notifications that its lookups cause, with their repeats. A destination that
-            acknowledges nothing makes a lookup of itself cost eight notifications, and no more.
+        requests: Lookups, DNS queries and anything unknown that the peer sends.
+        notifications: The notifications that its lookups cause, with their repeats. A destination
+            that acknowledges nothing makes a lookup of itself cost eight of them. While this is
+            empty, its lookups are answered, but their destinations are not notified.
         registers: Its Map-Registers, in usual registrations: each may be an entry of the Raft log.
         acks: Its Map-Notify-Acks, and the catch-ups that they end. Other peers decide how many
             there are and how long. While this is empty, notifications are repeated, at their cost.
         large_answers: The packets after the first one of each answer to it. The peer that is
             looked up decides on their number. While this is empty, other answers are still sent.
-        fan_out: Notifications of its changes to its subscribers, with their repeats. While this
-            is empty, its next change waits.
+        fan_out: Notifications of its changes to its subscribers. Repeats are free, because the
+            subscribers cause them. While this is empty, its next change waits.
     """
 
     def __init__(self, settings: Settings) -> None:
         self.requests = _account(settings.requests)
+        self.notifications = _account(settings.requests)
         self.registers = _account(settings.registers)
         self.acks = _account(settings.requests)
         self.large_answers = _account(settings.requests)
@@ -63,6 +68,11 @@ class Budget:
 
 def _account(rate: Rate | None) -> Limit:
     return Unlimited() if rate is None else Limit(*rate)
+
+
+def notification_price(records: int) -> int:
+    """Return an agent's work for a notification with so many records, in usual notifications."""
+    return 1 + records // 4
 
 
 def packets(size: int) -> int:

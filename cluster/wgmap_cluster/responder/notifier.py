@@ -23,7 +23,7 @@ from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
 from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
-from wgmap_cluster.responder.limits import Budget, Settings
+from wgmap_cluster.responder.limits import Budget, Settings, notification_price
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables, address_of
@@ -71,11 +71,11 @@ class Notifier:
         self._address = settings.address
         self._rng = rng
         self._counters = counters
-        self._from_each = Limit(*settings.from_each)
+        self._per_pair = Limit(*settings.per_pair)
         self._to_each = Limit(*settings.to_each)
         self._changes_of_each = Limit(*settings.changes_of_each)
         self._per_turn = settings.notifications_per_turn
-        self._fan_out = budget.fan_out
+        self._budget = budget
         self.outboxes = Outboxes(follower, rng, counters, budget)
         self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20, per_agent=1 << 17)
         self._missed = Subscriptions(most_each=64, most=4096)  # to addresses without a mapping
@@ -110,7 +110,9 @@ class Notifier:
         destination = self._tables.peers.get(owner)
         if destination is None or not self._tables.takes_keys(destination):
             return []
-        if not self._from_each.allows(requester.number, now):
+        price = notification_price(len(self._follower.answers.of_peer(requester.number).records))
+        is_in_debt = self._budget.notifications.debt_s(requester.number, now) > 0
+        if is_in_debt or not self._per_pair.allows((requester.number, owner), now, price):
             self._counters["notification.rate_limited.requester"] += 1
             return []
         if not self._to_each.allows(owner, now):
@@ -225,7 +227,7 @@ class Notifier:
         subscribers = self._subscriptions.of(subject, now)
         if not subscribers:
             return
-        debt_s = self._fan_out.debt_s(subject, now)
+        debt_s = self._budget.fan_out.debt_s(subject, now)
         if not debt_s and self._changes_of_each.allows(subject, now):
             self._current[subject] = change, iter(subscribers)
         else:

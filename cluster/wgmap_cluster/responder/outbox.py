@@ -357,9 +357,11 @@ class Outboxes:
         if message is None:
             self._remove(due)
             return []
-        if due.subject not in (REVOCATIONS, SERVER_SET):  # only operators cause those
-            account = self._budget.fan_out if due.asked is None else self._budget.requests
-            account.charge(due.subject, now, packets(len(message.datagram)))
+        price = packets(len(message.datagram))
+        if due.asked is not None:
+            self._budget.notifications.charge(due.subject, now, price)
+        elif due.left == CHANGE_ATTEMPTS and due.subject not in (REVOCATIONS, SERVER_SET):
+            self._budget.fan_out.charge(due.subject, now, price)
         due.sent = hash(body(message.datagram))
         due.left -= 1
         due.at = now + due.wait

@@ -34,9 +34,10 @@ from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, AwaitDump, RefusedError, Send
 from wgmap_cluster.responder.answers import record_bytes
 from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
 from wgmap_cluster.state import commands, registration
 from wgmap_cluster.state.commands import MAX_BATCH, MAX_PREFIXES, Offer, Reason, Register, Seen
-from wgmap_cluster.state.prefixes import covers, host
+from wgmap_cluster.state.prefixes import covers, host, is_host
 from wgmap_cluster.state.registration import Taken, classify, is_in_force
 from wgmap_cluster.state.rows import MAX_LOCATORS, Peer
 from wgmap_cluster.state.rows import Locator as Row
@@ -216,7 +217,10 @@ def _rows(state: State, peer: Peer) -> object:
 class Registrations:
     """Decides on the registrations of enrolled peers."""
 
-    def __init__(self, follower: Follower, tunnels: ControlTunnels, counters: Counter[str]) -> None:
+    def __init__(
+        self, follower: Follower, tunnels: ControlTunnels, counters: Counter[str], budget: Budget
+    ) -> None:
+        self._budget = budget
         self._follower, self._tunnels, self._counters = follower, tunnels, counters
         self._repetitions = Repetitions()
         self._current: dict[Hashable, Admitted] = {}  # by lane, see _lane: being committed
@@ -259,6 +263,8 @@ class Registrations:
         if taken is Taken.APPLIED or (
             taken is Taken.UNCHANGED and not is_in_force(state, peer, command)
         ):
+            if not all(is_host(offer.prefix) for offer in command.offers):
+                self._budget.registers.charge(peer.number, now, WIDE_PREFIX_PRICE)
             yield from self._change(admitted)
             return
         answered = Answered(self._answer(admitted, taken), outer, dropped)

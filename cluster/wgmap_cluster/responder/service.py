@@ -64,7 +64,7 @@ class Service:
         self._lookups = Lookups(
             self.follower, self._notifier, self._refreshes, self.counters, self.budget
         )
-        self._registrations = Registrations(self.follower, tunnels, self.counters)
+        self._registrations = Registrations(self.follower, tunnels, self.counters, self.budget)
         self._joining = Joining(self.follower, self.counters)
         self._join_limit = Limit(*settings.joins)
         self._note_at = 0.0

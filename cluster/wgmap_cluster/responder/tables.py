@@ -12,7 +12,7 @@ from wgmap_cluster.state.prefixes import around, is_host
 from wgmap_cluster.state.rows import Mapping, Peer, Place, gone
 from wgmap_cluster.state.state import State
 
-MAX_SCAN = 256  # neighbours that are looked at; the next one counts as another peer's. Or parts
+MAX_SCAN = 256  # neighbours that are looked at; the next one counts as another peer's
 _LAST = b"\xff"  # behind an address: after all its lengths
 _FAMILY = {4: AF_INET, 16: AF_INET6}
 
@@ -71,11 +71,14 @@ class Space:
                 length = max(length, self._bits + 1 - differing.bit_length())
         return around(address, length)
 
-    def pieces(self, mapping: Mapping, most: int) -> tuple[list[bytes], bool]:
-        """Return the largest parts of a mapping without any other peer's, and if these are all."""
+    def pieces(self, mapping: Mapping, most: int, steps: int) -> tuple[list[bytes], bool]:
+        """Return the largest parts of a mapping without any other peer's, and if these are all.
+
+        At most ``most`` parts are returned, and at most ``steps`` prefixes examined.
+        """
         found: list[bytes] = []
         parts = deque([mapping.prefix])
-        for _ in range(MAX_SCAN):
+        for _ in range(steps):
             if not parts or len(found) >= most:
                 break
             part = parts.popleft()

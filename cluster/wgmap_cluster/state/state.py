@@ -244,13 +244,13 @@ class State:
         # Never compared with the others: the floor may be half the circle away from them.
         return version or self.cluster.version_floor
 
-    def revoked_since(self, number: int, most: int) -> list[Revocation]:
-        """Return the first ``most`` revocations after a number, the oldest first.
+    def revoked_since(self, number: int, most: int) -> Iterator[Revocation]:
+        """Yield the first ``most`` revocations after a number, the oldest first.
 
         Numbers have gaps: a restore continues far above those of its backup.
         """
         newer = self._revocations.irange(minimum=number, inclusive=(False, True))
-        return [self.revocations[each] for each in islice(newer, most)]
+        return (self.revocations[each] for each in islice(newer, most))
 
     def counts(self) -> Counts:
         """Return sizes."""

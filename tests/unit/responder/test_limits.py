@@ -23,16 +23,19 @@ from support.tables import (
     request,
     revocation,
     sent,
+    unmapped,
 )
 from wgmap.lisp import wire
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, acknowledgement, encode
 from wgmap.lisp.messages import Eid, Encapsulated, MapRequest, RequestRecord
 from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import SyncToken
+from wgmap_cluster.rate_limit import MAX_DEBT_S
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.subscriptions import Subscriptions
+from wgmap_cluster.responder.tables import Space
 from wgmap_cluster.state.rows import Locator, Revocation, Row
 
 MEGABYTE = 1_000_000
@@ -50,7 +53,7 @@ def hosts(*numbers: int, instance: int = 0) -> Iterator[Row]:
 
 
 def router(name: str, endpoints: int = 8, version: int = 1) -> list[Row]:
-    """Return a peer with 64 prefixes; with 8 endpoints each, its records take 44 KB."""
+    """Return a peer with 64 prefixes; with 8 endpoints each, its records take 10 KB."""
     locators = tuple(Locator(packed("192.0.2.1"), 1 + n, 1, 100) for n in range(endpoints))
     mappings = (mapped(name, f"10.66.200.{n}/32", version=version) for n in range(64))
     return [enrolled(name), *(structs.replace(row, locators=locators) for row in mappings)]
@@ -177,7 +180,7 @@ def test_a_peer_pays_for_the_notifications_of_its_lookups_and_for_their_repeats(
 
 
 def test_acknowledgements_of_large_notifications_take_nothing_from_their_sender() -> None:
-    network = Network(*router("a1"), *hosts(2, 3))
+    network = Network(*router("a1"), *hosts(2, 3), settings=replace(SETTINGS, per_pair=(1.0, 9999)))
     for number in range(400):
         acknowledge(network, network.ask("a1", address(2), nonce=NONCE + number))
     assert network.service.counters["notification.acknowledged"] > 100
@@ -206,6 +209,62 @@ def test_the_changes_of_a_peer_are_paced_by_what_its_subscribers_are_sent() -> N
     later = of_type(network.tick(60.0), TYPE_MAP_NOTIFY)
     informed = {send.destination[0] for send in later if send.datagram[16:] == newest.datagram[12:]}
     assert informed >= {control(f"a{number}") for number in subscribers}
+
+
+def test_a_peer_in_debt_delays_an_operators_change_of_it_for_seconds_at_most() -> None:
+    settings = replace(SETTINGS, fan_out=(1.0, 1))
+    subscribers = range(10, 110)
+    network = Network(*router("a1"), *hosts(*subscribers), settings=settings)
+    for number in subscribers:
+        network.ask(f"a{number}", "10.66.200.1/32", nonce=1)
+    acknowledge(network, network.change(*router("a1", version=2)))
+    assert sent(network.change(unmapped("10.66.200.7/32"))) == []
+    informed = {send.destination for send in sent(network.tick(MAX_DEBT_S + 1.0))}
+    assert len(informed) == len(subscribers)
+
+
+def test_subscribers_that_acknowledge_nothing_do_not_delay_the_next_change() -> None:
+    settings = replace(SETTINGS, fan_out=(1.0, 25))
+    subscribers = range(10, 20)
+    network = Network(*hosts(1, *subscribers), settings=settings)
+    for number in subscribers:
+        network.ask(f"a{number}", address(1), nonce=1)
+    network.change(mapped("a1", address(1), version=2))
+    assert len(sent(network.tick(1.0))) > 25
+    assert len(sent(network.change(mapped("a1", address(1), version=3)))) == len(subscribers)
+
+
+def test_one_destination_gets_fewer_notifications_of_a_peer_with_many_records() -> None:
+    network = Network(*router("a1"), *hosts(2, 3, 4))
+
+    def notified(initiator: str, destination: int) -> int:
+        lookups = (network.ask(initiator, address(destination)) for _ in range(300))
+        return sum(len(of_type(actions, TYPE_MAP_NOTIFY)) for actions in lookups)
+
+    assert notified("a3", 2) == 300
+    assert 10 < notified("a1", 2) < 30
+    assert 10 < notified("a1", 4) < 30
+
+
+def test_all_destinations_of_a_burst_of_first_contacts_are_notified() -> None:
+    destinations = range(1000, 2000)
+    network = Network(*hosts(1, *destinations))
+    lookups = (network.ask("a1", address(number)) for number in destinations)
+    assert sum(len(of_type(actions, TYPE_MAP_NOTIFY)) for actions in lookups) == len(destinations)
+
+
+def test_cutting_other_peers_out_of_many_prefixes_takes_a_limited_number_of_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    subnets = [f"10.66.{third}.0/24" for third in range(4, 68)]
+    inside = [enrolled(f"a{number}", address(number)) for number in range(1024, 68 * 256, 8)]
+    network = Network(enrolled("a1", "10.66.0.0/17"), enrolled("a2", "fd66::2/128"), *inside)
+    network.change(*(mapped("a1", subnet) for subnet in subnets))
+    steps = []
+    foreign = Space._foreign
+    monkeypatch.setattr(Space, "_foreign", lambda *given: steps.append(1) or foreign(*given))  # type: ignore[func-returns-value]
+    assert is_answered(network, "a2", request("10.66.4.1/32"))
+    assert len(steps) < 1000
 
 
 def test_changes_and_their_repeats_are_sent_a_few_in_each_turn() -> None:

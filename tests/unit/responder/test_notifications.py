@@ -204,7 +204,7 @@ def test_nobody_is_introduced_who_has_registered_nothing_or_asks_for_itself() ->
 
 
 def test_peer_notifications_are_limited_for_requester_and_destination_and_counted() -> None:
-    settings = replace(SETTINGS, from_each=(1.0, 3), to_each=(1.0, 5))
+    settings = replace(SETTINGS, per_pair=(1.0, 3), to_each=(1.0, 5))
     network = Network(*THREE, settings=settings)
     asked = [network.ask("a1", "10.66.2.1/32") for _ in range(10)]
     assert sum(bool(notifies(actions)) for actions in asked) == 3

@@ -88,7 +88,7 @@ def test_longest_match_pieces_and_room_are_what_a_simple_model_says(
     assert not any(part.overlaps(prefix_from_bytes(p)) for p in inside)
     if part.prefixlen > best[0]:
         assert any(part.supernet().overlaps(prefix_from_bytes(p)) for p in inside)
-    pieces, are_all = space.pieces(found, 64)
+    pieces, are_all = space.pieces(found, 64, 256)
     assert are_all
     left = {a for piece in pieces for a in prefix_from_bytes(piece)}
     taken = {a for p in inside for a in prefix_from_bytes(p)}

@@ -240,7 +240,7 @@ def test_revocations_since_a_number_oldest_first_and_bounded(driver: Driver) -> 
     state = driver.machine.state
     assert [one.number for one in state.revoked_since(0, 10)] == [1, 2, 3, 4]
     assert [(one.number, one.peer) for one in state.revoked_since(1, 2)] == [(2, 3), (3, 4)]
-    assert state.revoked_since(4, 10) == state.revoked_since(99, 10) == []
+    assert [*state.revoked_since(4, 10), *state.revoked_since(99, 10)] == []
 
 
 # Restore.
