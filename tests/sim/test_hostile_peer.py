@@ -324,17 +324,20 @@ def test_a_server_that_is_cut_off_lets_a_revoked_peer_in_only_once() -> None:
 
 
 def test_a_change_that_was_sent_without_a_lease_is_confirmed_later() -> None:
-    fleet = with_two_prefixes()
-    fleet.look_up(1)
-    fleet.wait(10.0)
+    fleet = Fleet(0.002, servers=3)
+    control = fleet.cluster.enrol(4, "10.66.4.1/32", LOST_SUBNET)
+    router = Host(fleet.net, 4, control=control, prefixes=(LOST_SUBNET,))
+    fleet.wait(30.0)
+    assert fleet.is_answered(fleet.hosts[1], router.eid)
+    fleet.wait(30.0)
     for responder in fleet.cluster.responders:
         responder.set_lease(0.0)
-    fleet.set_prefixes([ADDRESS])
+    fleet.cluster.set_prefixes(4, "10.66.4.1/32")
     fleet.wait(0.5)
     for responder in fleet.cluster.responders:
         responder.set_lease(math.inf)
     fleet.wait(30.0)
-    assert fleet.allowed_ips(1) == {key_of(HOSTILE).public: {ipaddress.ip_network(ADDRESS)}}
+    assert fleet.allowed_ips(1) == {router.wg.key: {router.prefixes[0]}}
 
 
 @pytest.mark.parametrize("cut_off", range(3))

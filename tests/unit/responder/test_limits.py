@@ -262,7 +262,12 @@ def test_cutting_other_peers_out_of_many_prefixes_takes_a_limited_number_of_step
     network.change(*(mapped("a1", subnet) for subnet in subnets))
     steps = []
     foreign = Space._foreign
-    monkeypatch.setattr(Space, "_foreign", lambda *given: steps.append(1) or foreign(*given))  # type: ignore[func-returns-value]
+
+    def counted(*arguments: Any) -> Iterator[bytes]:
+        steps.append(arguments)
+        return foreign(*arguments)
+
+    monkeypatch.setattr(Space, "_foreign", counted)
     assert is_answered(network, "a2", request("10.66.4.1/32"))
     assert len(steps) < 1000
 
