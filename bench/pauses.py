@@ -162,6 +162,8 @@ class Bench:
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         try:
+            assert process.stdout is not None
+            process.stdout.readline()  # on a busy machine its start takes longer than a turn
             yield
             out, _ = process.communicate()
             told.update(json.loads(out))

@@ -1,7 +1,7 @@
 """Operators and their programs, all at once, at the admin API of one server, until told to end.
 
-``python -m stream.operators SOCKET NUMBER`` (the number makes names that were not used before). At
-the end of its input it prints how many of each it had answered, as JSON.
+``python -m stream.operators SOCKET NUMBER`` (the number makes names that were not used before). It
+prints a line when it has started, and at the end of its input the counts of answers, as JSON.
 """
 
 import asyncio
@@ -110,6 +110,7 @@ async def _main(socket: str, number: int) -> None:
     async with aiohttp.ClientSession("http://server", connector=connector, timeout=timeout) as one:
         operators = Operators(one, number)
         tasks = [asyncio.ensure_future(part) for part in operators.parts()]
+        print("started", flush=True)
         ended = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read))
         await asyncio.wait([ended, *tasks], return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:

@@ -204,11 +204,10 @@ def test_a_change_is_pushed_at_once_when_the_server_that_was_asked_has_just_died
 
 
 @pytest.mark.slow
-def test_a_more_specific_mapping_moves_its_part_without_a_hole(lab: Lab, base: int) -> None:
+def test_a_prefix_that_is_enrolled_inside_a_mapping_moves_without_a_hole_in_the_rest(lab: Lab, base: int) -> None:
     asker, inner, outer = lab.file.agents[0], lab.file.agent("a3"), lab.file.agent("a4")
     wide, narrow = ipaddress.ip_network("10.66.64.0/18"), ipaddress.ip_network("10.66.70.0/24")
     add_prefix(lab, outer, wide)
-    add_prefix(lab, inner, narrow)
     try:
         with silenced(lab, "a3"), silenced(lab, "a4"), Voice(inner) as a3, Voice(outer) as a4:
             servers = lab.file.servers
@@ -218,14 +217,19 @@ def test_a_more_specific_mapping_moves_its_part_without_a_hole(lab: Lab, base: i
             wait_until(
                 lambda: owner(lab, asker, "10.66.70.9") == str(PublicKey(key(50))), "wide is held"
             )
+            add_prefix(lab, inner, narrow)
+            end = now() + 20
+            while owner(lab, asker, "10.66.70.9") == str(PublicKey(key(50))):
+                assert now() < end, "the wide mapping without that prefix was never pushed"
+                assert owner(lab, asker, "10.66.64.1") == str(PublicKey(key(50)))
             register = a3.register_bytes(base + 51, locator(inner, 51), prefixes=[narrow])
             assert a3.register(servers[1], register)
-            right = {str(PublicKey(key(50))), str(PublicKey(key(51)))}
-            end = now() + 20
-            while owner(lab, asker, "10.66.70.9") != str(PublicKey(key(51))):
-                assert now() < end, "the more specific one was never pushed"
-                assert owner(lab, asker, "10.66.70.9") in right
-                assert owner(lab, asker, "10.66.64.1") == str(PublicKey(key(50)))
+
+            def is_found() -> bool:
+                lab.ping(asker, inner, eid=ipaddress.ip_address("10.66.70.9"), wait_s=1)
+                return owner(lab, asker, "10.66.70.9") == str(PublicKey(key(51)))
+
+            wait_until(is_found, "the narrow mapping is held")
             # An answer for the rest leaves the part of the other out.
             reply = a3.ask(servers[2], ipaddress.ip_address("10.66.71.1"))
             assert reply is not None
