@@ -204,7 +204,7 @@ def test_a_change_is_pushed_at_once_when_the_server_that_was_asked_has_just_died
 
 
 @pytest.mark.slow
-def test_a_prefix_that_is_enrolled_inside_a_mapping_moves_without_a_hole_in_the_rest(lab: Lab, base: int) -> None:
+def test_a_prefix_enrolled_inside_a_mapping_moves_without_a_hole(lab: Lab, base: int) -> None:
     asker, inner, outer = lab.file.agents[0], lab.file.agent("a3"), lab.file.agent("a4")
     wide, narrow = ipaddress.ip_network("10.66.64.0/18"), ipaddress.ip_network("10.66.70.0/24")
     add_prefix(lab, outer, wide)
