@@ -32,7 +32,7 @@ from usage import Groups, Reading, running
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory
 from wgmap_chaos.lab.relay import Quality

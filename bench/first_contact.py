@@ -27,7 +27,7 @@ from contact.report import BY_HAND, KNOWN, NEBULA, OURS, RESTARTED, Row
 
 from wgmap.addresses import IPAddress
 from wgmap.errors import UnavailableError
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.contacts.contact import forget
 from wgmap_chaos.lab import inventory
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory

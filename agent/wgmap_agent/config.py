@@ -30,7 +30,7 @@ from wgmap.config import (
 from wgmap.errors import ConfigError
 from wgmap.net.routes import MAIN_TABLE
 from wgmap_agent.core.records import is_inside
-from wgmap_agent.host.text import SOCKET
+from wgmap_agent.paths import SOCKET
 
 IDENTITY = "identity.toml"  # in the state directory
 # What a map server may have routed into tunnels by itself; of IPv6 RFC 4193.

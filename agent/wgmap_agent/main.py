@@ -10,7 +10,8 @@ from wgmap import __version__, completion, findings, log
 from wgmap.errors import ExitCode
 from wgmap.program import EPILOG, finish
 from wgmap.progress import Progress
-from wgmap_agent.host import text
+from wgmap_agent import paths
+from wgmap_agent.host import control_client, text
 
 CONFIG = "configuration file (%(default)s)"
 MAX_LOG = "if standard error is a file, empty it at this size"
@@ -36,7 +37,7 @@ def parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
     # SUPPRESS: an option given before the subcommand is not reset by the subcommand's default.
     common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
-    common.add_argument("--socket", type=Path, help=f"the agent's socket ({text.SOCKET})")
+    common.add_argument("--socket", type=Path, help=f"the agent's socket ({paths.SOCKET})")
     common.add_argument("--json", action="store_true", help="answer in JSON")
     parser = argparse.ArgumentParser(
         prog="wgmap-agent", description="The agent of wgmap.", epilog=EPILOG, parents=[common]
@@ -54,12 +55,12 @@ def parser() -> argparse.ArgumentParser:
     run = command("run", _run, "Run the agent in the foreground.")
     run.add_argument("--verbose", action="store_true", help="log details")
     run.add_argument("--max-log-bytes", type=int, default=0, metavar="N", help=MAX_LOG)
-    run.add_argument("--config", type=Path, default=text.CONFIG, help=CONFIG)
+    run.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
     join = command("join", _join, "Join a cluster by an invitation, read from standard input.")
     join.add_argument("--new", action="store_true", help="forget who this host was, as on a clone")
     join.add_argument("--control-port", type=int, metavar="PORT", help=CONTROL_PORT)
     where = join.add_mutually_exclusive_group()
-    where.add_argument("--config", type=Path, default=text.CONFIG, help=CONFIG)
+    where.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
     where.add_argument("--state-dir", type=Path, metavar="DIR", help=STATE)
     keygen = command("keygen", _keygen, "Create missing keys and print the public keys.")
     keygen.add_argument("--dir", type=Path, required=True, help="the state directory")
@@ -76,20 +77,20 @@ def parser() -> argparse.ArgumentParser:
         "--all", action="store_const", dest="writer", const=text.full_status, help=everything
     )
     names = command("use-names", _use_names, "Have systemd-resolved find peers by their names.")
-    names.add_argument("--config", type=Path, default=text.CONFIG, help=CONFIG)
+    names.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
     doctor = command("doctor", _doctor, "Check this host and suggest fixes.")
-    doctor.add_argument("--config", type=Path, default=text.CONFIG, help=CONFIG)
+    doctor.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
     down = command("down", _down, "Stop the agent and remove its interfaces, routes and rules.")
-    down.add_argument("--config", type=Path, default=text.CONFIG, help=CONFIG)
+    down.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
     completion.add_commands(commands, parser)
     return parser
 
 
 def _run(options: argparse.Namespace) -> ExitCode:
-    from wgmap_agent.host import service  # noqa: PLC0415  # slow to import: not for `status`
+    from wgmap_agent.host import daemon  # noqa: PLC0415  # slow to import: not for `status`
 
     log.setup("wgmap-agent", verbose=options.verbose, max_bytes=options.max_log_bytes)
-    asyncio.run(service.run(options.config))
+    asyncio.run(daemon.run(options.config))
     return ExitCode.OK
 
 
@@ -112,11 +113,11 @@ def _join(options: argparse.Namespace) -> ExitCode:
 
 
 def _down(options: argparse.Namespace) -> ExitCode:
-    from wgmap_agent.host import service  # noqa: PLC0415  # as above
+    from wgmap_agent.host import daemon  # noqa: PLC0415  # as above
 
     with Progress("wgmap-agent") as progress:
         progress.say("stopping the agent and removing its interfaces")
-        asyncio.run(service.down(options.config))
+        asyncio.run(daemon.down(options.config))
     return ExitCode.OK
 
 
@@ -146,16 +147,16 @@ def _keygen(options: argparse.Namespace) -> ExitCode:
 
 
 def _ask(options: argparse.Namespace) -> ExitCode:
-    path = getattr(options, "socket", text.SOCKET)
+    path = getattr(options, "socket", paths.SOCKET)
     request = {"op": options.op}
     if "eid" in options:
         request["eid"] = options.eid
     with Progress("wgmap-agent") as progress:
         progress.say(f"waiting for the agent at {path}")
-        answer = text.request(path, request)
+        answer = control_client.request(path, request)
     _print(options, answer, options.writer)
     return ExitCode.OK if answer.get("found", True) else ExitCode.FAILED
 
 
-def _print(options: argparse.Namespace, answer: text.Json, writer: text.Writer) -> None:
+def _print(options: argparse.Namespace, answer: control_client.Json, writer: text.Writer) -> None:
     print(json.dumps(answer) if "json" in options else writer(answer))

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from wgmap.addresses import IPAddress
-from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.net.errors import NetworkError
 from wgmap.net.socket_filter import bind_to_interface
 
+MAX_DATAGRAM = 65_535  # bytes
 RECEIVE_BUFFER_BYTES = 4 << 20
 SO_RCVBUFFORCE = 33  # asm-generic/socket.h; not limited by net.core.rmem_max
 MAX_A_TURN = 64  # datagrams that are read before other work of the loop gets its turn

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.lab import Lab, wait_until
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.flow import Flow, socket_in
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import AgentEntry

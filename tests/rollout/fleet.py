@@ -14,7 +14,7 @@ from rollout.plays import Play, Recap
 from rollout.site import Site
 from rollout.watching import Watching, watching
 from wgmap.errors import WgmapError
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 
 SERVERS = ("ms1", "ms2", "ms3")
 SPARE = "ms4"

@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from rollout.fleet import Fleet, eid
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.demo.ping import first_reply_ms
 
 LOG = logging.getLogger(__name__)

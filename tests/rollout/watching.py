@@ -19,7 +19,7 @@ from typing import TypeAlias
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError, WgmapError
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.flow import Flow
 from wgmap_chaos.priority import favour
 

@@ -24,7 +24,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Common, Device, Interface, Kind, Mapping, Peer, Saved, State
-from wgmap_agent.host import store, text
+from wgmap_agent.host import control_client, store
 
 SECRETS = tuple(PrivateKey(bytes([number]) * 32) for number in range(1, 8))
 KEYS = (*(one.public for one in SECRETS), *(one.control_key for one in SERVERS))
@@ -129,7 +129,7 @@ class Life:
         """Anything at all, on every way in."""
         data = self.choices.some(self.choices.number(80))
         with suppress(ConfigError):
-            text.parse(data)  # an operator's request
+            control_client.parse(data)  # an operator's request
         self.agent.packet(self.now, data)
         self.agent.datagram(self.now, self.choices.one(SERVERS).control_address, data)
         self.agent.early(self.now, Endpoint(self.choices.one(HOSTS), 51820), data)

@@ -26,8 +26,8 @@ from support.netns import Namespace, Netbed, alive, netbed, wait_until
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import make_keys
-from wgmap_agent.host.text import request
 from wgmap_chaos.lab import toml
 from wgmap_chaos.lab.relay import RelayControl
 

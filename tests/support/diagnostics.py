@@ -20,7 +20,7 @@ from typing import Protocol
 
 import pytest
 
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 
 ANSWER_S = 3.0  # a host may be what hangs
 MOST_LINES = 40

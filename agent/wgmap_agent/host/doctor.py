@@ -32,7 +32,7 @@ from wgmap.reflection import Reflection
 from wgmap_agent.config import AgentConfig, ServerEntry, load
 from wgmap_agent.core.records import is_inside, overlaps
 from wgmap_agent.core.servers import BLOCKED
-from wgmap_agent.host import desired, text
+from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.kernel import FAMILIES, Kernel
 from wgmap_agent.host.names import LISTEN
 from wgmap_agent.host.store import learnt_servers, wall_time
@@ -58,7 +58,7 @@ def check(path: Path) -> list[Finding]:
     found = [*_ipv6(config), *_agent(config)]
     own = {"op": "resolve", "eid": str(config.agent.prefixes[0].network_address)}
     try:
-        text.request(config.agent.socket, own, TUNNEL_S)
+        control_client.request(config.agent.socket, own, TUNNEL_S)
         is_connected = True
     except WgmapError:
         is_connected = False
@@ -89,7 +89,7 @@ def _ipv6(config: AgentConfig) -> Iterator[Finding]:
 def _agent(config: AgentConfig) -> Iterator[Finding]:
     """Ask the agent, which says what is not as it should be."""
     try:
-        status = text.request(config.agent.socket, {"op": "status"})
+        status = control_client.request(config.agent.socket, {"op": "status"})
     except WgmapError as error:
         advice = "as root: systemctl start wgmap-agent; journalctl -u wgmap-agent says why it ended"
         yield failed("agent", str(error), advice)

@@ -23,7 +23,7 @@ from wgmap.progress import Progress
 from wgmap.wg import keyfile
 from wgmap_agent import config
 from wgmap_agent.config import IDENTITY, Identity, Place
-from wgmap_agent.host import invited, service, store, text
+from wgmap_agent.host import control_client, daemon, invited, store
 
 UNIT = "wgmap-agent.service"
 LOG = "agent.log"  # in the state directory; of an agent that no service manager has
@@ -128,7 +128,7 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     yield f"It reaches every member in {_and(reached)}."
 
 
-def identity(path: Path) -> text.Json:
+def identity(path: Path) -> control_client.Json:
     """Return who a host is that has joined; raises ConfigError."""
     agent = config.load(path).agent
     prefixes = {name: [*map(str, getattr(agent, name))] for name in ("prefixes", "overlay")}
@@ -137,7 +137,7 @@ def identity(path: Path) -> text.Json:
 
 def _is_registered(place: Place) -> bool:
     with suppress(WgmapError):
-        return bool(text.request(place.socket, {"op": "status"})["registered"])
+        return bool(control_client.request(place.socket, {"op": "status"})["registered"])
     return False
 
 
@@ -146,7 +146,7 @@ def _forget(path: Path, place: Place) -> None:
     if _has_service(path):
         _systemctl("stop")
     with suppress(ConfigError):  # it never joined
-        asyncio.run(service.down(path))
+        asyncio.run(daemon.down(path))
     for name in OWN:
         with suppress(FileNotFoundError):
             (place.state_dir / name).replace(place.state_dir / f"{name}.before")
@@ -184,7 +184,7 @@ def _start(path: Path, place: Place) -> str:
         done = "The agent runs, also after a reboot, and is registered."
     else:
         with suppress(UnavailableError):  # it did not run, or it ended
-            text.request(place.socket, {"op": "stop"})
+            control_client.request(place.socket, {"op": "stop"})
         with _create(place.state_dir / LOG) as log:
             subprocess.Popen(  # noqa: S603  # ourselves
                 [*command, *LOG_LIMIT],

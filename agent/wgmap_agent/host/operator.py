@@ -9,7 +9,7 @@ import ipaddress
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from wgmap import __version__, unixsocket
 from wgmap.addresses import IPAddress
@@ -20,11 +20,9 @@ from wgmap.streams import StreamServer
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.lookups import CONTACT, REFRESH, Trace
 from wgmap_agent.core.types import PeerStatus
-from wgmap_agent.host import text
-from wgmap_agent.host.text import Json
-
-if TYPE_CHECKING:
-    from wgmap_agent.host.service import Service
+from wgmap_agent.host import control_client, text
+from wgmap_agent.host.control_client import Json
+from wgmap_agent.host.service import Service
 
 MAX_REQUEST = 4096  # bytes
 MAX_CLIENTS = 16  # more are closed at once
@@ -47,7 +45,7 @@ log = Log("agent.operator")
 class Operator:
     """Answers requests, also while the agent waits for something that it needs."""
 
-    def __init__(self, service: "Service") -> None:
+    def __init__(self, service: Service) -> None:
         self._service = service
         self._path = service.config.agent.socket
         self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_REQUEST, log)
@@ -65,7 +63,7 @@ class Operator:
         async with asyncio.timeout(REQUEST_S):
             line = await reader.readline()
         try:
-            answer: Json = {"ok": await self._answer(text.parse(line))}
+            answer: Json = {"ok": await self._answer(control_client.parse(line))}
         except WgmapError as error:
             answer = {"error": str(error), "code": int(error.exit_code)}
         writer.write(json.dumps(answer, default=str).encode() + b"\n")

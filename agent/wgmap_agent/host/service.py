@@ -5,34 +5,26 @@ WireGuard, the right time) may come: it is waited for, and ``wgmap-agent status`
 """
 
 import asyncio
-import signal
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
 from operator import attrgetter
 from pathlib import Path
 
-from wgmap import garbage
 from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.log import Log
-from wgmap.signals import ending
 from wgmap.systemd import notify, watchdog_interval_s
-from wgmap.wg import probe
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.types import Change, Interface, Kind, Status
-from wgmap_agent.host import desired, text
-from wgmap_agent.host.kernel import Kernel
+from wgmap_agent.core.types import Interface, Status
 from wgmap_agent.host.loop import End, Loop
-from wgmap_agent.host.operator import Operator
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
 
 AGAIN_S = 1.0  # after a start that failed, and at least between two that lose an interface
 CLOCK_S = 30.0  # the longest wait for a clock that is behind the previous run
 NOTE_S = 60.0  # between two notes of the time
-WHOLE_EVERY = 360  # collections of garbage, an hour: what became garbage late is rare
 START_US = 30_000_000  # a start that waits for a map server asks for so much more time, each time
 FIXED = (  # what only a restart changes
     *("agent.state_dir", "agent.socket", "agent.instance", "metrics.listen"),
@@ -160,50 +152,3 @@ class Service:
         loop = self._newest = Loop(self.config, self.store, self._tun)
         await loop.open(stack)
         return loop
-
-
-async def run(path: Path) -> None:
-    """Run until SIGTERM, SIGINT or ``down``; ConfigError, ConflictError: another agent runs."""
-    service = Service(path)
-    async with AsyncExitStack() as stack:
-        operator = Operator(service)
-        await operator.start()
-        stack.push_async_callback(operator.close)
-        stack.callback(service.store.close)
-        listen = service.config.metrics.listen
-        if listen is not None:  # Prometheus' library takes 4 MB
-            from wgmap.metrics.listener import MetricsServer  # noqa: PLC0415
-            from wgmap_agent.host import metrics  # noqa: PLC0415
-
-            page, ready, status = metrics.page, metrics.ready, service.status
-            server = MetricsServer(listen, lambda: page(status()), lambda: ready(status()))
-            await server.start()
-            stack.push_async_callback(server.stop)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
-        with ending(service.stop):
-            async with asyncio.TaskGroup() as tasks:
-                parts = service.keep(), garbage.collect(whole_every=WHOLE_EVERY), garbage.trim()
-                background = [tasks.create_task(part) for part in parts]
-                await service.run()
-                for one in background:
-                    one.cancel()
-        notify("STOPPING=1")
-
-
-async def down(path: Path) -> None:
-    """Stop a running agent, then remove its interfaces and rules, but no keys; WgmapError."""
-    config = load(path)
-    with suppress(UnavailableError):  # it does not run, or it ended
-        await asyncio.to_thread(text.request, config.agent.socket, {"op": "stop"})
-    with (
-        closing(Store(config.agent.state_dir, Problems())),
-        closing(Kernel(desired.names(config), config.table)) as kernel,
-    ):
-        backend = await probe.choose()
-        await backend.remove(config.data.interface)
-        await backend.remove(config.control.interface)
-        Tun(config.tun.interface, persistent=False).close()  # it goes with that
-        for (kind, name), value in kernel.read().items():
-            if kind in {Kind.RULE, Kind.FIREWALL}:  # all else went with the interfaces
-                kernel.apply(Change(kind, name, value, None))
-        config.agent.socket.unlink(missing_ok=True)

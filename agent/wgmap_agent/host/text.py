@@ -1,59 +1,19 @@
-"""Asks a running agent, and writes its answers for people."""
+"""Formats the answers of a running agent for people."""
 
 import ipaddress
-import json
 from collections import Counter
 from collections.abc import Callable
-from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
-from wgmap import unixsocket
 from wgmap.addresses import Endpoint
-from wgmap.errors import ConfigError, ExitCode, UnavailableError, WgmapError
 from wgmap.status import head
 from wgmap.terminal import aligned, bold
+from wgmap_agent.host.control_client import Json
 
-Json: TypeAlias = dict[str, Any]
 Writer: TypeAlias = Callable[[Json], str]
-CONFIG = Path("/etc/wgmap/agent.toml")
-SOCKET = Path("/run/wgmap-agent/agent.sock")  # unless another one is configured
-MAX_ANSWER = 64 << 20  # bytes
-ANSWER_S = 30.0
 PEERS = 6  # rows of `status`
 ORDER = "silent", "pending", "up", "idle"  # of those rows, by state
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
-
-
-def request(path: Path, query: Json, timeout_s: float = ANSWER_S) -> Json:
-    """Ask a running agent; raises UnavailableError, or a WgmapError with the agent's message."""
-    try:
-        with unixsocket.connect(path, timeout_s) as client, client.makefile("rb") as file:
-            client.sendall(json.dumps(query).encode() + b"\n")
-            line = file.readline(MAX_ANSWER)
-    except OSError as error:
-        reason = error.strerror or error
-        fix = "as root" if isinstance(error, PermissionError) else "systemctl status wgmap-agent"
-        raise UnavailableError(f"no agent answers at {path}: {reason}; run {fix}") from error
-    if not line:
-        raise UnavailableError(f"the agent at {path} closed the connection without an answer")
-    answer = parse(line)
-    if "error" in answer:
-        failure = WgmapError(str(answer["error"]))
-        failure.exit_code = ExitCode(int(answer.get("code", ExitCode.FAILED)))
-        raise failure
-    result: Json = answer["ok"]
-    return result
-
-
-def parse(line: bytes) -> Json:
-    """Read one line; raises ConfigError where it is no JSON object."""
-    try:
-        value = json.loads(line)
-    except (ValueError, RecursionError):
-        value = None
-    if not isinstance(value, dict):
-        raise ConfigError("a request is one line with a JSON object")
-    return value
 
 
 def keys(answer: Json) -> str:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.contacts.faults import Fault, Pair
 from wgmap_chaos.lab import commands, inventory, removal, topology
 from wgmap_chaos.lab.errors import LabError

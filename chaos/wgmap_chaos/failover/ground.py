@@ -14,7 +14,7 @@ from typing import Any
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.contacts.contact import forget
 from wgmap_chaos.demo.ping import first_reply_ms
 from wgmap_chaos.failover.faults import FAULTS, all_killed

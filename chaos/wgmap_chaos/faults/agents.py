@@ -18,9 +18,9 @@ from random import Random
 from wgmap.errors import WgmapError
 from wgmap.lisp.records import DEFAULT_PORT
 from wgmap_agent.core.settings import Settings
+from wgmap_agent.host.control_client import request
 from wgmap_agent.host.service import CLOCK_S
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
-from wgmap_agent.host.text import request
 from wgmap_chaos.faults import processes, wallclock
 from wgmap_chaos.faults.effect import until
 from wgmap_chaos.faults.kind import Effect, Kind

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from wgmap.errors import UnavailableError, WgmapError
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab.removal import (
     UAPI_ROOT,
     alive,

@@ -9,8 +9,8 @@ from random import Random
 
 from wgmap.clock import now
 from wgmap.errors import ConflictError, WgmapError
+from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import NEXT_KEY
-from wgmap_agent.host.text import request
 from wgmap_chaos.contacts.contact import first_answer_ms, forget
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history import records

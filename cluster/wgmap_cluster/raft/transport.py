@@ -22,7 +22,7 @@ import ipaddress
 import logging
 import socket
 import struct
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgpack
 
@@ -34,9 +34,6 @@ from wgmap_cluster.raft.library import now
 from wgmap_cluster.raft.messages import MAX_FRAME_BYTES
 from wgmap_cluster.raft.settings import Settings
 
-if TYPE_CHECKING:
-    from wgmap_cluster.raft.log import RaftLog
-
 log = logging.getLogger(__name__)
 
 _LENGTH = struct.Struct("<I")
@@ -45,6 +42,22 @@ OLDEST, NEWEST = 1, 1
 _MAX_UNKNOWN = 16
 _HELLO_BYTES = 1024
 _ADDRESS_WAIT_S, _ADDRESS_RETRY_S = 5.0, 0.1
+
+
+class TransportUser(Protocol):
+    """The log on top of a transport."""
+
+    def store(self) -> bytes:
+        """Return the identity of this server's disk and cluster."""
+
+    def admit(self, name: str, store: bytes) -> bool:
+        """Say whether a server with that identity may connect."""
+
+    def on_frame(self, name: str, frame: bytes) -> None:
+        """Handle a frame from a server."""
+
+    def on_change(self, name: str) -> None:
+        """Handle the opening or closing of the connection to a server."""
 
 
 class Wire:
@@ -157,7 +170,7 @@ class MeshTransport(Wire):
     """The connections of one server; all methods belong to its loop."""
 
     def __init__(
-        self, own: Member, settings: Settings, bind_device: str | None, log: "RaftLog"
+        self, own: Member, settings: Settings, bind_device: str | None, log: TransportUser
     ) -> None:
         self._own, self._settings, self._device = own, settings, bind_device
         self._log = log

@@ -17,8 +17,8 @@ from wgmap.errors import WgmapError
 from wgmap.findings import Finding
 from wgmap_agent.core.registration import CLONE
 from wgmap_agent.host import doctor
+from wgmap_agent.host.control_client import request
 from wgmap_agent.host.names import LISTEN
-from wgmap_agent.host.text import request
 from wgmap_chaos.faults import wallclock
 from wgmap_chaos.lab import toml
 from wgmap_chaos.lab.inventory import AgentEntry

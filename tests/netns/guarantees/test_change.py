@@ -15,7 +15,7 @@ from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.clock import now
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.host.text import request
+from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import observation, removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 

@@ -37,12 +37,12 @@ from wgmap_agent.core.types import (
     State,
 )
 from wgmap_agent.host import desired, operator, service, store
+from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.kernel import UP, Changed, Kernel, Link
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.operator import Operator
 from wgmap_agent.host.service import Service
 from wgmap_agent.host.store import make_keys
-from wgmap_agent.host.text import Json, request
 
 CONFIG = """
 [agent]

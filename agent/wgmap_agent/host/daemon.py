@@ -1,0 +1,70 @@
+"""The agent's process: the service with its control socket, metrics and signal handlers."""
+
+import asyncio
+import signal
+from contextlib import AsyncExitStack, closing, suppress
+from pathlib import Path
+
+from wgmap import garbage
+from wgmap.errors import UnavailableError
+from wgmap.signals import ending
+from wgmap.systemd import notify
+from wgmap.wg import probe
+from wgmap_agent.config import load
+from wgmap_agent.core.problems import Problems
+from wgmap_agent.core.types import Change, Kind
+from wgmap_agent.host import control_client, desired
+from wgmap_agent.host.kernel import Kernel
+from wgmap_agent.host.operator import Operator
+from wgmap_agent.host.packets import Tun
+from wgmap_agent.host.service import Service
+from wgmap_agent.host.store import Store
+
+WHOLE_EVERY = 360  # collections of garbage, an hour: what became garbage late is rare
+
+
+async def run(path: Path) -> None:
+    """Run until SIGTERM, SIGINT or ``down``; ConfigError, ConflictError: another agent runs."""
+    service = Service(path)
+    async with AsyncExitStack() as stack:
+        operator = Operator(service)
+        await operator.start()
+        stack.push_async_callback(operator.close)
+        stack.callback(service.store.close)
+        listen = service.config.metrics.listen
+        if listen is not None:  # Prometheus' library takes 4 MB
+            from wgmap.metrics.listener import MetricsServer  # noqa: PLC0415
+            from wgmap_agent.host import metrics  # noqa: PLC0415
+
+            page, ready, status = metrics.page, metrics.ready, service.status
+            server = MetricsServer(listen, lambda: page(status()), lambda: ready(status()))
+            await server.start()
+            stack.push_async_callback(server.stop)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
+        with ending(service.stop):
+            async with asyncio.TaskGroup() as tasks:
+                parts = service.keep(), garbage.collect(whole_every=WHOLE_EVERY), garbage.trim()
+                background = [tasks.create_task(part) for part in parts]
+                await service.run()
+                for one in background:
+                    one.cancel()
+        notify("STOPPING=1")
+
+
+async def down(path: Path) -> None:
+    """Stop a running agent, then remove its interfaces and rules, but no keys; WgmapError."""
+    config = load(path)
+    with suppress(UnavailableError):  # it does not run, or it ended
+        await asyncio.to_thread(control_client.request, config.agent.socket, {"op": "stop"})
+    with (
+        closing(Store(config.agent.state_dir, Problems())),
+        closing(Kernel(desired.names(config), config.table)) as kernel,
+    ):
+        backend = await probe.choose()
+        await backend.remove(config.data.interface)
+        await backend.remove(config.control.interface)
+        Tun(config.tun.interface, persistent=False).close()  # it goes with that
+        for (kind, name), value in kernel.read().items():
+            if kind in {Kind.RULE, Kind.FIREWALL}:  # all else went with the interfaces
+                kernel.apply(Change(kind, name, value, None))
+        config.agent.socket.unlink(missing_ok=True)
