@@ -35,7 +35,7 @@ from wgmap.errors import UnavailableError
 from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory
-from wgmap_chaos.lab.relay import Quality
+from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.waiting import Deadline
 from wgmap_chaos.priority import favour, of_lab
 

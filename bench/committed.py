@@ -27,8 +27,8 @@ from usage import Groups, Reading, running
 
 from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.inventory import Inventory, ServerEntry
+from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.observation import admin_get
-from wgmap_chaos.lab.relay import Quality
 from wgmap_chaos.priority import favour, of_lab
 
 KINDS = (Kind.COMMITTED, Kind.NEW_PORT, Kind.REPEATED)

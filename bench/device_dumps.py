@@ -34,7 +34,7 @@ from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.userspace import UserspaceBackend, UserspaceDevice
 from wgmap_cluster.interfaces.control import BATCH
-from wgmap_cluster.interfaces.outer import ControlTunnels
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.state.rows import Peer
 
 CONTROL = IPv6Network("fd77:676d:6170::/64")

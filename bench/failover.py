@@ -20,7 +20,7 @@ from wgmap.errors import ExitCode, WgmapError
 from wgmap_chaos.failover.faults import FAULTS
 from wgmap_chaos.failover.ground import Alone, Ground, Measured
 from wgmap_chaos.lab import commands
-from wgmap_chaos.lab.relay import Quality
+from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.priority import favour, of_lab
 
 # A detour needs the relay: without one at 0 ms, the way itself would be another one afterwards.

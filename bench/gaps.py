@@ -30,7 +30,7 @@ from wgmap_chaos.failover.faults import all_killed
 from wgmap_chaos.failover.ground import Ground
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.inventory import ServerEntry
-from wgmap_chaos.lab.relay import Quality
+from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.priority import favour, of_lab
 
 CASES = ("nobody", "the preferred one", "the leader", "a majority")

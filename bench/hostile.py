@@ -32,16 +32,16 @@ from lookups import attacks
 from lookups.attacks import ATTACKS, HONEST, HOSTILE, OFFLINE, ONLINE, Attack, address, lookup
 from lookups.replica import fill, listening
 
-from wgmap import reflection
 from wgmap.lisp.codec import MAX_DATAGRAM, TYPE_MAP_NOTIFY, acknowledgement
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.names import DNS_PORT
 from wgmap.net import rawport
-from wgmap.udp import RECEIVE_BUFFER_BYTES, open_socket
-from wgmap_cluster.interfaces.outer import ControlTunnels
+from wgmap.net.udp import RECEIVE_BUFFER_BYTES, open_socket
+from wgmap.protocol import nat_probe
+from wgmap.protocol.dns import DNS_PORT
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.responder.__main__ import NICE
+from wgmap_cluster.responder.dns import Names
 from wgmap_cluster.responder.limits import Settings
-from wgmap_cluster.responder.names import Names
 from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
 from wgmap_cluster.responder.service import Service
@@ -109,7 +109,7 @@ def responder(at: str, folder: Path) -> None:
         Names(dns, service.follower, service.counters, service.budget).start()
         if at == ATTACKED:  # a raw socket would get the probes for the other one, too
             port = PORTS["probe"]
-            raw = rawport.open_raw(socket.AF_INET, port, (reflection.PROBE,), RECEIVE_BUFFER_BYTES)
+            raw = rawport.open_raw(socket.AF_INET, port, (nat_probe.PROBE,), RECEIVE_BUFFER_BYTES)
             Reflector([raw], port, attacks.SERVER_KEY, service.counters)
         await Responder(service, open_socket(own, PORTS["lisp"]), folder).run()
 

@@ -26,27 +26,27 @@ import results
 from pyroute2 import netns
 from usage import Usage, running
 
-from wgmap import joining
 from wgmap.addresses import control_address
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
-from wgmap.joining import Invitation, Request, Status
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, Locator, MapRegister, Record
+from wgmap.protocol import joining
+from wgmap.protocol.joining import Invitation, Request, Status
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config
-from wgmap_agent.host import invited
+from wgmap_agent.cli import join_client
 from wgmap_chaos.demo.ping import first_reply_ms
 from wgmap_chaos.flow import socket_in
 from wgmap_chaos.lab import inventory, shell
 from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY
 from wgmap_chaos.lab.waiting import Deadline
-from wgmap_chaos.load import place
-from wgmap_chaos.load.client import Identity
-from wgmap_chaos.load.tunnel import ServerEndpoint, Tunnel
 from wgmap_chaos.priority import favour, of_lab
 from wgmap_chaos.programs import BIN, run
+from wgmap_chaos.workloads import place
+from wgmap_chaos.workloads.client import Identity
+from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 from wgmap_cluster.cli.client import Client
 
 FLOOD_PER_S, FLOOD_S = 2000, 3
@@ -65,7 +65,7 @@ def exchange(host: BareHost, invitation: Invitation) -> bool:
     netns.setns(host.netns, flags=0)
     interface = config.place(host.state_dir / "agent.toml").control_interface
     try:
-        answer = asyncio.run(invited.ask(invitation, interface, PrivateKey.generate().public))
+        answer = asyncio.run(join_client.ask(invitation, interface, PrivateKey.generate().public))
     except UnavailableError:
         return False
     return answer.status is Status.JOINED

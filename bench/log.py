@@ -72,8 +72,8 @@ class Hardened:
 
     def __init__(self, number: int, addresses: list[str], directory: Path) -> None:
         from support.raftlog import ListMachine  # noqa: PLC0415  # it replaces parts of stock
-        from wgmap_cluster.raft.interface import Member, Outcome  # noqa: PLC0415
-        from wgmap_cluster.raft.log import RaftLog  # noqa: PLC0415
+        from wgmap_cluster.log.interface import Member, Outcome  # noqa: PLC0415
+        from wgmap_cluster.log.raft.log import RaftLog  # noqa: PLC0415
 
         self._applied = Outcome.APPLIED
         members = [Member(f"ms{i}", address) for i, address in enumerate(addresses)]

@@ -42,8 +42,8 @@ class Lag:
 async def serve(name: str, members: list[list[str]], directory: Path) -> None:
     """Answer one JSON line with another until killed."""
     from support.raftlog import ListMachine  # noqa: PLC0415
-    from wgmap_cluster.raft.interface import Member, Outcome  # noqa: PLC0415
-    from wgmap_cluster.raft.log import RaftLog  # noqa: PLC0415
+    from wgmap_cluster.log.interface import Member, Outcome  # noqa: PLC0415
+    from wgmap_cluster.log.raft.log import RaftLog  # noqa: PLC0415
 
     machine = ListMachine()
     log = RaftLog(name, [Member(each, at) for each, at in members], directory, machine)
@@ -124,11 +124,11 @@ def failover(processes: list[Process], runs: int) -> list[float]:
 def fill(directories: list[Path], members: list[list[str]], entries: int) -> None:
     """Write a state of so many entries, as a snapshot with an empty log behind it."""
     from support.raftlog import ListMachine  # noqa: PLC0415
-    from wgmap_cluster.raft.directory import SNAPSHOT_NAME, WAL_NAME  # noqa: PLC0415
-    from wgmap_cluster.raft.disk import Disk  # noqa: PLC0415
-    from wgmap_cluster.raft.interface import Member  # noqa: PLC0415
-    from wgmap_cluster.raft.snapshot import SnapshotMeta, SnapshotStore  # noqa: PLC0415
-    from wgmap_cluster.raft.wal import WriteAheadLog  # noqa: PLC0415
+    from wgmap_cluster.log.interface import Member  # noqa: PLC0415
+    from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME  # noqa: PLC0415
+    from wgmap_cluster.log.raft.disk import Disk  # noqa: PLC0415
+    from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore  # noqa: PLC0415
+    from wgmap_cluster.log.raft.wal import WriteAheadLog  # noqa: PLC0415
 
     machine = ListMachine()
     machine.commands = [COMMAND] * entries

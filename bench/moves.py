@@ -20,7 +20,7 @@ from matplotlib.figure import Figure
 
 from wgmap.errors import ExitCode
 from wgmap_chaos.lab import commands
-from wgmap_chaos.lab.relay import Quality
+from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.moves.plain import PlainTunnel
 from wgmap_chaos.moves.scenarios import SCENARIOS, Ground, Measured, Scenario
 

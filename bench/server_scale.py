@@ -34,7 +34,7 @@ from usage import Groups, Reading, Usage, running
 from wgmap.clock import now
 from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory, ServerEntry
-from wgmap_chaos.lab.relay import Quality
+from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.removal import UAPI_ROOT, alive
 from wgmap_chaos.lab.waiting import Deadline
 from wgmap_chaos.priority import favour, of_lab

@@ -19,12 +19,12 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from sections import ROOT, filled, table
 
-from wgmap import manual
 from wgmap.addresses import Endpoint
-from wgmap.metrics.families import Catalogue
-from wgmap.program import EPILOG
+from wgmap.cli import manual
+from wgmap.cli.exit import EPILOG
+from wgmap.daemon.metrics.families import Catalogue
 from wgmap.wg.keys import PublicKey
-from wgmap_agent import main as agent_main
+from wgmap_agent.cli import main as agent_main
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import Status
 from wgmap_agent.host import metrics as agent_metrics

@@ -14,7 +14,7 @@ import lookup_pb2
 import lookup_pb2_grpc
 from aiohttp import web
 
-from wgmap.signals import ending
+from wgmap.daemon.signals import ending
 from wgmap.wg.keys import PublicKey
 
 GRPC_PORT = 14342

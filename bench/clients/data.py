@@ -13,7 +13,7 @@ from wgmap.clock import now
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.sealing import Head, Seal, Secrets, Type, read_head
-from wgmap_chaos.load.noise import (
+from wgmap_chaos.workloads.noise import (
     INITIATION,
     RESPONSE,
     TRANSPORT,

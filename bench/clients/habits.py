@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from clients.host import Host
 from wgmap_agent.core.settings import Settings
-from wgmap_chaos.load.tunnel import Tunnel
+from wgmap_chaos.workloads.tunnel import Tunnel
 
 SETTINGS = Settings()  # an agent's own
 

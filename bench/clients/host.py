@@ -27,7 +27,7 @@ from wgmap.lisp.sync_token import (
     marked,
 )
 from wgmap_agent.core.lookups import CONTACT
-from wgmap_chaos.load.tunnel import ServerEndpoint, Tunnel
+from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 
 NONCE = 1  # of the first registration; one that is repeated is repeated to the byte
 TTL_MINUTES = 60

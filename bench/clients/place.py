@@ -13,7 +13,7 @@ from clients.members import PLACES, Member, enrolments
 from clients.registrations import Kind
 from wgmap_chaos.lab import shell, topology
 from wgmap_chaos.lab.inventory import Inventory
-from wgmap_chaos.load import place
+from wgmap_chaos.workloads import place
 from wgmap_cluster.cli.client import Client
 
 BENCH = Path(__file__).resolve().parent.parent

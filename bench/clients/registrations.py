@@ -11,7 +11,7 @@ from results import quantile
 from clients.host import Host
 from wgmap.clock import now
 from wgmap.lisp.messages import MapNotify, MapReply
-from wgmap_chaos.load.tunnel import Tunnel
+from wgmap_chaos.workloads.tunnel import Tunnel
 
 AGAIN_S = 1.0  # without an answer: it was shed or lost, and an agent repeats it, too
 GIVE_UP_S = 30.0

@@ -35,8 +35,8 @@ from clients.watch import Watch
 from wgmap.clock import now
 from wgmap_chaos.flow import socket_in
 from wgmap_chaos.lab.inventory import Inventory
-from wgmap_chaos.load import place
-from wgmap_chaos.load.tunnel import ServerEndpoint
+from wgmap_chaos.workloads import place
+from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 IP_PKTINFO = 8  # linux/in.h
 SO_RCVBUFFORCE = 33  # asm-generic/socket.h

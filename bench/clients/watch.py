@@ -8,7 +8,7 @@ from typing import Any
 from clients.host import Host
 from wgmap.clock import now
 from wgmap.lisp.messages import MapNotify, MapReply
-from wgmap_chaos.load.tunnel import Tunnel
+from wgmap_chaos.workloads.tunnel import Tunnel
 
 AGAIN_S = 0.1  # a registration without an answer is sent again
 

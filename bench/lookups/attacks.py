@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from functools import cache
 from ipaddress import IPv4Address, IPv4Network
 
-from wgmap import joining, reflection
 from wgmap.addresses import prefix_to_bytes
 from wgmap.lisp import messages
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import NOTIFIES, Eid, MapRegister, MapRequest, Record, RequestRecord
 from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import NOTHING_HELD, TRACED, SyncToken
+from wgmap.protocol import joining, nat_probe
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.commands import MAX_PREFIXES
 from wgmap_cluster.state.rows import (
@@ -157,7 +157,7 @@ class Attack:
 
 _REQUEST = b"\x10\0\0\1" + bytes(8)  # each up to its first address
 _RECORD = bytes(22)
-_PROBE = reflection.probe(reflection.mac_key(SERVER_KEY), bytes(reflection.NONCE_BYTES))
+_PROBE = nat_probe.probe(nat_probe.mac_key(SERVER_KEY), bytes(nat_probe.NONCE_BYTES))
 ATTACKS = (
     Attack("nothing", _repeat(), 1),
     Attack("lookups", _repeat(*map(lookup, ONLINE)), 4000),

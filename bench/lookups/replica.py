@@ -7,8 +7,8 @@ from itertools import islice
 from pathlib import Path
 from typing import TypeAlias
 
-from wgmap import unixsocket
 from wgmap.clock import now
+from wgmap.net import unix
 from wgmap_cluster.state.rows import Row
 from wgmap_cluster.stream.messages import (
     MOST_BYTES,
@@ -33,7 +33,7 @@ async def listening(state_dir: Path) -> AsyncIterator[asyncio.Queue[Responder]]:
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         came.put_nowait(Link(reader, writer, TO_REPLICA))
 
-    sock = unixsocket.listen(state_dir / SOCKET_NAME)
+    sock = unix.listen(state_dir / SOCKET_NAME)
     server = await asyncio.start_unix_server(accept, sock=sock, limit=MOST_BYTES)
     try:
         yield came

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from lookups.replica import Responder, fill, listening
 from lookups.rows import ASKING, FIRST_ASKING, template
-from wgmap.udp import open_socket
+from wgmap.net.udp import open_socket
+from wgmap_cluster import watchdog
 from wgmap_cluster.state.rows import Row
-from wgmap_cluster.supervisor import life
 
 ADDRESS = "127.0.0.1"
 READY_S = 300.0
@@ -106,7 +106,7 @@ async def responder(folder: Path, rows: Iterable[Row]) -> AsyncIterator[Running]
     reading, writing = os.pipe()
     command = [sys.executable, "-m", "wgmap_cluster.responder", "--config", str(config)]
     command += ["--socket-fd", str(udp.fileno())]
-    environment = os.environ | {life.ENVIRONMENT: str(writing)}
+    environment = os.environ | {watchdog.ENVIRONMENT: str(writing)}
     async with listening(state) as attached:
         process = await asyncio.create_subprocess_exec(
             *command, pass_fds=(udp.fileno(), writing), env=environment
@@ -128,7 +128,7 @@ async def responder(folder: Path, rows: Iterable[Row]) -> AsyncIterator[Running]
 
 
 def _until_ready(signs: int) -> None:
-    while os.read(signs, 1) != life.READY:
+    while os.read(signs, 1) != watchdog.READY:
         pass
 
 

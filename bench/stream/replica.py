@@ -9,8 +9,8 @@ import sys
 from collections.abc import Callable
 
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.raft.interface import LogError
-from wgmap_cluster.raft.log import RaftLog
+from wgmap_cluster.log.interface import LogError
+from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.replica import __main__ as program
 from wgmap_cluster.state.machine import Machine
 

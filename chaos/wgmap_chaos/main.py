@@ -4,8 +4,8 @@ import argparse
 import sys
 from collections.abc import Sequence
 
+from wgmap.cli.exit import finish
 from wgmap.errors import ExitCode
-from wgmap.program import finish
 from wgmap_chaos.lab import cli as lab
 
 
@@ -19,7 +19,7 @@ def parser(*, only_lab: bool = False) -> argparse.ArgumentParser:
     lab.add_commands(groups)
     if not only_lab:
         from wgmap_chaos.logchaos import cli as log  # noqa: PLC0415
-        from wgmap_chaos.whole import cli as whole_product  # noqa: PLC0415
+        from wgmap_chaos.run import cli as whole_product  # noqa: PLC0415
 
         log.add_commands(groups)
         whole_product.add_commands(groups)

@@ -7,11 +7,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from wgmap import __version__, completion
+from wgmap import __version__
+from wgmap.cli import completion
+from wgmap.cli.exit import EPILOG, finish
+from wgmap.cli.progress import Progress
 from wgmap.errors import ExitCode, NotFoundError, WgmapError
-from wgmap.program import EPILOG, finish
-from wgmap.progress import Progress
-from wgmap_cluster.supervisor.state_dir import make_keys
+from wgmap_cluster.state_dir import make_keys
 
 CONFIG = "configuration file (TOML)"
 
@@ -75,8 +76,8 @@ def _keygen(options: argparse.Namespace) -> ExitCode:
 
 
 def _check_state(options: argparse.Namespace) -> ExitCode:
-    from wgmap_cluster.raft.directory import check_state  # noqa: PLC0415  # slow to import
-    from wgmap_cluster.raft.interface import LogError  # noqa: PLC0415  # as above
+    from wgmap_cluster.log.interface import LogError  # noqa: PLC0415  # as above
+    from wgmap_cluster.log.raft.directory import check_state  # noqa: PLC0415  # slow to import
 
     if not options.dir.is_dir():
         raise NotFoundError(f"{options.dir}: no such directory")

@@ -15,7 +15,7 @@ from support.replica import register
 from support.replica_process import ReplicaProcess
 from wgmap.errors import ExitCode
 from wgmap.wg.keys import PrivateKey
-from wgmap_cluster.supervisor.state_dir import make_keys
+from wgmap_cluster.state_dir import make_keys
 
 PEER = "127.0.0.7"
 SOURCE = (PEER, 40000)

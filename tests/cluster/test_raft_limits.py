@@ -13,10 +13,10 @@ import pytest
 
 from support.raftlog import Cluster, ListMachine, eventually
 from support.raftprocess import ProcessCluster
-from wgmap_cluster.raft.interface import CannotApplyError, Outcome
-from wgmap_cluster.raft.log import RaftLog
-from wgmap_cluster.raft.settings import Settings
-from wgmap_cluster.raft.transport import MeshTransport
+from wgmap_cluster.log.interface import CannotApplyError, Outcome
+from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.raft.transport import MeshTransport
 
 
 class OldMachine(ListMachine):

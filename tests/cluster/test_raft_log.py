@@ -10,10 +10,10 @@ import msgpack
 import pytest
 
 from support.raftlog import Cluster, ListMachine, eventually, free_ports, loopback_members
-from wgmap_cluster.raft.disk import Disk, OutFile
-from wgmap_cluster.raft.interface import MAX_COMMAND_BYTES, LogError, Member, Outcome, RefusedError
-from wgmap_cluster.raft.log import RaftLog
-from wgmap_cluster.raft.transport import MeshTransport
+from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, LogError, Member, Outcome, RefusedError
+from wgmap_cluster.log.raft.disk import Disk, OutFile
+from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.raft.transport import MeshTransport
 
 
 @pytest.fixture

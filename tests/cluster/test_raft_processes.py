@@ -16,7 +16,7 @@ import pytest
 from support.eventually import TIMEOUT_S
 from support.raftlog import eventually
 from support.raftprocess import ProcessCluster, ServerProcess
-from wgmap_cluster.raft.directory import check_state
+from wgmap_cluster.log.raft.directory import check_state
 
 BUSY = {
     "snapshot_entries": 150, "retain_entries": 20, "install_timeout_s": 1.5,

@@ -16,11 +16,11 @@ from wgmap.errors import ChangedError, UnavailableError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.requests import Enrolment, Import, PeerChange, Pieces
-from wgmap_cluster.raft.interface import Outcome
-from wgmap_cluster.raft.log import RaftLog
+from wgmap_cluster.log.interface import Outcome
+from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.state.commands import Origin, encode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.calls import ServerNote
+from wgmap_cluster.stream.proposer import ServerNote
 
 WHO = Origin("ms1", "root", "now")
 

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from support.founded import bootstrap
 from support.raftlog import eventually, loopback_members
-from wgmap_cluster.raft.interface import LogError, Member, Outcome
-from wgmap_cluster.raft.log import RaftLog
+from wgmap_cluster.log.interface import LogError, Member, Outcome
+from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.replica.identity import FILE, ClusterIdentity
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine

@@ -13,7 +13,7 @@ import pytest
 from support.api_server import serving
 from support.browser import Browser, browser, needs_browser
 from support.ui_proxy import proxied
-from wgmap_cluster.admin.tokens import Role
+from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.cli.main import main as wgmap
 
 MANY = 100_000

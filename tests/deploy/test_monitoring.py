@@ -12,8 +12,8 @@ from support.metric_names import agent_names, server_names
 from support.monitoring import RULES, VARIABLES, needs_root, play
 from wgmap_agent.core.settings import Settings as AgentSettings
 from wgmap_cluster.admin import health
-from wgmap_cluster.raft import node
-from wgmap_cluster.raft.settings import Settings as RaftSettings
+from wgmap_cluster.log.raft import node
+from wgmap_cluster.log.raft.settings import Settings as RaftSettings
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible, needs_root]
 SERVERS, AGENTS = {"ms1": "192.0.2.1:9342"}, {"a1": "192.0.2.11:9343", "a2": "/run/metrics.sock"}

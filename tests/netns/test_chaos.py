@@ -10,9 +10,9 @@ from wgmap_chaos.checkers import all as checkers
 from wgmap_chaos.faults import membership, networks
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history import file
-from wgmap_chaos.whole import run
-from wgmap_chaos.whole.cli import text
-from wgmap_chaos.whole.scenario import FaultsSection, LoadSection, RunSection, Scenario
+from wgmap_chaos.run import runner
+from wgmap_chaos.run.cli import text
+from wgmap_chaos.run.scenario import FaultsSection, LoadSection, RunSection, Scenario
 
 pytestmark = [
     pytest.mark.netns,
@@ -33,7 +33,7 @@ def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
         load=LoadSection(clients=60, askers=8, probes=10, rotations=0.1),
         faults=FaultsSection(kinds=MAIN, hold_s=(1.0, 3.0), calm_s=(0.5, 1.5)),
     )
-    history = file.read(run.run(scenario, tmp_path / "out", "tests/netns/test_chaos.py"))
+    history = file.read(runner.run(scenario, tmp_path / "out", "tests/netns/test_chaos.py"))
     results = checkers.check(history)
     assert all(one.held for one in results), text(results)
     assert any(dump.sessions for dump in history.dumps), "a hostile peer had a session"

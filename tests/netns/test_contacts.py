@@ -13,7 +13,7 @@ import pytest
 from support.lab import Lab, wait_until
 from support.lanes import slow
 from support.netns import paused
-from wgmap.metrics.histogram import total
+from wgmap.daemon.metrics.histogram import total
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.observation import admin_get
 from wgmap_cluster.responder.service import NOTE_EVERY_S

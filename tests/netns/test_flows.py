@@ -15,9 +15,9 @@ from wgmap_chaos.flow import Flow
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Flow as Recorded
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.load import flows
-from wgmap_chaos.load.part import Part
 from wgmap_chaos.losses import Loss, losing
+from wgmap_chaos.workloads import flows
+from wgmap_chaos.workloads.part import Part
 
 pytestmark = pytest.mark.netns
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from support.lab import COMMAND_S, Lab, execute, program, running_lab, wait_until
-from wgmap import joining
+from wgmap.protocol import joining
 from wgmap_agent import config
 from wgmap_agent.core.registration import CLONE
 from wgmap_chaos.demo.ping import first_reply_ms

@@ -16,7 +16,7 @@ from wgmap.errors import ConflictError
 from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import Inventory
-from wgmap_chaos.lab.relay import Quality
+from wgmap_chaos.lab.netem import Quality
 
 pytestmark = pytest.mark.netns
 # Read before the fixture puts fakes in their place.

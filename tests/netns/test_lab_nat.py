@@ -8,7 +8,7 @@ import pytest
 from support.lab import bare_underlay
 from support.netns import Namespace
 from wgmap_chaos.lab import topology
-from wgmap_chaos.lab.relay import Quality
+from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.topology import Agent, Nat, NatGroup, Topology
 from wgmap_chaos.lab.underlay import Underlay
 

@@ -11,7 +11,7 @@ import pytest
 
 from support.lab import bare_underlay, execute, wait_until
 from wgmap_chaos.lab import removal, topology
-from wgmap_chaos.lab.relay import Quality, RelayControl
+from wgmap_chaos.lab.netem import Quality, RelayControl
 from wgmap_chaos.lab.topology import Topology
 from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 

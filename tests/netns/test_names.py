@@ -16,8 +16,8 @@ from support.lab import Lab, execute, program
 from support.lanes import slow
 from support.netns import Namespace
 from wgmap.clock import now
-from wgmap.names import DNS_PORT
-from wgmap_agent.host.names import HEDGE_S, LISTEN, ROUNDS
+from wgmap.protocol.dns import DNS_PORT
+from wgmap_agent.host.dns import HEDGE_S, LISTEN, ROUNDS
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]

@@ -10,12 +10,12 @@ import pytest
 from support.lab import Lab, program, running_lab, wait_until
 from support.netns import Namespace
 from wgmap.addresses import relay_address
-from wgmap.findings import Finding
+from wgmap.cli.checks import Finding
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.host import doctor
+from wgmap_agent.cli import doctor
 from wgmap_chaos.demo.ping import first_reply_ms
 from wgmap_chaos.faults import nats
-from wgmap_chaos.faults.kind import Effect
+from wgmap_chaos.faults.fault import Effect
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.moves import natted

@@ -8,7 +8,7 @@ import stat
 import pytest
 
 from rollout.fleet import AGENTS, PROGRAMS, Fleet, eid
-from wgmap.joining import START
+from wgmap.protocol.joining import START
 from wgmap_chaos.demo.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]

@@ -29,7 +29,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import make_keys
 from wgmap_chaos.lab import toml
-from wgmap_chaos.lab.relay import RelayControl
+from wgmap_chaos.lab.netem import RelayControl
 
 PROGRAM = Path(sys.executable).with_name("wgmap-agent")
 OVERLAY = ("10.66.0.0/16", "10.77.0.0/16", "fd66::/64", "fd88::/16")
@@ -228,7 +228,7 @@ def connect(net: World, directory: Path, delay_ms: float) -> RelayControl:
     control = directory / "relay.sock"
     net.bed.popen(
         net.underlay,
-        *(sys.executable, "-m", "wgmap_chaos.lab.relay", "--control", str(control)),
+        *(sys.executable, "-m", "wgmap_chaos.lab.netem", "--control", str(control)),
         *("--delay", str(delay_ms / 2)),
         *(f"{source}:{target}" for source, target in net.wires),
     )

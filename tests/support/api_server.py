@@ -10,8 +10,8 @@ from pathlib import Path
 
 from support import tls
 from support.supervised import Server, wait_for
-from wgmap_cluster.admin import tokens
-from wgmap_cluster.admin.tokens import Role
+from wgmap_cluster.admin.http import tokens
+from wgmap_cluster.admin.http.tokens import Role
 
 
 @dataclass

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from support.agents import AgentHost, Sections, World, connect, make_agent, make_server, world
 from support.map_server import MapServer
-from wgmap_chaos.lab.relay import RelayControl
+from wgmap_chaos.lab.netem import RelayControl
 
 
 @dataclass

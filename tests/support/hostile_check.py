@@ -16,11 +16,11 @@ from support.agent_check import Choices
 from support.founded import CONTROL, ORIGIN, Driver, address_of, bootstrap, enrol, key, server
 from support.registering import Registering, Tunnels
 from support.tables import give, request
-from wgmap import joining
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
-from wgmap.names import DNS_PORT, MAX_BYTES
+from wgmap.protocol import joining
+from wgmap.protocol.dns import DNS_PORT, MAX_BYTES
 from wgmap.wg.device import DeviceState, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core import packet as ip
@@ -38,9 +38,9 @@ from wgmap_agent.core.types import (
     State,
 )
 from wgmap_chaos.checkers.hostile import MAX_PREFIXES
-from wgmap_chaos.load.attacks import DATA_PORT, Attacker, Datagram, Knowledge
+from wgmap_chaos.workloads.attacks import DATA_PORT, Attacker, Datagram, Knowledge
 from wgmap_cluster.responder.actions import Action, Again, Send
-from wgmap_cluster.responder.names import Names
+from wgmap_cluster.responder.dns import Names
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import Expire, Invite, Revoke
 from wgmap_cluster.stream.messages import Barrier, BarrierDone

@@ -1,6 +1,6 @@
 """What holds for any bytes at all: for hypothesis and for the fuzzer."""
 
-from wgmap.lisp import usual
+from wgmap.lisp import fastpath
 from wgmap.lisp.auth import verify
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import CodecError, MapNotify, MapNotifyAck, MapRegister, Message
@@ -33,7 +33,7 @@ def check_bytes(data: bytes) -> None:
 def check_record(data: bytes) -> None:
     """A record that is read the quick way is the one that the reader of all forms reads."""
     quick = Reader(data)
-    record = usual.read(quick)
+    record = fastpath.read(quick)
     if record is None:
         assert quick.offset == 0
         return

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from wgmap_cluster.raft.interface import (
+from wgmap_cluster.log.interface import (
     MAX_COMMAND_BYTES,
     LogStatus,
     Member,

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv6Address
 
 from support.netns import WIREGUARD_SOCKETS, Namespace, Netbed, wait_until
-from wgmap import addresses, udp
+from wgmap import addresses
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.lisp import codec
 from wgmap.lisp.messages import (
@@ -31,6 +31,7 @@ from wgmap.lisp.messages import (
     Message,
     Record,
 )
+from wgmap.net import udp
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 CONTROL_PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")

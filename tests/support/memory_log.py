@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from support.log import MemoryLog
-from wgmap_cluster.raft.interface import (
+from wgmap_cluster.log.interface import (
     LogStatus,
     MemberStatus,
     Outcome,
@@ -11,7 +11,7 @@ from wgmap_cluster.raft.interface import (
     Role,
     StateMachine,
 )
-from wgmap_cluster.stream.calls import ServerNote
+from wgmap_cluster.stream.proposer import ServerNote
 
 
 class ClusterLog(MemoryLog):

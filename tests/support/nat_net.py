@@ -8,9 +8,9 @@ from ipaddress import IPv6Address
 from typing import Any
 
 from support.core_net import EPOCH, Host, Net, Server, key_of
-from wgmap import reflection
 from wgmap.addresses import Endpoint, IPAddress, host_prefix, relay_address, relay_prefix
 from wgmap.lisp.messages import Locator, Record
+from wgmap.protocol import nat_probe
 from wgmap_agent.core.types import Kind
 
 SERVER_KEY = key_of(99).public
@@ -138,8 +138,8 @@ class NatNet(Net):
             self.after(self.far + 20e-6, self._outside, seen, to, name, *args)
 
     def _reflect(self, seen: Endpoint, probe: bytes) -> None:
-        key = reflection.mac_key(SERVER_KEY)
-        answer = reflection.answer(key, probe, seen, int(self.now + EPOCH))
+        key = nat_probe.mac_key(SERVER_KEY)
+        answer = nat_probe.answer(key, probe, seen, int(self.now + EPOCH))
         if answer is not None and not self.server.dead:
             self._outside(SERVER_AT, seen, "early", SERVER_AT, answer)
 

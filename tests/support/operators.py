@@ -13,15 +13,15 @@ from unittest import mock
 from support import founded
 from support.contacts import Responders
 from support.memory_log import ClusterLog
-from wgmap_cluster.admin.http import AdminServer
+from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.cli.main import main
 from wgmap_cluster.config import ServerConfig, ServerSection
-from wgmap_cluster.raft.interface import Role
+from wgmap_cluster.log.interface import Role
 from wgmap_cluster.state.commands import Command, encode
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.calls import ServerNote
-from wgmap_cluster.supervisor.state_dir import make_keys
+from wgmap_cluster.state_dir import make_keys
+from wgmap_cluster.stream.proposer import ServerNote
 
 STALENESS_S = 0.2
 WGMAP = Path(sys.executable).with_name("wgmap")

@@ -8,9 +8,9 @@ from pathlib import Path
 import msgpack
 
 from support.eventually import TIMEOUT_S
-from wgmap_cluster.raft.interface import LogError, Member, Role
-from wgmap_cluster.raft.log import RaftLog
-from wgmap_cluster.raft.settings import Settings
+from wgmap_cluster.log.interface import LogError, Member, Role
+from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.raft.settings import Settings
 
 
 class ListMachine:

@@ -9,13 +9,13 @@ from random import Random
 import msgpack
 
 from support.simdisk import SimDisk
-from wgmap_cluster.raft import library
-from wgmap_cluster.raft.interface import Member, Proposal, StateMachine
-from wgmap_cluster.raft.membership import REGULAR
-from wgmap_cluster.raft.messages import Message, decode, encode
-from wgmap_cluster.raft.node import RaftNode
-from wgmap_cluster.raft.settings import Settings
-from wgmap_cluster.raft.transport import Wire
+from wgmap_cluster.log.interface import Member, Proposal, StateMachine
+from wgmap_cluster.log.raft import library
+from wgmap_cluster.log.raft.membership import REGULAR
+from wgmap_cluster.log.raft.messages import Message, decode, encode
+from wgmap_cluster.log.raft.node import RaftNode
+from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.raft.transport import Wire
 
 
 class RecordingMachine:

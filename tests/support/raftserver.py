@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from support.raftlog import ListMachine
-from wgmap_cluster.raft.interface import LogError, Member
-from wgmap_cluster.raft.log import RaftLog
-from wgmap_cluster.raft.settings import Settings
+from wgmap_cluster.log.interface import LogError, Member
+from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.raft.settings import Settings
 
 
 def end(error: LogError) -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from support import founded
 from support.core_net import Host, Net, server_info
 from wgmap.lisp.messages import LISP_PORT
-from wgmap_cluster.interfaces.outer import ControlTunnels
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service

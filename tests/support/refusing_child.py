@@ -4,9 +4,9 @@ import sys
 import time
 
 from wgmap.errors import ExitCode
-from wgmap_cluster.supervisor import life
+from wgmap_cluster import watchdog
 
 if __name__ == "__main__":
-    life.tell(life.READY)
+    watchdog.tell(watchdog.READY)
     time.sleep(0.2)  # the supervisor reads that first
     sys.exit(ExitCode.USAGE)

@@ -9,8 +9,8 @@ from support.tables import give
 from wgmap.addresses import IPAddress
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapNotify
-from wgmap_cluster.interfaces.outer import RECENT_S, ControlTunnels
-from wgmap_cluster.replica.feeding import FED
+from wgmap_cluster.interfaces.endpoints import RECENT_S, ControlTunnels
+from wgmap_cluster.replica.publisher import FED
 from wgmap_cluster.responder.actions import Action, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service

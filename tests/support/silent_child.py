@@ -5,13 +5,13 @@ import contextlib
 import sys
 import time
 
-from wgmap_cluster.supervisor import life
+from wgmap_cluster import watchdog
 
 
 async def _beat(seconds: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
-            await life.beat()
+            await watchdog.beat()
 
 
 if __name__ == "__main__":

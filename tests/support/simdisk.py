@@ -5,8 +5,8 @@ from pathlib import Path
 from random import Random
 from typing import BinaryIO
 
-from wgmap_cluster.raft.disk import Disk, OutFile
-from wgmap_cluster.raft.interface import LogError
+from wgmap_cluster.log.interface import LogError
+from wgmap_cluster.log.raft.disk import Disk, OutFile
 
 
 class PowerLossError(BaseException):

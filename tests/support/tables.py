@@ -18,7 +18,7 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.lisp.messages import Locator as Endpoint
-from wgmap_cluster.interfaces.outer import ControlTunnels
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service

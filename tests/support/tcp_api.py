@@ -13,9 +13,9 @@ import aiohttp
 from support import tls
 from support.operators import Cluster, found
 from wgmap.addresses import Endpoint
-from wgmap_cluster.admin import tokens
-from wgmap_cluster.admin.http import AdminServer
-from wgmap_cluster.admin.tokens import Role
+from wgmap_cluster.admin.http import tokens
+from wgmap_cluster.admin.http.server import AdminServer
+from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.config import AdminSection
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from support.netns import Namespace, Netbed, wait_until
-from wgmap_chaos.lab.relay import Quality, RelayControl
+from wgmap_chaos.lab.netem import Quality, RelayControl
 
 
 @contextmanager
@@ -29,7 +29,7 @@ def wire(
     control = folder / "relay.sock"
     bed.popen(
         middle,
-        *(sys.executable, "-m", "wgmap_chaos.lab.relay", "--control", str(control)),
+        *(sys.executable, "-m", "wgmap_chaos.lab.netem", "--control", str(control)),
         *("--delay", str(quality.delay_ms), "--loss", str(quality.loss_percent)),
         *(f"{ports[0]}:{ports[1]}", f"{ports[1]}:{ports[0]}"),
     )

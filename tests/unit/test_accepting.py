@@ -17,7 +17,7 @@ SERVER = """
 import asyncio, socket, sys
 from pathlib import Path
 from wgmap import log
-from wgmap.streams import StreamServer
+from wgmap.daemon.stream_server import StreamServer
 
 async def serve(reader, writer):
     writer.write(await reader.read(1))

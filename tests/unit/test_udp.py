@@ -11,7 +11,7 @@ import pytest
 
 from support.eventually import TIMEOUT_S
 from wgmap.net.errors import NetworkError
-from wgmap.udp import SocketAddress, UdpEndpoint, open_socket
+from wgmap.net.udp import SocketAddress, UdpEndpoint, open_socket
 
 LOOPBACK = ipaddress.ip_address("127.0.0.1")
 LOOPBACK6 = ipaddress.ip_address("::1")

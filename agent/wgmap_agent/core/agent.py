@@ -13,7 +13,7 @@ from ipaddress import IPv6Address
 
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.lisp.messages import MapReply
-from wgmap.reflection import ANSWER
+from wgmap.protocol.nat_probe import ANSWER
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip

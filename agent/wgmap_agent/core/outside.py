@@ -1,10 +1,10 @@
 """Where others see this host: behind a NAT its data port has another address, and maybe port.
 
-A map server says what it saw of a probe (``wgmap.reflection``). Hosts with addresses of their own
+A map server says what it saw of a probe (``wgmap.protocol.nat_probe``). Hosts with addresses of their own
 send none. Behind a NAT a few bytes every 25 s keep the way open on which peers answer.
 """
 
-from wgmap import reflection
+from wgmap.protocol import nat_probe
 from wgmap_agent.core.flows import OPENER
 from wgmap_agent.core.registration import Registration, private
 from wgmap_agent.core.schedule import NEVER, backoff
@@ -52,7 +52,7 @@ class Outside:
 
     def answered(self, now: float, data: bytes) -> None:
         """Take in what may be the answer to the last probe."""
-        seen = reflection.read(data, self._nonce)
+        seen = nat_probe.read(data, self._nonce)
         if seen is None:
             self._common.counters["early_rejected"] += 1
             return
@@ -98,8 +98,8 @@ class Outside:
         if infos := [one for one in infos if one.endpoint.address.version == 4]:
             server = infos[self._tries % len(infos)]
             # Repeats keep the nonce: on a slow link the first answer comes after them.
-            self._nonce = self._nonce or self._common.rng.randbytes(reflection.NONCE_BYTES)
-            probe = reflection.probe(reflection.mac_key(server.control_key), self._nonce)
+            self._nonce = self._nonce or self._common.rng.randbytes(nat_probe.NONCE_BYTES)
+            probe = nat_probe.probe(nat_probe.mac_key(server.control_key), self._nonce)
             self._common.replies.early.append((server.endpoint, lambda: probe))
         self._tries += 1
 

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.config import Address6Field, AddressField, EndpointField, KeyField, NetworkField
-from wgmap.metrics.histogram import Histogram
+from wgmap.daemon.metrics.histogram import Histogram
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problem, Problems
 from wgmap_agent.core.schedule import Schedule

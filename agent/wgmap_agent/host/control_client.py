@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from wgmap import unixsocket
 from wgmap.errors import ConfigError, ExitCode, UnavailableError, WgmapError
+from wgmap.net import unix
 
 Json: TypeAlias = dict[str, Any]
 MAX_ANSWER = 64 << 20  # bytes
@@ -15,7 +15,7 @@ ANSWER_S = 30.0
 def request(path: Path, query: Json, timeout_s: float = ANSWER_S) -> Json:
     """Ask a running agent; raises UnavailableError, or a WgmapError with the agent's message."""
     try:
-        with unixsocket.connect(path, timeout_s) as client, client.makefile("rb") as file:
+        with unix.connect(path, timeout_s) as client, client.makefile("rb") as file:
             client.sendall(json.dumps(query).encode() + b"\n")
             line = file.readline(MAX_ANSWER)
     except OSError as error:

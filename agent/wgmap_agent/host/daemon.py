@@ -5,17 +5,17 @@ import signal
 from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 
-from wgmap import garbage
+from wgmap.daemon import collector
+from wgmap.daemon.signals import ending
+from wgmap.daemon.systemd import notify
 from wgmap.errors import UnavailableError
-from wgmap.signals import ending
-from wgmap.systemd import notify
 from wgmap.wg import probe
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Change, Kind
 from wgmap_agent.host import control_client, desired
+from wgmap_agent.host.control_socket import Operator
 from wgmap_agent.host.kernel import Kernel
-from wgmap_agent.host.operator import Operator
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.service import Service
 from wgmap_agent.host.store import Store
@@ -33,7 +33,7 @@ async def run(path: Path) -> None:
         stack.callback(service.store.close)
         listen = service.config.metrics.listen
         if listen is not None:  # Prometheus' library takes 4 MB
-            from wgmap.metrics.listener import MetricsServer  # noqa: PLC0415
+            from wgmap.daemon.metrics.listener import MetricsServer  # noqa: PLC0415
             from wgmap_agent.host import metrics  # noqa: PLC0415
 
             page, ready, status = metrics.page, metrics.ready, service.status
@@ -43,7 +43,7 @@ async def run(path: Path) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
         with ending(service.stop):
             async with asyncio.TaskGroup() as tasks:
-                parts = service.keep(), garbage.collect(whole_every=WHOLE_EVERY), garbage.trim()
+                parts = service.keep(), collector.collect(whole_every=WHOLE_EVERY), collector.trim()
                 background = [tasks.create_task(part) for part in parts]
                 await service.run()
                 for one in background:

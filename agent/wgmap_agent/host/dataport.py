@@ -5,7 +5,7 @@ import socket
 
 from wgmap.addresses import Endpoint
 from wgmap.net import rawport
-from wgmap.reflection import ANSWER
+from wgmap.protocol.nat_probe import ANSWER
 from wgmap_agent.core.sealing import Type
 
 MESSAGE_TYPES = (*Type, ANSWER)  # the first byte of what the agent reads

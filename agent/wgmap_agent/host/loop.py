@@ -17,11 +17,12 @@ from functools import lru_cache, partial
 from ipaddress import IPv6Address
 from typing import Any, NoReturn, TypeVar
 
-from wgmap import accepting, udp
 from wgmap.clock import now
+from wgmap.daemon import tcp_listener
+from wgmap.daemon.log import Log
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.log import Log
+from wgmap.net import udp
 from wgmap.net.errors import NetworkError
 from wgmap.wg import probe
 from wgmap.wg.device import DeviceError
@@ -31,8 +32,8 @@ from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.types import Change, Common, Device, Interface, Kind, Replies
 from wgmap_agent.host import desired
 from wgmap_agent.host.dataport import DataPort
+from wgmap_agent.host.dns import Names
 from wgmap_agent.host.kernel import FAMILIES, KINDS, Changed, Kernel
-from wgmap_agent.host.names import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
 from wgmap_agent.host.store import DATA_KEY, Store, wall_time
 from wgmap_agent.host.wireguard import WireGuard
@@ -133,7 +134,7 @@ class Loop:
                 worker.cancel()
             return self._end.result()
         finally:
-            loop.set_exception_handler(accepting.tell)
+            loop.set_exception_handler(tcp_listener.tell)
             for source in readers:
                 loop.remove_reader(source)
             if self._timer is not None:
@@ -156,7 +157,7 @@ class Loop:
         """End with an exception out of any callback or task, but not for want of descriptors."""
         error = context.get("exception")
         if "accept" in context["message"]:
-            accepting.tell(loop, context)
+            tcp_listener.tell(loop, context)
         elif isinstance(error, Exception) and not self._end.done():
             self._end.set_exception(error)
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from prometheus_client.core import Metric
 
 from wgmap import __version__
-from wgmap.metrics.families import Counted, counted, gauge, unflat
-from wgmap.metrics.listener import Health
+from wgmap.daemon.metrics.families import Counted, counted, gauge, unflat
+from wgmap.daemon.metrics.listener import Health
 from wgmap_agent.core.types import Status
 
 PREFIX = "wgmap_agent"

@@ -11,9 +11,9 @@ from operator import attrgetter
 from pathlib import Path
 
 from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap.daemon.systemd import notify, watchdog_interval_s
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
-from wgmap.log import Log
-from wgmap.systemd import notify, watchdog_interval_s
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems

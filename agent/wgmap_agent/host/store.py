@@ -20,8 +20,8 @@ from pydantic import TypeAdapter
 
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
+from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ConflictError, UnavailableError
-from wgmap.log import Log
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.problems import Problems

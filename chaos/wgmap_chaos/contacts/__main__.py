@@ -14,7 +14,7 @@ from wgmap_chaos.contacts.contact import Contact, Contacts, limit_ms
 from wgmap_chaos.contacts.faults import FAULTS, Fault
 from wgmap_chaos.contacts.report import Cell
 from wgmap_chaos.lab import commands
-from wgmap_chaos.lab.relay import Quality
+from wgmap_chaos.lab.netem import Quality
 
 DELAYS_MS = (0.0, 2.0, 20.0, 80.0)  # one way
 LATE_MS = (0.0, 10.0, 50.0, 100.0)

@@ -23,7 +23,7 @@ from wgmap_agent.host.service import CLOCK_S
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
 from wgmap_chaos.faults import processes, wallclock
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.servers import kill_all
 from wgmap_chaos.faults.site import AGENT_ROLES, Site, wireguard_pids
 from wgmap_chaos.flow import socket_in

@@ -18,7 +18,7 @@ from wgmap_chaos.faults import (
     servers,
     upgrades,
 )
-from wgmap_chaos.faults.kind import Kind
+from wgmap_chaos.faults.fault import Kind
 
 KINDS = (
     *servers.KINDS,

@@ -9,7 +9,7 @@ from random import Random
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults import wallclock
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import observation, topology
 

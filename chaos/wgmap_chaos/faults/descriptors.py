@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import Site
 
 SPARE = 2  # so many more may be opened

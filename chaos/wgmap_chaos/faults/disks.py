@@ -11,15 +11,15 @@ from random import Random
 
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until, until_true
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import SERVER_ROLES, Site, replaced
 from wgmap_chaos.lab import removal
-from wgmap_cluster.raft.directory import WAL_NAME
+from wgmap_cluster.log.raft.directory import WAL_NAME
 
 SLOW_MS = (50, 400)
 SYNCS = "fsync,fdatasync"
 WRITES = "write,writev,pwrite64"
-_BATCH = b"WGB1"  # how a batch of the log begins (wgmap_cluster.raft.wal)
+_BATCH = b"WGB1"  # how a batch of the log begins (wgmap_cluster.log.raft.wal)
 TRACED_S = (0.5, 2.0)  # before the power goes
 LETS_GO_S = 5.0
 _RESULT = re.compile(r"\) += (-?\d+)")

@@ -14,7 +14,7 @@ from wgmap_agent.host.desired import RULES
 from wgmap_agent.host.firewall import table_name
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import commands, shell
 from wgmap_chaos.lab.errors import LabError

@@ -7,7 +7,7 @@ from pathlib import Path
 from random import Random
 
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import Site, replaced
 from wgmap_chaos.lab import removal, topology
 from wgmap_chaos.lab.errors import LabError

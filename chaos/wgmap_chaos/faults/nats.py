@@ -7,7 +7,7 @@ from ipaddress import IPv4Interface
 from random import Random
 
 from wgmap_chaos.faults.effect import until_true
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import commands, shell
 from wgmap_chaos.lab.errors import LabError

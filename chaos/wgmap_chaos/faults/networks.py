@@ -9,11 +9,11 @@ from random import Random
 
 from wgmap_chaos.faults import cuts, shapes
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.lab.relay import Counters, Quality
+from wgmap_chaos.lab.netem import Counters, Quality
 
 LOSS_PERCENT = 3.0
 DELAY_MS = 20.0

@@ -10,7 +10,7 @@ from random import Random
 
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until, until_true
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.site import SERVER_ROLES, Site, replaced, wireguard_pids
 
 WIREGUARD = "wireguard"

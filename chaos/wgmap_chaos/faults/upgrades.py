@@ -7,7 +7,7 @@ from random import Random
 from wgmap import __version__
 from wgmap_chaos.faults import releases
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.kind import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, Kind
 from wgmap_chaos.faults.servers import end
 from wgmap_chaos.faults.site import SERVER_ROLES, Site
 from wgmap_chaos.lab import environment, topology

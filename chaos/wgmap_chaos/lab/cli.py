@@ -7,10 +7,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from wgmap.progress import Progress
+from wgmap.cli.progress import Progress
 from wgmap_chaos.lab import commands, topology
 from wgmap_chaos.lab.inventory import Inventory
-from wgmap_chaos.lab.relay import MAX_DELAY_MS, Quality
+from wgmap_chaos.lab.netem import MAX_DELAY_MS, Quality
 from wgmap_chaos.lab.topology import Nat, NatGroup
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from wgmap.errors import ConflictError, NotFoundError
-from wgmap_chaos.lab import census, environment, interruption, inventory, removal
+from wgmap_chaos.lab import discovery, environment, interruption, inventory, removal
 from wgmap_chaos.lab import topology as topologies
 from wgmap_chaos.lab.bringup import bring_up
 from wgmap_chaos.lab.daemons import Daemons
@@ -16,7 +16,7 @@ from wgmap_chaos.lab.environment import Environments
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.locking import locked
-from wgmap_chaos.lab.relay import Counters, Quality, RelayControl
+from wgmap_chaos.lab.netem import Counters, Quality, RelayControl
 from wgmap_chaos.lab.topology import Host, NatGroup, Topology
 from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 from wgmap_chaos.lab.waiting import Deadline
@@ -69,7 +69,7 @@ def _up(topology: Topology, quality: Quality, lock: int, environments: Environme
     if not quality.perfect:
         underlay.set(quality)
     controls = bring_up(topology, Daemons(topology, deadline))
-    made = census.take(topology, controls)
+    made = discovery.take(topology, controls)
     inventory.write(topology.paths.inventory, made)
     return made
 
@@ -174,7 +174,7 @@ def start_agents(directory: Path, names: Sequence[str]) -> Inventory:
 
 
 def _rewrite(topology: Topology, old: Inventory) -> Inventory:
-    fresh = census.take(topology, {agent.name: agent.control for agent in old.agents})
+    fresh = discovery.take(topology, {agent.name: agent.control for agent in old.agents})
     inventory.write(topology.paths.inventory, fresh)
     return fresh
 

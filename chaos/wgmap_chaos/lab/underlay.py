@@ -11,9 +11,9 @@ import sys
 import time
 from collections.abc import Iterable
 
-from wgmap_chaos.lab import interruption, nat, relay, shell
+from wgmap_chaos.lab import interruption, nat, netem, shell
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.lab.relay import Detour, Quality, RelayControl, RelayError
+from wgmap_chaos.lab.netem import Detour, Quality, RelayControl, RelayError
 from wgmap_chaos.lab.topology import Agent, Host, Nat, Node, Router, Topology
 from wgmap_chaos.lab.waiting import Deadline
 
@@ -208,7 +208,7 @@ class Underlay:
         topology = self._topology
         pairs = [f"{node.port.near}:{node.port.outer}" for node in topology.behind(None)]
         argv = [
-            *(sys.executable, "-m", relay.__name__),
+            *(sys.executable, "-m", netem.__name__),
             *("--control", str(topology.paths.socket(RELAY_NAME))),
             *pairs,
         ]

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from wgmap_chaos.logchaos.ledger import Ledger, put
-from wgmap_cluster.raft.interface import LogError, Member
-from wgmap_cluster.raft.log import RaftLog
-from wgmap_cluster.raft.settings import MIB, Settings
+from wgmap_cluster.log.interface import LogError, Member
+from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.raft.settings import MIB, Settings
 
 MUTANTS = ("none", "early-ack", "local-read")
 # Snapshots and compactions all the time, and servers that come back often need an install.

@@ -10,17 +10,17 @@ import os
 import sys
 from pathlib import Path
 
-from wgmap import garbage, log
 from wgmap.config import load
+from wgmap.daemon import collector, log
+from wgmap.daemon.signals import ending
 from wgmap.errors import ExitCode, WgmapError, first_of
-from wgmap.signals import ending
+from wgmap_cluster import watchdog
 from wgmap_cluster.admin import metrics
-from wgmap_cluster.admin.http import AdminServer
+from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.stream.messages import SOCKET_NAME
-from wgmap_cluster.supervisor import life
 
 NICE = 5  # agents and the log come first
 WHOLE_EVERY = 360  # collections, an hour: requests leave more behind than datagrams
@@ -53,8 +53,8 @@ async def _run(config: ServerConfig) -> None:
         async with asyncio.TaskGroup() as tasks:
             replica = Replica(config.server.state_dir / SOCKET_NAME)
             tasks.create_task(replica.run())
-            tasks.create_task(life.beat())
-            tasks.create_task(garbage.collect(whole_every=WHOLE_EVERY))
+            tasks.create_task(watchdog.beat())
+            tasks.create_task(collector.collect(whole_every=WHOLE_EVERY))
             operations = Operations(
                 config, replica.machine, replica, replica.note, replica.counters
             )
@@ -64,7 +64,7 @@ async def _run(config: ServerConfig) -> None:
             server = AdminServer(operations, config.server.admin_socket, config.admin)
             await server.start()
             try:
-                life.tell(life.READY)
+                watchdog.tell(watchdog.READY)
                 await asyncio.Event().wait()
             finally:
                 await server.stop()

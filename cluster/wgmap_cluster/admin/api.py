@@ -13,9 +13,9 @@ from typing import Any, TypeAlias
 from pydantic import TypeAdapter
 
 from wgmap import __version__
+from wgmap_cluster.admin.http.routing import BYTES, JSON, JSON_LINES, PROBLEM_JSON, Problem, Route
+from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.admin.operations import Operations
-from wgmap_cluster.admin.routes import BYTES, JSON, JSON_LINES, PROBLEM_JSON, Problem, Route
-from wgmap_cluster.admin.tokens import Role
 from wgmap_cluster.admin.views import InstanceView, MappingView, PeerView
 
 PEER, INSTANCE = "/v1/peers/{name}", "/v1/instances/{instance}"

@@ -6,15 +6,15 @@ from collections.abc import Iterable
 
 from wgmap.addresses import prefix_to_bytes
 from wgmap.config import KeyField
+from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, UnavailableError
-from wgmap.log import Log
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin import backup
 from wgmap_cluster.admin.backup import Head, Keys, Rows
 from wgmap_cluster.admin.requests import Do, Pieces, RestoreOptions, parse
 from wgmap_cluster.admin.views import RestoredView
 from wgmap_cluster.config import ServerSection
-from wgmap_cluster.raft.interface import OperatorsLog
+from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
     Command,
     Done,
@@ -27,8 +27,8 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Row, pack
-from wgmap_cluster.stream.calls import NotReadByAllError
-from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, MESH_KEY, load_key
+from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
+from wgmap_cluster.stream.proposer import NotReadByAllError
 
 MAX_BACKUPS = 2  # at one time: each holds a copy of the tables while its reader is slow
 BARRIER_S = 2.0

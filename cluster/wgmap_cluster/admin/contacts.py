@@ -9,7 +9,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap.errors import ConfigError
-from wgmap_cluster.raft.interface import OperatorsLog
+from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.messages import Contact
 

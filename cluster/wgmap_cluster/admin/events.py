@@ -17,13 +17,13 @@ from typing_extensions import TypedDict
 
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.requests import Pieces
-from wgmap_cluster.raft.interface import LogStatus, OperatorsLog
+from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Audit, Cluster, Gone, Mapping, Registration, Row, table_of
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.following import follow
+from wgmap_cluster.stream.watch import follow
 
 MAX_RECENT = 1000  # kept; a client that is further behind is dropped
 MAX_CLIENTS, MAX_EACH = 16, 8  # in all, and of one token or user: none takes all places

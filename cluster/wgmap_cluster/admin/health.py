@@ -8,8 +8,8 @@ from typing import NamedTuple, NoReturn
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.views import HealthView, ProblemView, ServerView
-from wgmap_cluster.raft.settings import MIB, Settings
-from wgmap_cluster.stream.calls import ServerNote
+from wgmap_cluster.log.raft.settings import MIB, Settings
+from wgmap_cluster.stream.proposer import ServerNote
 
 FREE_BYTES = 4 * Settings().snapshot_bytes  # the Raft log and a snapshot, while both are rewritten
 CLOCK_S = 30  # far more than the age of a note

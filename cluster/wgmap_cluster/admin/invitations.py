@@ -7,9 +7,9 @@ from typing import Annotated
 from pydantic import Field, StrictBool, StringConstraints
 from typing_extensions import TypedDict
 
-from wgmap import joining
 from wgmap.addresses import prefix_to_bytes
 from wgmap.config import NameField, Section
+from wgmap.protocol import joining
 from wgmap_cluster.admin.requests import Do, Prefixes
 from wgmap_cluster.admin.views import prefix_texts
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw

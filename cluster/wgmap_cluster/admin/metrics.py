@@ -14,10 +14,10 @@ from typing_extensions import TypedDict
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.config import Listen
+from wgmap.daemon.metrics.families import Counted, counted, gauge, unflat
+from wgmap.daemon.metrics.histogram import quantile, total
+from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap.errors import ConflictError
-from wgmap.metrics.families import Counted, counted, gauge, unflat
-from wgmap.metrics.histogram import quantile, total
-from wgmap.metrics.listener import Health, MetricsServer
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.admin.requests import Number
 from wgmap_cluster.config import ControlSection

@@ -43,7 +43,7 @@ from wgmap_cluster.admin.requests import (
 )
 from wgmap_cluster.admin.servers import Servers
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.raft.interface import LogStatus, OperatorsLog, Outcome
+from wgmap_cluster.log.interface import LogStatus, OperatorsLog, Outcome
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.cluster import tag
 from wgmap_cluster.state.commands import (
@@ -60,8 +60,8 @@ from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.state.peers import peer_limit
 from wgmap_cluster.state.registration import instance_limit, standing
 from wgmap_cluster.state.rows import Instance, Peer
-from wgmap_cluster.stream.calls import Proposer, ServerNote
 from wgmap_cluster.stream.messages import CountersView, no_counters
+from wgmap_cluster.stream.proposer import Proposer, ServerNote
 
 MAX_REVOCATIONS = 1000  # in one answer
 RevocationLimit: TypeAlias = Annotated[int, Field(ge=1, le=MAX_REVOCATIONS)]

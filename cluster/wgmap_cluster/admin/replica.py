@@ -8,13 +8,12 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
+from wgmap.daemon.log import Log
 from wgmap.errors import UnavailableError
-from wgmap.log import Log
 from wgmap_cluster.admin.health import disk_problem
-from wgmap_cluster.raft.interface import LogError, LogStatus, Member, Proposal, RefusedError
+from wgmap_cluster.log.interface import LogError, LogStatus, Member, Proposal, RefusedError
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Copy
-from wgmap_cluster.stream.calls import ServerNote, free_bytes
 from wgmap_cluster.stream.messages import (
     CALLS,
     Attach,
@@ -30,6 +29,7 @@ from wgmap_cluster.stream.messages import (
     connect,
     no_counters,
 )
+from wgmap_cluster.stream.proposer import ServerNote, free_bytes
 
 MORE_S = 2.0  # for an answer, beyond the deadline of what is asked
 LOST = "this server's replica did not confirm {}: check on another server"

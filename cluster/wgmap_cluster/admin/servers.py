@@ -19,9 +19,9 @@ from wgmap.config import NameField, Section
 from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError
 from wgmap_cluster.admin.requests import Do
 from wgmap_cluster.admin.views import LeaderView, MemberView, ServerSetView, key_text
+from wgmap_cluster.bootstrap import server_row
 from wgmap_cluster.config import BootstrapServer, ServerConfig
-from wgmap_cluster.founding import server_row
-from wgmap_cluster.raft.interface import (
+from wgmap_cluster.log.interface import (
     LogStatus,
     Member,
     OperatorsLog,

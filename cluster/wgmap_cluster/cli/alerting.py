@@ -8,10 +8,10 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from wgmap import findings
+from wgmap.cli import checks
+from wgmap.cli.checks import Finding, failed, fine
 from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError
-from wgmap.findings import Finding, failed, fine
 from wgmap_cluster.cli import texts
 from wgmap_cluster.cli.client import READ_S, Client
 from wgmap_cluster.cli.commands import Report
@@ -25,7 +25,7 @@ def send(client: Client, options: argparse.Namespace) -> Report:
     if options.alertmanager:
         _alerts(options.alertmanager)  # a mistyped address is to wake nobody
     found = list(_steps(client, options.alertmanager, options.timeout_s))
-    text, code = findings.text(found), findings.exit_code(found)
+    text, code = checks.text(found), checks.exit_code(found)
     if not code:
         text += f"\nNow check that {ALERT} reaches the person on call."
     return Report([step._asdict() for step in found], text, code)

@@ -13,8 +13,8 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError
-from wgmap.progress import Progress
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.backup import BackupError, Head, Keys, Rows, read, unseal

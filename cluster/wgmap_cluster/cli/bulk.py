@@ -17,7 +17,7 @@ from wgmap.errors import ConfigError, WgmapError
 from wgmap_cluster.admin.requests import MAX_BODY_BYTES, Enrolment, parse
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.commands import Report
-from wgmap_cluster.raft.interface import MAX_COMMAND_BYTES
+from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
 from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, Origin, encode
 
 MAX_LINE = 32 * 1024

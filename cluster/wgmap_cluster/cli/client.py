@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 from urllib.parse import urlencode
 
-from wgmap import unixsocket
+from wgmap.cli.progress import Progress
 from wgmap.errors import (
     ChangedError,
     ConfigError,
@@ -18,7 +18,7 @@ from wgmap.errors import (
     UnavailableError,
     WgmapError,
 )
-from wgmap.progress import Progress
+from wgmap.net import unix
 
 READ_S = 30.0
 # A change waits for other servers: a revocation for twice the largest staleness bound, a new server
@@ -40,7 +40,7 @@ class _Connection(http.client.HTTPConnection):
         self._path = path
 
     def connect(self) -> None:
-        self.sock = unixsocket.connect(self._path, self.timeout)
+        self.sock = unix.connect(self._path, self.timeout)
 
 
 class Client:

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from wgmap.addresses import parse_network
 from wgmap.errors import ConfigError, ExitCode, UnavailableError, WgmapError
-from wgmap_cluster.admin import tokens
+from wgmap_cluster.admin.http import tokens
 from wgmap_cluster.cli import texts
 from wgmap_cluster.cli.client import Client
 

@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from wgmap import __version__
+from wgmap.cli.checks import Finding, exit_code, failed, fine, text, warned
 from wgmap.config import load
 from wgmap.errors import ConfigError, WgmapError
-from wgmap.findings import Finding, exit_code, failed, fine, text, warned
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.wg import keyfile
-from wgmap_cluster.admin.tokens import TokenFile
+from wgmap_cluster.admin.http.tokens import TokenFile
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.commands import Report
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, MESH_KEY
+from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.views import StatusView

@@ -10,10 +10,11 @@ import sys
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from wgmap import __version__, manual
-from wgmap.completion import SHELLS, script
-from wgmap.program import EPILOG, finish
-from wgmap.progress import Progress
+from wgmap import __version__
+from wgmap.cli import manual
+from wgmap.cli.completion import SHELLS, script
+from wgmap.cli.exit import EPILOG, finish
+from wgmap.cli.progress import Progress
 from wgmap_cluster.cli import commands, texts
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.commands import Command, Report, asks, later

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from wgmap.addresses import Endpoint
-from wgmap.status import head
-from wgmap.terminal import aligned, bad, bold, good, key, warn
+from wgmap.cli.output import aligned, bad, bold, good, key, warn
+from wgmap.cli.status import head
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.views import (

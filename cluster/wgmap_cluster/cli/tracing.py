@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 
-from wgmap import unixsocket
+from wgmap.cli.output import bad, bold, faint, good, warn
 from wgmap.errors import ExitCode, UnavailableError, WgmapError
-from wgmap.terminal import bad, bold, faint, good, warn
+from wgmap.net import unix
 from wgmap_cluster.cli import texts
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.commands import Report, find, lines
@@ -153,7 +153,7 @@ def _ask(client: Client, path: Path, eid: str) -> Any:
     """Ask the agent on this machine, as ``wgmap-agent trace`` does; raises WgmapError."""
     client.progress.say(f"waiting for the agent at {path}")
     try:
-        with unixsocket.connect(path, ANSWER_S) as agent, agent.makefile("rb") as file:
+        with unix.connect(path, ANSWER_S) as agent, agent.makefile("rb") as file:
             agent.sendall(json.dumps({"op": "trace", "eid": eid}).encode() + b"\n")
             answer = json.loads(file.readline(MAX_ANSWER))
     except (OSError, ValueError) as error:

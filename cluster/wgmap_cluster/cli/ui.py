@@ -23,12 +23,12 @@ from aiohttp import web
 
 from wgmap.errors import ConfigError
 from wgmap_cluster.admin import ui_files
-from wgmap_cluster.admin.tokens import ROLE_HEADER, Role, bearer_token
+from wgmap_cluster.admin.http.tokens import ROLE_HEADER, Role, bearer_token
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.commands import Report
 
 HOST = "127.0.0.1"
-SESSION_PATH = "/session"  # a POST exchanges the code for the token; static/api.js sends it
+SESSION_PATH = "/session"  # a POST exchanges the code for the token; web/api.js sends it
 PASSED_ON = ("Content-Type", "If-Match")
 PASSED_BACK = (
     *("Content-Type", "ETag", "Link", "Total-Count"),

@@ -19,12 +19,12 @@ from wgmap import clock
 from wgmap.addresses import Endpoint, IPNetwork, host_prefix, relay_address
 from wgmap.wg.device import Device, DeviceConfig, DeviceError, DeviceState, Dump, PeerConfig
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster import state_dir
 from wgmap_cluster.interfaces.activity import SILENT_S, Activity
 from wgmap_cluster.interfaces.setup import index_of, keep
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Invitation, Peer
-from wgmap_cluster.stream.following import follow
-from wgmap_cluster.supervisor import state_dir
+from wgmap_cluster.stream.watch import follow
 
 BATCH = 500  # peers in one request: what one netlink message of the kernel backend carries
 RESETS, RESETS_PAUSE_S = 50, 0.05  # resets in one request, and then a pause: a thousand a second

@@ -20,7 +20,7 @@ from ipaddress import ip_address
 
 from wgmap import clock
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.net.routes import Route
 from wgmap.wg.device import Device, DeviceConfig, DeviceState, PeerConfig, PeerState
 from wgmap.wg.keys import PublicKey
@@ -28,7 +28,7 @@ from wgmap_cluster.interfaces.activity import SILENT_S, Activity
 from wgmap_cluster.interfaces.setup import TunnelSpec, connect, keep
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
-from wgmap_cluster.stream.following import follow
+from wgmap_cluster.stream.watch import follow
 
 KEEPALIVE_S = 10  # so that both sides hear of each other whether or not Raft has a word to say
 HANDSHAKE_S, MAX_HANDSHAKE_S = 1.0, 30.0  # for a handshake to complete; twice as long each time

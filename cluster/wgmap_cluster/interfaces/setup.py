@@ -12,16 +12,16 @@ from ipaddress import ip_interface
 from typing import NoReturn
 
 from wgmap.addresses import IPAddress, IPNetwork, control_address, host_prefix
+from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, WgmapError
-from wgmap.log import Log
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.net.routes import Route
 from wgmap.net.rtnetlink import SCOPE_UNIVERSE
 from wgmap.wg import probe
 from wgmap.wg.device import Backend, Device, DeviceConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, MESH_KEY, load_key
+from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
 MTU = 1420
 RETRY_S = 1.0

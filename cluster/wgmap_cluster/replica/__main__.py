@@ -12,16 +12,17 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from wgmap import log
 from wgmap.addresses import Endpoint
 from wgmap.config import load
+from wgmap.daemon import log
+from wgmap.daemon.signals import ending
 from wgmap.errors import ExitCode, WgmapError, first_of
-from wgmap.net.netlink import Network
-from wgmap.signals import ending
+from wgmap.net.iproute import Network
 from wgmap.wg import probe
 from wgmap.wg.device import Device
+from wgmap_cluster import watchdog
+from wgmap_cluster.bootstrap import server_row
 from wgmap_cluster.config import RAFT_PORT, ServerConfig
-from wgmap_cluster.founding import server_row
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPeers
 from wgmap_cluster.interfaces.setup import (
@@ -31,12 +32,11 @@ from wgmap_cluster.interfaces.setup import (
     open_interface,
     relay_key,
 )
-from wgmap_cluster.raft.interface import LogError, Member, TemporaryError
-from wgmap_cluster.raft.log import RaftLog
+from wgmap_cluster.log.interface import LogError, Member, TemporaryError
+from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.replica.identity import ClusterIdentity
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state.machine import Machine, SnapshotError
-from wgmap_cluster.supervisor import life
 
 ENDPOINTS = "control-endpoints"  # in the state directory: where agents were, for after a reboot
 Expected = (LogError, SnapshotError, WgmapError)
@@ -84,7 +84,7 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
             identity = ClusterIdentity(machine, directory)
             raft = open_log(config, machine, identity, on_fatal)
             replica = Replica(config, machine, raft, control, mesh.plan.moved if mesh else tuple)
-            await replica.run(identity.run, life.beat, *([mesh.run] if mesh else []))
+            await replica.run(identity.run, watchdog.beat, *([mesh.run] if mesh else []))
 
 
 async def _open_mesh(

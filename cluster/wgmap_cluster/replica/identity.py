@@ -7,12 +7,12 @@ keeps next to its log, is what shuts it out (``raft.log.RaftLog``: the hello).
 
 from pathlib import Path
 
-from wgmap.log import Log
-from wgmap_cluster.raft.interface import LogError
+from wgmap.daemon.log import Log
+from wgmap_cluster import state_dir
+from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Cluster
-from wgmap_cluster.stream.following import follow
-from wgmap_cluster.supervisor import state_dir
+from wgmap_cluster.stream.watch import follow
 
 FILE = "cluster_id"
 LENGTH = 16

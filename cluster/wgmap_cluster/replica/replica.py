@@ -10,21 +10,21 @@ from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
-from wgmap import garbage
 from wgmap.addresses import IPAddress, prefix_to_bytes
 from wgmap.clock import now
-from wgmap.log import Log
+from wgmap.daemon import collector
+from wgmap.daemon.log import Log
+from wgmap_cluster.bootstrap import bootstrap_command
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.founding import bootstrap_command
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.raft.interface import Outcome, ReplicatedLog, Role
+from wgmap_cluster.log.interface import Outcome, ReplicatedLog, Role
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
-from wgmap_cluster.replica.feeding import Feeder
+from wgmap_cluster.replica.publisher import Feeder
 from wgmap_cluster.state.commands import Command, Refused, SetServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.stream.calls import NotReadByAllError, Proposer, ServerNote, free_bytes
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, Glance
+from wgmap_cluster.stream.proposer import NotReadByAllError, Proposer, ServerNote, free_bytes
 
 BOOTSTRAP_RETRY_S = 0.3
 PUBLISH_S = 0.1
@@ -91,7 +91,7 @@ class Replica:
     async def run(self, *others: Part) -> None:
         """Open the log and serve, with ``others`` as well; raises LogError, groups."""
         parts: list[Part] = [
-            partial(garbage.collect, whole_every=WHOLE_EVERY),
+            partial(collector.collect, whole_every=WHOLE_EVERY),
             partial(self.feeder.serve, self._config.server.state_dir / SOCKET_NAME),
             self._keep_lease,
             self._found,

@@ -15,15 +15,15 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from wgmap import log
 from wgmap.config import load
+from wgmap.daemon import log
+from wgmap.daemon.signals import ending
 from wgmap.errors import ExitCode, WgmapError
-from wgmap.signals import ending
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.interfaces.outer import ControlTunnels
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.interfaces.setup import control_tunnel, open_interface, relay_key
+from wgmap_cluster.responder.dns import Names
 from wgmap_cluster.responder.limits import Settings
-from wgmap_cluster.responder.names import Names
 from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
 from wgmap_cluster.responder.service import Service

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from wgmap.joining import Answer, Request, Status, decode, encode
+from wgmap.protocol.joining import Answer, Request, Status, decode, encode
 from wgmap_cluster import agent_config
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower

@@ -18,10 +18,10 @@ from itertools import islice
 from math import inf
 from typing import NamedTuple
 
+from wgmap.daemon.metrics.histogram import Histogram
 from wgmap.lisp.codec import encode, map_notify_header
 from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
-from wgmap.metrics.histogram import Histogram
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import as_partial, join, record_bytes, revocation
 from wgmap_cluster.responder.follower import SERVER_SET, Follower

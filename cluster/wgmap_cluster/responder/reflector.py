@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 
-from wgmap import reflection
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.net import rawport
+from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.rate_limit import Limit
 
@@ -26,7 +26,7 @@ class Reflector:
         self, sockets: Iterable[socket.socket], port: int, key: PublicKey, counters: Counter[str]
     ) -> None:
         """``key``: of the control interface. Begins at once, on the running loop."""
-        self._port, self._key, self._counters = port, reflection.mac_key(key), counters
+        self._port, self._key, self._counters = port, nat_probe.mac_key(key), counters
         self._limit = Limit(ANSWERS, ANSWERS // 10)
         self._source_limit = Limit(*PER_SOURCE)
         for one in sockets:
@@ -43,7 +43,7 @@ class Reflector:
 
     def _answer(self, opened: socket.socket, received: rawport.Received) -> None:
         wall = int(time.clock_gettime(time.CLOCK_REALTIME))
-        data = reflection.answer(self._key, received.data, received.source, wall)
+        data = nat_probe.answer(self._key, received.data, received.source, wall)
         if data is None:  # it doesn't know our key, and uses nothing of the limit up
             self._counters["probe.rejected"] += 1
         elif not self._allows(received.source.address):

@@ -22,14 +22,14 @@ from typing import NamedTuple
 from msgspec import Struct, structs
 
 from wgmap.addresses import PRIVATE, IPAddress, prefix_from_bytes, prefix_to_bytes
+from wgmap.daemon.metrics.histogram import Histogram
 from wgmap.lisp.auth import sign_like, verify
 from wgmap.lisp.codec import decode, map_notify_header
 from wgmap.lisp.messages import MAX_TTL_MINUTES, AuthAlgorithm, Eid, Locator, MapRegister, Record
 from wgmap.lisp.records import encode_record
 from wgmap.lisp.sync_token import CLONED, SyncToken
-from wgmap.metrics.histogram import Histogram
 from wgmap.wg.device import DeviceError
-from wgmap_cluster.interfaces.outer import LAST_S, RECENT_S, ControlTunnels
+from wgmap_cluster.interfaces.endpoints import LAST_S, RECENT_S, ControlTunnels
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, AwaitDump, RefusedError, Send
 from wgmap_cluster.responder.answers import record_bytes

@@ -7,17 +7,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from wgmap import garbage
 from wgmap.clock import now
-from wgmap.log import Log
-from wgmap.udp import SocketAddress, UdpEndpoint
+from wgmap.daemon import collector
+from wgmap.daemon.log import Log
+from wgmap.net.udp import SocketAddress, UdpEndpoint
 from wgmap.wg.device import DeviceError
-from wgmap_cluster.interfaces.outer import RECENT_S
+from wgmap_cluster import watchdog
+from wgmap_cluster.interfaces.endpoints import RECENT_S
 from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
 from wgmap_cluster.responder.backlog import Backlog, is_lookup
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.stream.messages import SOCKET_NAME, Link, ToFollower, ToReplica, connect
-from wgmap_cluster.supervisor import life
 
 LONGEST_SLEEP_S = 0.05  # the first pause before a notification is repeated
 SHORTEST_SLEEP_S = 0.005
@@ -57,9 +57,9 @@ class Responder:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._tick())
-                tasks.create_task(garbage.collect(GARBAGE_S, most_new=GARBAGE))
+                tasks.create_task(collector.collect(GARBAGE_S, most_new=GARBAGE))
                 tasks.create_task(self._follow())
-                tasks.create_task(life.beat())
+                tasks.create_task(watchdog.beat())
         finally:
             self._udp.stop()
         raise AssertionError("the tasks have no end")
@@ -96,7 +96,7 @@ class Responder:
             if not self._is_ready and self._service.follower.is_authoritative(now()):
                 self._is_ready = True
                 self._service.announce()
-                life.tell(life.READY)
+                watchdog.tell(watchdog.READY)
 
     async def _tick(self) -> NoReturn:
         while True:

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from math import inf
 
+from wgmap.daemon.log import Log
+from wgmap.daemon.metrics.histogram import FINE_S, Histogram
 from wgmap.lisp.codec import (
     TYPE_ENCAPSULATED,
     TYPE_MAP_NOTIFY,
@@ -18,9 +20,7 @@ from wgmap.lisp.codec import (
 )
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
-from wgmap.log import Log
-from wgmap.metrics.histogram import FINE_S, Histogram
-from wgmap_cluster.interfaces.outer import ControlTunnels
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.rate_limit import Limit
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.follower import Follower

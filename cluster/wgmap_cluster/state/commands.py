@@ -21,7 +21,7 @@ from typing import Annotated, Any, ClassVar, NamedTuple, get_args
 import msgspec
 from msgspec import Meta, Struct
 
-from wgmap_cluster.raft.interface import MAX_COMMAND_BYTES
+from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
 from wgmap_cluster.state.prefixes import is_prefix
 from wgmap_cluster.state.rows import (
     MAX_LOCATORS,

@@ -6,7 +6,7 @@ from itertools import chain
 
 import msgspec
 
-from wgmap_cluster.raft.interface import CannotApplyError
+from wgmap_cluster.log.interface import CannotApplyError
 from wgmap_cluster.state import audit, cluster, commands, joining, peers, registration, restore
 from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, RefusedError
 from wgmap_cluster.state.rows import Row, pack, unpack

@@ -14,8 +14,8 @@ import msgspec
 from msgspec import Struct
 from typing_extensions import TypedDict
 
-from wgmap import unixsocket
-from wgmap_cluster.raft.interface import LogStatus, Member, Proposal
+from wgmap.net import unix
+from wgmap_cluster.log.interface import LogStatus, Member, Proposal
 from wgmap_cluster.state.commands import Join, Reason, Register, Seen
 from wgmap_cluster.state.rows import Row
 
@@ -261,7 +261,7 @@ async def connect(path: Path) -> Link[ToReplica, ToFollower]:
     pause = FIRST_S
     while True:
         try:
-            with unixsocket.short(path) as name:
+            with unix.short(path) as name:
                 reader, writer = await asyncio.open_unix_connection(name, limit=MOST_BYTES)
             return Link(reader, writer, TO_FOLLOWER)
         except OSError:  # absent, refused, or its queue full: all pass

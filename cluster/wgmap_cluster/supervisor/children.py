@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from wgmap.clock import now
+from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ExitCode, WgmapError
-from wgmap.log import Log
-from wgmap_cluster.supervisor import life
+from wgmap_cluster import watchdog
 
 STOP_S = 5.0  # between SIGTERM and SIGKILL
 START_S = 120.0  # until the first sign of life: a million mappings are read in 5 s
@@ -39,7 +39,7 @@ class Child:
         self.process: Process | None = None  # while it runs
         self.ready = asyncio.Event()
         self._has_served = False  # it, or one before it
-        tied = (sys.executable, "-m", life.__name__, str(os.getpid()))
+        tied = (sys.executable, "-m", watchdog.__name__, str(os.getpid()))
         self._command = (*tied, module, *arguments)
         self._descriptors = descriptors
         self._timeout_s = 0.0  # left for the next sign of life
@@ -100,7 +100,7 @@ class Child:
                 *self._command,
                 stdin=DEVNULL,
                 pass_fds=(*self._descriptors, pipe),
-                env=os.environ | {life.ENVIRONMENT: str(pipe)},
+                env=os.environ | {watchdog.ENVIRONMENT: str(pipe)},
                 # What a terminal sends to the group is the supervisor's to pass on.
                 process_group=0,
             )
@@ -116,7 +116,7 @@ class Child:
             os.close(pipe)
 
     def _read(self, signs: int) -> None:
-        if life.READY in os.read(signs, 4096):
+        if watchdog.READY in os.read(signs, 4096):
             self.ready.set()
             self._has_served = True
         self._timeout_s = SILENT_S
@@ -126,11 +126,11 @@ class Child:
         self._timeout_s = START_S
         while True:
             try:
-                async with asyncio.timeout(life.INTERVAL_S):
+                async with asyncio.timeout(watchdog.INTERVAL_S):
                     return await process.wait()
             except TimeoutError:
                 # Counted, not measured: while the machine is suspended nobody can say anything.
-                self._timeout_s -= life.INTERVAL_S
+                self._timeout_s -= watchdog.INTERVAL_S
             if self._timeout_s <= 0:
                 _LOG.error(f"{self.name} is unresponsive; killing it", pid=process.pid)
                 process.kill()

@@ -6,17 +6,17 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 
-from wgmap import reflection
+from wgmap.daemon.log import Log
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.log import Log
-from wgmap.names import DNS_PORT
 from wgmap.net.changes import GROUPS, RULES, ChangeListener
 from wgmap.net.errors import NetworkError
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.net.rawport import open_raw
 from wgmap.net.rtnetlink import PROTOCOL
 from wgmap.net.socket_filter import bind_to_interface
-from wgmap.udp import open_socket
+from wgmap.net.udp import open_socket
+from wgmap.protocol import nat_probe
+from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg import probe
 from wgmap.wg.device import Device
 from wgmap_cluster.config import ServerConfig
@@ -56,14 +56,14 @@ def open_names(control: TunnelSpec) -> list[socket.socket]:
 
 
 def open_probes(control: TunnelSpec) -> list[socket.socket]:
-    """Listen to probes (``wgmap.reflection``) on the control port; raises NetworkError.
+    """Listen to probes (``wgmap.protocol.nat_probe``) on the control port; raises NetworkError.
 
     One socket for IPv4, and one for IPv6 where the host has it.
     """
     found: list[socket.socket] = []
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
-            found.append(open_raw(family, control.port, (reflection.PROBE,), PROBE_BUFFER_BYTES))
+            found.append(open_raw(family, control.port, (nat_probe.PROBE,), PROBE_BUFFER_BYTES))
         except OSError as error:
             if error.errno != errno.EAFNOSUPPORT:
                 raise NetworkError("raw socket for probes", error.errno or errno.EIO) from error

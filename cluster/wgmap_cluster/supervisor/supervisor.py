@@ -12,17 +12,17 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from wgmap import log, systemd
 from wgmap.config import load
+from wgmap.daemon import log, systemd
+from wgmap.daemon.log import Log
+from wgmap.daemon.signals import ending
 from wgmap.errors import ConfigError, WgmapError, first_of
-from wgmap.log import Log
-from wgmap.net.netlink import Network
-from wgmap.signals import ending
-from wgmap_cluster.admin.tokens import TokenFile
+from wgmap.net.iproute import Network
+from wgmap_cluster import state_dir
+from wgmap_cluster.admin.http.tokens import TokenFile
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.firewall import Firewall, rules
 from wgmap_cluster.interfaces.setup import TunnelSpec, control_tunnel, mesh_tunnel
-from wgmap_cluster.supervisor import state_dir
 from wgmap_cluster.supervisor.children import Child
 from wgmap_cluster.supervisor.port import keep_port, open_names, open_port, open_probes
 

@@ -11,7 +11,7 @@ The ``..._header`` functions make the bytes before pre-encoded records (``record
 from collections.abc import Callable
 from typing import TypeAlias, assert_never
 
-from wgmap.lisp import usual, wire
+from wgmap.lisp import fastpath, wire
 from wgmap.lisp.encapsulation import Packet, encode_packet, read_packet
 from wgmap.lisp.messages import (
     Authentication,
@@ -405,7 +405,7 @@ def _nonce(nonce: int) -> bytes:
 
 
 def _read_records(reader: Reader, word: int) -> tuple[Record, ...]:
-    return tuple(usual.read(reader) or read_record(reader) for _ in range(word & 0xFF))
+    return tuple(fastpath.read(reader) or read_record(reader) for _ in range(word & 0xFF))
 
 
 def _encode_records(records: tuple[Record, ...]) -> bytes:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter
-from wgmap.udp import SO_RCVBUFFORCE
+from wgmap.net.udp import SO_RCVBUFFORCE
 
 _MAX_DATAGRAM = 65535
 _UDP = struct.Struct("!HHHH")  # RFC 768: source port, destination port, length, checksum

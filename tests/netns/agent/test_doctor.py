@@ -13,12 +13,12 @@ import pytest
 from support.lab import Lab, execute, program, running_lab, wait_until
 from support.lanes import slow
 from support.netns import Namespace
+from wgmap.cli.checks import Finding
 from wgmap.errors import WgmapError
-from wgmap.findings import Finding
+from wgmap_agent.cli import doctor
 from wgmap_agent.core.registration import CLONE
-from wgmap_agent.host import doctor
 from wgmap_agent.host.control_client import request
-from wgmap_agent.host.names import LISTEN
+from wgmap_agent.host.dns import LISTEN
 from wgmap_chaos.faults import wallclock
 from wgmap_chaos.lab import toml
 from wgmap_chaos.lab.inventory import AgentEntry

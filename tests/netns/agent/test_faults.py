@@ -15,9 +15,9 @@ from support.eventually import eventually
 from support.fleet import Fleet, fleet
 from support.flows import exchange
 from support.lanes import slow
-from wgmap import udp
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
+from wgmap.net import udp
 from wgmap_agent.core.settings import Settings
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
-from wgmap import reflection
 from wgmap.net import rawport
+from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.faults.effect import until_true
 from wgmap_cluster.responder import reflector
@@ -20,11 +20,11 @@ RATE, PROBES = 20, 200
 async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reflector, "ANSWERS", RATE)
     key, counters = PrivateKey.generate().public, Counter[str]()
-    probe = reflection.probe(reflection.mac_key(key), bytes(reflection.NONCE_BYTES))
+    probe = nat_probe.probe(nat_probe.mac_key(key), bytes(nat_probe.NONCE_BYTES))
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.bind(("127.0.0.1", 0))
         address = udp.getsockname()
-        with rawport.open_raw(socket.AF_INET, address[1], (reflection.PROBE,), 1 << 20) as raw:
+        with rawport.open_raw(socket.AF_INET, address[1], (nat_probe.PROBE,), 1 << 20) as raw:
             reflector.Reflector([raw], address[1], key, counters)
             began = time.monotonic()
             for _ in range(PROBES):
@@ -42,7 +42,7 @@ async def test_one_source_cannot_use_up_the_answers_of_others(
     monkeypatch.setattr(reflector, "PER_SOURCE", (1.0, 10), raising=False)
     key = PrivateKey.generate().public
     counters = Counter[str]()
-    probe = reflection.probe(reflection.mac_key(key), bytes(reflection.NONCE_BYTES))
+    probe = nat_probe.probe(nat_probe.mac_key(key), bytes(nat_probe.NONCE_BYTES))
     with (
         socket.socket(type=socket.SOCK_DGRAM) as flood,
         socket.socket(type=socket.SOCK_DGRAM) as other,
@@ -50,7 +50,7 @@ async def test_one_source_cannot_use_up_the_answers_of_others(
         flood.bind(("127.0.0.1", 0))
         other.bind(("127.0.0.2", 0))
         address = flood.getsockname()
-        with rawport.open_raw(socket.AF_INET, address[1], (reflection.PROBE,), 1 << 20) as raw:
+        with rawport.open_raw(socket.AF_INET, address[1], (nat_probe.PROBE,), 1 << 20) as raw:
             reflector.Reflector([raw], address[1], key, counters)
             for _ in range(PROBES):
                 flood.sendto(probe, address)

@@ -16,7 +16,7 @@ import pytest
 from support.lab import Lab, execute, program, running_lab, wait_until
 from support.netns import Namespace
 from wgmap.errors import UnavailableError
-from wgmap_agent.host import doctor
+from wgmap_agent.cli import doctor
 from wgmap_chaos.lab import observation, removal, shell, toml, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 

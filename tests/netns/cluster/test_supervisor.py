@@ -17,12 +17,12 @@ import pytest
 from support.netns import Namespace, Netbed, alive, netbed, wait_until
 from support.supervised import DEADLINE_S, Server, wait_for
 from support.tables import key, request
-from wgmap import reflection
 from wgmap.addresses import Endpoint, control_address
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
+from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_cluster.supervisor.state_dir import CONTROL_KEY, load_key, make_keys
+from wgmap_cluster.state_dir import CONTROL_KEY, load_key, make_keys
 
 pytestmark = [
     pytest.mark.netns,
@@ -109,7 +109,7 @@ class Site:
         ]
         return pid
 
-    def probe(self, own: str, server: str, key: PublicKey) -> reflection.Reflection | None:
+    def probe(self, own: str, server: str, key: PublicKey) -> nat_probe.Reflection | None:
         """Ask a server's address where it sees our data port, which is on an own address."""
         with self.agent_ns.entered():
             sock = socket.socket(
@@ -119,8 +119,8 @@ class Site:
             sock.bind((own, 51820))
             sock.connect((server, 51822))  # from there alone the answer is taken
             sock.settimeout(1)
-            sock.send(reflection.probe(reflection.mac_key(key), b"twelve bytes"))
-            return reflection.read(sock.recv(4096), b"twelve bytes")
+            sock.send(nat_probe.probe(nat_probe.mac_key(key), b"twelve bytes"))
+            return nat_probe.read(sock.recv(4096), b"twelve bytes")
 
     def forge(self, port: int) -> socket.socket:
         """Ask from the underlay, past the tunnel, with the agent's own address as source."""

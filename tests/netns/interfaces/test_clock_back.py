@@ -22,7 +22,7 @@ from support.initiation import RESPONSE, initiation
 from support.netns import TIME_SCALE, Namespace, Netbed, netbed
 from wgmap.addresses import Endpoint, control_address
 from wgmap.clock import now
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.flow import socket_in

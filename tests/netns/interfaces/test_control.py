@@ -12,12 +12,12 @@ import pytest
 
 from support.netns import netbed, wait_until
 from wgmap.addresses import Endpoint, control_address
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.interfaces.outer import ControlTunnels
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.rows import Peer

@@ -25,7 +25,7 @@ from wgmap.addresses import (
     relay_address,
     relay_range,
 )
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, ControlSection

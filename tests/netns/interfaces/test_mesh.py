@@ -17,10 +17,10 @@ from support.eventually import eventually
 from support.netns import TIME_SCALE, Namespace, Netbed, netbed
 from support.wire import wire
 from wgmap.addresses import IPAddress
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.lab.relay import Quality, RelayControl
+from wgmap_chaos.lab.netem import Quality, RelayControl
 from wgmap_cluster.interfaces.mesh import MeshPeers, peer_of
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
 from wgmap_cluster.state import rows

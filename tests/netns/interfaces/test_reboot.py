@@ -20,7 +20,7 @@ import pytest
 from support.netns import Namespace, Netbed, netbed, room_for_devices, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.clock import now
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.kernel import KernelBackend
 from wgmap.wg.keys import PrivateKey

@@ -15,7 +15,7 @@ import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed, wait_until
 from wgmap.addresses import Endpoint, control_address, host_prefix
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.config import CONTROL_PORT, MESH_PORT

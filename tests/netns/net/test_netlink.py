@@ -13,7 +13,7 @@ from support.netns import Namespace, Netbed, netbed
 from wgmap.net import sysctl
 from wgmap.net.changes import Change, ChangeKind, ChangeListener
 from wgmap.net.errors import NetworkError
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 from wgmap.net.routes import Route
 from wgmap.net.rtnetlink import PROTOCOL
 

@@ -11,7 +11,7 @@ import socket
 import pytest
 
 from support.netns import netbed
-from wgmap.udp import SocketAddress, UdpEndpoint, open_socket
+from wgmap.net.udp import SocketAddress, UdpEndpoint, open_socket
 
 pytestmark = pytest.mark.netns
 

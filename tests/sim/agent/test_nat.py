@@ -8,8 +8,8 @@ import pytest
 from support.core_net import Host
 from support.lanes import slow
 from support.nat_net import SERVER_AT, SERVER_KEY, NatNet, Router
-from wgmap import reflection
 from wgmap.addresses import Endpoint
+from wgmap.protocol import nat_probe
 from wgmap_agent.core.tunnel import Phase
 
 KINDS = ("none", "keep", "change", "symmetric", "cgnat", "firewall")
@@ -236,10 +236,10 @@ def test_a_forged_answer_to_a_probe_changes_nothing() -> None:
     net = NatNet(0.02)
     one = net.host(1, "keep")
     [(_, _, (_, real))] = net.sent
-    key, victim = reflection.mac_key(SERVER_KEY), Endpoint.parse("203.0.113.9:53")
-    guessed = reflection.probe(key, bytes(reflection.NONCE_BYTES))
+    key, victim = nat_probe.mac_key(SERVER_KEY), Endpoint.parse("203.0.113.9:53")
+    guessed = nat_probe.probe(key, bytes(nat_probe.NONCE_BYTES))
     for probe, outside in ((guessed, None), (real, victim)):
-        one.early(SERVER_AT, reflection.answer(key, probe, victim, 0) or b"")
+        one.early(SERVER_AT, nat_probe.answer(key, probe, victim, 0) or b"")
         assert one.agent._common.outside == outside
 
 

@@ -7,7 +7,7 @@ import pytest
 from support.lanes import slow
 from support.raftsim.world import simulate
 from wgmap import clock
-from wgmap_cluster.raft import library
+from wgmap_cluster.log.raft import library
 
 
 @pytest.fixture(autouse=True)

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass, field
 
-from wgmap_cluster.raft import messages
-from wgmap_cluster.raft.interface import Outcome, Proposal
-from wgmap_cluster.raft.messages import decode
-from wgmap_cluster.raft.node import RaftNode
+from wgmap_cluster.log.interface import Outcome, Proposal
+from wgmap_cluster.log.raft import messages
+from wgmap_cluster.log.raft.messages import decode
+from wgmap_cluster.log.raft.node import RaftNode
 
 
 class ViolationError(BaseException):

@@ -12,15 +12,15 @@ import msgpack
 from support.raftsim.checks import Checks, ViolationError
 from support.raftsim.network import Network
 from support.simdisk import PowerLossError, SimDisk
-from wgmap_cluster.raft import library, messages
-from wgmap_cluster.raft.directory import WAL_NAME
-from wgmap_cluster.raft.interface import LogError, Member, Outcome, Proposal, RefusedError
-from wgmap_cluster.raft.membership import REGULAR, Change
-from wgmap_cluster.raft.messages import decode
-from wgmap_cluster.raft.node import RaftNode
-from wgmap_cluster.raft.settings import Settings
-from wgmap_cluster.raft.transport import Wire
-from wgmap_cluster.raft.wal import LogImage
+from wgmap_cluster.log.interface import LogError, Member, Outcome, Proposal, RefusedError
+from wgmap_cluster.log.raft import library, messages
+from wgmap_cluster.log.raft.directory import WAL_NAME
+from wgmap_cluster.log.raft.membership import REGULAR, Change
+from wgmap_cluster.log.raft.messages import decode
+from wgmap_cluster.log.raft.node import RaftNode
+from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.raft.transport import Wire
+from wgmap_cluster.log.raft.wal import LogImage
 
 SETTINGS = Settings(
     snapshot_entries=30,

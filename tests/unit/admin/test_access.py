@@ -16,9 +16,10 @@ from aiohttp import ClientSession, TCPConnector, UnixConnector
 from support import founded
 from support.tcp_api import Opened, opening
 from support.ui_proxy import proxied
-from wgmap_cluster.admin import api, guard
-from wgmap_cluster.admin.http import make_app
-from wgmap_cluster.admin.tokens import Role
+from wgmap_cluster.admin import api
+from wgmap_cluster.admin.http import auth
+from wgmap_cluster.admin.http.server import make_app
+from wgmap_cluster.admin.http.tokens import Role
 
 ANYBODY = (None, "read", "operate", "admin")  # None: no token
 READERS = ("read", "operate", "admin")
@@ -73,8 +74,8 @@ PARAMETERS = {"name": "a1", "invitation": "a1", "instance": 0, "address": "10.66
 
 @pytest.fixture
 async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Opened]:
-    monkeypatch.setattr(guard, "REQUESTS", (1.0, 10_000))
-    monkeypatch.setattr(guard, "FAILURES", (1.0, 10_000))
+    monkeypatch.setattr(auth, "REQUESTS", (1.0, 10_000))
+    monkeypatch.setattr(auth, "FAILURES", (1.0, 10_000))
     async with opening(tmp_path) as made:
         await made.cluster.apply(founded.enrol("a1", 1, "10.66.1.1/32"))
         yield made

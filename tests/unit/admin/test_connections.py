@@ -15,9 +15,10 @@ import pytest
 
 from support.eventually import TIMEOUT_S, eventually
 from support.tcp_api import Opened, opening
-from wgmap_cluster.admin import api, connections, operations
-from wgmap_cluster.admin.connections import MAX_ANONYMOUS, MAX_PER_TOKEN, source_of
-from wgmap_cluster.admin.routes import Route
+from wgmap_cluster.admin import api, operations
+from wgmap_cluster.admin.http import connections
+from wgmap_cluster.admin.http.connections import MAX_ANONYMOUS, MAX_PER_TOKEN, source_of
+from wgmap_cluster.admin.http.routing import Route
 
 OPERATOR = "127.0.0.1"
 STRANGER = "127.0.0.2"
@@ -74,7 +75,7 @@ class Site:
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     # No deadline may make the room that the limits must make.
     monkeypatch.setattr(connections, "TOKEN_S", 3600.0)
-    monkeypatch.setattr("wgmap_cluster.admin.http.KEEPALIVE_S", 3600.0)
+    monkeypatch.setattr("wgmap_cluster.admin.http.server.KEEPALIVE_S", 3600.0)
     async with opening(tmp_path) as opened:
         made = Site(opened)
         yield made

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from wgmap_cluster.admin.health import Cluster, Health, summary
 from wgmap_cluster.admin.views import ServerView
-from wgmap_cluster.stream.calls import ServerNote
+from wgmap_cluster.stream.proposer import ServerNote
 
 HEALTHY = ServerNote(90, True, 4, free_bytes=1 << 30, wall_s=5000)
 

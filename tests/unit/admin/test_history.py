@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from wgmap.metrics.histogram import Histogram
+from wgmap.daemon.metrics.histogram import Histogram
 from wgmap_cluster.admin.metrics import MAX_SAMPLES, History
 from wgmap_cluster.admin.replica import Replica
-from wgmap_cluster.raft.interface import LogStatus, Role
+from wgmap_cluster.log.interface import LogStatus, Role
 from wgmap_cluster.stream.messages import CountersView, Glance, no_counters
 
 

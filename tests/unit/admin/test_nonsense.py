@@ -10,7 +10,7 @@ import pytest
 from support import founded
 from support.operators import Cluster, serving
 from wgmap_cluster.admin import api
-from wgmap_cluster.admin.routes import Route
+from wgmap_cluster.admin.http.routing import Route
 
 BODIES = {
     "nothing": b"",

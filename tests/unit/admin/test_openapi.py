@@ -8,9 +8,9 @@ from aiohttp import web
 
 from support.operators import found
 from wgmap_cluster.admin import api, ui_files
-from wgmap_cluster.admin.http import make_app
-from wgmap_cluster.admin.routes import Route
-from wgmap_cluster.admin.tokens import Role
+from wgmap_cluster.admin.http.routing import Route
+from wgmap_cluster.admin.http.server import make_app
+from wgmap_cluster.admin.http.tokens import Role
 
 
 @pytest.fixture

@@ -206,7 +206,7 @@ async def test_a_client_that_reads_nothing_is_cut_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It gets no whole answer that lacks rows, and its connection is not kept for it."""
-    monkeypatch.setattr("wgmap_cluster.admin.routes.WRITE_S", 0.05)
+    monkeypatch.setattr("wgmap_cluster.admin.http.routing.WRITE_S", 0.05)
     for first in range(0, 5000, 500):
         new = (founded.new(f"b{n}", 1, instance=n) for n in range(first, first + 500))
         peers = (replace(one, control_key=sha256(one.name.encode()).digest()) for one in new)

@@ -15,11 +15,11 @@ from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableE
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.requests import Enrolment
-from wgmap_cluster.raft.interface import LogStatus, Proposal, Role
+from wgmap_cluster.log.interface import LogStatus, Proposal, Role
 from wgmap_cluster.state.commands import Origin, RestoreBegin, RestoreRows
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Mapping, Revocation, pack
-from wgmap_cluster.stream.calls import ServerNote
+from wgmap_cluster.stream.proposer import ServerNote
 
 WALL = "2026-11-22T18:00:00+00:00"
 ORIGIN = Origin("ms1", "root", WALL)

@@ -17,10 +17,10 @@ from support import founded
 from support.operators import Cluster, found, serving
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.http import AdminServer
+from wgmap_cluster.admin.http.routing import ROWS
+from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.requests import MAX_BODY_BYTES
-from wgmap_cluster.admin.routes import ROWS
-from wgmap_cluster.raft.interface import LogError
+from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Enrol
 
 KEY = str(PublicKey(founded.key(1)))

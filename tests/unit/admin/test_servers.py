@@ -9,7 +9,7 @@ from wgmap.errors import ConfigError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.servers import Servers
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.raft.interface import Member
+from wgmap_cluster.log.interface import Member
 from wgmap_cluster.state.commands import Command, Done
 from wgmap_cluster.state.machine import Machine
 

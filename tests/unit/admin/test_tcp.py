@@ -17,10 +17,11 @@ from support.tcp_api import Opened, opening, section
 from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin import http, tokens, ui_files
-from wgmap_cluster.admin.guard import FAILURES, REQUESTS
-from wgmap_cluster.admin.http import AdminServer
-from wgmap_cluster.admin.tokens import Role
+from wgmap_cluster.admin import ui_files
+from wgmap_cluster.admin.http import server, tokens
+from wgmap_cluster.admin.http.auth import FAILURES, REQUESTS
+from wgmap_cluster.admin.http.server import AdminServer
+from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.config import AdminSection
 
 A1 = {"name": "a1", "prefixes": ["10.66.1.1/32"], "control_key": str(PublicKey(founded.key(1)))}
@@ -231,7 +232,7 @@ async def test_a_file_of_the_ui_is_not_cut_off_after_its_headers(
         assert request.transport is not None
         asyncio.get_running_loop().call_soon(request.transport.abort)  # as the guard does
 
-    monkeypatch.setattr(http, "_harden", time_is_up)  # it runs just before the headers leave
+    monkeypatch.setattr(server, "_harden", time_is_up)  # it runs just before the headers leave
     async with opening(tmp_path) as opened:
         connector = aiohttp.TCPConnector(ssl=opened.trusting)
         async with aiohttp.ClientSession(opened.url, connector=connector) as session:

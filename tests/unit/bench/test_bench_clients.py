@@ -12,7 +12,7 @@ from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.sealing import Secrets, Type, read_head
 from wgmap_chaos.lab.topology import CONTROL_PREFIX
-from wgmap_chaos.load.noise import INITIATION, TRANSPORT, Handshake, answer
+from wgmap_chaos.workloads.noise import INITIATION, TRANSPORT, Handshake, answer
 
 NEAR, FAR = IPv4Address("10.66.1.1"), IPv4Address("10.66.128.7")
 

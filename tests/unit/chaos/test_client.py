@@ -6,7 +6,7 @@ import pytest
 
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import Eid, Locator, MapNotify, MapNotifyAck, Record
-from wgmap_chaos.load.client import MAX_NUMBER, Notifications, is_push, shown
+from wgmap_chaos.workloads.client import MAX_NUMBER, Notifications, is_push, shown
 
 
 @pytest.mark.parametrize("number", [1, 3, MAX_NUMBER])

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from wgmap.errors import NotFoundError
-from wgmap_chaos.lab import census, inventory
+from wgmap_chaos.lab import discovery, inventory
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.topology import Nat, NatGroup, plan
@@ -17,7 +17,7 @@ CONTROL = ipaddress.IPv6Address("fd77:676d:6170::abcd")
 def planned(tmp_path: Path) -> Inventory:
     """A lab of which nothing runs: every pid is null."""
     nats = [NatGroup(Nat.KEEP, ("a2",))]
-    return census.take(plan(tmp_path, 3, 2, nats, 1), {"a1": CONTROL, "a2": CONTROL})
+    return discovery.take(plan(tmp_path, 3, 2, nats, 1), {"a1": CONTROL, "a2": CONTROL})
 
 
 def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_path: Path) -> None:

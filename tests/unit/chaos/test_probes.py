@@ -6,7 +6,7 @@ import itertools
 from support.eventually import TIMEOUT_S
 from wgmap.clock import now
 from wgmap_chaos.history.records import Call, Late, Op, Outcome, Record
-from wgmap_chaos.load.probes import Metronome, identities
+from wgmap_chaos.workloads.probes import Metronome, identities
 
 RATE = 50.0
 

@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wgmap_chaos.lab import relay
-from wgmap_chaos.lab.relay import QUEUE_FRAMES, Detour, Quality, RelayError, Wire
+from wgmap_chaos.lab import netem
+from wgmap_chaos.lab.netem import QUEUE_FRAMES, Detour, Quality, RelayError, Wire
 
 
 def wire(delay_ms: float = 0.0, loss_percent: float = 0.0, pairs: int = 2) -> Wire:
@@ -138,5 +138,5 @@ def test_impossible_qualities_are_refused(delay_ms: float, loss_percent: float) 
 @pytest.mark.parametrize("arguments", [["--control", "x", "only-one"], ["a:b"]])
 def test_usage_errors_end_with_2(arguments: list[str]) -> None:
     with pytest.raises(SystemExit) as ended:
-        relay.main(arguments)
+        netem.main(arguments)
     assert ended.value.code == 2

@@ -7,7 +7,7 @@ import pytest
 
 from wgmap.errors import ConfigError
 from wgmap_chaos.faults import catalogue, shapes
-from wgmap_chaos.whole.scenario import FaultsSection
+from wgmap_chaos.run.scenario import FaultsSection
 
 FIVE = ("ms1", "ms2", "ms3", "ms4", "ms5")
 

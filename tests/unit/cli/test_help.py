@@ -5,13 +5,13 @@ from collections.abc import Iterator
 
 import pytest
 
-import wgmap_agent.main
+import wgmap_agent.cli.main
 import wgmap_cluster.main
 from wgmap_cluster.cli import main as cli_main
 
 PARSERS = {
     "wgmap": cli_main.parser(),
-    "wgmap-agent": wgmap_agent.main.parser(),
+    "wgmap-agent": wgmap_agent.cli.main.parser(),
     "wgmap-server": wgmap_cluster.main.parser(),
 }
 

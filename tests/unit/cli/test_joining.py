@@ -8,7 +8,7 @@ import pytest
 
 from support import founded
 from support.operators import Cluster, serving, wgmap
-from wgmap import joining
+from wgmap.protocol import joining
 from wgmap_cluster.state.commands import Join
 
 

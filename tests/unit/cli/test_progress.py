@@ -13,7 +13,7 @@ import pytest
 from support import founded
 from support.operators import WGMAP, Cluster, serving, wgmap
 from support.terminal import CLEAR, terminal
-from wgmap.progress import QUIET_S
+from wgmap.cli.progress import QUIET_S
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.cli import main as cli_main
 from wgmap_cluster.cli.client import Client

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from support.operators import WGMAP
-from wgmap.completion import SHELLS
+from wgmap.cli.completion import SHELLS
 
 # Each prints what the shell offers for a line. zsh completes only on a terminal.
 COMPLETE = {

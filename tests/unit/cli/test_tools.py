@@ -15,7 +15,7 @@ from support.operators import Cluster, serving, wgmap
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.cli.commands import PAGE
 from wgmap_cluster.state.commands import Note, Revoke
-from wgmap_cluster.supervisor.state_dir import make_keys
+from wgmap_cluster.state_dir import make_keys
 
 CONFIG = """
 [server]

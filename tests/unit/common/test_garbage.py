@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 from support.operators import until
-from wgmap import garbage
+from wgmap.daemon import collector
 
 
 class Node:
@@ -26,7 +26,7 @@ def cycle() -> Node:
 async def collecting(
     whole_every: int = 0, every_s: float = 0.01, most_new: int | None = None
 ) -> AsyncIterator[None]:
-    task = asyncio.create_task(garbage.collect(every_s, whole_every, most_new))
+    task = asyncio.create_task(collector.collect(every_s, whole_every, most_new))
     await until(lambda: not gc.isenabled())
     try:
         yield
@@ -68,7 +68,7 @@ async def test_what_is_little_waits_for_its_time() -> None:
     async with collecting(every_s=3600.0, most_new=1_000_000):
         gone = weakref.ref(cycle())
         for _ in range(5):
-            await asyncio.sleep(garbage.POLL_INTERVAL_S)
+            await asyncio.sleep(collector.POLL_INTERVAL_S)
         assert gone() is not None
 
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from wgmap.addresses import Endpoint
-from wgmap.joining import (
+from wgmap.protocol.joining import (
     Answer,
     Invitation,
     InvitationError,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from wgmap import log
+from wgmap.daemon import log
 from wgmap.wg.keys import PrivateKey
 
 

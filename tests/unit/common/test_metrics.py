@@ -13,10 +13,10 @@ from pydantic import TypeAdapter, ValidationError
 from support.eventually import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.config import ListenField
+from wgmap.daemon.metrics.families import Counted, counted, gauge, render, unflat
+from wgmap.daemon.metrics.histogram import FINE_S, Histogram
+from wgmap.daemon.metrics.listener import MAX_HEAD, Health, MetricsServer
 from wgmap.errors import ConfigError, ConflictError
-from wgmap.metrics.families import Counted, counted, gauge, render, unflat
-from wgmap.metrics.histogram import FINE_S, Histogram
-from wgmap.metrics.listener import MAX_HEAD, Health, MetricsServer
 
 COUNTERS = {"peer.failover": 3, "now.tunnel_setups": 2, "run.inject.EINVAL": 1, "new.one": 4}
 CATALOGUE = (

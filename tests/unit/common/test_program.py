@@ -5,7 +5,7 @@ import sys
 
 ENDLESS = """
 import itertools, sys
-from wgmap.program import finish
+from wgmap.cli.exit import finish
 sys.exit(finish("wgmap", lambda: any(map(print, itertools.count()))))
 """
 

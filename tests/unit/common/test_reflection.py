@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from wgmap.addresses import Endpoint
-from wgmap.reflection import Reflection, answer, mac_key, probe, read
+from wgmap.protocol.nat_probe import Reflection, answer, mac_key, probe, read
 from wgmap.wg.keys import PublicKey
 
 SERVER = PublicKey(bytes(range(32)))

@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
     import asyncio, os, signal, subprocess, sys
-    from wgmap.signals import ending
+    from wgmap.daemon.signals import ending
 
     class Loop(asyncio.SelectorEventLoop):
         def _close_self_pipe(self):
@@ -48,7 +48,7 @@ def test_the_first_signal_ends_it_and_no_other_disturbs(first: str, again: str) 
 def test_asyncio_alone_complains_when_a_signal_finds_its_pipe_closed() -> None:
     """What ``ending`` is for; once asyncio takes its handlers away first, it can be simpler."""
     program = dedent(PROGRAM).replace(
-        "from wgmap.signals import ending",
+        "from wgmap.daemon.signals import ending",
         "from contextlib import contextmanager\n"
         "@contextmanager\n"
         "def ending(stop):\n"

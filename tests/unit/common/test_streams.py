@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from support.eventually import eventually
-from wgmap import streams, unixsocket
+from wgmap.daemon import stream_server
+from wgmap.daemon.log import Log
+from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConflictError
-from wgmap.log import Log
-from wgmap.streams import StreamServer
+from wgmap.net import unix
 
 ANSWER = bytes(1 << 20)  # more than the kernel keeps for a client
 
@@ -29,8 +30,8 @@ async def test_a_long_answer_ends_without_an_error(tmp_path: Path) -> None:
         await answer(reader, writer)
 
     server = StreamServer(noting, 1, 1024, Log("test"))
-    await server.start(unixsocket.listen(tmp_path / "socket"))
-    with unixsocket.connect(tmp_path / "socket", 30) as client, client.makefile("rb") as file:
+    await server.start(unix.listen(tmp_path / "socket"))
+    with unix.connect(tmp_path / "socket", 30) as client, client.makefile("rb") as file:
         assert await asyncio.to_thread(file.read) == ANSWER
     [task] = filter(None, served)
     await task
@@ -40,10 +41,10 @@ async def test_a_long_answer_ends_without_an_error(tmp_path: Path) -> None:
 async def test_a_client_that_does_not_take_its_answer_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "REST_S", 0.1, raising=False)
+    monkeypatch.setattr(stream_server, "REST_S", 0.1, raising=False)
 
     server = StreamServer(answer, 1, 1024, Log("test"))
-    await server.start(unixsocket.listen(tmp_path / "socket"))
+    await server.start(unix.listen(tmp_path / "socket"))
     with socket.socket(socket.AF_UNIX) as client:
         client.connect(str(tmp_path / "socket"))
         poll = select.poll()
@@ -56,16 +57,16 @@ async def test_closing_with_a_client_logs_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = StreamServer(answer, 1, 1024, Log("test"))
-    await server.start(unixsocket.listen(tmp_path / "socket"))
-    with unixsocket.connect(tmp_path / "socket", 30) as client:
+    await server.start(unix.listen(tmp_path / "socket"))
+    with unix.connect(tmp_path / "socket", 30) as client:
         await asyncio.to_thread(client.recv, 1)
         await server.close()
     assert not caplog.records
 
 
 def test_a_process_too_busy_to_accept_clients_is_not_taken_for_a_dead_one(tmp_path: Path) -> None:
-    with unixsocket.listen(tmp_path / "socket") as busy, socket.socket(socket.AF_UNIX) as client:
+    with unix.listen(tmp_path / "socket") as busy, socket.socket(socket.AF_UNIX) as client:
         busy.listen(0)
         client.connect(str(tmp_path / "socket"))
         with pytest.raises(ConflictError):
-            unixsocket.listen(tmp_path / "socket")
+            unix.listen(tmp_path / "socket")

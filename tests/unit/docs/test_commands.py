@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.documents.pages import PAGES, ROOT, steps
-from wgmap_agent import main as agent
+from wgmap_agent.cli import main as agent
 from wgmap_chaos import main as chaos
 from wgmap_cluster import main as server
 from wgmap_cluster.cli import main as cli_main

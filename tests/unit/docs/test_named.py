@@ -37,7 +37,7 @@ def test_what_is_named_is_there(path: Path) -> None:
 
 
 def test_it_finds_what_is_gone() -> None:
-    there = "`raft/wal.py`, `wgmap_cluster.raft`, `raft/test_defects.py::test_p4_...`"
+    there = "`raft/wal.py`, `wgmap_cluster.log.raft`, `raft/test_defects.py::test_p4_...`"
     gone = "`cluster/wgmap_cluster/gone`, `wgmap_cluster.gone`, `raft/gone.py`, `test_gone`"
     assert missing(there) == []
     assert missing(gone) == [

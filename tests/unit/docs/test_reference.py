@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from wgmap.metrics.families import Catalogue
+from wgmap.daemon.metrics.families import Catalogue
 from wgmap_cluster.admin import metrics as server
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -75,6 +75,6 @@ def test_every_counter_of_a_server_is_described(
 
 
 def test_every_figure_of_the_log_is_described() -> None:
-    counted = counted_in(*(ROOT / "cluster/wgmap_cluster/raft").glob("*.py"))
+    counted = counted_in(*(ROOT / "cluster/wgmap_cluster/log/raft").glob("*.py"))
     assert "slow_fsyncs" in counted
     check(counted, server.RAFT)

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError
-from wgmap.joining import Invitation, Server
-from wgmap.progress import Progress
+from wgmap.protocol.joining import Invitation, Server
+from wgmap_agent.cli import join
+from wgmap_agent.cli.join import make_config
 from wgmap_agent.config import IDENTITY, load, place
-from wgmap_agent.host import join
-from wgmap_agent.host.join import make_config
 
 IDENTITY_TEXT = """
 [agent]

@@ -5,8 +5,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 import wgmap_agent
-from wgmap.metrics.families import render
-from wgmap.metrics.histogram import is_flat
+from wgmap.daemon.metrics.families import render
+from wgmap.daemon.metrics.histogram import is_flat
 from wgmap_agent.core.types import PeerStatus, ServerStatus, Status
 from wgmap_agent.host import metrics
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from wgmap.errors import ConfigError
-from wgmap_agent import main as program
+from wgmap_agent.cli import main as program
+from wgmap_agent.cli.formatting import duration, status
 from wgmap_agent.host.control_client import Json, parse
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY
-from wgmap_agent.host.text import duration, status
 
 CONFIG = """
 [agent]

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from wgmap_agent import main as program
-from wgmap_agent.host import resolved
+from wgmap_agent.cli import main as program
+from wgmap_agent.cli import resolved
 
 CONFIG = """
 [agent]

@@ -36,11 +36,11 @@ from wgmap_agent.core.types import (
     Saved,
     State,
 )
-from wgmap_agent.host import desired, operator, service, store
+from wgmap_agent.host import control_socket, desired, service, store
 from wgmap_agent.host.control_client import Json, request
+from wgmap_agent.host.control_socket import Operator
 from wgmap_agent.host.kernel import UP, Changed, Kernel, Link
 from wgmap_agent.host.loop import End, Loop
-from wgmap_agent.host.operator import Operator
 from wgmap_agent.host.service import Service
 from wgmap_agent.host.store import make_keys
 
@@ -99,7 +99,7 @@ async def test_a_clock_behind_the_last_run_is_waited_for_and_status_says_so(
 async def test_nobody_holds_the_operators_socket_up(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(operator, "REQUEST_S", 0.2)
+    monkeypatch.setattr(control_socket, "REQUEST_S", 0.2)
     path = waiting.config.agent.socket
     assert path.stat().st_mode & 0o777 == 0o600
     clients = [await asyncio.open_unix_connection(path) for _ in range(20)]

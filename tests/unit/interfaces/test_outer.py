@@ -11,7 +11,7 @@ from support.memory_device import MemoryDevice
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.interfaces.outer import LAST_S, ControlTunnels
+from wgmap_cluster.interfaces.endpoints import LAST_S, ControlTunnels
 from wgmap_cluster.state.rows import Peer
 
 HOME, AWAY, ELSEWHERE = (ipaddress.ip_address(f"192.0.2.{n}") for n in (11, 12, 13))

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from support import lisp_values as values
 from support.lisp_check import accept, check_bytes, check_record
-from wgmap.lisp import usual
+from wgmap.lisp import fastpath
 from wgmap.lisp.codec import (
     acknowledgement,
     decode,
@@ -85,7 +85,7 @@ def test_a_usual_record_is_read_quickly_and_as_the_general_reader_does(
     record: Record, data: st.DataObject
 ) -> None:
     whole = encode_record(record)
-    assert usual.read(Reader(whole)) == record
+    assert fastpath.read(Reader(whole)) == record
     mutated = bytearray(whole)
     position = data.draw(st.integers(0, len(mutated) - 1))
     mutated[position : position + data.draw(st.integers(0, 2))] = data.draw(st.binary(max_size=3))

@@ -11,7 +11,7 @@ import pytest
 from pyroute2.netlink.exceptions import NetlinkDumpInterrupted, NetlinkError
 
 from wgmap.net import sysctl
-from wgmap.net.netlink import Network
+from wgmap.net.iproute import Network
 
 
 async def test_an_interface_has_its_ipv6_address_on_a_host_without_ipv6(

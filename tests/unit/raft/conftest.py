@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from wgmap import clock
-from wgmap_cluster.raft import library
+from wgmap_cluster.log.raft import library
 
 
 @pytest.fixture(autouse=True)

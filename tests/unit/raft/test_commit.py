@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from support.raftrig import Rig
 from support.simdisk import PowerLossError
-from wgmap_cluster.raft.interface import Outcome
-from wgmap_cluster.raft.messages import AppendEntries, AppendReply, Message, encode
-from wgmap_cluster.raft.protocol import ContradictionError
-from wgmap_cluster.raft.settings import Settings
+from wgmap_cluster.log.interface import Outcome
+from wgmap_cluster.log.raft.messages import AppendEntries, AppendReply, Message, encode
+from wgmap_cluster.log.raft.replication import ContradictionError
+from wgmap_cluster.log.raft.settings import Settings
 
 
 def with_entries(messages: list[Message]) -> list[AppendEntries]:

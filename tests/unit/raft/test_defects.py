@@ -24,12 +24,12 @@ from msgspec.structs import replace
 
 from support.raftrig import Rig
 from support.simdisk import PowerLossError
-from wgmap_cluster.raft.directory import SNAPSHOT_NAME, WAL_NAME
-from wgmap_cluster.raft.disk import CorruptError
-from wgmap_cluster.raft.interface import LogError, Outcome
-from wgmap_cluster.raft.messages import AppendEntries, AppendReply, Proposed
-from wgmap_cluster.raft.protocol import ContradictionError
-from wgmap_cluster.raft.settings import Settings
+from wgmap_cluster.log.interface import LogError, Outcome
+from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME
+from wgmap_cluster.log.raft.disk import CorruptError
+from wgmap_cluster.log.raft.messages import AppendEntries, AppendReply, Proposed
+from wgmap_cluster.log.raft.replication import ContradictionError
+from wgmap_cluster.log.raft.settings import Settings
 
 WAL, SNAPSHOT = Path("/") / WAL_NAME, Path("/") / SNAPSHOT_NAME
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from support.raftrig import Rig
-from wgmap_cluster.raft.directory import SNAPSHOT_NAME, WAL_NAME, check_state
-from wgmap_cluster.raft.settings import Settings
+from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME, check_state
+from wgmap_cluster.log.raft.settings import Settings
 
 ROOT = Path("/")
 

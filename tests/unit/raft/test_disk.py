@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from wgmap_cluster.raft.disk import Disk, sibling
-from wgmap_cluster.raft.interface import LogError, TemporaryError
-from wgmap_cluster.raft.wal import WriteAheadLog
+from wgmap_cluster.log.interface import LogError, TemporaryError
+from wgmap_cluster.log.raft.disk import Disk, sibling
+from wgmap_cluster.log.raft.wal import WriteAheadLog
 
 CALLS = ("write", "fdatasync", "fsync", "rename", "replace", "truncate")
 

@@ -4,9 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from support.raftrig import Rig
-from wgmap_cluster.raft.handover import BRIDGE_TIMEOUT_S
-from wgmap_cluster.raft.interface import Outcome, RefusedError
-from wgmap_cluster.raft.messages import (
+from wgmap_cluster.log.interface import Outcome, RefusedError
+from wgmap_cluster.log.raft.messages import (
     AppendEntries,
     PreVote,
     PreVoteReply,
@@ -14,6 +13,7 @@ from wgmap_cluster.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
 
 
 def test_servers_elect_one_leader_by_themselves() -> None:

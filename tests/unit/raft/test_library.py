@@ -6,10 +6,10 @@ import sys
 import pytest
 from pysyncobj import SyncObj
 
-from wgmap_cluster.raft import library
+from wgmap_cluster.log.raft import library
 
 CODE = """
-import wgmap_cluster.raft.library
+import wgmap_cluster.log.raft.library
 import socket
 from socket import inet_ntop
 print(inet_ntop(socket.AF_INET6, bytes(15) + bytes([1])))

@@ -4,10 +4,10 @@ import pytest
 
 from support.raftrig import Rig, RigWire
 from support.simdisk import SimDisk
-from wgmap_cluster.raft.handover import BRIDGE_TIMEOUT_S
-from wgmap_cluster.raft.interface import Member, Outcome, Proposal
-from wgmap_cluster.raft.membership import Change
-from wgmap_cluster.raft.settings import Settings
+from wgmap_cluster.log.interface import Member, Outcome, Proposal
+from wgmap_cluster.log.raft.membership import Change
+from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
 
 D = Member("d", "10.0.0.4:4343")
 

@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from support.raftrig import Rig
-from wgmap_cluster.raft.interface import Outcome, Proposal
-from wgmap_cluster.raft.messages import AppendReply, Install, Propose, ReadRequest
-from wgmap_cluster.raft.settings import Settings
+from wgmap_cluster.log.interface import Outcome, Proposal
+from wgmap_cluster.log.raft.messages import AppendReply, Install, Propose, ReadRequest
+from wgmap_cluster.log.raft.settings import Settings
 
 
 def test_a_followers_proposal_goes_out_in_the_tick_that_it_arrives_in() -> None:

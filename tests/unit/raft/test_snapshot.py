@@ -10,12 +10,12 @@ import pytest
 
 from support.raftrig import Rig
 from support.simdisk import PowerLossError, SimDisk
-from wgmap_cluster.raft.directory import SNAPSHOT_NAME
-from wgmap_cluster.raft.disk import CorruptError, Disk
-from wgmap_cluster.raft.interface import LogError, Member, Outcome
-from wgmap_cluster.raft.messages import Install
-from wgmap_cluster.raft.settings import Settings
-from wgmap_cluster.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
+from wgmap_cluster.log.interface import LogError, Member, Outcome
+from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME
+from wgmap_cluster.log.raft.disk import CorruptError, Disk
+from wgmap_cluster.log.raft.messages import Install
+from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
 
 PATH = Path("raft.snapshot")
 SMALL = Settings(snapshot_entries=20, retain_entries=2, chunk_bytes=64, install_timeout_s=2.0)

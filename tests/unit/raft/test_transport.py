@@ -11,9 +11,9 @@ import msgpack
 import pytest
 
 from support.raftlog import ListMachine, eventually, loopback_members
-from wgmap_cluster.raft.log import RaftLog
-from wgmap_cluster.raft.messages import Note, encode
-from wgmap_cluster.raft.transport import MeshTransport
+from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.raft.messages import Note, encode
+from wgmap_cluster.log.raft.transport import MeshTransport
 
 
 async def test_what_comes_right_behind_a_hello_may_be_large(tmp_path: Path) -> None:

@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from support.simdisk import SimDisk
-from wgmap_cluster.raft.disk import CorruptError
-from wgmap_cluster.raft.interface import LogError
-from wgmap_cluster.raft.wal import Entry, WriteAheadLog
+from wgmap_cluster.log.interface import LogError
+from wgmap_cluster.log.raft.disk import CorruptError
+from wgmap_cluster.log.raft.wal import Entry, WriteAheadLog
 
 PATH = Path("raft.wal")
 

@@ -24,7 +24,7 @@ from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.replica import Replica as Remote
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.raft.interface import LogError, Member, Outcome, RefusedError
+from wgmap_cluster.log.interface import LogError, Member, Outcome, RefusedError
 from wgmap_cluster.replica import replica as module
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state import commands

@@ -15,15 +15,14 @@ from support.founded import ORIGIN, bootstrap, enrol, register
 from support.log import MemoryLog
 from support.replica import Client
 from wgmap.clock import now
-from wgmap_cluster.raft.interface import LogStatus, Member, Role
-from wgmap_cluster.replica import feeding
-from wgmap_cluster.replica.feeding import FED, Feeder
+from wgmap_cluster.log.interface import LogStatus, Member, Role
+from wgmap_cluster.replica import publisher
+from wgmap_cluster.replica.publisher import FED, Feeder
 from wgmap_cluster.state import audit, commands
 from wgmap_cluster.state.commands import Command, Reason, Register, Revoke, SetPeer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import TABLES
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.calls import ATTEMPTS, Proposer
 from wgmap_cluster.stream.messages import (
     SOCKET_NAME,
     Attach,
@@ -35,6 +34,7 @@ from wgmap_cluster.stream.messages import (
     connect,
     no_counters,
 )
+from wgmap_cluster.stream.proposer import ATTEMPTS, Proposer
 
 PREFIX = "10.66.1.0/24"
 
@@ -150,7 +150,7 @@ async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: 
         await bench.do(commands.Expire(clock))
         client.link.send(Cloned(1, ipaddress.ip_address("192.0.2.11").packed))
         await client.barrier(number)  # the clock is stopped until it has arrived
-        await eventually(lambda: "a1" in audit.clones(state, feeding.CLONED_AGAIN_S))
+        await eventually(lambda: "a1" in audit.clones(state, publisher.CLONED_AGAIN_S))
     assert clocks() == [1.0, 602.0]
     assert audit.clones(state) == {"a1": "two hosts have its keys: 192.0.2.11 and 192.0.2.13"}
     await bench.do(commands.Expire(602.0 + audit.SHOWN_S))
@@ -247,7 +247,7 @@ async def test_a_revocation_arrives_after_a_snapshot_that_gave_a_name_to_another
 async def test_changes_during_a_copy_are_neither_lost_nor_undone(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeding, "FRAME_ROWS", 1)
+    monkeypatch.setattr(publisher, "FRAME_ROWS", 1)
     for number in range(2, 30):
         await bench.do(enrol(f"p{number}", number, f"10.67.{number}.0/24"))
     late = await Client.attach(bench.path)
@@ -285,7 +285,7 @@ class Busy:
 async def test_rows_that_change_while_there_is_no_room_are_sent_as_they_are(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeding, "FRAME_ROWS", 1)
+    monkeypatch.setattr(publisher, "FRAME_ROWS", 1)
     for number in (2, 3, 4):
         await bench.do(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
 
@@ -294,7 +294,7 @@ async def test_rows_that_change_while_there_is_no_room_are_sent_as_they_are(
             await bench.do(Revoke(f"a{len(sent.peers) + 1}", ORIGIN))
 
     link: Any = Busy(revoke_the_next)
-    session = feeding.Session(link, bench.feeder)
+    session = publisher.Session(link, bench.feeder)
     serving = asyncio.create_task(session.run())
     await eventually(lambda: session.streaming)
     serving.cancel()
@@ -336,7 +336,7 @@ async def test_a_responder_that_talks_nonsense_is_cut_off(bench: Bench) -> None:
 async def test_responders_report_their_notifications(
     bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeding, "ANSWER_S", 0.2)
+    monkeypatch.setattr(publisher, "ANSWER_S", 0.2)
     asked = msgspec.msgpack.encode((0, 0, 9))
     assert await bench.feeder.contacts(asked) == b"", "it does not answer"
     client.known = (Contact(1, 2, now() - 1.5, "acknowledged"),)

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from support.tables import SETTINGS, Network, enrolled, key, packed, server, told
 from wgmap.config import parse
-from wgmap.joining import MESSAGE, Answer, Request, Status, decode, encode
+from wgmap.protocol.joining import MESSAGE, Answer, Request, Status, decode, encode
 from wgmap_agent.config import Identity
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, host_name

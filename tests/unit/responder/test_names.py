@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from support.tables import SETTINGS, Network, control, enrolled
-from wgmap.names import MAX_ADDRESSES, MAX_BYTES, read_query
-from wgmap_cluster.responder.names import PRICE, Names
+from wgmap.protocol.dns import MAX_ADDRESSES, MAX_BYTES, read_query
+from wgmap_cluster.responder.dns import PRICE, Names
 from wgmap_cluster.state.rows import Peer, Row
 
 A1 = enrolled("a1", "10.66.1.1/32", "fd66::1/128", "10.77.1.0/24")

@@ -14,9 +14,9 @@ from support.tables import (
     sent,
     told,
 )
+from wgmap.daemon.metrics.families import unflat
 from wgmap.lisp.codec import acknowledgement, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck
-from wgmap.metrics.families import unflat
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.stream.messages import ResponderNote
 

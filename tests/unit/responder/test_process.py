@@ -22,6 +22,7 @@ from support.replica import map_register
 from support.tables import CLUSTER, Network, enrolled, key, mapped, packed, request
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck, MapReply
+from wgmap_cluster import watchdog
 from wgmap_cluster.responder import runner
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.state.commands import Register
@@ -36,7 +37,6 @@ from wgmap_cluster.stream.messages import (
     ResponderNote,
     ToReplica,
 )
-from wgmap_cluster.supervisor import life
 
 
 def at(peer: Peer, address: str) -> Peer:
@@ -103,7 +103,7 @@ class Rig:
         fds = (self.udp.fileno(), self._ready_write)
         command = [sys.executable, "-m", "wgmap_cluster.responder", "--config", str(self.config)]
         command += ["--socket-fd", str(fds[0])]
-        environment = os.environ | {life.ENVIRONMENT: str(fds[1])}
+        environment = os.environ | {watchdog.ENVIRONMENT: str(fds[1])}
         return subprocess.Popen(command, pass_fds=fds, env=environment)
 
     async def attached(self) -> Attach:
@@ -145,7 +145,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
 async def _until_ready(rig: Rig) -> None:
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(TIMEOUT_S):
-        while await loop.run_in_executor(None, os.read, rig.ready, 1) != life.READY:
+        while await loop.run_in_executor(None, os.read, rig.ready, 1) != watchdog.READY:
             pass
 
 

@@ -35,7 +35,7 @@ from wgmap.lisp.messages import (
     MapRequest,
     RequestRecord,
 )
-from wgmap_cluster.interfaces.outer import ControlTunnels
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.responder.service import Service
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors/lisp.json").read_text())

@@ -26,7 +26,7 @@ from support.founded import (
     register,
     server,
 )
-from wgmap_cluster.raft.interface import MAX_COMMAND_BYTES, CannotApplyError
+from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, CannotApplyError
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.cluster import tag
 from wgmap_cluster.state.commands import (

@@ -9,11 +9,11 @@ import pytest
 from support.founded import ORIGIN, bootstrap
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin import backup
-from wgmap_cluster.raft.interface import CannotApplyError, Member, MemberStatus
+from wgmap_cluster.log.interface import CannotApplyError, Member, MemberStatus
 from wgmap_cluster.state import commands, rows
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine, SnapshotError
-from wgmap_cluster.stream.calls import ServerNote, require_all_read
+from wgmap_cluster.stream.proposer import ServerNote, require_all_read
 
 _TOO_NEW = f"version {commands.VERSION + 1}; this server reads up to {commands.VERSION}: start the"
 NEW = bytes((commands.VERSION + 1,)) + b"what a later version means by it"

@@ -4,7 +4,7 @@ import asyncio
 
 from support.founded import Driver, enrol
 from wgmap_cluster.state.rows import Peer
-from wgmap_cluster.stream.following import follow
+from wgmap_cluster.stream.watch import follow
 
 
 async def test_everything_first_then_each_command_then_what_replaces_the_state() -> None:

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from support.eventually import eventually
-from wgmap import systemd
 from wgmap.config import load, parse
+from wgmap.daemon import systemd
 from wgmap.errors import ConfigError, ConflictError, WgmapError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, mesh_tunnel
 from wgmap_cluster.main import main
-from wgmap_cluster.supervisor.state_dir import MESH_KEY, load_key, locked, make_keys
+from wgmap_cluster.state_dir import MESH_KEY, load_key, locked, make_keys
 from wgmap_cluster.supervisor.supervisor import OUTCOME, Supervisor, check_reload, reload
 
 # ---------------------------------------------------------------------------------- parts

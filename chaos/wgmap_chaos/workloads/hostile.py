@@ -1,0 +1,265 @@
+"""Hostile peers, one after another: each is enrolled, attacks for a while, and is revoked.
+
+They have real control tunnels, and WireGuard sessions with the agents that carry no packets.
+Meanwhile the data devices of the agents are dumped, to record what they hold for these peers.
+"""
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from ipaddress import ip_network
+from random import Random
+
+from wgmap.addresses import IPNetwork
+from wgmap.clock import now
+from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REGISTER, decode
+from wgmap.lisp.messages import LISP_PORT, MapNotify
+from wgmap.wg.keys import PublicKey
+from wgmap_chaos.faults.site import Site
+from wgmap_chaos.history.records import DeviceDump, HostilePeer, Op, Outcome, Record
+from wgmap_chaos.lab import shell
+from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.workloads import place
+from wgmap_chaos.workloads.attacks import Attacker, Datagram, Knowledge
+from wgmap_chaos.workloads.client import Identity, SimulatedClient
+from wgmap_chaos.workloads.operators import PAUSE_S, operate
+from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
+from wgmap_cluster.cli.client import Client
+
+# Between the addresses of the agents and those of the simulated clients. They are used in turn.
+SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_prefix=24))
+SUBNETS6: Sequence[IPNetwork] = list(ip_network("fd66::bad:0:0/106").subnets(new_prefix=112))
+FIRST_LIFE_S = 4.0  # so that one revocation falls into the warm-up, where no fault excuses a delay
+LIFE_S = (5.0, 30.0)
+CONNECT_TRIES = 4
+CONNECT_INTERVAL_S = 0.55  # a tunnel initiates at most twice a second
+DUMP_INTERVAL_S = 1.0
+DUMP_TIMEOUT_S = 3.0
+NONE = "(none)"  # an empty field of ``wg show dump``
+LAST_HANDSHAKE = 4  # a column there
+NONCE = slice(4, 12)  # RFC 9301, section 5.7
+
+
+class HostileClient(SimulatedClient):
+    """A simulated client that sends what an attacker generates."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        netns: str,
+        servers: Iterable[ServerEndpoint],
+        rng: Random,
+        attacker: Attacker,
+    ) -> None:
+        """Open its socket in a namespace; nothing is sent yet."""
+        super().__init__(identity, netns, servers, rng, lambda _: None)
+        self.attacker = attacker
+        self.sent = 0  # datagrams
+        self.accepted: set[bytes] = set()  # nonces of registrations that a server acknowledged
+        self._registered: set[bytes] = set()
+
+    async def send(self, datagrams: Iterable[Datagram], rate: float) -> None:
+        """Send datagrams to one server, ``rate`` per second; copies count as one."""
+        tunnel = self._rng.choice(list(self._tunnels.values()))
+        for data, port, copies in datagrams:
+            if port == LISP_PORT and data[0] >> 4 == TYPE_MAP_REGISTER:
+                self._registered.add(data[NONCE])
+            for _ in range(copies):
+                tunnel.say(data, port)
+            self.sent += copies
+            await asyncio.sleep(1 / rate)
+
+    def _take(self, tunnel: Tunnel, data: bytes) -> None:  # noqa: ARG002  # it answers nothing
+        if data[0] >> 4 != TYPE_MAP_NOTIFY:
+            return
+        message = decode(data)
+        assert isinstance(message, MapNotify), "its type says so"
+        self.attacker.notified(message)
+        if data[NONCE] in self._registered and message.records:
+            self.accepted.add(data[NONCE])
+
+
+class HostilePeers:
+    """The workload."""
+
+    def __init__(
+        self,
+        site: Site,
+        netns: str,
+        servers: Sequence[ServerEndpoint],
+        seed: int,
+        record: Callable[[Record], None],
+    ) -> None:
+        """``netns``: where simulated clients live."""
+        self._site = site
+        self._netns = netns
+        self._servers = servers
+        self._seed = seed
+        self._record = record
+        self._client: HostileClient | None = None
+        self._foreign_keys: list[bytes] = [server.key for server in servers]
+        self._devices: dict[str, ServerEndpoint] = {}  # of the agents, by name
+        self._key_owners: dict[bytes, str] = {}
+        self._subnet_owners: dict[IPNetwork, str] = {}
+        self._stopped = asyncio.Event()
+
+    def know(self, servers: Sequence[ServerEndpoint]) -> None:
+        """Use these map servers from now on."""
+        self._servers = servers
+        if self._client is not None:
+            self._client.know(servers)
+
+    def stop(self) -> None:
+        """Revoke the present peer, and enrol no other; call it once all faults are healed."""
+        self._stopped.set()
+
+    async def run(self, rate: float) -> None:
+        """Run until stopped; ``rate``: datagrams per second, 0 for no hostile peers."""
+        if not rate:
+            return
+        async with asyncio.TaskGroup() as tasks:
+            lives = tasks.create_task(self._lives(rate))
+            while not lives.done():
+                await self._dump_all()
+                await asyncio.wait([lives], timeout=DUMP_INTERVAL_S)
+
+    async def settle(self, converge_s: float) -> None:
+        """Dump the devices until none holds a hostile peer, or for ``converge_s``."""
+        deadline = now() + converge_s
+        while True:
+            is_late = now() > deadline  # the checker needs a dump from after the deadline
+            if await self._dump_all() or is_late:
+                return
+            await asyncio.sleep(DUMP_INTERVAL_S)
+
+    # --------------------------------------------------------------------------------- peers
+
+    async def _lives(self, rate: float) -> None:
+        for number in itertools.count():
+            if self._stopped.is_set():
+                return
+            # Each peer has its own generator: how much its predecessor sent depends on timing.
+            rng = Random(f"hostile {number} {self._seed}")  # noqa: S311  # to be repeated
+            life_s = rng.uniform(*LIFE_S) if number else FIRST_LIFE_S
+            client = self._client = self._new_client(number, rng)
+            try:
+                await self._live(client, life_s, rate, rng)
+            finally:
+                self._client = None
+                client.close()
+
+    def _new_client(self, number: int, rng: Random) -> HostileClient:
+        subnets = SUBNETS4[number % len(SUBNETS4)], SUBNETS6[number % len(SUBNETS6)]
+        identity = Identity(f"x{number}", subnets[0][0], place.ADDRESS)
+        agents = self._site.lab.agents
+        knowledge = Knowledge(
+            name=identity.name,
+            control=identity.control,
+            underlay=identity.place,
+            subnets=subnets,
+            victims=tuple(agent.eids[0] for agent in agents),
+            foreign_endpoints=tuple(agent.underlay[0] for agent in agents),
+            foreign_keys=self._foreign_keys,
+        )
+        attacker = Attacker(knowledge, Random(rng.random()).randrange)  # noqa: S311  # as above
+        self._key_owners |= dict.fromkeys(attacker.secrets, identity.name)
+        self._subnet_owners |= dict.fromkeys(subnets, identity.name)
+        return HostileClient(identity, self._netns, self._servers, rng, attacker)
+
+    async def _live(self, client: HostileClient, life_s: float, rate: float, rng: Random) -> None:
+        name = client.identity.name
+        attacker = client.attacker
+        enrolment: dict[str, object] = {
+            "name": name,
+            "prefixes": [str(subnet) for subnet in attacker.knowledge.subnets],
+            "control_key": str(client.identity.key.public),
+        }
+        await self._change(rng, Op.ENROL, name, "/v1/peers", enrolment)
+        end = now() + life_s
+        while now() < end and not self._stopped.is_set():
+            await client.send(attacker.attack() if client.accepted else attacker.introduce(), rate)
+        await client.send(attacker.introduce(), rate)
+        await self._connect(client, rng)
+        await self._dump_all()
+        await client.send(attacker.hide(), rate)
+        await self._change(rng, Op.REVOKE, name, f"/v1/peers/{name}/revoke", {})
+        await client.send(attacker.introduce(), rate)  # a revoked peer does not stop by itself
+        self._record(HostilePeer(name=name, sent=client.sent, accepted=len(client.accepted)))
+
+    async def _connect(self, client: HostileClient, rng: Random) -> None:
+        """Establish a session with each agent: one that has none keeps asking the servers."""
+        attacker = client.attacker
+        identity = replace(client.identity, key=attacker.secrets[attacker.key])
+        devices = self._devices.values()
+        with closing(SimulatedClient(identity, self._netns, devices, rng, lambda _: None)) as data:
+            for _ in range(CONNECT_TRIES):
+                # The device drops this packet for its source address, but it confirms the session.
+                data.broadcast(b"")
+                await asyncio.sleep(CONNECT_INTERVAL_S)
+
+    async def _change(
+        self, rng: Random, op: Op, name: str, path: str, body: dict[str, object]
+    ) -> None:
+        """Repeat a request until it succeeds; raises LabError if it fails without a fault."""
+
+        def request(client: Client) -> None:
+            client.change("POST", path, body or ())
+
+        while True:
+            is_healed = self._stopped.is_set()
+            call = await operate(self._site, rng, op, name, request)
+            self._record(call)
+            if call.outcome is Outcome.OK:
+                return
+            if is_healed:
+                raise LabError(f"cannot {op} the hostile peer {name}: {call.error}")
+            await asyncio.sleep(PAUSE_S)
+
+    # ------------------------------------------------------------------------------- devices
+
+    async def _dump_all(self) -> bool:
+        """Record the device of every agent; return whether all were read and hold no such peer."""
+        return all(await asyncio.gather(*map(self._dump, self._site.lab.agents)))
+
+    async def _dump(self, agent: AgentEntry) -> bool:
+        argv = shell.inside(agent.netns, ["wg", "show", agent.data_interface, "dump"])
+        at = now()
+        with suppress(LabError):  # a fault has taken the device away
+            text = await asyncio.to_thread(shell.run, argv, timeout_s=DUMP_TIMEOUT_S)
+            device, *peers = (line.split("\t") for line in text.splitlines())
+            self._learn(agent, device)
+            held = self._held(peers)
+            keys = [PublicKey.parse(peer[0]) for peer in peers if peer[LAST_HANDSHAKE] != "0"]
+            sessions = tuple(self._key_owners[key] for key in keys if key in self._key_owners)
+            self._record(DeviceDump(agent=agent.name, at=at, prefixes=held, sessions=sessions))
+            return not held
+        return False
+
+    def _learn(self, agent: AgentEntry, device: Sequence[str]) -> None:
+        """Note an agent's key and endpoint, which a lookup would tell any peer."""
+        _, text, port, _ = device
+        if text == NONE:
+            return
+        key = PublicKey.parse(text)
+        endpoint = str(self._site.seen(agent.name)[0]), int(port)
+        self._devices[agent.name] = ServerEndpoint(agent.name, endpoint, key, agent.control)
+        if key not in self._foreign_keys:
+            self._foreign_keys.append(key)
+
+    def _held(self, peers: Iterable[Sequence[str]]) -> dict[str, int]:
+        """Count the allowed IPs of each hostile peer in the lines of ``wg show dump``.
+
+        A WireGuard peer is recognised by its key or by its prefixes, because keys may be borrowed.
+        """
+        held = Counter[str]()
+        for key, _, _, allowed_ips, *_ in peers:
+            if owner := self._key_owners.get(PublicKey.parse(key)):
+                held[owner] += 0
+            for text in allowed_ips.split(",") if allowed_ips != NONE else ():
+                address = ip_network(text).network_address
+                held.update(name for net, name in self._subnet_owners.items() if address in net)
+        return dict(held)

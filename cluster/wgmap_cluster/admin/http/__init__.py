@@ -1,0 +1,1 @@
+"""HTTP for the admin API: listeners, routing, authentication and connection limits."""

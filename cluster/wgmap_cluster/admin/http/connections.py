@@ -1,0 +1,165 @@
+"""The connections of the API over TCP, and whose share each one takes.
+
+A connection counts from ``accept``, before TLS, until its socket is closed and its last request is
+finished. It is anonymous until a valid token is shown on it, and then belongs to that token.
+Anonymous connections displace only each other, and each token has a share of its own: neither
+strangers nor other tokens can use up what a token needs.
+"""
+
+import asyncio
+import gc
+import ipaddress
+import socket
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from ssl import SSLContext
+from typing import NoReturn
+
+from wgmap.clock import now
+from wgmap.daemon.log import Log
+from wgmap.errors import ConfigError
+from wgmap_cluster.admin.http.tokens import Holder, TokenFile
+
+MAX_ANONYMOUS = 256  # each takes a TLS buffer of 256 KB
+MAX_PER_TOKEN = 16  # a browser opens six
+TOKEN_S = 10.0  # from accept until a valid token must have been shown
+SWEEP_S = 1.0  # between two checks of deadlines and tokens
+ACCEPT_RETRY_S = 1.0
+COLLECT_EVERY = 512  # connections between two collections; each takes 0.3 s at 100,000 peers
+_IPV6_SUBNET_BITS = 64
+_LOG = Log("admin.connections")
+
+
+def source_of(address: str) -> str:
+    """Return what counts as one sender: an IPv4 address, or the /64 of an IPv6 address.
+
+    An IPv6 host can use any address of its subnet (RFC 8981).
+    """
+    if ":" not in address:
+        return address
+    number = int(ipaddress.IPv6Address(address))
+    return str(ipaddress.IPv6Network((number, _IPV6_SUBNET_BITS), strict=False))
+
+
+@dataclass
+class Connection:
+    """An accepted socket. ``holder`` is None while it is anonymous."""
+
+    client: socket.socket
+    source: str
+    accepted_at: float
+    holder: Holder | None = None
+    is_serving: bool = False
+
+    def is_finished(self) -> bool:
+        """Return whether it costs nothing any more: a request goes on after its client hangs up."""
+        return self.client.fileno() < 0 and not self.is_serving
+
+
+class Connections:
+    """Accepts TLS connections, and closes those that have no right to stay."""
+
+    def __init__(self, tokens: TokenFile) -> None:
+        self._tokens = tokens
+        self._open: dict[asyncio.BaseProtocol, Connection] = {}  # the oldest first
+        self._accepted = 0
+
+    async def serve(
+        self, listener: socket.socket, factory: Callable[[], asyncio.Protocol], tls: SSLContext
+    ) -> NoReturn:
+        """Accept connections until cancelled; ``factory`` makes the HTTP protocol of each."""
+        loop = asyncio.get_running_loop()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._sweep())
+            while True:
+                try:
+                    client, address = await loop.sock_accept(listener)
+                except OSError as error:
+                    _LOG.warning("a client cannot be accepted", reason=error.strerror or error)
+                    await asyncio.sleep(ACCEPT_RETRY_S)
+                    continue
+                protocol = factory()
+                self._open[protocol] = Connection(client, source_of(address[0]), now())
+                self._limit_anonymous()
+                self._limit_garbage()
+                tasks.create_task(_start_tls(client, protocol, tls))
+                # sock_accept does not yield while clients wait, so a flood would stop the loop.
+                await asyncio.sleep(0)
+
+    def claim(self, protocol: asyncio.BaseProtocol, holder: Holder) -> bool:
+        """Count a connection against a token; False if its share is used up, or it is closed."""
+        self._forget_finished()
+        connection = self._open.get(protocol)
+        if connection is None:
+            return False
+        holders = (other.holder for other in self._open.values() if other is not connection)
+        names = [other.name for other in holders if other is not None]
+        if names.count(holder.name) >= MAX_PER_TOKEN:
+            return False
+        connection.holder = holder
+        return True
+
+    @contextmanager
+    def serving(self, protocol: asyncio.BaseProtocol) -> Iterator[None]:
+        """Keep a connection that was just claimed in its token's share while a request runs."""
+        connection = self._open[protocol]
+        connection.is_serving = True
+        try:
+            yield
+        finally:
+            connection.is_serving = False
+
+    def _limit_anonymous(self) -> None:
+        """If there are too many, close the oldest one of the source that has the most."""
+        self._forget_finished()
+        anonymous = {key: each for key, each in self._open.items() if each.holder is None}
+        if len(anonymous) <= MAX_ANONYMOUS:
+            return
+        counts = Counter(connection.source for connection in anonymous.values())
+        # Of equal candidates max returns the first, which is the oldest.
+        self._close(max(anonymous, key=lambda protocol: counts[anonymous[protocol].source]))
+
+    def _limit_garbage(self) -> None:
+        """Free the TLS buffers that errors of closed connections hold in reference cycles.
+
+        ``wgmap.daemon.collector`` freezes what is open at one of its looks, and collects that only once an
+        hour. Without a collection by count, strangers could fill gigabytes in that time.
+        """
+        self._accepted += 1
+        if self._accepted % COLLECT_EVERY == 0:
+            gc.unfreeze()
+            gc.collect()
+
+    async def _sweep(self) -> NoReturn:
+        """Close connections that showed no token in time, or whose token was revoked."""
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            self._forget_finished()
+            try:
+                valid = self._tokens.holders()
+            except ConfigError:  # the guard logs it at the next request
+                valid = frozenset()
+            for protocol, connection in list(self._open.items()):
+                if connection.holder is None:
+                    may_stay = now() - connection.accepted_at < TOKEN_S
+                else:
+                    may_stay = connection.holder in valid
+                if not may_stay:
+                    self._close(protocol)
+
+    def _close(self, protocol: asyncio.BaseProtocol) -> None:
+        # A shutdown works in every phase of TLS: asyncio sees the end and closes the socket.
+        with suppress(OSError):
+            self._open.pop(protocol).client.shutdown(socket.SHUT_RDWR)
+
+    def _forget_finished(self) -> None:
+        self._open = {key: each for key, each in self._open.items() if not each.is_finished()}
+
+
+async def _start_tls(client: socket.socket, protocol: asyncio.Protocol, tls: SSLContext) -> None:
+    try:
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, client, ssl=tls)
+    except OSError as error:  # TLS errors too
+        _LOG.debug("TLS handshake failed", reason=error)

@@ -1,0 +1,143 @@
+"""The HTTP server of the admin API: a unix socket, and where an operator opens it TLS over TCP.
+
+It serves the table of ``api``, described at ``/v1/openapi.json``, and the files of the web UI.
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+from aiohttp.typedefs import Handler
+
+from wgmap.daemon import tcp_listener
+from wgmap.daemon.log import Log
+from wgmap.errors import ConfigError
+from wgmap.net import unix
+from wgmap_cluster.admin import api, ui_files
+from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
+from wgmap_cluster.admin.http.connections import Connections
+from wgmap_cluster.admin.http.routing import ROLE, SERVER, Route, problems
+from wgmap_cluster.admin.http.tokens import ROLE_HEADER, ROLES, TokenFile
+from wgmap_cluster.admin.operations import Operations
+from wgmap_cluster.admin.requests import MAX_BODY_BYTES
+from wgmap_cluster.config import AdminSection
+
+SHUTDOWN_S = 3.0
+KEEPALIVE_S = 15.0  # of a connection without requests
+BACKLOG = 1024  # connections that wait in the kernel: a burst of strangers must not fill it
+_LOG = Log("admin")
+
+
+def _is_server_fault(record: logging.LogRecord) -> bool:
+    """Keep malformed requests out of the log: anybody can send them, and they may quote a token."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not isinstance(error, HttpProcessingError | web.RequestPayloadError)
+
+
+_HTTP_LOG = logging.getLogger("wgmap.admin.http")
+_HTTP_LOG.addFilter(_is_server_fault)
+
+
+class AdminServer:
+    """Serves Operations."""
+
+    def __init__(self, operations: Operations, path: Path, tcp: AdminSection | None = None) -> None:
+        """Listen on the unix socket ``path``, and where ``tcp`` says so."""
+        self._operations = operations
+        self._routes = api.table(operations)
+        self._path = path
+        self._tcp = tcp
+        self._open = AsyncExitStack()  # ends what was started, the last first
+
+    async def start(self) -> None:
+        """Listen; raises ConfigError where a listener cannot be had."""
+        async with AsyncExitStack() as opening:
+            listener = unix.listen(self._path)
+            opening.callback(listener.close)
+            runner = await self._run(opening, None)
+            opening.callback(self._path.unlink, missing_ok=True)  # while it is nobody else's
+            await web.SockSite(runner, listener, backlog=tcp_listener.TURN).start()
+            tcp_listener.ready([listener])
+            if self._tcp is not None and self._tcp.listen is not None:
+                await self._open_tcp(opening, self._tcp)
+            for job in (self._operations.events, self._operations.history, self._operations.health):
+                opening.callback(asyncio.create_task(job.run()).cancel)
+            opening.callback(self._operations.events.close)
+            self._open = opening.pop_all()
+
+    async def stop(self) -> None:
+        """Finish what is being answered, for at most SHUTDOWN_S a listener; idempotent."""
+        await self._open.aclose()
+
+    async def _open_tcp(self, opening: AsyncExitStack, section: AdminSection) -> None:
+        assert section.tokens is not None, "the section was checked"
+        assert section.listen is not None, "the section was checked"
+        context = section.tls()
+        tokens = TokenFile(section.tokens)
+        connections = Connections(tokens)
+        runner = await self._run(opening, Guard(tokens, connections))
+        assert runner.server is not None, "it is set up"
+        try:
+            listener = tcp_listener.bind(section.listen)
+            opening.callback(listener.close)
+            listener.listen(BACKLOG)
+        except OSError as error:
+            raise ConfigError(
+                f"admin.listen {section.listen}: {error.strerror or error}"
+            ) from error
+        listener.setblocking(False)
+        serving = connections.serve(listener, runner.server, context)
+        opening.callback(asyncio.create_task(serving).cancel)
+        _LOG.info("admin API over TLS", listen=section.listen)
+
+    async def _run(self, opening: AsyncExitStack, guard: Guard | None) -> web.AppRunner:
+        runner = web.AppRunner(
+            make_app(self._routes, self._operations.name, guard),
+            access_log=None,
+            logger=_HTTP_LOG,
+            auto_decompress=False,  # a small body must not become much work
+            shutdown_timeout=SHUTDOWN_S,
+            keepalive_timeout=KEEPALIVE_S,
+        )
+        opening.push_async_callback(runner.cleanup)
+        await runner.setup()
+        return runner
+
+
+def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> web.Application:
+    """Make the application of one listener of server ``name``; over TCP there is a guard."""
+    authenticate = _socket_role if guard is None else guard.authenticate
+    app = web.Application(middlewares=[problems, authenticate], client_max_size=MAX_BODY_BYTES)
+    app[SERVER] = name
+    # Unlike add_get and add_routes, add_route adds no HEAD: only what is listed is served.
+    for route in routes:
+        app.router.add_route(route.method, route.path, route.handle)
+    for path in ui_files.FILES:
+        app.router.add_route("GET", path, ui_files.send)
+    app.on_response_prepare.append(_harden)
+    if guard is not None:
+        app.on_response_prepare.append(close_unless_admitted)
+    return app
+
+
+@web.middleware
+async def _socket_role(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Give a client of the admin socket the role ``admin``, or the one that it asks for.
+
+    The socket's file mode decides who may connect. ``wgmap ui`` asks for less for its browser.
+    """
+    name = request.headers.get(ROLE_HEADER, "admin")
+    if name not in ROLES:
+        raise ConfigError(f"{ROLE_HEADER}: not one of {', '.join(ROLES)}")
+    request[ROLE] = ROLES[name]
+    return await handler(request)
+
+
+async def _harden(_request: web.Request, response: web.StreamResponse) -> None:
+    response.headers["Server"] = "wgmap"
+    response.headers["X-Content-Type-Options"] = "nosniff"
+    response.headers.setdefault("Cache-Control", "no-store")

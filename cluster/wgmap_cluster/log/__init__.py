@@ -1,0 +1,1 @@
+"""The replicated log: its interface, and the engines that implement it."""

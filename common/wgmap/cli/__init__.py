@@ -1,0 +1,1 @@
+"""Parts that every command line needs: output, progress, checks and exit codes."""

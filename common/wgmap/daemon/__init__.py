@@ -1,0 +1,1 @@
+"""Parts that every daemon needs: logging, signals, systemd, metrics and local servers."""

@@ -1,0 +1,1 @@
+"""wgmap's own messages that are not LISP: joining, NAT probes and DNS."""
