@@ -49,7 +49,7 @@ from wgmap_cluster.state import registration
 from wgmap_cluster.state.commands import Register
 from wgmap_cluster.state.rows import Row
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.messages import Barrier, BarrierDone, Ended, Frame, Propose
+from wgmap_cluster.stream.messages import Barrier, BarrierDone, Frame, Propose, ProposeResult
 
 ATTACKED = "127.0.0.2"
 QUIET = "127.0.0.3"
@@ -135,7 +135,9 @@ def replica(folder: Path, rows: Sequence[Row]) -> None:
                         link.send(BarrierDone(message.number, ok=True))
                     elif isinstance(message, Propose):
                         index += 1
-                        link.send(commit(state, message, index), Ended(message.number, True))
+                        link.send(
+                            commit(state, message, index), ProposeResult(message.number, True)
+                        )
 
     asyncio.run(run())
 

@@ -15,7 +15,7 @@ from pydantic import AfterValidator, Field, model_validator
 from wgmap.addresses import PRIVATE, IPNetwork
 from wgmap.config import (
     Address6Field,
-    Described,
+    DocumentedSection,
     EndpointField,
     InterfaceField,
     KeyField,
@@ -51,7 +51,7 @@ def _pattern(text: str) -> str:
 PatternField = Annotated[str, Field(max_length=1024), AfterValidator(_pattern)]
 
 
-class AgentSection(Described):
+class AgentSection(DocumentedSection):
     """``[agent]``: who this agent is, what it registers and what it routes."""
 
     name: NameField
@@ -82,7 +82,7 @@ class AgentSection(Described):
     only one port, such as 443. Peers then reach this host through a relay if they must."""
 
 
-class TunSection(Described):
+class TunSection(DocumentedSection):
     """``[tun]``: the device that catches packets to destinations without a tunnel."""
 
     interface: InterfaceField = "wgm-tun"
@@ -94,7 +94,7 @@ class TunSection(Described):
     address of this host; empty: none."""
 
 
-class ControlSection(Described):
+class ControlSection(DocumentedSection):
     """``[control]``: the WireGuard interface to the map servers."""
 
     interface: InterfaceField = "wgm-ctl"
@@ -107,7 +107,7 @@ class ControlSection(Described):
     """Seconds between two keepalives, which keep a NAT open; 0: none."""
 
 
-class DataSection(Described):
+class DataSection(DocumentedSection):
     """``[data]``: the WireGuard interface to other agents."""
 
     interface: InterfaceField = "wgm-data"
@@ -118,21 +118,21 @@ class DataSection(Described):
     """Replace the data key at this age; 0: only on `wgmap-agent rotate-key`."""
 
 
-class NamesSection(Described):
+class NamesSection(DocumentedSection):
     """``[names]``: the names of peers on this host."""
 
     domain: DomainField = "wgmap"
     """Domain of the names: `web1` is `web1.wgmap`. 127.0.0.66 answers for it."""
 
 
-class MetricsSection(Described):
+class MetricsSection(DocumentedSection):
     """``[metrics]``: the metrics endpoint, for Prometheus."""
 
     listen: ListenField | None = None
     """Path of a unix socket (0660), or ADDRESS:PORT; absent: none."""
 
 
-class LocatorEntry(Described):
+class LocatorEntry(DocumentedSection):
     """``[[underlay.locator]]``: how own addresses in a prefix are registered (RFC 9301, 5.4)."""
 
     prefix: NetworkField
@@ -143,7 +143,7 @@ class LocatorEntry(Described):
     """Share of the traffic among equal priorities."""
 
 
-class UnderlaySection(Described):
+class UnderlaySection(DocumentedSection):
     """``[underlay]``: the network that carries the tunnels."""
 
     locator: tuple[LocatorEntry, ...] = Field(default=(), max_length=64)
@@ -158,7 +158,7 @@ class UnderlaySection(Described):
     """Routing table of the overlay with a mark."""
 
 
-class CacheSection(Described):
+class CacheSection(DocumentedSection):
     """``[cache]``: known peers, which stay reachable while no map server answers."""
 
     enabled: bool = True
@@ -169,7 +169,7 @@ class CacheSection(Described):
     """Use a mapping for this many hours after the last authoritative answer."""
 
 
-class ServerEntry(Described):
+class ServerEntry(DocumentedSection):
     """``[[server]]``: a map server."""
 
     name: NameField
@@ -182,7 +182,7 @@ class ServerEntry(Described):
     """Address inside the control tunnel."""
 
 
-class AgentConfig(Described):
+class AgentConfig(DocumentedSection):
     """The whole file."""
 
     agent: AgentSection

@@ -11,7 +11,7 @@ from wgmap.clock import now
 from wgmap.net import unix
 from wgmap_cluster.state.rows import Row
 from wgmap_cluster.stream.messages import (
-    MOST_BYTES,
+    MAX_BUFFERED_BYTES,
     SOCKET_NAME,
     TO_REPLICA,
     Frame,
@@ -34,7 +34,7 @@ async def listening(state_dir: Path) -> AsyncIterator[asyncio.Queue[Responder]]:
         came.put_nowait(Link(reader, writer, TO_REPLICA))
 
     sock = unix.listen(state_dir / SOCKET_NAME)
-    server = await asyncio.start_unix_server(accept, sock=sock, limit=MOST_BYTES)
+    server = await asyncio.start_unix_server(accept, sock=sock, limit=MAX_BUFFERED_BYTES)
     try:
         yield came
     finally:

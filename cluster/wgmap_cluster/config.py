@@ -11,7 +11,7 @@ from wgmap.addresses import CONTROL_PREFIX_LENGTH, Endpoint, IPAddress
 from wgmap.config import (
     Address6Field,
     AddressField,
-    Described,
+    DocumentedSection,
     EndpointField,
     InterfaceField,
     KeyField,
@@ -37,7 +37,7 @@ def check_unicast(*addresses: IPAddress) -> None:
             raise ValueError(f"{one} is not a unicast address")
 
 
-class ServerSection(Described):
+class ServerSection(DocumentedSection):
     """``[server]``: who this server is and where its state lies."""
 
     name: NameField
@@ -50,7 +50,7 @@ class ServerSection(Described):
     """No authoritative answer is older than this many seconds."""
 
 
-class ControlSection(Described):
+class ControlSection(DocumentedSection):
     """``[control]``: the WireGuard interface that agents reach, or an unprotected listener."""
 
     interface: InterfaceField = "wgm-ctl"
@@ -79,7 +79,7 @@ class ControlSection(Described):
         return self
 
 
-class MeshSection(Described):
+class MeshSection(DocumentedSection):
     """``[mesh]``: the WireGuard interface between servers; absent on a single server."""
 
     interface: InterfaceField = "wgm-mesh"
@@ -90,7 +90,7 @@ class MeshSection(Described):
     """TCP port of the Raft log, inside the mesh."""
 
 
-class BootstrapServer(Described):
+class BootstrapServer(DocumentedSection):
     """``[[bootstrap.server]]``: a server of the first set; read only while the state is empty."""
 
     name: NameField
@@ -117,28 +117,28 @@ class BootstrapServer(Described):
         return self.endpoint.address if isinstance(self.endpoint, Endpoint) else self.endpoint
 
 
-class BootstrapSection(Described):
+class BootstrapSection(DocumentedSection):
     """``[bootstrap]``: what an empty cluster starts from."""
 
     server: tuple[BootstrapServer, ...] = ()
     """The first servers; the same on all of them."""
 
 
-class OverlaySection(Described):
+class OverlaySection(DocumentedSection):
     """``[overlay]``: the address space inside the tunnels; what agents route and accept."""
 
     prefixes: tuple[NetworkField, ...] = ()
     """Prefixes of the overlay. Read only while the state is empty; later see `wgmap instance`."""
 
 
-class MetricsSection(Described):
+class MetricsSection(DocumentedSection):
     """``[metrics]``: where Prometheus and health checks get their answers."""
 
     listen: ListenField | None = None
     """Path of a unix socket, or ADDRESS:PORT. Without it there are no metrics."""
 
 
-class AdminSection(Described):
+class AdminSection(DocumentedSection):
     """``[admin]``: the admin API over TCP, with TLS and tokens; absent: the unix socket alone."""
 
     listen: EndpointField | None = None

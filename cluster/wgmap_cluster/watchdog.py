@@ -34,7 +34,7 @@ def tell(sign: bytes) -> None:
         os._exit(1)
 
 
-async def beat() -> NoReturn:
+async def heartbeat() -> NoReturn:
     """Give a sign of life every second, from the event loop that is to be watched."""
     while True:
         tell(ALIVE)

@@ -93,7 +93,7 @@ class Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, arbitrary_types_allowed=True)
 
 
-class Described(Section, use_attribute_docstrings=True):
+class DocumentedSection(Section, use_attribute_docstrings=True):
     """A section whose keys are described below each of them; docs/reference is made of that."""
 
 

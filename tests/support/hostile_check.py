@@ -39,7 +39,7 @@ from wgmap_agent.core.types import (
 )
 from wgmap_chaos.checkers.hostile import MAX_PREFIXES
 from wgmap_chaos.workloads.attacks import DATA_PORT, Attacker, Datagram, Knowledge
-from wgmap_cluster.responder.actions import Action, Again, Send
+from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.dns import Names
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import Expire, Invite, Revoke
@@ -114,7 +114,7 @@ class MapServer(Registering):
         for action in actions:
             if isinstance(action, Barrier):
                 sent += self.do(self.service.feed(BarrierDone(action.number, ok=True), self.now))
-            elif isinstance(action, Again):
+            elif isinstance(action, Requeue):
                 data, source, until = action
                 sent += self.do(self.service.serve(data, source, self.now, until))
             else:

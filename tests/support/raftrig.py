@@ -15,7 +15,7 @@ from wgmap_cluster.log.raft.membership import REGULAR
 from wgmap_cluster.log.raft.messages import Message, decode, encode
 from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
-from wgmap_cluster.log.raft.transport import Wire
+from wgmap_cluster.log.raft.transport import Transport
 
 
 class RecordingMachine:
@@ -41,7 +41,7 @@ class RecordingMachine:
         return [command for _, command in self.rows]
 
 
-class RigWire(Wire):
+class RigWire(Transport):
     """Frames wait in ``rig.frames`` until the test delivers them."""
 
     def __init__(self, rig: "Rig", name: str) -> None:

@@ -11,11 +11,11 @@ from support import founded
 from support.core_net import Host, Net, server_info
 from wgmap.lisp.messages import LISP_PORT
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
-from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
+from wgmap_cluster.responder.actions import Action, AwaitDump, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.state.commands import Command, Done, Enrol, Refused, Revoke, SetPeer
-from wgmap_cluster.stream.messages import Barrier, BarrierDone, Ended, Frame, Lease, Propose
+from wgmap_cluster.stream.messages import Barrier, BarrierDone, Frame, Lease, Propose, ProposeResult
 
 TICK_S = 0.05
 UNDERLAY = founded.prefix("192.0.2.0/24")  # peers may register any address in it
@@ -111,16 +111,16 @@ class Responder:
         for action in list(actions):
             if isinstance(action, Send):
                 self._send(action)
-            elif isinstance(action, Again):
+            elif isinstance(action, Requeue):
                 self.execute(self.service.serve(action.data, action.source, now, action.until))
             elif isinstance(action, AwaitDump):
-                self.execute([Again(action.data, action.source, now + 1.0)])
+                self.execute([Requeue(action.data, action.source, now + 1.0)])
             elif isinstance(action, Barrier):
                 done = BarrierDone(action.number, ok=not self.is_cut_off)
                 self.execute(self.service.feed(done, now))
             elif isinstance(action, Propose) and not self.is_cut_off:
                 applied = isinstance(self._cluster.apply(action.command), Done)
-                self.execute(self.service.feed(Ended(action.number, applied), now))
+                self.execute(self.service.feed(ProposeResult(action.number, applied), now))
 
     def _tick(self) -> None:
         self.execute(self.service.tick(self._net.now))

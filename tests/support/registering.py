@@ -16,7 +16,7 @@ from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.state.commands import Command, Refused
 from wgmap_cluster.state.rows import Peer, about
-from wgmap_cluster.stream.messages import Cloned, Ended, Frame, Lease, Propose, Source
+from wgmap_cluster.stream.messages import Cloned, Frame, Lease, Propose, ProposeResult, Source
 
 OUTER = ipaddress.ip_address("192.0.2.11")
 SETTINGS = Settings(CONTROL[0xFFFF], registers=None)
@@ -96,7 +96,7 @@ class Registering:
         result = self.driver.apply(asked.command)
         refused = result.reason if isinstance(result, Refused) else None
         sent = self.follow()
-        ended = Ended(asked.number, applied=refused is None, refused=refused)
+        ended = ProposeResult(asked.number, applied=refused is None, refused=refused)
         return sent + self.do(self.service.feed(ended, self.now))
 
     def do(self, actions: Iterable[Action]) -> list[Send]:

@@ -18,13 +18,13 @@ from wgmap_cluster.stream.messages import (
     Barrier,
     BarrierDone,
     Contact,
-    Ended,
+    ContactsReply,
     Frame,
-    Known,
     Lease,
     Link,
     PeerQuery,
     Propose,
+    ProposeResult,
     ToFollower,
     ToReplica,
     connect,
@@ -42,7 +42,7 @@ class Client:
         self.copies = 0
         self.state = State()
         self.proposed = 0
-        self.ended: dict[int, Ended] = {}
+        self.ended: dict[int, ProposeResult] = {}
         self.barriers: list[BarrierDone] = []
         self.lease = 0.0
         self.known: tuple[Contact, ...] | None = None  # its notifications; None: no answer
@@ -72,7 +72,7 @@ class Client:
                 await self._something.wait()
             return value
 
-    async def propose(self, command: Register) -> Ended:
+    async def propose(self, command: Register) -> ProposeResult:
         """Have a command committed; wait for its end."""
         self.proposed += 1
         number = self.proposed
@@ -101,13 +101,13 @@ class Client:
                 self._follow(message)
             case Lease(until):
                 self.lease = until
-            case Ended(number):
+            case ProposeResult(number):
                 self.ended[number] = message
             case BarrierDone():
                 self.barriers.append(message)
             case PeerQuery(number):
                 if self.known is not None:
-                    self.link.send(Known(number, self.known))
+                    self.link.send(ContactsReply(number, self.known))
             case _:
                 raise AssertionError(message)  # it is for the admin process
 

@@ -11,7 +11,7 @@ from wgmap_cluster import watchdog
 async def _beat(seconds: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
-            await watchdog.beat()
+            await watchdog.heartbeat()
 
 
 if __name__ == "__main__":

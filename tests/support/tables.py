@@ -19,18 +19,18 @@ from wgmap.lisp.messages import (
 )
 from wgmap.lisp.messages import Locator as Endpoint
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
-from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
+from wgmap_cluster.responder.actions import Action, AwaitDump, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.state.rows import (
     Cluster,
-    Gone,
     Locator,
     Mapping,
     Peer,
     Revocation,
     Row,
     Server,
+    Tombstone,
     table_of,
 )
 from wgmap_cluster.stream.messages import BarrierDone, Frame, Lease, Source, ToReplica
@@ -102,8 +102,8 @@ def mapped(
     return Mapping(instance, prefix(where), number(name), data_key, (at,), ttl_minutes, version)
 
 
-def unmapped(where: str, instance: int = 0) -> Gone:
-    return Gone(table_of(Mapping), (instance, prefix(where)))
+def unmapped(where: str, instance: int = 0) -> Tombstone:
+    return Tombstone(table_of(Mapping), (instance, prefix(where)))
 
 
 def revocation(count: int, name: str, *prefixes: str) -> Revocation:
@@ -191,7 +191,7 @@ class Network:
     def barrier(self, number: int, *, ok: bool = True, later: float = 0.0) -> list[Action]:
         """Have a barrier come back, and serve what waited for it (so many seconds later)."""
         actions = self.service.feed(BarrierDone(number, ok=ok), self.now)
-        again = [action for action in actions if isinstance(action, Again)]
+        again = [action for action in actions if isinstance(action, Requeue)]
         rest: list[Action] = [action for action in actions if action not in again]
         self.now += later
         for data, source, until in again:
@@ -236,7 +236,7 @@ def sent(actions: list[Action]) -> list[Send]:
 
 
 def told(actions: list[Action]) -> list[ToReplica]:
-    return [action for action in actions if not isinstance(action, Send | Again | AwaitDump)]
+    return [action for action in actions if not isinstance(action, Send | Requeue | AwaitDump)]
 
 
 def replies(actions: list[Action]) -> list[MapReply]:

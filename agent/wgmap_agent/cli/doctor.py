@@ -20,7 +20,7 @@ import dns.query
 from dns.exception import DNSException
 from dns.rdatatype import A
 
-from wgmap.cli.checks import Finding, exit_code, failed, fine, warned
+from wgmap.cli.checks import Finding, exit_code, failed, passed, warned
 from wgmap.errors import ExitCode, UnavailableError, WgmapError
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.records import DEFAULT_PORT
@@ -98,7 +98,7 @@ def _agent(config: AgentConfig) -> Iterator[Finding]:
         if not one["what"].startswith(BLOCKED):  # the probes find out why
             yield failed("agent", one["what"], one["fix"])
     if status["registered"]:
-        yield fine("agent", f"it runs as {config.agent.name} and is registered")
+        yield passed("agent", f"it runs as {config.agent.name} and is registered")
     port, peers = config.data.port, status["peers"]
     relayed = [one["eids"][0] for one in peers if (one["path"], one["state"]) == ("relay", "up")]
     if relayed:
@@ -107,7 +107,7 @@ def _agent(config: AgentConfig) -> Iterator[Finding]:
         advice = f"ask the network's owner to allow outgoing UDP and to forward UDP port {port}"
         yield warned("relay", detail, f"{advice} to this host")
     if port != DEFAULT_PORT:
-        yield fine("data port", f"{port}: servers relay to it if it is in control.relay_ports")
+        yield passed("data port", f"{port}: servers relay to it if it is in control.relay_ports")
 
 
 def _servers(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding]:
@@ -115,7 +115,7 @@ def _servers(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding]:
     servers, answers = _probe_all(config, config.agent.control_port)
     there = [one for one in answers if isinstance(one, Reflection)]
     if not there and is_connected:
-        yield fine("map servers", "they answer through the tunnel")
+        yield passed("map servers", "they answer through the tunnel")
     elif not there:
         ports = ", ".join(str(one.endpoint) for one in servers)
         whys = "; ".join(sorted({str(one) for one in answers}))
@@ -129,7 +129,7 @@ def _servers(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding]:
         return
     for server, answer in zip(servers, answers, strict=True) if there else ():
         if isinstance(answer, Reflection):
-            yield fine(server.name, f"it answers at {server.endpoint} (UDP)")
+            yield passed(server.name, f"it answers at {server.endpoint} (UDP)")
         else:
             advice = "look at that server: wgmap status, on another one"
             yield warned(server.name, f"{server.endpoint} (UDP): {answer}", advice)
@@ -191,7 +191,7 @@ def _came(wire: socket.socket) -> Iterator[bytes]:
 def _mtu(config: AgentConfig, mtu: int) -> Iterator[Finding]:
     """Send DNS queries of full size through the control tunnels, and small ones."""
     if _is_answered(config, mtu - HEADERS):
-        yield fine("MTU", f"packets of {mtu} bytes reach the map servers")
+        yield passed("MTU", f"packets of {mtu} bytes reach the map servers")
     elif _is_answered(config, 0):
         detail = f"packets of {mtu} bytes do not reach the map servers, small ones do"
         advice = "set less in [tun] mtu of the agent's configuration: 1280, for instance"
@@ -220,7 +220,7 @@ def _names(config: AgentConfig, path: Path) -> Iterator[Finding]:
     name = f"{config.agent.name}.{domain}"
     with suppress(OSError):
         if own & {str(one[4][0]) for one in socket.getaddrinfo(name, None)}:
-            yield fine("names", f"{name} is found")
+            yield passed("names", f"{name} is found")
             return
     advice = f"wgmap-agent use-names --config {path}; without systemd-resolved have the host's"
     advice += f" resolver ask {LISTEN} for {domain}"

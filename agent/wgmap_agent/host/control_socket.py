@@ -44,7 +44,7 @@ Step: TypeAlias = tuple[str, bool, str]  # of a trace: its name, whether packets
 log = Log("agent.operator")
 
 
-class Operator:
+class ControlSocket:
     """Answers requests, also while the agent waits for something that it needs."""
 
     def __init__(self, service: Service) -> None:

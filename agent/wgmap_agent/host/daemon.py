@@ -14,7 +14,7 @@ from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Change, Kind
 from wgmap_agent.host import control_client, desired
-from wgmap_agent.host.control_socket import Operator
+from wgmap_agent.host.control_socket import ControlSocket
 from wgmap_agent.host.kernel import Kernel
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.service import Service
@@ -27,7 +27,7 @@ async def run(path: Path) -> None:
     """Run until SIGTERM, SIGINT or ``down``; ConfigError, ConflictError: another agent runs."""
     service = Service(path)
     async with AsyncExitStack() as stack:
-        operator = Operator(service)
+        operator = ControlSocket(service)
         await operator.start()
         stack.push_async_callback(operator.close)
         stack.callback(service.store.close)

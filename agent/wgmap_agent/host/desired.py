@@ -43,7 +43,7 @@ from wgmap_agent.host.kernel import DUMMY, FAMILIES, RUNNING, UP, Address, Kerne
 RULES = 4342  # priority of our policy rules: before the main table
 MIN_MTU = 1280  # IPv6 (RFC 8200, section 5)
 LINK_LOCAL = ipaddress.ip_network("fe80::/10"), ipaddress.ip_network("169.254.0.0/16")
-MOST = 8  # addresses that are registered
+MAX_ADDRESSES = 8  # addresses that are registered
 OVERHEAD = {4: 60, 6: 80}  # bytes that a tunnel adds: outer IP header, UDP 8, WireGuard 32
 _FAILED, _DEPRECATED, _TENTATIVE = 0x08, 0x20, 0x40  # flags of an address
 _UNUSABLE = _FAILED | _DEPRECATED | _TENTATIVE
@@ -116,7 +116,7 @@ def choose(
         own = one.interface.ip
         return own not in sources, own.version, links[one.index].name, int(own)
 
-    chosen = sorted(usable, key=order)[:MOST]
+    chosen = sorted(usable, key=order)[:MAX_ADDRESSES]
     room = (links[one.index].mtu - OVERHEAD[one.interface.version] for one in chosen)
     networks = {one.interface.network for one in there if one.interface.network.num_addresses > 1}
     own = dict.fromkeys(one.interface.ip for one in chosen)

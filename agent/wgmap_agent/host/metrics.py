@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from prometheus_client.core import Metric
 
 from wgmap import __version__
-from wgmap.daemon.metrics.families import Counted, counted, gauge, unflat
+from wgmap.daemon.metrics.families import MetricSpec, counted, gauge, unflat
 from wgmap.daemon.metrics.listener import Health
 from wgmap_agent.core.types import Status
 
@@ -14,50 +14,52 @@ PREFIX = "wgmap_agent"
 PEER_STATES = ("idle", "pending", "up", "silent")
 
 COUNTERS = (
-    Counted("address_changes", "Changes of this host's own underlay addresses."),
-    Counted("change_failed", "Changes of the kernel's state or of a device that were refused."),
-    Counted("datagram_malformed", "Datagrams of map servers that could not be read."),
-    Counted("datagram_unexpected_type", "Messages of map servers that only agents send."),
-    Counted("datagram_unknown_source", "Datagrams that came from no map server."),
-    Counted("early_rejected", "Early messages that were not authentic, or not for this host."),
-    Counted("handshake_completed", "Handshakes with peers that were complete."),
-    Counted("handshake_resets_*", "Handshakes that were started again.", "tunnel"),
-    Counted("icmp_unreachable_rate_limited", "ICMP errors that were not sent: too many a second."),
-    Counted("icmp_unreachable_sent", "ICMP errors to senders whose packets are not carried."),
-    Counted("lookup_cache_hits", "Lookups answered by known peers, for no map server did."),
-    Counted("lookup_hedged", "Lookups sent to further map servers because the first is slow."),
-    Counted("lookup_limit_reached", "Lookups not begun: too many at one time, or too fast."),
-    Counted("lookup_retried", "Lookups sent again."),
-    Counted("lookup_sent", "Lookups begun."),
-    Counted("lookup_timed_out", "Lookups that no map server answered."),
-    Counted("mapping_refreshed", "Mappings looked up again at the end of their TTL, or so."),
-    Counted("notification_received", "Notifications of map servers."),
-    Counted("packet_dropped_*", "Packets out of the TUN that are not carried.", "reason"),
-    Counted("peer_failover", "Peers that went to another of their endpoints."),
-    Counted("peer_rate_limited", "Contacts and early messages beyond the share of their peer."),
-    Counted("peer_unconfirmed_removed", "Peers removed: no server confirmed them in time."),
-    Counted("queue_dropped", "Packets dropped: too many wait for their tunnels."),
-    Counted("read_failed", "Errors of sockets and of the TUN."),
-    Counted("record_rejected_*", "Records of map servers that were not used.", "reason"),
-    Counted("registration_no_endpoint", "Registrations not sent: this host has no address."),
-    Counted("registration_nonce_recovered", "Registrations repeated with a server's nonce."),
-    Counted("registration_sent", "Map-Registers sent."),
-    Counted("reply_unsolicited", "Map-Replies to no lookup."),
-    Counted("send_failed_*", "Packets and messages that this host could not send.", "what"),
-    Counted("server_list_rejected", "Sets of map servers that were not used."),
-    Counted("server_recovered", "Times that an unresponsive map server answered again."),
-    Counted("server_restarted", "Times that a map server had lost its memory."),
-    Counted("server_unreachable", "Times that a map server became unresponsive."),
-    Counted("tunnel_event_*", "What happened to tunnels.", "event"),
-    Counted("tunnel_setup_limit_reached", "Tunnels not set up: there are too many."),
-    Counted("tunnel_setup_started", "Tunnel setups begun."),
-    Counted("tunnel_setup_timed_out", "Tunnels removed: no handshake was ever complete."),
-    Counted("now.lookups_pending", "Lookups that are not answered yet.", size=True),
-    Counted(
+    MetricSpec("address_changes", "Changes of this host's own underlay addresses."),
+    MetricSpec("change_failed", "Changes of the kernel's state or of a device that were refused."),
+    MetricSpec("datagram_malformed", "Datagrams of map servers that could not be read."),
+    MetricSpec("datagram_unexpected_type", "Messages of map servers that only agents send."),
+    MetricSpec("datagram_unknown_source", "Datagrams that came from no map server."),
+    MetricSpec("early_rejected", "Early messages that were not authentic, or not for this host."),
+    MetricSpec("handshake_completed", "Handshakes with peers that were complete."),
+    MetricSpec("handshake_resets_*", "Handshakes that were started again.", "tunnel"),
+    MetricSpec(
+        "icmp_unreachable_rate_limited", "ICMP errors that were not sent: too many a second."
+    ),
+    MetricSpec("icmp_unreachable_sent", "ICMP errors to senders whose packets are not carried."),
+    MetricSpec("lookup_cache_hits", "Lookups answered by known peers, for no map server did."),
+    MetricSpec("lookup_hedged", "Lookups sent to further map servers because the first is slow."),
+    MetricSpec("lookup_limit_reached", "Lookups not begun: too many at one time, or too fast."),
+    MetricSpec("lookup_retried", "Lookups sent again."),
+    MetricSpec("lookup_sent", "Lookups begun."),
+    MetricSpec("lookup_timed_out", "Lookups that no map server answered."),
+    MetricSpec("mapping_refreshed", "Mappings looked up again at the end of their TTL, or so."),
+    MetricSpec("notification_received", "Notifications of map servers."),
+    MetricSpec("packet_dropped_*", "Packets out of the TUN that are not carried.", "reason"),
+    MetricSpec("peer_failover", "Peers that went to another of their endpoints."),
+    MetricSpec("peer_rate_limited", "Contacts and early messages beyond the share of their peer."),
+    MetricSpec("peer_unconfirmed_removed", "Peers removed: no server confirmed them in time."),
+    MetricSpec("queue_dropped", "Packets dropped: too many wait for their tunnels."),
+    MetricSpec("read_failed", "Errors of sockets and of the TUN."),
+    MetricSpec("record_rejected_*", "Records of map servers that were not used.", "reason"),
+    MetricSpec("registration_no_endpoint", "Registrations not sent: this host has no address."),
+    MetricSpec("registration_nonce_recovered", "Registrations repeated with a server's nonce."),
+    MetricSpec("registration_sent", "Map-Registers sent."),
+    MetricSpec("reply_unsolicited", "Map-Replies to no lookup."),
+    MetricSpec("send_failed_*", "Packets and messages that this host could not send.", "what"),
+    MetricSpec("server_list_rejected", "Sets of map servers that were not used."),
+    MetricSpec("server_recovered", "Times that an unresponsive map server answered again."),
+    MetricSpec("server_restarted", "Times that a map server had lost its memory."),
+    MetricSpec("server_unreachable", "Times that a map server became unresponsive."),
+    MetricSpec("tunnel_event_*", "What happened to tunnels.", "event"),
+    MetricSpec("tunnel_setup_limit_reached", "Tunnels not set up: there are too many."),
+    MetricSpec("tunnel_setup_started", "Tunnel setups begun."),
+    MetricSpec("tunnel_setup_timed_out", "Tunnels removed: no handshake was ever complete."),
+    MetricSpec("now.lookups_pending", "Lookups that are not answered yet.", size=True),
+    MetricSpec(
         "now.peers_subscriptions_*", "Peers that so few servers notify of.", "servers", size=True
     ),
-    Counted("now.queued_packets", "Packets that wait for a lookup or a tunnel.", size=True),
-    Counted("now.unconfirmed_peers", "Peers that no quorum confirms at this time.", size=True),
+    MetricSpec("now.queued_packets", "Packets that wait for a lookup or a tunnel.", size=True),
+    MetricSpec("now.unconfirmed_peers", "Peers that no quorum confirms at this time.", size=True),
 )
 RESPONSE_S = 400.0  # registrations are renewed more often than this
 

@@ -22,7 +22,7 @@ from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
 
-AGAIN_S = 1.0  # after a start that failed, and at least between two that lose an interface
+RETRY_S = 1.0  # after a start that failed, and at least between two that lose an interface
 CLOCK_S = 30.0  # the longest wait for a clock that is behind the previous run
 NOTE_S = 60.0  # between two notes of the time
 START_US = 30_000_000  # a start that waits for a map server asks for so much more time, each time
@@ -58,7 +58,7 @@ class Service:
                     # What is missing may come, and no one else can say why the agent waits.
                     fix = "the agent tries again every second"
                     self.problems.add(now(), self, str(error), fix)
-                    await asyncio.sleep(AGAIN_S)
+                    await asyncio.sleep(RETRY_S)
                     continue
                 self.problems.remove(self)
                 end = await loop.run()
@@ -68,7 +68,7 @@ class Service:
             if end is End.LOST:
                 log.warning("restarting the agent's interfaces")
                 await asyncio.sleep(max(0.0, again_at - now()))
-                again_at = now() + AGAIN_S
+                again_at = now() + RETRY_S
         log.info("stopped; tunnels stay up")
 
     def stop(self) -> None:
@@ -139,7 +139,7 @@ class Service:
                 if most_s and wall_time() - self.store.written_at(DATA_KEY) > most_s:
                     with suppress(WgmapError):  # it is rotated, or the disk is full
                         await self.rotate()
-            await asyncio.sleep(min(AGAIN_S, watchdog_interval_s()))
+            await asyncio.sleep(min(RETRY_S, watchdog_interval_s()))
 
     async def _open(self, stack: AsyncExitStack) -> Loop:
         """Make an agent that knows what is there; raises WgmapError, OSError."""

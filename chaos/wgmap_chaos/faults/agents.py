@@ -23,7 +23,7 @@ from wgmap_agent.host.service import CLOCK_S
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
 from wgmap_chaos.faults import processes, wallclock
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.servers import kill_all
 from wgmap_chaos.faults.site import AGENT_ROLES, Site, wireguard_pids
 from wgmap_chaos.flow import socket_in
@@ -327,19 +327,21 @@ async def _registered(site: Site, name: str) -> None:
 
 
 KINDS = (
-    Kind("an agent moves", "underlay", move, servers=1, agents=1),
-    Kind("both ends move", "underlay", double_jump, servers=1, agents=2),
-    Kind("kill an agent", "agents", kill_agent, servers=1, agents=1),
-    Kind("reboot an agent", "agents", reboot_agent, servers=1, agents=1),
-    Kind("reboot an agent, no server lives", "servers", reboot_agent_alone, 1, 1, also="agents"),
-    Kind("an agent is put back to a snapshot", "agents", restore, servers=1, agents=1),
-    Kind("an agent is reinstalled", "agents", reinstall, servers=1, agents=1),
-    Kind("a peer routes an agent's own network", "agents", route_own_network, 1, 2),
-    Kind("an agent's host sleeps", "agents", suspend, servers=1, agents=1, hold_s=60.0),
-    Kind("an agent's port is in use", "agents", reboot_without_port, servers=1, agents=1),
-    Kind("an agent's files are empty", "agents", lose_power, servers=1, agents=1),
-    Kind("an agent's clock is behind", "agents", boot_in_the_past, 1, 1, hold_s=CLOCK_S + 10),
-    Kind("an agent is cloned", "agents", clone, servers=1, agents=2),
-    Kind("an agent's disk is read-only", "agents", read_only_disk, servers=1, agents=1),
-    Kind("an agent's disk is full", "agents", full_disk, servers=1, agents=1),
+    FaultType("an agent moves", "underlay", move, servers=1, agents=1),
+    FaultType("both ends move", "underlay", double_jump, servers=1, agents=2),
+    FaultType("kill an agent", "agents", kill_agent, servers=1, agents=1),
+    FaultType("reboot an agent", "agents", reboot_agent, servers=1, agents=1),
+    FaultType(
+        "reboot an agent, no server lives", "servers", reboot_agent_alone, 1, 1, also="agents"
+    ),
+    FaultType("an agent is put back to a snapshot", "agents", restore, servers=1, agents=1),
+    FaultType("an agent is reinstalled", "agents", reinstall, servers=1, agents=1),
+    FaultType("a peer routes an agent's own network", "agents", route_own_network, 1, 2),
+    FaultType("an agent's host sleeps", "agents", suspend, servers=1, agents=1, hold_s=60.0),
+    FaultType("an agent's port is in use", "agents", reboot_without_port, servers=1, agents=1),
+    FaultType("an agent's files are empty", "agents", lose_power, servers=1, agents=1),
+    FaultType("an agent's clock is behind", "agents", boot_in_the_past, 1, 1, hold_s=CLOCK_S + 10),
+    FaultType("an agent is cloned", "agents", clone, servers=1, agents=2),
+    FaultType("an agent's disk is read-only", "agents", read_only_disk, servers=1, agents=1),
+    FaultType("an agent's disk is full", "agents", full_disk, servers=1, agents=1),
 )

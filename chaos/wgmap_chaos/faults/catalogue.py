@@ -18,7 +18,7 @@ from wgmap_chaos.faults import (
     servers,
     upgrades,
 )
-from wgmap_chaos.faults.fault import Kind
+from wgmap_chaos.faults.fault import FaultType
 
 KINDS = (
     *servers.KINDS,
@@ -38,7 +38,7 @@ KINDS = (
 
 def choose(
     names: Sequence[str], server_count: int, agent_count: int, nat_count: int = 0
-) -> list[Kind]:
+) -> list[FaultType]:
     """Return the kinds that are named (none: all) and possible; ConfigError where none is.
 
     One that is named and for which the machine lacks something is an error, too.
@@ -60,7 +60,9 @@ def choose(
     return possible
 
 
-def order(kinds: Sequence[Kind], rng: Random, together: float) -> Iterator[tuple[Kind, ...]]:
+def order(
+    kinds: Sequence[FaultType], rng: Random, together: float
+) -> Iterator[tuple[FaultType, ...]]:
     """Yield what happens at once: each kind in turn, in a new order each time.
 
     ``together``: how often (0 to 1) a second one of another area comes with it.

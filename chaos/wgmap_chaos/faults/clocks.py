@@ -9,7 +9,7 @@ from random import Random
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults import wallclock
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import observation, topology
 
@@ -64,6 +64,6 @@ async def _believed(site: Site, name: str, seconds: float) -> None:
 
 
 KINDS = (
-    Kind("a clock jumps", "clocks", one_jumps, servers=1),
-    Kind("clocks jump apart", "clocks", all_jump, servers=1),
+    FaultType("a clock jumps", "clocks", one_jumps, servers=1),
+    FaultType("clocks jump apart", "clocks", all_jump, servers=1),
 )

@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import Site
 
 SPARE = 2  # so many more may be opened
@@ -71,4 +71,4 @@ async def _answers(site: Site, name: str) -> bool:
     return await site.status(name) is not None
 
 
-KINDS = (Kind("few descriptors", "servers", few_descriptors, servers=1),)
+KINDS = (FaultType("few descriptors", "servers", few_descriptors, servers=1),)

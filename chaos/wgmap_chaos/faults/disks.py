@@ -11,7 +11,7 @@ from random import Random
 
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until, until_true
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import SERVER_ROLES, Site, replaced
 from wgmap_chaos.lab import removal
 from wgmap_cluster.log.raft.directory import WAL_NAME
@@ -192,9 +192,9 @@ def _log(site: Site, name: str) -> Path:
 
 
 KINDS = (
-    Kind("a slow disk", "servers", slow_disk, servers=1),
-    Kind("a failing disk", "servers", failing_disk),
-    Kind("a full disk", "servers", full_disk),
-    Kind("a torn tail", "servers", torn_tail),
-    Kind("the power goes", "servers", power_loss),
+    FaultType("a slow disk", "servers", slow_disk, servers=1),
+    FaultType("a failing disk", "servers", failing_disk),
+    FaultType("a full disk", "servers", full_disk),
+    FaultType("a torn tail", "servers", torn_tail),
+    FaultType("the power goes", "servers", power_loss),
 )

@@ -23,7 +23,7 @@ Inject: TypeAlias = Callable[[Site, Random], AbstractAsyncContextManager[Effect]
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class FaultType:
     """A kind of fault; ``area``: those of one area do not happen at once."""
 
     name: str
@@ -36,6 +36,6 @@ class Kind:
     hold_s: float = 0.0  # at least, whatever the scenario says
     missing: Callable[[], str] = str  # says what the machine lacks; "" for nothing
 
-    def excludes(self, other: "Kind") -> bool:
+    def excludes(self, other: "FaultType") -> bool:
         """Say whether the two may not happen at once."""
         return bool(({self.area, self.also} - {""}) & {other.area, other.also})

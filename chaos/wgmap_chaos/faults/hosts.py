@@ -14,7 +14,7 @@ from wgmap_agent.host.desired import RULES
 from wgmap_agent.host.firewall import table_name
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
@@ -223,12 +223,12 @@ async def _run(server: ServerEntry, *argv: str) -> str:
 
 
 KINDS = (
-    Kind("other programs change an agent's host", "agents", meddled, servers=1, agents=1),
-    Kind("an agent's policy rules are removed", "agents", remove_rules, servers=1, agents=1),
-    Kind("an agent's host has foreign routes", "agents", foreign_routes, servers=1, agents=1),
-    Kind("an agent's host has containers", "agents", containers, servers=1, agents=1),
-    Kind("an agent's firewall is strict", "agents", strict_firewall, 1, 2, also="underlay"),
-    Kind("an agent has no network", "agents", unplugged, 1, 1, also="underlay"),
-    Kind("a server's firewall is flushed", "servers", flush_firewall, servers=1),
-    Kind("a server's address changes", "servers", move_server),
+    FaultType("other programs change an agent's host", "agents", meddled, servers=1, agents=1),
+    FaultType("an agent's policy rules are removed", "agents", remove_rules, servers=1, agents=1),
+    FaultType("an agent's host has foreign routes", "agents", foreign_routes, servers=1, agents=1),
+    FaultType("an agent's host has containers", "agents", containers, servers=1, agents=1),
+    FaultType("an agent's firewall is strict", "agents", strict_firewall, 1, 2, also="underlay"),
+    FaultType("an agent has no network", "agents", unplugged, 1, 1, also="underlay"),
+    FaultType("a server's firewall is flushed", "servers", flush_firewall, servers=1),
+    FaultType("a server's address changes", "servers", move_server),
 )

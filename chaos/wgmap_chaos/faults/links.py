@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import commands, shell
 from wgmap_chaos.lab.errors import LabError
@@ -83,6 +83,6 @@ async def _passes(site: Site, name: str, size: int) -> bool:
 
 
 KINDS = (
-    Kind("a server's link is narrow", "underlay", narrow_server, servers=2),
-    Kind("an agent's link is narrow", "underlay", narrow_agent, servers=1, agents=1),
+    FaultType("a server's link is narrow", "underlay", narrow_server, servers=2),
+    FaultType("an agent's link is narrow", "underlay", narrow_agent, servers=1, agents=1),
 )

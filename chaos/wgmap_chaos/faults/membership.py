@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.servers import WIREGUARD, lose
 from wgmap_chaos.faults.site import SERVER_ROLES, Site
 from wgmap_chaos.lab import daemons, shell, toml, topology
@@ -70,4 +70,4 @@ def _body(server: ServerEntry, keys: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-KINDS = (Kind("replace a server", "servers", replace_server),)
+KINDS = (FaultType("replace a server", "servers", replace_server),)

@@ -7,7 +7,7 @@ from pathlib import Path
 from random import Random
 
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import Site, replaced
 from wgmap_chaos.lab import removal, topology
 from wgmap_chaos.lab.errors import LabError
@@ -85,4 +85,4 @@ def missing() -> str:
     return "" if (ROOT / "memory.limit_in_bytes").exists() else f"cgroup v1's memory at {ROOT}"
 
 
-KINDS = (Kind("memory runs out", "servers", runs_out, servers=1, missing=missing),)
+KINDS = (FaultType("memory runs out", "servers", runs_out, servers=1, missing=missing),)

@@ -7,7 +7,7 @@ from ipaddress import IPv4Interface
 from random import Random
 
 from wgmap_chaos.faults.effect import until_true
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import commands, shell
 from wgmap_chaos.lab.errors import LabError
@@ -128,7 +128,7 @@ async def _ip(netns: str, *lines: str) -> None:
 
 
 KINDS = (
-    Kind("a NAT restarts", "underlay", restart, servers=1, nats=1),
-    Kind("a NAT gets another address", "underlay", renumber, servers=1, nats=1),
-    Kind("a host moves to another NAT", "underlay", move, servers=1, nats=2),
+    FaultType("a NAT restarts", "underlay", restart, servers=1, nats=1),
+    FaultType("a NAT gets another address", "underlay", renumber, servers=1, nats=1),
+    FaultType("a host moves to another NAT", "underlay", move, servers=1, nats=2),
 )

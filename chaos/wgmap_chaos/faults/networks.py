@@ -9,7 +9,7 @@ from random import Random
 
 from wgmap_chaos.faults import cuts, shapes
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.errors import LabError
@@ -191,16 +191,16 @@ async def _underlay(
 
 
 KINDS = (
-    Kind("cut the leader off", "mesh", cut_leader),
-    Kind("cut a server off", "mesh", cut_one),
-    Kind("the leader is deaf", "mesh", deaf_leader),
-    Kind("the leader is mute", "mesh", mute_leader),
-    Kind("ring of servers", "mesh", ring),
-    Kind("halves of servers", "mesh", halves),
-    Kind("bridge of servers", "mesh", bridge, servers=5),
-    Kind("an agent without servers", "agents", agent_from_servers, servers=1, agents=1),
-    Kind("an agent that hears no server", "agents", deaf_agent, servers=1, agents=1),
-    Kind("agents apart", "underlay", agents_apart, servers=1, agents=2),
-    Kind("loss and delay", "underlay", bad_underlay, servers=1),
-    Kind("twice and in disorder", "underlay", twice_and_in_disorder, servers=1),
+    FaultType("cut the leader off", "mesh", cut_leader),
+    FaultType("cut a server off", "mesh", cut_one),
+    FaultType("the leader is deaf", "mesh", deaf_leader),
+    FaultType("the leader is mute", "mesh", mute_leader),
+    FaultType("ring of servers", "mesh", ring),
+    FaultType("halves of servers", "mesh", halves),
+    FaultType("bridge of servers", "mesh", bridge, servers=5),
+    FaultType("an agent without servers", "agents", agent_from_servers, servers=1, agents=1),
+    FaultType("an agent that hears no server", "agents", deaf_agent, servers=1, agents=1),
+    FaultType("agents apart", "underlay", agents_apart, servers=1, agents=2),
+    FaultType("loss and delay", "underlay", bad_underlay, servers=1),
+    FaultType("twice and in disorder", "underlay", twice_and_in_disorder, servers=1),
 )

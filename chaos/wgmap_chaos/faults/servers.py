@@ -10,7 +10,7 @@ from random import Random
 
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.effect import until, until_true
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.site import SERVER_ROLES, Site, replaced, wireguard_pids
 
 WIREGUARD = "wireguard"
@@ -219,19 +219,19 @@ async def end(site: Site, name: str) -> None:
 
 
 KINDS = (
-    Kind("kill a follower", "servers", kill_one),
-    Kind("kill the leader", "servers", kill_leader),
-    Kind("kill a majority", "servers", kill_majority),
-    Kind("kill all servers", "servers", kill_all),
-    Kind("kill a responder", "servers", kill_responder, servers=1),
-    Kind("kill a replica", "servers", kill_replica, servers=1),
-    Kind("kill an admin process", "servers", kill_admin, servers=1),
-    Kind("stop a server", "servers", stop_one),
-    Kind("stop the leader", "servers", stop_leader),
-    Kind("stop a responder", "servers", stop_responder, servers=1),
-    Kind("stop a replica", "servers", stop_replica, servers=1),
-    Kind("stop a process for a minute", "servers", stop_any, hold_s=60.0),
-    Kind("reboot a server", "servers", reboot_one),
-    Kind("a server is put back to a snapshot", "servers", restore, also="mesh"),
-    Kind("rolling restart", "servers", rolling_restart),
+    FaultType("kill a follower", "servers", kill_one),
+    FaultType("kill the leader", "servers", kill_leader),
+    FaultType("kill a majority", "servers", kill_majority),
+    FaultType("kill all servers", "servers", kill_all),
+    FaultType("kill a responder", "servers", kill_responder, servers=1),
+    FaultType("kill a replica", "servers", kill_replica, servers=1),
+    FaultType("kill an admin process", "servers", kill_admin, servers=1),
+    FaultType("stop a server", "servers", stop_one),
+    FaultType("stop the leader", "servers", stop_leader),
+    FaultType("stop a responder", "servers", stop_responder, servers=1),
+    FaultType("stop a replica", "servers", stop_replica, servers=1),
+    FaultType("stop a process for a minute", "servers", stop_any, hold_s=60.0),
+    FaultType("reboot a server", "servers", reboot_one),
+    FaultType("a server is put back to a snapshot", "servers", restore, also="mesh"),
+    FaultType("rolling restart", "servers", rolling_restart),
 )

@@ -7,7 +7,7 @@ from random import Random
 from wgmap import __version__
 from wgmap_chaos.faults import releases
 from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, Kind
+from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.faults.servers import end
 from wgmap_chaos.faults.site import SERVER_ROLES, Site
 from wgmap_chaos.lab import environment, topology
@@ -45,4 +45,4 @@ async def _change(site: Site, name: str) -> None:
     await until(look, f"{name} runs {version}")
 
 
-KINDS = (Kind("rolling upgrade", "servers", rolling_upgrade),)
+KINDS = (FaultType("rolling upgrade", "servers", rolling_upgrade),)

@@ -13,7 +13,7 @@ from wgmap_chaos.report.ledger import Entry
 
 PAGE, SUMMARY, PLOT = "report.html", "summary.md", "over-time.png"
 Table = Sequence[Sequence[str]]  # the first row is the head
-MOST_SHOWN = 20  # of one checker
+MAX_SHOWN = 20  # of one checker
 _STYLE = (
     "body{font:15px sans-serif;max-width:1200px;margin:2em auto;padding:0 1em}"
     "table{border-collapse:collapse;margin:1em 0}td,th{border:1px solid #bbb;padding:.3em .6em;"
@@ -85,7 +85,7 @@ def _gaps(gaps: Iterable[figures.Gap]) -> Table:
 
 
 def _broken(results: Sequence[Result]) -> list[str]:
-    return [f"{one.checker}: {text}" for one in results for text in one.broken[:MOST_SHOWN]]
+    return [f"{one.checker}: {text}" for one in results for text in one.broken[:MAX_SHOWN]]
 
 
 def _title(history: History) -> str:

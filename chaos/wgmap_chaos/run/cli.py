@@ -22,7 +22,7 @@ from wgmap_chaos.run.scenario import Scenario
 if TYPE_CHECKING:
     Groups = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001  # argparse names it no better
 
-MOST_SHOWN = 10  # of one checker
+MAX_SHOWN = 10  # of one checker
 
 
 class ViolationError(WgmapError):
@@ -129,7 +129,7 @@ def text(results: Sequence[Result]) -> str:
     lines = []
     for one in results:
         lines.append(f"{one.checker:16} {one.word:10} {one.checked} {one.what}")
-        lines += [f"    {broken}" for broken in one.broken[:MOST_SHOWN]]
-        if len(one.broken) > MOST_SHOWN:
-            lines.append(f"    and {len(one.broken) - MOST_SHOWN} more")
+        lines += [f"    {broken}" for broken in one.broken[:MAX_SHOWN]]
+        if len(one.broken) > MAX_SHOWN:
+            lines.append(f"    and {len(one.broken) - MAX_SHOWN} more")
     return "\n".join(lines)

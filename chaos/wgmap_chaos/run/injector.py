@@ -6,7 +6,7 @@ from random import Random
 
 from wgmap.clock import now
 from wgmap_chaos.faults import catalogue
-from wgmap_chaos.faults.fault import Kind
+from wgmap_chaos.faults.fault import FaultType
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history.records import Fault
 from wgmap_chaos.run.scenario import FaultsSection
@@ -18,7 +18,7 @@ class Injector:
     def __init__(
         self,
         site: Site,
-        kinds: Sequence[Kind],
+        kinds: Sequence[FaultType],
         section: FaultsSection,
         rng: Random,
         record: Callable[[Fault], None],
@@ -39,7 +39,7 @@ class Injector:
                     tasks.create_task(self._inject(kind, hold_s, rng))
             await asyncio.sleep(self._rng.uniform(*self._section.calm_s))
 
-    async def _inject(self, kind: Kind, hold_s: float, rng: Random) -> None:
+    async def _inject(self, kind: FaultType, hold_s: float, rng: Random) -> None:
         begun = now()
         async with kind.inject(self._site, rng) as effect:
             effective = now()

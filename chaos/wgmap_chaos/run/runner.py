@@ -13,7 +13,7 @@ from random import Random
 from wgmap.clock import now
 from wgmap.errors import WgmapError
 from wgmap_chaos.faults import catalogue, releases, wallclock
-from wgmap_chaos.faults.fault import Kind
+from wgmap_chaos.faults.fault import FaultType
 from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Run
@@ -56,7 +56,7 @@ def run(scenario: Scenario, out: Path, command: str) -> Path:
     return out / file.NAME
 
 
-def _kinds(scenario: Scenario) -> list[Kind]:
+def _kinds(scenario: Scenario) -> list[FaultType]:
     sizes = scenario.run
     nats = sum(group.kind is not Nat.FIREWALL for group in sizes.nat)
     return catalogue.choose(scenario.faults.kinds, sizes.servers, sizes.agents, nats)

@@ -39,7 +39,7 @@ from wgmap_chaos.lab.topology import CONTROL_PREFIX
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 
 HEDGE_S = 0.3  # after this the other servers are asked as well
-AGAIN_S = 1.0  # a lookup is repeated at all of them
+RETRY_S = 1.0  # a lookup is repeated at all of them
 REGISTER_S = 8.0
 LOOKUP_S = 3.0
 TTL_MINUTES = 60
@@ -206,7 +206,7 @@ class SimulatedClient:
                     return await asyncio.wait_for(answer, min(pause, left))
                 for tunnel in tunnels:
                     tunnel.say(data)
-                pause = AGAIN_S
+                pause = RETRY_S
         finally:
             del self._waiting[nonce]
             waiting.answer.cancel()

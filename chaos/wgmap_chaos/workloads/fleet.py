@@ -16,7 +16,7 @@ FIRST_PLACE = IPv4Address("192.0.2.11")  # nobody sends there: nobody has a tunn
 HOT = 8  # so many of them get half of everything: many calls at once about one EID
 HOT_SHARE = 0.5
 RETIRED_SHARE = 0.1  # of what is asked is about clients that are being revoked, or were
-MOST_OUT = 2000  # calls that wait; beyond that the fleet asks less than it should, and says so
+MAX_PENDING = 2000  # calls that wait; beyond that the fleet asks less than it should, and says so
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Fleet:
         while not self._stopped.is_set() and rate > 0:
             due = max(due + self._rng.expovariate(rate), now() - 1.0)
             await asyncio.sleep(max(0.0, due - now()))
-            if len(self._tasks) < MOST_OUT:
+            if len(self._tasks) < MAX_PENDING:
                 self._start(call())
             else:
                 self.held_back += 1

@@ -14,7 +14,7 @@ from wgmap_chaos.workloads.noise import INITIATION, RESPONSE, Handshake, NoiseEr
 
 REKEY_S = 110.0  # a session is good for 120 s at most (section 6.2)
 SILENT_S = 1.0  # so long after something was sent and nothing came: the server may have rebooted
-AGAIN_S = 0.5  # between two initiations
+RETRY_S = 0.5  # between two initiations
 HELD = 8  # packets that wait for the handshake; the oldest goes
 
 
@@ -86,7 +86,7 @@ class Tunnel:
         return silent or time - self._since > REKEY_S
 
     def _initiate(self) -> None:
-        if now() - self._initiated < AGAIN_S:
+        if now() - self._initiated < RETRY_S:
             return
         self._initiated = now()
         self._handshake = Handshake(self._own, self.server.key, self._initiated)

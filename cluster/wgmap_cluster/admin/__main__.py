@@ -53,7 +53,7 @@ async def _run(config: ServerConfig) -> None:
         async with asyncio.TaskGroup() as tasks:
             replica = Replica(config.server.state_dir / SOCKET_NAME)
             tasks.create_task(replica.run())
-            tasks.create_task(watchdog.beat())
+            tasks.create_task(watchdog.heartbeat())
             tasks.create_task(collector.collect(whole_every=WHOLE_EVERY))
             operations = Operations(
                 config, replica.machine, replica, replica.note, replica.counters

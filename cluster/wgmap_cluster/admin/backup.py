@@ -35,11 +35,11 @@ from wgmap_cluster.state.rows import (
     Cluster,
     Instance,
     Mapping,
-    Past,
     Peer,
     Registration,
     Revocation,
     Row,
+    VersionFloor,
     pack,
     table_of,
     unpack,
@@ -50,7 +50,17 @@ MAGIC: Final = b"wgmap backup, format 3\n"
 ROWS_BYTES: Final = 24 * 1024
 MAX_FRAME: Final = 256 * 1024
 # No invitations: one that was used since the backup could be used again.
-KEPT: Final = (Cluster, Instance, Allocation, Peer, Past, Audit, Revocation, Registration, Mapping)
+KEPT: Final = (
+    Cluster,
+    Instance,
+    Allocation,
+    Peer,
+    VersionFloor,
+    Audit,
+    Revocation,
+    Registration,
+    Mapping,
+)
 AHEAD: Final = 1024  # see Restoring, for both
 REVOCATION_GAP: Final = 1 << 20
 _FRAME = struct.Struct(">II")
@@ -251,8 +261,8 @@ def ahead(version: int) -> int:
     return (version - 1 + AHEAD) % HIGHEST_VERSION + 1 if version != NO_VERSION else AHEAD
 
 
-def _ahead(row: Past | Allocation) -> Row:
-    if isinstance(row, Past):
+def _ahead(row: VersionFloor | Allocation) -> Row:
+    if isinstance(row, VersionFloor):
         return replace(row, version=ahead(row.version))
     return replace(row, last=row.last + AHEAD)  # hosts that joined since have the next addresses
 
@@ -300,7 +310,7 @@ class Restoring:
                     if name in self._revoke:
                         self.met.add(name)
                         self._keys[number] = b""
-                case Past() | Allocation():
+                case VersionFloor() | Allocation():
                     yield _ahead(row)
                 case Registration(peer) if peer in self._keys:
                     self._keys[peer] = row.data_key
@@ -309,7 +319,7 @@ class Restoring:
                 case Mapping() if row.peer not in self._keys:
                     yield replace(row, version=ahead(row.version))
                 case Mapping(instance, prefix):  # whoever gets the prefix continues from there
-                    yield Past(instance, prefix, ahead(row.version))
+                    yield VersionFloor(instance, prefix, ahead(row.version))
                 case _:
                     yield row
 

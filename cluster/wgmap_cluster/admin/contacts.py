@@ -13,12 +13,12 @@ from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.messages import Contact
 
-MOST = 500  # pairs in one answer
+MAX_PAIRS = 500  # pairs in one answer
 ANSWER_S = 1.0  # a server's time; its own responder has half of it
 UNKNOWN = -1  # no peer has this number
 _ANSWER = msgspec.msgpack.Decoder(list[Contact])
 PeerName: TypeAlias = Annotated[str, Field(max_length=63, description="Name of a peer.")]
-Pairs: TypeAlias = Annotated[int, Field(ge=0, le=MOST, description="Maximum number of pairs.")]
+Pairs: TypeAlias = Annotated[int, Field(ge=0, le=MAX_PAIRS, description="Maximum number of pairs.")]
 
 
 class NotificationView(TypedDict):

@@ -21,7 +21,7 @@ from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.rows import Audit, Cluster, Gone, Mapping, Registration, Row, table_of
+from wgmap_cluster.state.rows import Audit, Cluster, Mapping, Registration, Row, Tombstone, table_of
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.watch import follow
 
@@ -178,7 +178,7 @@ def events_of(state: State, rows: Sequence[Row]) -> Iterator[tuple[str, str, str
         match row:
             case Mapping(prefix=prefix):
                 there.append(prefix)
-            case Gone(table, (_, bytes(prefix))) if table == table_of(Mapping):
+            case Tombstone(table, (_, bytes(prefix))) if table == table_of(Mapping):
                 gone.append(prefix)
             case Registration(peer):  # it comes behind the mappings of its peer
                 name = state.peers[peer].name

@@ -114,6 +114,6 @@ class Invitations:
         }
 
 
-def _server(row: Server) -> joining.Server:
+def _server(row: Server) -> joining.InvitedServer:
     host = int.from_bytes(row.control_address[8:])
-    return joining.Server(row.control_key, row.underlay, row.control_port, host)
+    return joining.InvitedServer(row.control_key, row.underlay, row.control_port, host)

@@ -14,7 +14,7 @@ from typing_extensions import TypedDict
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.config import Listen
-from wgmap.daemon.metrics.families import Counted, counted, gauge, unflat
+from wgmap.daemon.metrics.families import MetricSpec, counted, gauge, unflat
 from wgmap.daemon.metrics.histogram import quantile, total
 from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap.errors import ConflictError
@@ -26,68 +26,78 @@ from wgmap_cluster.stream.messages import CountersView
 
 PREFIX = "wgmap_server"
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
-MOST_INSTANCES = 256  # those with the most peers have series of their own
+MAX_INSTANCES = 256  # those with the most peers have series of their own
 DRILL_S = 420.0  # longer than Alertmanager may hold an alert back (group_interval: 5 min)
 SAMPLE_S = 5.0  # between two samples of the history
 MAX_SAMPLES = 720
 
 # What the counters mean: the source of the metrics' help and of their reference.
 REPLICA = (
-    Counted("feed.errors", "Responders disconnected after a protocol error."),
-    Counted("feed.dropped", "Messages to responders that could not be sent."),
-    Counted("housekeeping.needs_upgrade", "Internal commands skipped: a server needs an upgrade."),
-    Counted("housekeeping.not_committed", "Internal commands (expiry) that no quorum committed."),
-    Counted(
+    MetricSpec("feed.errors", "Responders disconnected after a protocol error."),
+    MetricSpec("feed.dropped", "Messages to responders that could not be sent."),
+    MetricSpec(
+        "housekeeping.needs_upgrade", "Internal commands skipped: a server needs an upgrade."
+    ),
+    MetricSpec(
+        "housekeeping.not_committed", "Internal commands (expiry) that no quorum committed."
+    ),
+    MetricSpec(
         "registration.needs_upgrade", "Registrations not committed: a server needs an upgrade."
     ),
 )
 RESPONDER = (
-    Counted("answer.authoritative", "Authoritative answers."),
-    Counted(
+    MetricSpec("answer.authoritative", "Authoritative answers."),
+    MetricSpec(
         "answer.non_authoritative", "Non-authoritative answers (A=0): no quorum confirms them."
     ),
-    Counted("answer.negative", "Answers that an EID has no mapping."),
-    Counted("feed.dropped", "Messages to the replica that could not be sent."),
-    Counted("peer_notification.timed_out", "Peer notifications that were never acknowledged."),
-    Counted("names.received", "DNS queries for names of peers that were answered."),
-    Counted("probe.answered", "Probes of agents that ask for their outside port, answered."),
-    Counted("probe.limited", "Probes not answered: over 500 a second from one source, or 50,000."),
-    Counted("probe.rejected", "Probes not answered: their sender doesn't know this server's key."),
-    Counted("join.received", "Requests of hosts that join."),
-    Counted("notification.acknowledged", "Notifications that were acknowledged."),
-    Counted("notification.timed_out", "Notifications that were never acknowledged."),
-    Counted("notification.rate_limited.*", "Notifications over a rate limit, not sent.", "by"),
-    Counted("notification.catch_up", "Catch-up notifications: missed revocations or a restart."),
-    Counted("notification.coalesced", "Changes merged into a later notification."),
-    Counted("notification.retried", "Notifications sent again."),
-    Counted("notification.subscribed", "Changes sent to the subscribers of a mapping."),
-    Counted("notification.sent", "Notifications sent, without retries."),
-    Counted("notification.queue_full", "Notifications dropped because the queue was full."),
-    Counted("notification.unknown_ack", "Acknowledgements that match no pending notification."),
-    Counted("refresh.timed_out", "Refreshes that no quorum confirmed in time."),
-    Counted("refresh.lost", "Refreshes lost with the connection to the replica."),
-    Counted("refresh.received", "Requests for a linearizable answer."),
-    Counted("refresh.rejected", "Refreshes not answered: the log did not confirm a read."),
-    Counted("rejected.*", "Datagrams that were not served.", "reason"),
-    Counted("registration.coalesced", "Registrations that waited for another of the same peer."),
-    Counted("registration.committed", "Registrations that a quorum has on disk."),
-    Counted("registration.endpoints_rejected", "Endpoints that their peer may not register."),
-    Counted("registration.not_committed", "Registrations that no quorum committed in time."),
-    Counted("registration.outdated", "Registrations with a nonce below the stored one."),
-    Counted("registration.received", "Map-Registers of enrolled peers."),
-    Counted("registration.unchanged", "Renewals, answered without an entry in the Raft log."),
-    Counted("lookup.received", "Map-Requests that were served."),
-    Counted("lookup.traced", "Traced Map-Requests, answered with a report."),
-    Counted("shed.*", "Datagrams dropped: more came than could be served.", "class"),
-    Counted("subscriptions.evicted", "Subscriptions that made room for newer ones."),
-    Counted("index", "Last index of the log that the tables hold in full.", size=True),
-    Counted("notifications_pending", "Notifications not yet acknowledged.", size=True),
-    Counted("reachable_agents", "Agents that sent something in about the last minute.", size=True),
-    Counted("refresh.waiting", "Refreshes that wait for a read of the log.", size=True),
-    Counted("registration.waiting", "Peers whose registration is being committed.", size=True),
-    Counted("subscriptions", "Subscriptions of agents to changes of mappings.", size=True),
-    Counted("table.mappings", "Mappings in the tables.", size=True),
-    Counted("table.peers", "Peers in the tables.", size=True),
+    MetricSpec("answer.negative", "Answers that an EID has no mapping."),
+    MetricSpec("feed.dropped", "Messages to the replica that could not be sent."),
+    MetricSpec("peer_notification.timed_out", "Peer notifications that were never acknowledged."),
+    MetricSpec("names.received", "DNS queries for names of peers that were answered."),
+    MetricSpec("probe.answered", "Probes of agents that ask for their outside port, answered."),
+    MetricSpec(
+        "probe.limited", "Probes not answered: over 500 a second from one source, or 50,000."
+    ),
+    MetricSpec(
+        "probe.rejected", "Probes not answered: their sender doesn't know this server's key."
+    ),
+    MetricSpec("join.received", "Requests of hosts that join."),
+    MetricSpec("notification.acknowledged", "Notifications that were acknowledged."),
+    MetricSpec("notification.timed_out", "Notifications that were never acknowledged."),
+    MetricSpec("notification.rate_limited.*", "Notifications over a rate limit, not sent.", "by"),
+    MetricSpec("notification.catch_up", "Catch-up notifications: missed revocations or a restart."),
+    MetricSpec("notification.coalesced", "Changes merged into a later notification."),
+    MetricSpec("notification.retried", "Notifications sent again."),
+    MetricSpec("notification.subscribed", "Changes sent to the subscribers of a mapping."),
+    MetricSpec("notification.sent", "Notifications sent, without retries."),
+    MetricSpec("notification.queue_full", "Notifications dropped because the queue was full."),
+    MetricSpec("notification.unknown_ack", "Acknowledgements that match no pending notification."),
+    MetricSpec("refresh.timed_out", "Refreshes that no quorum confirmed in time."),
+    MetricSpec("refresh.lost", "Refreshes lost with the connection to the replica."),
+    MetricSpec("refresh.received", "Requests for a linearizable answer."),
+    MetricSpec("refresh.rejected", "Refreshes not answered: the log did not confirm a read."),
+    MetricSpec("rejected.*", "Datagrams that were not served.", "reason"),
+    MetricSpec("registration.coalesced", "Registrations that waited for another of the same peer."),
+    MetricSpec("registration.committed", "Registrations that a quorum has on disk."),
+    MetricSpec("registration.endpoints_rejected", "Endpoints that their peer may not register."),
+    MetricSpec("registration.not_committed", "Registrations that no quorum committed in time."),
+    MetricSpec("registration.outdated", "Registrations with a nonce below the stored one."),
+    MetricSpec("registration.received", "Map-Registers of enrolled peers."),
+    MetricSpec("registration.unchanged", "Renewals, answered without an entry in the Raft log."),
+    MetricSpec("lookup.received", "Map-Requests that were served."),
+    MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
+    MetricSpec("shed.*", "Datagrams dropped: more came than could be served.", "class"),
+    MetricSpec("subscriptions.evicted", "Subscriptions that made room for newer ones."),
+    MetricSpec("index", "Last index of the log that the tables hold in full.", size=True),
+    MetricSpec("notifications_pending", "Notifications not yet acknowledged.", size=True),
+    MetricSpec(
+        "reachable_agents", "Agents that sent something in about the last minute.", size=True
+    ),
+    MetricSpec("refresh.waiting", "Refreshes that wait for a read of the log.", size=True),
+    MetricSpec("registration.waiting", "Peers whose registration is being committed.", size=True),
+    MetricSpec("subscriptions", "Subscriptions of agents to changes of mappings.", size=True),
+    MetricSpec("table.mappings", "Mappings in the tables.", size=True),
+    MetricSpec("table.peers", "Peers in the tables.", size=True),
 )
 HISTOGRAMS = {  # of the responder
     "lookup": "Time from reading a Map-Request to answering it.",
@@ -97,35 +107,35 @@ HISTOGRAMS = {  # of the responder
     "registration": "Time from reading a changed Map-Register to acknowledging its commit.",
 }
 RELAY = (
-    Counted("packets", "Packets that were relayed from agent to agent."),
-    Counted("bytes", "Bytes that were relayed from agent to agent."),
-    Counted("dropped", "Packets not relayed: over a limit, or not of a data tunnel."),
+    MetricSpec("packets", "Packets that were relayed from agent to agent."),
+    MetricSpec("bytes", "Bytes that were relayed from agent to agent."),
+    MetricSpec("dropped", "Packets not relayed: over a limit, or not of a data tunnel."),
 )
 RAFT = (
-    Counted("term", "Current Raft term.", size=True),
-    Counted("is_leader", "1 if this server is the leader.", size=True),
-    Counted("first_index", "First index in the log's file.", size=True),
-    Counted("last_index", "Last index in the log's file.", size=True),
-    Counted("commit_index", "Last index that a quorum has.", size=True),
-    Counted("applied_index", "Last index that is applied here.", size=True),
-    Counted("log_bytes", "Size of the log's file.", size=True),
-    Counted("snapshot_index", "Index of the last snapshot; 0: none.", size=True),
-    Counted("connected_servers", "Other servers with a connection to this one.", size=True),
-    Counted("follower_lag.*", "On the leader: entries that a follower lacks.", "server", True),
-    Counted("slow_fsyncs", "Fsyncs that took over 0.1 s."),
-    Counted("prevotes", "Pre-vote rounds that this server started."),
-    Counted("elections_started", "Elections that this server started."),
-    Counted("elections_won", "Elections that this server won."),
-    Counted("leader_changes", "Changes of the leader, including its loss."),
-    Counted(
+    MetricSpec("term", "Current Raft term.", size=True),
+    MetricSpec("is_leader", "1 if this server is the leader.", size=True),
+    MetricSpec("first_index", "First index in the log's file.", size=True),
+    MetricSpec("last_index", "Last index in the log's file.", size=True),
+    MetricSpec("commit_index", "Last index that a quorum has.", size=True),
+    MetricSpec("applied_index", "Last index that is applied here.", size=True),
+    MetricSpec("log_bytes", "Size of the log's file.", size=True),
+    MetricSpec("snapshot_index", "Index of the last snapshot; 0: none.", size=True),
+    MetricSpec("connected_servers", "Other servers with a connection to this one.", size=True),
+    MetricSpec("follower_lag.*", "On the leader: entries that a follower lacks.", "server", True),
+    MetricSpec("slow_fsyncs", "Fsyncs that took over 0.1 s."),
+    MetricSpec("prevotes", "Pre-vote rounds that this server started."),
+    MetricSpec("elections_started", "Elections that this server started."),
+    MetricSpec("elections_won", "Elections that this server won."),
+    MetricSpec("leader_changes", "Changes of the leader, including its loss."),
+    MetricSpec(
         "bridge_elections", "Requests for leadership because a server cannot reach the leader."
     ),
-    Counted("snapshots_written", "Snapshots written."),
-    Counted("snapshots_sent", "Snapshots that another server got from here and installed."),
-    Counted("snapshots_installed", "Snapshots installed here."),
-    Counted("proposals.*", "Commands of this server: applied, rejected or unknown.", "result"),
-    Counted("reads.*", "Linearizable reads: confirmed by a quorum, or rejected.", "result"),
-    Counted("malformed_frames", "Connections closed because of a malformed frame."),
+    MetricSpec("snapshots_written", "Snapshots written."),
+    MetricSpec("snapshots_sent", "Snapshots that another server got from here and installed."),
+    MetricSpec("snapshots_installed", "Snapshots installed here."),
+    MetricSpec("proposals.*", "Commands of this server: applied, rejected or unknown.", "result"),
+    MetricSpec("reads.*", "Linearizable reads: confirmed by a quorum, or rejected.", "result"),
+    MetricSpec("malformed_frames", "Connections closed because of a malformed frame."),
 )
 
 
@@ -137,7 +147,7 @@ class DrillView(TypedDict):
     left_s: float  # 0: it is over, or there was none
 
 
-class Drill:
+class AlertDrill:
     """The alert of ``wgmap test-alert``; a new one replaces it.
 
     It is a metric of this server, so it takes a real alert's route.
@@ -167,7 +177,9 @@ class Drill:
         return {self._test: 1}
 
 
-async def serve(listen: Listen, replica: Replica, drill: Drill, control: ControlSection) -> None:
+async def serve(
+    listen: Listen, replica: Replica, drill: AlertDrill, control: ControlSection
+) -> None:
     """Serve metrics and readiness until cancelled; raises ConfigError, ConflictError."""
     relays = control.relay and not control.insecure_listen
     relay_limit = control.relay_total << 20 if relays else None  # bytes per second, as nft counts
@@ -203,7 +215,7 @@ def families(
     replica: Replica,
     relay: Mapping[str, int],
     relay_limit: int | None = None,
-    drill: Drill | None = None,
+    drill: AlertDrill | None = None,
 ) -> Iterator[Metric]:
     """Return all families; ``relay``: what its rules have counted."""
     counters, glance, state = replica.counters(), replica.glance, replica.machine.state
@@ -225,7 +237,7 @@ def families(
         yield gauge(f"{PREFIX}_{name}", text, value)
     tests = drill.scrape() if drill else {}
     yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
-    instances = [one for one, peers in state.members.most_common(MOST_INSTANCES) if peers]
+    instances = [one for one, peers in state.members.most_common(MAX_INSTANCES) if peers]
     for what, text, sizes in (  # "instance" is what Prometheus calls the server
         ("peers", "Enrolled peers that are not revoked, by Instance-ID.", state.members),
         ("mappings", "Mappings, by Instance-ID.", state.sizes),

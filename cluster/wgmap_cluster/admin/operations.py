@@ -32,7 +32,7 @@ from wgmap_cluster.admin.contacts import Contacts
 from wgmap_cluster.admin.events import EventHub
 from wgmap_cluster.admin.health import Cluster, Health, summary
 from wgmap_cluster.admin.invitations import Invitations
-from wgmap_cluster.admin.metrics import Drill, History
+from wgmap_cluster.admin.metrics import AlertDrill, History
 from wgmap_cluster.admin.requests import (
     Enrolment,
     Import,
@@ -111,7 +111,7 @@ class Operations:
         self._staleness_s = config.server.staleness_s
         self._counters = counters
         self._digesting = asyncio.Lock()
-        self.drill = Drill(has_metrics=config.metrics.listen is not None)
+        self.drill = AlertDrill(has_metrics=config.metrics.listen is not None)
         self.health = Health(self._cluster)
         self.browser = Browser(machine)
         self.history = History(counters)

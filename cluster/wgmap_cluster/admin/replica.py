@@ -20,9 +20,9 @@ from wgmap_cluster.stream.messages import (
     Call,
     CountersView,
     Frame,
-    Glance,
     Lease,
     Link,
+    ReplicaStatus,
     Returned,
     ToFollower,
     ToReplica,
@@ -49,7 +49,7 @@ class Replica:
         self.whole = asyncio.Event()  # all rows have come once
         self._path = path
         self._link: Link[ToReplica, ToFollower] | None = None
-        self.glance: Glance | None = None  # None: it is being started
+        self.glance: ReplicaStatus | None = None  # None: it is being started
         self._counters = no_counters()
         self.lease_until = 0.0  # this server's answers are authoritative
         self._numbers = count(1)
@@ -82,7 +82,7 @@ class Replica:
                 self.machine.put(message.index, message.rows, begins=begins, ends=ends)
                 if ends:
                     self.whole.set()
-            case Glance(counters=counters):
+            case ReplicaStatus(counters=counters):
                 self.glance = message
                 # A responder that has not reported to a new replica yet did not begin again from 0.
                 last = counters if any(counters["responders"]) else self._counters
@@ -120,7 +120,7 @@ class Replica:
         """Return the free space in the state directory, also while the replica cannot start."""
         return free_bytes(self._path.parent)
 
-    def _seen(self) -> Glance:
+    def _seen(self) -> ReplicaStatus:
         if self.glance is None:
             if disk := disk_problem("this server", self.free_bytes()):
                 raise UnavailableError(f"the replica is not running, and {disk.what}: {disk.fix}")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from wgmap.cli import checks
-from wgmap.cli.checks import Finding, failed, fine
+from wgmap.cli.checks import Finding, failed, passed
 from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap_cluster.cli import texts
@@ -33,14 +33,14 @@ def send(client: Client, options: argparse.Namespace) -> Report:
 
 def _steps(client: Client, alertmanager: str | None, timeout_s: float) -> Iterator[Finding]:
     raised = client.change("POST", PATH)
-    yield fine("server", f"raised {ALERT} for {texts.duration(raised['left_s'])}")
+    yield passed("server", f"raised {ALERT} for {texts.duration(raised['left_s'])}")
 
     client.progress.say("waiting until Prometheus scrapes this server")
     if not _poll(lambda: client.get(PATH)["scraped"], timeout_s):
         advice = "check this server under Status > Targets in Prometheus, and the firewall"
         yield failed("scrape", f"nothing fetched the metrics within {timeout_s} s", advice)
         return
-    yield fine("scrape", "the metrics were fetched")
+    yield passed("scrape", "the metrics were fetched")
     if not alertmanager:
         return
 
@@ -54,7 +54,7 @@ def _steps(client: Client, alertmanager: str | None, timeout_s: float) -> Iterat
         yield failed("Alertmanager", "the alert is silenced or inhibited", advice)
     else:
         receivers = ", ".join(receiver["name"] for receiver in alert["receivers"])
-        yield fine("Alertmanager", f"routes the alert to {receivers}")
+        yield passed("Alertmanager", f"routes the alert to {receivers}")
 
 
 def _poll(fetch: Callable[[], Any], timeout_s: float) -> Any:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from wgmap import __version__
-from wgmap.cli.checks import Finding, exit_code, failed, fine, text, warned
+from wgmap.cli.checks import Finding, exit_code, failed, passed, text, warned
 from wgmap.config import load
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.lisp.messages import LISP_PORT
@@ -37,7 +37,7 @@ def doctor(client: Client, options: argparse.Namespace) -> Report:
     """Look at this host, its server and the cluster; FAILED where something fails."""
     client.progress.say("looking at this host")
     versions = f"wgmap {__version__}, Python {platform.python_version()}"
-    findings = [fine("versions", f"{versions}, Linux {platform.release()}")]
+    findings = [passed("versions", f"{versions}, Linux {platform.release()}")]
     findings += _clock(), _wireguard(), _tun()
     client.progress.say("looking at the server on it")
     findings += _server(options.config)
@@ -71,12 +71,12 @@ def _clock() -> Finding:
     if libc.adjtimex(ctypes.byref(timex)) < 0 or timex.status & STA_UNSYNC:
         advice = "run chrony or systemd-timesyncd; certificates and logs need the time"
         return warned("clock", f"{detail}, not synchronized", advice)
-    return fine("clock", f"{detail}, synchronized")
+    return passed("clock", f"{detail}, synchronized")
 
 
 def _wireguard() -> Finding:
     if Path("/sys/module/wireguard").exists():
-        return fine("WireGuard", "in the kernel")
+        return passed("WireGuard", "in the kernel")
     program = shutil.which("wireguard-go")
     if program is not None:
         advice = "the kernel's is faster: modprobe wireguard, where it has it"
@@ -90,7 +90,7 @@ def _tun() -> Finding:
         return warned("TUN", f"no {path}", "agents and wireguard-go need it: modprobe tun")
     if not os.access(path, os.R_OK | os.W_OK):
         return warned("TUN", f"{path} cannot be opened by this user", "run this as root")
-    return fine("TUN", str(path))
+    return passed("TUN", str(path))
 
 
 # The server of a configuration: its files, interfaces, ports and certificate.
@@ -107,7 +107,7 @@ def _server(path: Path) -> Iterator[Finding]:
     except WgmapError as error:
         yield failed("configuration", str(error), "correct it; wgmap-server will not start")
         return
-    yield fine("configuration", str(path))
+    yield passed("configuration", str(path))
     directory, control, mesh = config.server.state_dir, config.control, config.mesh
     yield _directory(directory)
     yield _space(directory)
@@ -130,7 +130,7 @@ def _directory(path: Path) -> Finding:
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & 0o077:
         return failed("state", f"{path} is open to others ({mode:o})", f"chmod 700 {path}")
-    return fine("state", str(path))
+    return passed("state", str(path))
 
 
 def _loads(name: str, path: Path, read: Callable[[Path], object]) -> Finding:
@@ -139,7 +139,7 @@ def _loads(name: str, path: Path, read: Callable[[Path], object]) -> Finding:
         read(path)
     except ConfigError as error:
         return failed(name, str(error), "correct it, make it, or bring it back from a backup")
-    return fine(name, str(path))
+    return passed(name, str(path))
 
 
 def _space(path: Path) -> Finding:
@@ -150,7 +150,7 @@ def _space(path: Path) -> Finding:
     if free < LITTLE:
         advice = "free disk space: a server with a full disk cannot answer authoritatively"
         return failed("disk", detail, advice)
-    return fine("disk", detail)
+    return passed("disk", detail)
 
 
 def _interface(name: str, port: int) -> Finding:
@@ -165,14 +165,14 @@ def _interface(name: str, port: int) -> Finding:
             *(name, f"UDP {port}; IPv6 is forwarded from it"),
             "agents could reach each other through this server; its filter rules keep them from it",
         )
-    return fine(name, f"UDP {port}")
+    return passed(name, f"UDP {port}")
 
 
 def _map_service(port: int) -> Finding:
     if port not in _udp_ports():
         advice = "systemctl status wgmap-server; its log says why"
         return failed("map service", f"nobody listens on UDP {port}", advice)
-    return fine("map service", f"UDP {port}")
+    return passed("map service", f"UDP {port}")
 
 
 def _udp_ports() -> set[int]:
@@ -197,7 +197,7 @@ def _certificate(path: Path) -> Finding:
         return failed("certificate", detail, "renew it, then wgmap-server reload")
     if until < datetime.now(UTC) + SOON:
         return warned("certificate", detail, "renew it, then wgmap-server reload")
-    return fine("certificate", detail)
+    return passed("certificate", detail)
 
 
 # The cluster, as the server at the admin socket sees it.
@@ -226,7 +226,7 @@ def _version(status: "StatusView") -> Finding:
     if others:
         detail = f"{', '.join(others)}, this program is {__version__}"
         return warned("version", detail, "restart the servers after an upgrade, one at a time")
-    return fine("version", f"the servers run {__version__} as well")
+    return passed("version", f"the servers run {__version__} as well")
 
 
 def _quorum(status: "StatusView") -> Finding:
@@ -236,4 +236,4 @@ def _quorum(status: "StatusView") -> Finding:
         return failed("quorum", health["text"], health["advice"])
     if len(servers) < 3:
         return warned("quorum", "the cluster tolerates no failure", "run three servers")
-    return fine("quorum", f"all {len(servers)} servers are connected")
+    return passed("quorum", f"all {len(servers)} servers are connected")

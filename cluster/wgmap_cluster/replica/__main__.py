@@ -84,7 +84,7 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
             identity = ClusterIdentity(machine, directory)
             raft = open_log(config, machine, identity, on_fatal)
             replica = Replica(config, machine, raft, control, mesh.plan.moved if mesh else tuple)
-            await replica.run(identity.run, watchdog.beat, *([mesh.run] if mesh else []))
+            await replica.run(identity.run, watchdog.heartbeat, *([mesh.run] if mesh else []))
 
 
 async def _open_mesh(

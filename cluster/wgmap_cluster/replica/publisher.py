@@ -25,10 +25,10 @@ from wgmap_cluster.state.audit import CLONED, clones
 from wgmap_cluster.state.commands import Join, Note, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.registration import standing
-from wgmap_cluster.state.rows import TABLES, Audit, Past, about
+from wgmap_cluster.state.rows import TABLES, Audit, VersionFloor, about
 from wgmap_cluster.stream.messages import (
     CALLS,
-    MOST_BYTES,
+    MAX_BUFFERED_BYTES,
     TO_REPLICA,
     Attach,
     Barrier,
@@ -36,14 +36,14 @@ from wgmap_cluster.stream.messages import (
     Call,
     Cloned,
     Contact,
-    Ended,
+    ContactsReply,
     Frame,
-    Glance,
-    Known,
     Lease,
     Link,
     PeerQuery,
     Propose,
+    ProposeResult,
+    ReplicaStatus,
     ResponderNote,
     Returned,
     ToFollower,
@@ -52,7 +52,7 @@ from wgmap_cluster.stream.messages import (
 from wgmap_cluster.stream.proposer import NotReadByAllError, Proposer
 
 # What a responder answers from.
-FED = tuple(kind for kind in TABLES if kind not in {Audit, Past})
+FED = tuple(kind for kind in TABLES if kind not in {Audit, VersionFloor})
 FRAME_ROWS = 256  # together: under 2 ms of work for who writes or reads them
 CHANGE_ROWS = 16  # of changes together: agents are notified of each, and lookups wait meanwhile
 MAX_SESSIONS = 16
@@ -68,7 +68,7 @@ _LOG = Log("replica.feed")
 class Session:
     """One process that follows."""
 
-    def __init__(self, link: Link[ToFollower, ToReplica], feeder: "Feeder") -> None:
+    def __init__(self, link: Link[ToFollower, ToReplica], feeder: "Publisher") -> None:
         self.is_admin = False
         self.counters: dict[str, int] = {}  # of a responder, as in its last note
         self.noted_at = float("-inf")  # when that came
@@ -202,7 +202,7 @@ class Session:
                 tasks.create_task(self._note_clone(message))
             case Barrier(number):
                 tasks.create_task(self._confirm(number))
-            case Known(number, contacts):
+            case ContactsReply(number, contacts):
                 request = self._requests.get(number)
                 if request is not None and not request.done():
                     request.set_result(contacts)
@@ -236,7 +236,7 @@ class Session:
         except NotReadByAllError as error:
             self._feeder.counters["registration.needs_upgrade"] += 1
             _LOG.warning("a command cannot be committed", reason=error)
-        self.send(Ended(asked.number, applied, reason))
+        self.send(ProposeResult(asked.number, applied, reason))
 
     async def _call(self, asked: Call) -> None:
         """Do what the admin process asks; the result is sent behind what it changed."""
@@ -270,7 +270,7 @@ class Session:
         self.send(BarrierDone(number, ok=index is not None))
 
 
-class Feeder:
+class Publisher:
     """Accepts responders and admin process, and keeps them fed."""
 
     def __init__(
@@ -278,7 +278,7 @@ class Feeder:
         machine: Machine,
         log: ReplicatedLog,
         proposer: Proposer,
-        glance: Callable[[], Glance],
+        glance: Callable[[], ReplicaStatus],
     ) -> None:
         """``glance`` at the server, for operators."""
         self.machine, self.log, self.proposer, self.glance = machine, log, proposer, glance
@@ -330,7 +330,7 @@ class Feeder:
 
     async def serve(self, path: Path) -> None:
         """Accept responders at ``path`` until cancelled; raises ConfigError."""
-        server = StreamServer(self._session, MAX_SESSIONS, MOST_BYTES, _LOG)
+        server = StreamServer(self._session, MAX_SESSIONS, MAX_BUFFERED_BYTES, _LOG)
         await server.start(unix.listen(path))
         try:
             await asyncio.Event().wait()

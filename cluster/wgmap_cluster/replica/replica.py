@@ -19,11 +19,11 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog, Role
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
-from wgmap_cluster.replica.publisher import Feeder
+from wgmap_cluster.replica.publisher import Publisher
 from wgmap_cluster.state.commands import Command, Refused, SetServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, Glance
+from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
 from wgmap_cluster.stream.proposer import NotReadByAllError, Proposer, ServerNote, free_bytes
 
 BOOTSTRAP_RETRY_S = 0.3
@@ -60,7 +60,7 @@ class Replica:
         self._proposer = Proposer(config.server.name, log)
         self._lease_until = 0.0  # by this server's own clock
         self._held_lease = False
-        self.feeder = Feeder(machine, log, self._proposer, self.glance)
+        self.feeder = Publisher(machine, log, self._proposer, self.glance)
         log.on_asked(self.feeder.contacts)
         self._reachable: int | None = None
         self._caught_up = asyncio.Event()
@@ -78,7 +78,7 @@ class Replica:
             wall_s=int(datetime.now(UTC).timestamp()),
         )
 
-    def glance(self) -> Glance:
+    def glance(self) -> ReplicaStatus:
         """Return what operators are shown; responders reported their counters a second ago."""
         counters: CountersView = {
             "replica": dict(self.feeder.counters),
@@ -86,7 +86,7 @@ class Replica:
             "responders": [one.counters for one in self.feeder.responders],
         }
         state = self.log.status(), self.log.members(), self.note().encode()
-        return Glance(*state, self.feeder.responding(), counters)
+        return ReplicaStatus(*state, self.feeder.responding(), counters)
 
     async def run(self, *others: Part) -> None:
         """Open the log and serve, with ``others`` as well; raises LogError, groups."""

@@ -25,7 +25,7 @@ class Send(Struct, frozen=True):
     datagram: bytes
 
 
-class Again(NamedTuple):
+class Requeue(NamedTuple):
     """Serve a datagram in its turn: what it waited for came, and may be built upon until a time."""
 
     data: bytes
@@ -43,4 +43,4 @@ class AwaitDump(NamedTuple):
 
 
 # A message goes to the replica, or is left out where that does not listen.
-Action: TypeAlias = Send | Again | AwaitDump | ToReplica
+Action: TypeAlias = Send | Requeue | AwaitDump | ToReplica

@@ -25,8 +25,8 @@ from wgmap.lisp.codec import (
 )
 from wgmap_cluster.stream.messages import Source
 
-MOST = 4096  # datagrams of a class; when it is full the newest is shed and counted
-MOST_EACH = 512  # of these from one source, so that the others have room
+MAX_WAITING = 4096  # datagrams of a class; when it is full the newest is shed and counted
+MAX_WAITING_EACH = 512  # of these from one source, so that the others have room
 LATE_S = 1.0  # a datagram that waited for longer is not served
 SHARE = 16  # of so many datagrams that are served one is no lookup, if any waits
 _REFRESH = 0x40  # the s bit, in the second byte of a Map-Request
@@ -52,7 +52,7 @@ class Turns:
     def add(self, waiting: Waiting) -> bool:
         """Take a datagram in; False where it does not fit. One that comes again had its place."""
         address = waiting.source[0]
-        full = self.count >= self._most or len(self._sources.get(address, ())) >= MOST_EACH
+        full = self.count >= self._most or len(self._sources.get(address, ())) >= MAX_WAITING_EACH
         if full and waiting.until is None:
             return False
         self._sources.setdefault(address, deque()).append(waiting)
@@ -72,7 +72,7 @@ class Turns:
 class Backlog:
     """Datagrams in the order in which they are to be served; bounded."""
 
-    def __init__(self, counters: Counter[str], most: int = MOST) -> None:
+    def __init__(self, counters: Counter[str], most: int = MAX_WAITING) -> None:
         """Shed datagrams are counted: ``shed.lookup``, ``.later``, ``.ack``, ``.late``."""
         self._counters = counters
         self._first, self._later = Turns(most), Turns(most)

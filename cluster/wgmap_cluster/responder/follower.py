@@ -8,7 +8,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.prefixes import is_host
-from wgmap_cluster.state.rows import Gone, Mapping, Peer, Place, Revocation, Row, Server
+from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation, Row, Server, Tombstone
 from wgmap_cluster.stream.messages import Frame
 
 SERVER_SET = 0  # the subject that is no peer: the map servers themselves
@@ -28,7 +28,7 @@ class Effects:
 
 def observe(tables: Tables, row: Row, effects: Effects) -> None:
     """Note what a change means before it is applied."""
-    old = tables.tables[row.table].get(row.place) if isinstance(row, Gone) else None
+    old = tables.tables[row.table].get(row.place) if isinstance(row, Tombstone) else None
     match old or row:
         case Mapping() as mapping:
             _mapping(tables, mapping.key, None if old else mapping, effects)

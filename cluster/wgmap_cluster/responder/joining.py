@@ -16,7 +16,7 @@ from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
 from wgmap_cluster.state import commands, joining
 from wgmap_cluster.state.commands import Join, Origin
-from wgmap_cluster.stream.messages import Ended, Propose, Source
+from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
 MAX_IN_FLIGHT = 256  # hosts whose command is being committed; more: dropped and counted
 MAX_IN_FLIGHT_EACH = MAX_IN_FLIGHT // 4  # of one invitation
@@ -68,7 +68,7 @@ class Joining:
         self._asked[self._number] = Asked(command, source, now)
         yield Propose(self._number, command)
 
-    def ended(self, end: Ended) -> Iterator[Action]:
+    def ended(self, end: ProposeResult) -> Iterator[Action]:
         """Answer a host for which the log has decided, or could not."""
         if (asked := self._asked.pop(end.number, None)) is None:
             return

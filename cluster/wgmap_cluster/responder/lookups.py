@@ -11,7 +11,7 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import Encapsulated, MapRequest
 from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
-from wgmap_cluster.responder.actions import Action, Again, RefusedError, Send
+from wgmap_cluster.responder.actions import Action, RefusedError, Requeue, Send
 from wgmap_cluster.responder.answers import join, plain, record_bytes
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_price, packets
@@ -60,7 +60,7 @@ class Request(Struct, frozen=True):
     reply_to: Source
 
 
-def read_usual(data: bytes, source: Source, instance: int = 0) -> Request | None:
+def read_fastpath(data: bytes, source: Source, instance: int = 0) -> Request | None:
     """Read a request of the usual shape; None: it has another one.
 
     Agents ask for one host in their instance, with no flag set but I, and s in a refresh. That one
@@ -172,7 +172,7 @@ class Refreshes:
         if not ok:
             self._counters["refresh.rejected"] += len(waiting)
             waiting = []
-        return [*(Again(*one, asked + self._timeout_s) for one in waiting), *self._ask(now)]
+        return [*(Requeue(*one, asked + self._timeout_s) for one in waiting), *self._ask(now)]
 
     def _release(self, waiting: list[tuple[bytes, Source]]) -> None:
         for _, (address, _) in waiting:
@@ -219,11 +219,13 @@ class Lookups:
     def serve(
         self, peer: Peer, data: bytes, source: Source, now: float, until: float | None
     ) -> Iterable[Action]:
-        """Serve a request; with ``until`` it is a refresh whose barrier came (see Again).
+        """Serve a request; with ``until`` it is a refresh whose barrier came (see Requeue).
 
         Raises RefusedError and CodecError.
         """
-        request = read_usual(data, source, peer.instance) or self._decode(peer, data, source, now)
+        request = read_fastpath(data, source, peer.instance) or self._decode(
+            peer, data, source, now
+        )
         if until is None:
             self._counters["lookup.received"] += 1
             if request.is_refresh:

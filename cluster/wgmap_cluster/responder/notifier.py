@@ -28,7 +28,7 @@ from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables, address_of
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
-from wgmap_cluster.stream.messages import Contact, Known, PeerQuery
+from wgmap_cluster.stream.messages import Contact, ContactsReply, PeerQuery
 
 # Agents are told of this responder's start in batches. Each of them repeats its lookups, so it is
 # 2,000 a second, and 100,000 agents take 50 s.
@@ -39,7 +39,7 @@ MAX_CONTACTS = 500  # in one answer to an operator
 
 
 @dataclass(slots=True)
-class Change:
+class PendingChange:
     """What agents are notified of in a subject's turn, however often it changes until then."""
 
     withdrawn: deque[Mapping] = field(default_factory=lambda: deque(maxlen=MAX_SOLICITS))
@@ -80,9 +80,9 @@ class Notifier:
         self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20, per_agent=1 << 17)
         self._missed = Subscriptions(most_each=64, most=4096)  # to addresses without a mapping
         self._missed_by_each = Limit(1.0, 64)
-        self._changes: dict[int, Change] = {}  # by subject, until its turn comes
+        self._changes: dict[int, PendingChange] = {}  # by subject, until its turn comes
         # Those whose turn has come, with the agents that are left.
-        self._current: OrderedDict[int, tuple[Change, Iterator[int]]] = OrderedDict()
+        self._current: OrderedDict[int, tuple[PendingChange, Iterator[int]]] = OrderedDict()
         # Subscribers of revoked peers, each with the last revocation before those that it is sent.
         self._revoked_subscribers = deque[tuple[int, int]]()
         self._rounds = deque[Round]()  # the running one, and at most one that waits
@@ -145,7 +145,7 @@ class Notifier:
         if effects.revoked:
             self._revoked(list(effects.revoked.values()), now)
         for subject in effects.touched:
-            self._changes.setdefault(subject, Change())
+            self._changes.setdefault(subject, PendingChange())
         for mapping in effects.withdrawn:
             self._changes[mapping.peer].withdrawn.append(mapping)
         for mapping in effects.appeared:
@@ -222,7 +222,7 @@ class Notifier:
         self._current.move_to_end(subject)
         return self._notify(agent, subject, change, now)
 
-    def _begin(self, subject: int, change: Change, now: float) -> None:
+    def _begin(self, subject: int, change: PendingChange, now: float) -> None:
         """Begin to notify the subscribers of a subject; later if it changes too often."""
         subscribers = self._subscriptions.of(subject, now)
         if not subscribers:
@@ -235,7 +235,7 @@ class Notifier:
             change.at = now + debt_s + self._changes_of_each.every
             self._changes[subject] = change
 
-    def _notify(self, agent: int, subject: int, change: Change, now: float) -> list[Action]:
+    def _notify(self, agent: int, subject: int, change: PendingChange, now: float) -> list[Action]:
         peer = self._tables.peers.get(agent)
         if peer is None or peer.revoked or agent == subject:
             return []
@@ -305,7 +305,7 @@ class Notifier:
 
     # --------------------------------------------------------------------------- operators
 
-    def contacts(self, request: PeerQuery, now: float) -> Known:
+    def contacts(self, request: PeerQuery, now: float) -> ContactsReply:
         """Answer which agents were notified of which peers, the newest first; in bounded steps."""
         most = min(request.most, MAX_CONTACTS)
         pairs = dict.fromkeys(self._pairs(request.peer, request.other, most))
@@ -313,7 +313,7 @@ class Notifier:
         found.sort(key=lambda one: -one.at)
         newest = [(one.agent, one.subject, one.at) for one in found[:most]]
         contacts = tuple(Contact(*one, self.outboxes.state(*one)) for one in newest)
-        return Known(request.number, contacts)
+        return ContactsReply(request.number, contacts)
 
     def _pairs(self, peer: int, other: int, most: int) -> Iterator[tuple[int, int]]:
         """Yield (subject, agent) for all that may be in the answer.

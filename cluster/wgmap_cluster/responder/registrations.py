@@ -36,13 +36,13 @@ from wgmap_cluster.responder.answers import record_bytes
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
 from wgmap_cluster.state import commands, registration
-from wgmap_cluster.state.commands import MAX_BATCH, MAX_PREFIXES, Offer, Reason, Register, Seen
+from wgmap_cluster.state.commands import MAX_BATCH, MAX_PREFIXES, Offer, Reason, Register, Renew
 from wgmap_cluster.state.prefixes import covers, host, is_host
 from wgmap_cluster.state.registration import Taken, classify, is_in_force
 from wgmap_cluster.state.rows import MAX_LOCATORS, Peer
 from wgmap_cluster.state.rows import Locator as Row
 from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.messages import Cloned, Ended, Propose, Source
+from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult, Source
 
 MAX_KNOWN = 1 << 17  # peers; the oldest makes room. Some 600 bytes each
 MAX_IN_FLIGHT = 4096  # peers whose register is being committed; more: dropped and counted
@@ -227,7 +227,7 @@ class Registrations:
         self._next: dict[Hashable, Admitted] = {}  # that wait for these
         self._clones = Limit(1 / 60, 2)  # reports of each peer: the audit trail has room for others
         self._number = 0  # of the last proposal
-        self._proposed: dict[int, tuple[float, Seen | Hashable]] = {}  # when, and of which lane
+        self._proposed: dict[int, tuple[float, Renew | Hashable]] = {}  # when, and of which lane
         self._seen: dict[int, None] = {}  # peers that repeated their register: proposed together
         self._seen_due = 0.0
         self.took = Histogram()  # from a change's proposal to the answer
@@ -314,15 +314,15 @@ class Registrations:
         elif waiting is None or admitted.peer.lisp_key or nonce >= waiting.message.nonce:
             self._next[lane] = admitted
 
-    def _propose(self, what: Seen | Hashable, command: Register | Seen, now: float) -> Propose:
+    def _propose(self, what: Renew | Hashable, command: Register | Renew, now: float) -> Propose:
         self._number += 1
         self._proposed[self._number] = now, what
         return Propose(self._number, command)
 
-    def ended(self, end: Ended, now: float) -> Iterator[Action]:
+    def ended(self, end: ProposeResult, now: float) -> Iterator[Action]:
         """Answer the registration that was committed, and propose the one after it."""
         _, what = self._proposed.pop(end.number, (0.0, None))
-        if isinstance(what, Seen):
+        if isinstance(what, Renew):
             if not end.applied:
                 self._seen |= dict.fromkeys(what.peers)
             return
@@ -388,12 +388,12 @@ class Registrations:
             number, (at, _) = next(iter(self._proposed.items()))
             if at + TIMEOUT_S > now:
                 break
-            yield from self.ended(Ended(number, applied=False), now)
+            yield from self.ended(ProposeResult(number, applied=False), now)
         if self._seen and self._follower.is_attached and now >= self._seen_due:
             self._seen_due = now + SEEN_EVERY_S
             peers, self._seen = iter(self._seen), {}
             while batch := tuple(islice(peers, MAX_BATCH)):
-                seen = Seen(batch)
+                seen = Renew(batch)
                 yield self._propose(seen, seen, now)
 
     def next_due(self) -> float:
@@ -409,7 +409,7 @@ class Registrations:
         self._current.clear()
         self._next.clear()
         for _, what in self._proposed.values():
-            if isinstance(what, Seen):
+            if isinstance(what, Renew):
                 self._seen |= dict.fromkeys(what.peers)
         self._proposed.clear()
 

@@ -14,13 +14,13 @@ from wgmap.net.udp import SocketAddress, UdpEndpoint
 from wgmap.wg.device import DeviceError
 from wgmap_cluster import watchdog
 from wgmap_cluster.interfaces.endpoints import RECENT_S
-from wgmap_cluster.responder.actions import Action, Again, AwaitDump, Send
+from wgmap_cluster.responder.actions import Action, AwaitDump, Requeue, Send
 from wgmap_cluster.responder.backlog import Backlog, is_lookup
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.stream.messages import SOCKET_NAME, Link, ToFollower, ToReplica, connect
 
-LONGEST_SLEEP_S = 0.05  # the first pause before a notification is repeated
-SHORTEST_SLEEP_S = 0.005
+MAX_SLEEP_S = 0.05  # the first pause before a notification is repeated
+MIN_SLEEP_S = 0.005
 # Reading is much faster than serving, so a flood is sorted (and shed) here and not in the kernel's
 # buffer, which has no classes.
 READ_A_TURN = 256
@@ -59,7 +59,7 @@ class Responder:
                 tasks.create_task(self._tick())
                 tasks.create_task(collector.collect(GARBAGE_S, most_new=GARBAGE))
                 tasks.create_task(self._follow())
-                tasks.create_task(watchdog.beat())
+                tasks.create_task(watchdog.heartbeat())
         finally:
             self._udp.stop()
         raise AssertionError("the tasks have no end")
@@ -107,7 +107,7 @@ class Responder:
             wait = self._service.next_tick(now()) - now()
             self._wake.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(max(wait, SHORTEST_SLEEP_S), LONGEST_SLEEP_S)):
+                async with asyncio.timeout(min(max(wait, MIN_SLEEP_S), MAX_SLEEP_S)):
                     await self._wake.wait()
 
     def _datagram(self, data: bytes, source: SocketAddress) -> None:
@@ -167,7 +167,7 @@ class Responder:
         for action in actions:
             if isinstance(action, Send):
                 self._udp.send(action.datagram, action.destination)
-            elif isinstance(action, Again):
+            elif isinstance(action, Requeue):
                 self._backlog.add(action.data, action.source, now(), action.until)
                 self._serve_soon()
             elif isinstance(action, AwaitDump):
@@ -183,7 +183,7 @@ class Responder:
     async def _dump(self, wanted: AwaitDump) -> None:
         try:
             await self._service.tunnels.dump(wanted.peer, wanted.asked)
-            self._do([Again(wanted.data, wanted.source, now() + RECENT_S)])
+            self._do([Requeue(wanted.data, wanted.source, now() + RECENT_S)])
         except DeviceError as error:
             self._service.counters["rejected.tunnel_unknown"] += 1
             _LOG.warning("cannot tell where a control tunnel comes from", reason=error)

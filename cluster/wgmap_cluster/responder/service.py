@@ -33,11 +33,11 @@ from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import (
     Attach,
     BarrierDone,
-    Ended,
     Frame,
-    Glance,
     Lease,
     PeerQuery,
+    ProposeResult,
+    ReplicaStatus,
     ResponderNote,
     Returned,
     Source,
@@ -181,13 +181,13 @@ class Service:
             case Lease(until):
                 self.follower.lease_until = until
                 return []
-            case Ended():
+            case ProposeResult():
                 return [*self._registrations.ended(message, now), *self._joining.ended(message)]
             case BarrierDone(number, ok):
                 return self._refreshes.done(number, now, ok=ok and self.follower.is_whole)
             case PeerQuery():
                 return [self._notifier.contacts(message, now)]
-            case Returned() | Glance():
+            case Returned() | ReplicaStatus():
                 return []  # for the admin process
 
     def _follow(self, frame: Frame, now: float) -> list[Action]:

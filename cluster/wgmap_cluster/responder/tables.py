@@ -9,7 +9,7 @@ import pytricia
 from sortedcontainers import SortedList
 
 from wgmap_cluster.state.prefixes import around, is_host
-from wgmap_cluster.state.rows import Mapping, Peer, Place, gone
+from wgmap_cluster.state.rows import Mapping, Peer, Place, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_SCAN = 256  # neighbours that are looked at; the next one counts as another peer's
@@ -199,7 +199,7 @@ class Tables(State):
         """Let go of so many rows; False where none is left. All at once would stop every answer."""
         rows = list(islice(chain.from_iterable(table.values() for table in self.tables), count))
         for row in rows:
-            self.put(gone(row))
+            self.put(tombstone(row))
         return bool(rows)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from wgmap_cluster.state.commands import Applied, Note, Origin
-from wgmap_cluster.state.rows import Audit, Cluster, Row, gone
+from wgmap_cluster.state.rows import Audit, Cluster, Row, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_ROWS = 50_000  # some 10 MB; the oldest goes. Part of the state: the same everywhere
@@ -26,7 +26,7 @@ def record(
     for number, entry in enumerate(entries, last + 1):
         yield Audit(number, cluster.clock, origin.wall, origin.server, origin.operator, *entry)
         if (oldest := state.audit.get(number - MAX_ROWS)) is not None:
-            yield gone(oldest)
+            yield tombstone(oldest)
     yield replace(cluster, last_audit=last + len(entries))
 
 

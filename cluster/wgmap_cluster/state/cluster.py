@@ -9,7 +9,7 @@ from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
 from wgmap_cluster.state.prefixes import problem, text
-from wgmap_cluster.state.rows import Cluster, Instance, Server, gone
+from wgmap_cluster.state.rows import Cluster, Instance, Server, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_INSTANCES = 4096  # with values of their own
@@ -53,7 +53,7 @@ def remove_server(state: State, command: commands.RemoveServer) -> Applied:
     if len(state.servers) == 1:
         raise RefusedError(Reason.INVALID, "the last server cannot be removed")
     noted = record(state, command.origin, ("remove server", command.name, ""))
-    return Applied((gone(state.servers[command.name]), *noted))
+    return Applied((tombstone(state.servers[command.name]), *noted))
 
 
 def _check_servers(servers: Collection[Server]) -> None:
@@ -100,4 +100,4 @@ def set_instance(state: State, command: commands.SetInstance) -> Applied:
     if new.pool:
         detail += f", pool {' '.join(map(text, new.pool))}"
     noted = record(state, command.origin, ("set instance", str(number), detail))
-    return Applied((gone(old) if new == default else new, *noted))
+    return Applied((tombstone(old) if new == default else new, *noted))

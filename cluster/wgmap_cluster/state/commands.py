@@ -204,7 +204,7 @@ class Register(Command, frozen=True, tag=5):
         return sha256(content).digest()[:16]
 
 
-class Seen(Command, frozen=True, tag=6):
+class Renew(Command, frozen=True, tag=6):
     """Peers that repeated their register since the last batch."""
 
     peers: Annotated[tuple[Long, ...], Meta(max_length=MAX_BATCH)]

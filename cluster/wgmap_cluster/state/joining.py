@@ -8,7 +8,15 @@ from wgmap_cluster.state import commands, peers
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.prefixes import nth_host
-from wgmap_cluster.state.rows import Allocation, Gone, Invitation, Peer, Place, Prefixes, gone
+from wgmap_cluster.state.rows import (
+    Allocation,
+    Invitation,
+    Peer,
+    Place,
+    Prefixes,
+    Tombstone,
+    tombstone,
+)
 from wgmap_cluster.state.state import State
 
 MAX_KEYS = 16_384  # of all invitations: each is a WireGuard peer on every server
@@ -72,19 +80,19 @@ def why_over(state: State, row: Invitation) -> tuple[Reason, str] | None:
     return (Reason.EXPIRED, "") if row.expires <= state.cluster.clock else None
 
 
-def forgotten(state: State, clock: float) -> Iterator[Gone]:
+def forgotten(state: State, clock: float) -> Iterator[Tombstone]:
     """Yield what removes the invitations that ended long ago."""
-    return (gone(row) for row in state.invitations.values() if row.expires + KEPT_S <= clock)
+    return (tombstone(row) for row in state.invitations.values() if row.expires + KEPT_S <= clock)
 
 
-def _room(state: State, wanted: int) -> Iterator[Gone]:
+def _room(state: State, wanted: int) -> Iterator[Tombstone]:
     """Yield what removes invitations that are over, as many as needed; raises RefusedError."""
     excess = sum(len(row.keys) for row in state.invitations.values()) + wanted - MAX_KEYS
     if excess <= 0:
         return
     over = (row for row in state.invitations.values() if why_over(state, row))
     for row in sorted(over, key=lambda one: (one.expires, one.id)):
-        yield gone(row)
+        yield tombstone(row)
         excess -= len(row.keys)
         if excess <= 0:
             return

@@ -14,7 +14,7 @@ from wgmap_cluster.state.state import State
 
 SNAPSHOT_FORMAT = 3
 PIECE_BYTES = 64 * 1024
-MOST_ROWS = 200_000  # of changes that are kept; the oldest go
+MAX_ROWS = 200_000  # of changes that are kept; the oldest go
 # What is possible while a backup is being restored.
 DURING_RESTORE = (
     *(commands.RestoreBegin, commands.RestoreRows, commands.RestoreEnd),
@@ -29,7 +29,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.SetPeer: peers.set_peer,
     commands.Revoke: peers.revoke,
     commands.Register: registration.register,
-    commands.Seen: registration.seen,
+    commands.Renew: registration.seen,
     commands.Expire: registration.expire,
     commands.RestoreBegin: restore.begin,
     commands.RestoreRows: restore.rows,
@@ -46,7 +46,7 @@ class SnapshotError(ValueError):
     """The bytes are no snapshot of this version."""
 
 
-class Change(msgspec.Struct, frozen=True):
+class ChangeSet(msgspec.Struct, frozen=True):
     """What commands changed: rows, in order, as of the last one's index."""
 
     index: int
@@ -69,7 +69,7 @@ class Changes:
         if rows:
             self._rows[index] = rows
             self._count += len(rows)
-        while self._count > MOST_ROWS:
+        while self._count > MAX_ROWS:
             self._base += 1
             self._count -= len(self._rows.pop(self._base, ()))
         self._wake()
@@ -80,7 +80,7 @@ class Changes:
         self._rows, self._count = {}, 0
         self._wake()
 
-    def since(self, index: int, most: int = 1) -> Change | None:
+    def since(self, index: int, most: int = 1) -> ChangeSet | None:
         """Return what changed after an index: of one command, or of several with ``most`` rows.
 
         None where some of it is no longer here, and for an index below 0: then the whole state is
@@ -92,7 +92,7 @@ class Changes:
         while index < self.index and len(rows) < most:
             index += 1
             rows += self._rows.get(index, ())
-        return Change(index, rows)
+        return ChangeSet(index, rows)
 
     def once(self, callback: Callable[[], None]) -> None:
         """Call back once when there is more, however often this is asked; at times there is not."""

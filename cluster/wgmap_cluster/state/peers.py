@@ -13,7 +13,16 @@ from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import MAX_PREFIXES, Applied, Reason, RefusedError
 from wgmap_cluster.state.prefixes import covers, problem, text
-from wgmap_cluster.state.rows import Mapping, Past, Peer, Place, Revocation, Row, gone, newest
+from wgmap_cluster.state.rows import (
+    Mapping,
+    Peer,
+    Place,
+    Revocation,
+    Row,
+    VersionFloor,
+    newest,
+    tombstone,
+)
 from wgmap_cluster.state.state import State
 
 
@@ -120,7 +129,7 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
     rows = (
         *withdraw(state, [*lost, *_displaced_by(state, new)]),
         new,
-        *((gone(last),) if last else ()),
+        *((tombstone(last),) if last else ()),
         *record(state, command.origin, entry),
     )
     return Applied(rows)
@@ -181,7 +190,7 @@ def revoke(state: State, command: commands.Revoke) -> Applied:
         *withdraw(state, state.held.get(peer.number, {}).values()),
         replace(peer, revoked=True, revision=peer.revision + 1),
         Revocation(number, peer.number, peer.instance, peer.prefixes, key, peer.id),
-        *((gone(last),) if last else ()),
+        *((tombstone(last),) if last else ()),
         *record(state, command.origin, entry, cluster=cluster),
     )
     return Applied(rows)
@@ -193,12 +202,12 @@ def withdraw(state: State, mappings: Iterable[Mapping]) -> Iterator[Row]:
     One number for each of those bounds what is kept, however many more-specific prefixes come and
     go; a mapping that comes back starts above it.
     """
-    left: dict[Place, Past] = {}
+    left: dict[Place, VersionFloor] = {}
     for mapping in mappings:
         place, _ = state.owner(mapping.key)
         version, known = mapping.version, left.get(place) or state.past.get(place)
-        left[place] = Past(*place, newest(version, known.version) if known else version)
-        yield gone(mapping)
+        left[place] = VersionFloor(*place, newest(version, known.version) if known else version)
+        yield tombstone(mapping)
     yield from left.values()
 
 

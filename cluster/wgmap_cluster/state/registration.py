@@ -112,7 +112,7 @@ def register(state: State, command: commands.Register) -> Applied:
     return Applied(tuple(rows))
 
 
-def seen(state: State, command: commands.Seen) -> Applied:
+def seen(state: State, command: commands.Renew) -> Applied:
     """Note that these peers repeated their register."""
     clock = state.cluster.clock
     known = (state.registrations.get(one) for one in dict.fromkeys(command.peers))

@@ -17,17 +17,17 @@ from wgmap_cluster.state.rows import (
     Allocation,
     Audit,
     Cluster,
-    Gone,
     Instance,
     Invitation,
     Mapping,
-    Past,
     Peer,
     Registration,
     Revocation,
     Row,
     Server,
-    gone,
+    Tombstone,
+    VersionFloor,
+    tombstone,
     unpack,
 )
 from wgmap_cluster.state.state import State
@@ -56,7 +56,7 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         detail = f"the backup's control prefix is {its}, this cluster's {own}"
         raise RefusedError(Reason.INVALID, detail)
     begun = replace(cluster, restoring=command.digest, restored=0)
-    return Applied((*map(gone, state.audit.values()), begun), 0)
+    return Applied((*map(tombstone, state.audit.values()), begun), 0)
 
 
 def rows(state: State, command: commands.RestoreRows) -> Applied:
@@ -131,11 +131,11 @@ def _check(row: Row) -> None:
             check(prefixes=(*row.overlay, *row.pool))
         case Revocation():
             check(prefixes=row.prefixes, keys=(row.data_key,))
-        case Past():
+        case VersionFloor():
             check(prefixes=(row.prefix,))
         case Registration():
             check(keys=(row.data_key,))
         case Audit() | Allocation():
             pass
-        case Server() | Invitation() | Gone():
+        case Server() | Invitation() | Tombstone():
             raise ValueError("it is not restored")

@@ -124,7 +124,7 @@ class Mapping(Base, frozen=True, tag=4):
     key = property(attrgetter("instance", "prefix"))
 
 
-class Past(Base, frozen=True, tag=5):
+class VersionFloor(Base, frozen=True, tag=5):
     """The newest version of mappings inside an enrolled prefix that are gone."""
 
     instance: Word
@@ -193,7 +193,7 @@ class Allocation(Base, frozen=True, tag=10):
     last: Long  # the last host number that was given
 
 
-class Gone(Base, frozen=True, tag=255):
+class Tombstone(Base, frozen=True, tag=255):
     """A row that was removed: the number of its table, and its place there."""
 
     table: Octet
@@ -208,13 +208,13 @@ Row: TypeAlias = (
     | Peer
     | Registration
     | Mapping
-    | Past
+    | VersionFloor
     | Audit
     | Revocation
     | Instance
     | Invitation
     | Allocation
-    | Gone
+    | Tombstone
 )
 
 
@@ -224,12 +224,14 @@ table_of = TABLES.index
 
 def about(rows: Iterable[Row], kinds: Container[type[Row]]) -> list[Row]:
     """Return the rows of these types, and those that remove such a row."""
-    return [row for row in rows if (TABLES[row.table] if type(row) is Gone else type(row)) in kinds]
+    return [
+        row for row in rows if (TABLES[row.table] if type(row) is Tombstone else type(row)) in kinds
+    ]
 
 
-def gone(row: Row) -> Gone:
+def tombstone(row: Row) -> Tombstone:
     """Return what removes a row."""
-    return Gone(table_of(type(row)), row.key)
+    return Tombstone(table_of(type(row)), row.key)
 
 
 _DECODER = msgspec.msgpack.Decoder(list[Row])

@@ -18,17 +18,17 @@ from wgmap_cluster.state.rows import (
     Allocation,
     Audit,
     Cluster,
-    Gone,
     Instance,
     Invitation,
     Mapping,
-    Past,
     Peer,
     Place,
     Registration,
     Revocation,
     Row,
     Server,
+    Tombstone,
+    VersionFloor,
     newest,
     table_of,
 )
@@ -53,7 +53,7 @@ class State:
         self.peers: dict[int, Peer] = {}
         self.registrations: dict[int, Registration] = {}
         self.mappings: dict[Place, Mapping] = {}
-        self.past: dict[Place, Past] = {}
+        self.past: dict[Place, VersionFloor] = {}
         self.audit: dict[int, Audit] = {}
         # By number: a copy gets new ones before it has all that are older.
         self._revocations = SortedDict()
@@ -83,7 +83,7 @@ class State:
         old: Any
         new: Any = None
         key: Any
-        if type(row) is Gone:
+        if type(row) is Tombstone:
             kind, key = TABLES[row.table], row.place
             old = self.tables[row.table].pop(key, None)
         else:
@@ -104,7 +104,7 @@ class State:
             self.cluster = new or Cluster()
         elif kind is Invitation:
             self._index_invitation(old, new)
-        elif kind is Past and (old is None) != (new is None):
+        elif kind is VersionFloor and (old is None) != (new is None):
             self._passed.count(key, 1 if new else -1)
 
     def _share(self, row: Mapping) -> None:

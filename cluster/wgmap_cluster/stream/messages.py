@@ -16,13 +16,13 @@ from typing_extensions import TypedDict
 
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogStatus, Member, Proposal
-from wgmap_cluster.state.commands import Join, Reason, Register, Seen
+from wgmap_cluster.state.commands import Join, Reason, Register, Renew
 from wgmap_cluster.state.rows import Row
 
 SOCKET_NAME = "stream.sock"  # in the state directory
-MOST_BYTES = 256 * 1024  # that wait for the other end; also of what is read ahead
+MAX_BUFFERED_BYTES = 256 * 1024  # that wait for the other end; also of what is read ahead
 TOGETHER_BYTES = 16 * 1024  # of one turn: under a millisecond of work for who reads them
-LONGEST = 64 << 20  # bytes of messages that were sent together
+MAX_BATCH_BYTES = 64 << 20  # bytes of messages that were sent together
 FIRST_S, MOST_S = 0.02, 0.5  # between two attempts to connect
 Source: TypeAlias = tuple[str, int]  # address as text, UDP port
 
@@ -62,10 +62,10 @@ class Propose(Message, frozen=True, tag=4):
     """Responder: have a command committed."""
 
     number: int
-    command: Register | Seen | Join
+    command: Register | Renew | Join
 
 
-class Ended(Message, frozen=True, tag=5):
+class ProposeResult(Message, frozen=True, tag=5):
     """Replica: what became of that; if it was applied, the frames before this have its changes."""
 
     number: int
@@ -111,7 +111,7 @@ class PeerQuery(Message, frozen=True, tag=8):
     most: int
 
 
-class Known(Message, frozen=True, tag=9):
+class ContactsReply(Message, frozen=True, tag=9):
     """Responder: the answer, the newest first."""
 
     number: int
@@ -154,7 +154,7 @@ def no_counters() -> CountersView:
     return {"replica": {}, "log": {}, "responders": []}
 
 
-class Glance(Message, frozen=True, tag=14):
+class ReplicaStatus(Message, frozen=True, tag=14):
     """Replica: how the server is, to the admin process every 0.1 s."""
 
     status: LogStatus
@@ -174,8 +174,10 @@ CALLS: dict[str, tuple[Any, Any]] = {
     "hand_over": (tuple[str | None, float], str),
     "ask": (tuple[str, bytes, float], bytes | None),
 }
-ToFollower: TypeAlias = Frame | Lease | Ended | BarrierDone | PeerQuery | Returned | Glance
-ToReplica: TypeAlias = Attach | Propose | Cloned | Barrier | ResponderNote | Known | Call
+ToFollower: TypeAlias = (
+    Frame | Lease | ProposeResult | BarrierDone | PeerQuery | Returned | ReplicaStatus
+)
+ToReplica: TypeAlias = Attach | Propose | Cloned | Barrier | ResponderNote | ContactsReply | Call
 TO_REPLICA = msgspec.msgpack.Decoder(tuple[ToReplica, ...])
 TO_FOLLOWER = msgspec.msgpack.Decoder(tuple[ToFollower, ...])
 Sent = TypeVar("Sent", ToReplica, ToFollower)
@@ -194,7 +196,7 @@ class Link(Generic[Sent, Received]):
         """Take over a connection; it belongs to the running loop."""
         self._reader, self._writer = reader, writer
         self._received: msgspec.msgpack.Decoder[tuple[Received, ...]] = received
-        writer.transport.set_write_buffer_limits(MOST_BYTES)
+        writer.transport.set_write_buffer_limits(MAX_BUFFERED_BYTES)
         self._together: list[bytes] = []  # messages of this turn of the loop
         self._size = 0  # of these
         self._taken = 0  # bytes that were received since others had their turn
@@ -204,7 +206,7 @@ class Link(Generic[Sent, Received]):
         """Whether the other end does not read, or is gone."""
         transport = self._writer.transport
         size = transport.get_write_buffer_size() + self._size
-        return transport.is_closing() or size > MOST_BYTES
+        return transport.is_closing() or size > MAX_BUFFERED_BYTES
 
     def send(self, *messages: Sent) -> bool:
         """Send messages together, with others of this turn of the loop where they are small.
@@ -244,7 +246,7 @@ class Link(Generic[Sent, Received]):
             await asyncio.sleep(0)
         size = int.from_bytes(await self._reader.readexactly(4))
         self._taken += size
-        if size > LONGEST:
+        if size > MAX_BATCH_BYTES:
             raise ValueError(f"{size} bytes of messages")
         messages: tuple[Received, ...] = self._received.decode(await self._reader.readexactly(size))
         return messages
@@ -262,7 +264,7 @@ async def connect(path: Path) -> Link[ToReplica, ToFollower]:
     while True:
         try:
             with unix.short(path) as name:
-                reader, writer = await asyncio.open_unix_connection(name, limit=MOST_BYTES)
+                reader, writer = await asyncio.open_unix_connection(name, limit=MAX_BUFFERED_BYTES)
             return Link(reader, writer, TO_FOLLOWER)
         except OSError:  # absent, refused, or its queue full: all pass
             await asyncio.sleep(pause)

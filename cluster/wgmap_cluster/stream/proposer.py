@@ -22,7 +22,7 @@ from wgmap_cluster.state.commands import VERSION, Command, Origin, encode, versi
 
 INSIST_S = 1.5  # for all attempts at one command
 ATTEMPTS = 3
-AGAIN_S = 0.02  # between them
+RETRY_S = 0.02  # between them
 
 
 class NotReadByAllError(UnavailableError):
@@ -100,10 +100,10 @@ class Proposer:
         while True:
             proposal = await self.propose(command, end - now())
             over = proposal.outcome is Outcome.APPLIED or attempts >= ATTEMPTS
-            if over or now() + 2 * AGAIN_S >= end:
+            if over or now() + 2 * RETRY_S >= end:
                 return proposal
             attempts += 1
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
 
 def require_all_read(

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 
-from wgmap_cluster.state.machine import Change, Machine
+from wgmap_cluster.state.machine import ChangeSet, Machine
 from wgmap_cluster.state.rows import Row, about
 
 BATCH_ROWS = 256
@@ -11,7 +11,7 @@ BATCH_ROWS = 256
 
 async def follow(
     machine: Machine, *kinds: type[Row], index: int = -1
-) -> AsyncIterator[Change | None]:
+) -> AsyncIterator[ChangeSet | None]:
     """Yield what changes after ``index``: each command, or the rows of some ``kinds`` in batches.
 
     None: look at the whole state. That comes first (but for an index that is known), and whenever
@@ -23,7 +23,7 @@ async def follow(
         state = machine.state
         index = changes.index if change is None else change.index
         if change and kinds:
-            change = Change(index, about(change.rows, kinds))
+            change = ChangeSet(index, about(change.rows, kinds))
         if change is None or change.rows:
             yield change
         elif index >= changes.index:

@@ -16,7 +16,7 @@ class Finding(NamedTuple):
     advice: str | None = None
 
 
-def fine(check: str, detail: str) -> Finding:
+def passed(check: str, detail: str) -> Finding:
     """Say that it is well."""
     return Finding(check, "ok", detail)
 

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self, TextIO
 
 QUIET_S = 1.0  # no word before
-AGAIN_S = 0.2
+REDRAW_S = 0.2
 _WIDTH = 80  # where a terminal does not tell its own
 _CLEAR = "\r\033[K"
 
@@ -71,7 +71,7 @@ class Progress:
         drawn = False
         wait = QUIET_S
         while not self._ended.wait(wait):
-            wait, text = AGAIN_S, self._look()
+            wait, text = REDRAW_S, self._look()
             if text or drawn:
                 self._write(stream, _CLEAR + (self._line(stream, text) if text else ""))
             drawn = bool(text)

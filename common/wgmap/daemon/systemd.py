@@ -3,7 +3,7 @@
 import os
 import socket
 
-LONGEST_S = 10.0
+MAX_INTERVAL_S = 10.0
 
 
 def notify(*states: str) -> bool:
@@ -29,4 +29,4 @@ def notify(*states: str) -> bool:
 def watchdog_interval_s() -> float:
     """Seconds between two WATCHDOG=1: a third of what the manager allows, at most 10."""
     watchdog_us = os.environ.get("WATCHDOG_USEC", "")
-    return min(LONGEST_S, int(watchdog_us) / 3e6) if watchdog_us.isdigit() else LONGEST_S
+    return min(MAX_INTERVAL_S, int(watchdog_us) / 3e6) if watchdog_us.isdigit() else MAX_INTERVAL_S

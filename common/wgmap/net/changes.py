@@ -41,7 +41,7 @@ class ChangeKind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class KernelEvent:
     """A change; ``index``: of the interface (0 for routes)."""
 
     kind: ChangeKind
@@ -61,7 +61,7 @@ _KINDS = {
 }
 
 
-def parse_changes(data: bytes, own_protocol: int) -> list[Change]:
+def parse_changes(data: bytes, own_protocol: int) -> list[KernelEvent]:
     """Read the messages of one datagram; what is not understood is passed over.
 
     Routes of ``own_protocol`` are left out: we know our own changes.
@@ -79,14 +79,14 @@ def parse_changes(data: bytes, own_protocol: int) -> list[Change]:
     return changes
 
 
-def _parse_one(number: int, body: bytes, own_protocol: int) -> Change | None:
+def _parse_one(number: int, body: bytes, own_protocol: int) -> KernelEvent | None:
     known = _KINDS.get(number)
     if known is None or len(body) < 8:
         return None
     kind, added = known
     if kind is ChangeKind.ROUTE:
-        return None if _ROUTE.unpack_from(body)[0] == own_protocol else Change(kind, added)
-    return Change(kind, added, _INDEXED.unpack_from(body)[0])
+        return None if _ROUTE.unpack_from(body)[0] == own_protocol else KernelEvent(kind, added)
+    return KernelEvent(kind, added, _INDEXED.unpack_from(body)[0])
 
 
 class ChangeListener:
@@ -114,7 +114,7 @@ class ChangeListener:
         """Stop listening."""
         self._socket.close()
 
-    async def __aiter__(self) -> AsyncIterator[Change]:
+    async def __aiter__(self) -> AsyncIterator[KernelEvent]:
         """Yield changes for ever; raises NetworkError."""
         loop = asyncio.get_running_loop()
         while True:
@@ -123,7 +123,7 @@ class ChangeListener:
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
                     raise NetworkError("listening", error.errno or errno.EIO) from error
-                yield Change(ChangeKind.LOST)
+                yield KernelEvent(ChangeKind.LOST)
                 continue
             for change in parse_changes(data, self._own_protocol):
                 yield change

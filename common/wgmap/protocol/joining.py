@@ -38,7 +38,7 @@ class InvitationError(ValueError):
     """A text is no invitation, or not all of one; it says so to people."""
 
 
-class Server(Struct, frozen=True, array_like=True):
+class InvitedServer(Struct, frozen=True, array_like=True):
     """A map server, as an invitation names it."""
 
     key: Key  # public, of its control interface
@@ -59,14 +59,14 @@ class Invitation(Struct, frozen=True, array_like=True):
     expires: Annotated[int, Meta(ge=0, lt=1 << 32)]  # seconds since 1970; the servers decide
     tunnels: Annotated[int, Meta(gt=0, lt=256)]
     prefix: Half  # the beginning of all control addresses
-    servers: Annotated[tuple[Server, ...], Meta(min_length=1, max_length=MAX_SERVERS)]
+    servers: Annotated[tuple[InvitedServer, ...], Meta(min_length=1, max_length=MAX_SERVERS)]
 
     def private_keys(self) -> list[PrivateKey]:
         """Return the keys of its tunnels: so many hosts can use it in the same moment."""
         labels = (_LABEL + bytes((number,)) for number in range(self.tunnels))
         return [PrivateKey(hmac.digest(self.secret, label, "sha256")) for label in labels]
 
-    def control_address(self, server: Server) -> ipaddress.IPv6Address:
+    def control_address(self, server: InvitedServer) -> ipaddress.IPv6Address:
         """Return the address of a server inside the tunnel."""
         return ipaddress.IPv6Address(self.prefix << 64 | server.host)
 

@@ -53,13 +53,13 @@ _NANOSECONDS = 1_000_000_000
 _Attributes: TypeAlias = dict[int, bytes]
 
 
-class Device:
+class DeviceMessage:
     """WGDEVICE_A_..."""
 
     IFNAME, PRIVATE_KEY, PUBLIC_KEY, LISTEN_PORT, FWMARK, PEERS = 2, 3, 4, 6, 7, 8
 
 
-class Peer:
+class PeerMessage:
     """WGPEER_A_..."""
 
     PUBLIC_KEY, FLAGS, ENDPOINT, KEEPALIVE, LAST_HANDSHAKE = 1, 3, 4, 5, 6
@@ -113,7 +113,7 @@ def set_device(family: int, interface: str, config: DeviceConfig) -> list[bytes]
     head = _GENERIC.pack(_SET_DEVICE, _VERSION) + _name(interface)
     settings = _device_attributes(config)
     for peers in _grouped(config.peers):
-        bodies.append(head + settings + _attribute(Device.PEERS | _NESTED, peers))
+        bodies.append(head + settings + _attribute(DeviceMessage.PEERS | _NESTED, peers))
         settings = b""
     if not bodies:
         bodies.append(head + settings)
@@ -155,13 +155,13 @@ def read_state(name: str, messages: list[Message], former: dict[bytes, PeerState
     read: dict[bytes, PeerState] = {}
     for message in messages:
         attributes = message.attributes
-        if (key := attributes.get(Device.PUBLIC_KEY)) is not None:
+        if (key := attributes.get(DeviceMessage.PUBLIC_KEY)) is not None:
             public_key = _key(key)
-        if (port := attributes.get(Device.LISTEN_PORT)) is not None:
+        if (port := attributes.get(DeviceMessage.LISTEN_PORT)) is not None:
             listen_port = _number(_U16, port)
-        if (mark := attributes.get(Device.FWMARK)) is not None:
+        if (mark := attributes.get(DeviceMessage.FWMARK)) is not None:
             fwmark = _number(_U32, mark)
-        for data in _elements(attributes.get(Device.PEERS, b"")):
+        for data in _elements(attributes.get(DeviceMessage.PEERS, b"")):
             peer = read[data] = former.get(data) or _read_peer(_table(data))
             peers[peer.key] = _joined(peers.get(peer.key), peer)
     former.clear()
@@ -173,7 +173,7 @@ def read_dump(name: str, messages: list[Message]) -> "GenlDump":
     """Find the peers in the answer to ``get_device``; raises GenlError."""
     by_key: dict[bytes, list[bytes]] = {}
     for message in messages:
-        for data in _elements(message.attributes.get(Device.PEERS, b"")):
+        for data in _elements(message.attributes.get(DeviceMessage.PEERS, b"")):
             by_key.setdefault(_first_key(data), []).append(data)
     return GenlDump(name, by_key, is_whole=not is_interrupted(messages))
 
@@ -206,17 +206,17 @@ class GenlDump:
 def _first_key(data: bytes) -> bytes:
     """Return the key of a peer, its first attribute (as the kernel writes it)."""
     kind, key = next(_walk(data), (0, b""))
-    return key if kind == Peer.PUBLIC_KEY else _table(data).get(Peer.PUBLIC_KEY, b"")
+    return key if kind == PeerMessage.PUBLIC_KEY else _table(data).get(PeerMessage.PUBLIC_KEY, b"")
 
 
 def _device_attributes(config: DeviceConfig) -> bytes:
     parts = []
     if config.private_key is not None:
-        parts.append(_attribute(Device.PRIVATE_KEY, config.private_key.reveal()))
+        parts.append(_attribute(DeviceMessage.PRIVATE_KEY, config.private_key.reveal()))
     if config.listen_port is not None:
-        parts.append(_attribute(Device.LISTEN_PORT, _U16.pack(config.listen_port)))
+        parts.append(_attribute(DeviceMessage.LISTEN_PORT, _U16.pack(config.listen_port)))
     if config.fwmark is not None:
-        parts.append(_attribute(Device.FWMARK, _U32.pack(config.fwmark)))
+        parts.append(_attribute(DeviceMessage.FWMARK, _U32.pack(config.fwmark)))
     return b"".join(parts)
 
 
@@ -235,33 +235,33 @@ def _grouped(peers: tuple[PeerConfig, ...]) -> Iterator[bytes]:
 
 def _peer(peer: PeerConfig) -> Iterator[bytes]:
     """Write a peer; where its prefixes are too many for one, as several elements of the list."""
-    key = _attribute(Peer.PUBLIC_KEY, peer.key)
+    key = _attribute(PeerMessage.PUBLIC_KEY, peer.key)
     if peer.remove:
-        yield _attribute(_NESTED, key + _attribute(Peer.FLAGS, _U32.pack(_REMOVE_ME)))
+        yield _attribute(_NESTED, key + _attribute(PeerMessage.FLAGS, _U32.pack(_REMOVE_ME)))
         return
     prefixes = peer.allowed_ips or ()
     update = _UPDATE_ONLY if peer.update_only else 0
     flags = update | (_REPLACE_ALLOWEDIPS if peer.allowed_ips is not None else 0)
-    head = key + _attribute(Peer.FLAGS, _U32.pack(flags)) + _peer_settings(peer)
+    head = key + _attribute(PeerMessage.FLAGS, _U32.pack(flags)) + _peer_settings(peer)
     yield _attribute(_NESTED, head + _prefixes(prefixes[:MAX_PREFIXES]))
     for start in range(MAX_PREFIXES, len(prefixes), MAX_PREFIXES):
-        more = key + _attribute(Peer.FLAGS, _U32.pack(update))
+        more = key + _attribute(PeerMessage.FLAGS, _U32.pack(update))
         yield _attribute(_NESTED, more + _prefixes(prefixes[start : start + MAX_PREFIXES]))
 
 
 def _peer_settings(peer: PeerConfig) -> bytes:
     data = b""
     if peer.endpoint is not None:
-        data += _attribute(Peer.ENDPOINT, _endpoint(peer.endpoint))
+        data += _attribute(PeerMessage.ENDPOINT, _endpoint(peer.endpoint))
     if peer.keepalive_s is not None:
-        data += _attribute(Peer.KEEPALIVE, _U16.pack(peer.keepalive_s))
+        data += _attribute(PeerMessage.KEEPALIVE, _U16.pack(peer.keepalive_s))
     return data
 
 
 def _prefixes(prefixes: tuple[IPNetwork, ...]) -> bytes:
     if not prefixes:
         return b""
-    return _attribute(Peer.ALLOWEDIPS | _NESTED, b"".join(map(_prefix, prefixes)))
+    return _attribute(PeerMessage.ALLOWEDIPS | _NESTED, b"".join(map(_prefix, prefixes)))
 
 
 def _prefix(prefix: IPNetwork) -> bytes:
@@ -289,7 +289,7 @@ def _request(kind: int, flags: int, body: bytes) -> bytes:
 
 
 def _name(interface: str) -> bytes:
-    return _attribute(Device.IFNAME, interface.encode() + b"\0")
+    return _attribute(DeviceMessage.IFNAME, interface.encode() + b"\0")
 
 
 def _attribute(kind: int, data: bytes) -> bytes:
@@ -326,17 +326,18 @@ def _elements(data: bytes) -> Iterator[bytes]:
 
 
 def _read_peer(attributes: _Attributes) -> PeerState:
-    handshake = attributes.get(Peer.LAST_HANDSHAKE)
+    handshake = attributes.get(PeerMessage.LAST_HANDSHAKE)
     return PeerState(
-        key=_key(attributes.get(Peer.PUBLIC_KEY, b"")),
-        endpoint=_read_endpoint(attributes.get(Peer.ENDPOINT)),
+        key=_key(attributes.get(PeerMessage.PUBLIC_KEY, b"")),
+        endpoint=_read_endpoint(attributes.get(PeerMessage.ENDPOINT)),
         allowed_ips=tuple(
-            _read_prefix(_table(data)) for data in _elements(attributes.get(Peer.ALLOWEDIPS, b""))
+            _read_prefix(_table(data))
+            for data in _elements(attributes.get(PeerMessage.ALLOWEDIPS, b""))
         ),
-        keepalive_s=_number(_U16, attributes.get(Peer.KEEPALIVE, bytes(2))),
+        keepalive_s=_number(_U16, attributes.get(PeerMessage.KEEPALIVE, bytes(2))),
         last_handshake=None if handshake is None else _read_time(handshake),
-        rx_bytes=_number(_U64, attributes.get(Peer.RX_BYTES, bytes(8))),
-        tx_bytes=_number(_U64, attributes.get(Peer.TX_BYTES, bytes(8))),
+        rx_bytes=_number(_U64, attributes.get(PeerMessage.RX_BYTES, bytes(8))),
+        tx_bytes=_number(_U64, attributes.get(PeerMessage.TX_BYTES, bytes(8))),
     )
 
 

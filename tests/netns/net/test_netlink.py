@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed
 from wgmap.net import sysctl
-from wgmap.net.changes import Change, ChangeKind, ChangeListener
+from wgmap.net.changes import ChangeKind, ChangeListener, KernelEvent
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
 from wgmap.net.routes import Route
@@ -180,7 +180,7 @@ async def test_an_unknown_interface_is_named(network: Network) -> None:
         network.index("wg-none")
 
 
-async def heard(listener: ChangeListener, *expected: Change) -> bool:
+async def heard(listener: ChangeListener, *expected: KernelEvent) -> bool:
     """Wait until the listener has told these, in this order, others in between."""
     left = list(expected)
     async with asyncio.timeout(5):
@@ -204,10 +204,10 @@ async def test_changes_are_reported(network: Network, namespace: Namespace, port
         namespace.ip("route", "add", "10.78.0.0/16", "dev", port)
         assert await heard(
             listener,
-            Change(ChangeKind.LINK, index=index),
-            Change(ChangeKind.ADDRESS, index=index),
-            Change(ChangeKind.ADDRESS, added=False, index=index),
-            Change(ChangeKind.ROUTE),
+            KernelEvent(ChangeKind.LINK, index=index),
+            KernelEvent(ChangeKind.ADDRESS, index=index),
+            KernelEvent(ChangeKind.ADDRESS, added=False, index=index),
+            KernelEvent(ChangeKind.ROUTE),
         )
 
 
@@ -222,9 +222,9 @@ async def test_lost_changes_are_reported(
         changes = tmp_path / "changes"
         changes.write_text(f"addr add {EID4} dev {port}\naddr del {EID4} dev {port}\n" * 1500)
         namespace.ip("-batch", str(changes))
-        assert await heard(listener, Change(ChangeKind.LOST))
+        assert await heard(listener, KernelEvent(ChangeKind.LOST))
         await network.add_address(port, EID4)
-        assert await heard(listener, Change(ChangeKind.ADDRESS, index=index))
+        assert await heard(listener, KernelEvent(ChangeKind.ADDRESS, index=index))
 
 
 def test_sysctls_are_those_of_the_namespace(namespace: Namespace, port: str) -> None:

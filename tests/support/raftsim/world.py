@@ -15,11 +15,11 @@ from support.simdisk import PowerLossError, SimDisk
 from wgmap_cluster.log.interface import LogError, Member, Outcome, Proposal, RefusedError
 from wgmap_cluster.log.raft import library, messages
 from wgmap_cluster.log.raft.directory import WAL_NAME
-from wgmap_cluster.log.raft.membership import REGULAR, Change
+from wgmap_cluster.log.raft.membership import REGULAR, MembershipChange
 from wgmap_cluster.log.raft.messages import decode
 from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
-from wgmap_cluster.log.raft.transport import Wire
+from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import LogImage
 
 SETTINGS = Settings(
@@ -91,7 +91,7 @@ class Server:
         return LogImage(WAL, bytes(inode.data[: inode.synced]))
 
 
-class _Wire(Wire):
+class _Wire(Transport):
     def __init__(self, world: "World", name: str) -> None:
         self._world, self._network, self._name = world, world.network, name
 
@@ -263,7 +263,7 @@ class World:
         members = leader.membership.members
         if member in members and len(members) <= len(self.servers) - 1:
             return  # one less than all is the least
-        change = Change(add=member not in members, member=member)
+        change = MembershipChange(add=member not in members, member=member)
 
         def done(proposal: Proposal) -> None:
             if proposal.outcome is Outcome.APPLIED:

@@ -23,11 +23,11 @@ from wgmap_cluster.state.rows import (
     Audit,
     Cluster,
     Mapping,
-    Past,
     Peer,
     Registration,
     Revocation,
     Row,
+    VersionFloor,
     is_newer,
     next_version,
     pack,
@@ -205,7 +205,9 @@ def test_who_was_revoked_since_does_not_come_back() -> None:
     assert table[Peer, 2] == replace(state.peers[2], revoked=True, revision=2)
     assert (Mapping, (0, prefix("10.66.2.2/32"))) not in table
     assert (Registration, 2) not in table
-    assert table[Past, (0, prefix("10.66.2.2/32"))] == Past(0, prefix("10.66.2.2/32"), 1025)
+    assert table[VersionFloor, (0, prefix("10.66.2.2/32"))] == VersionFloor(
+        0, prefix("10.66.2.2/32"), 1025
+    )
     number = 2 + REVOCATION_GAP
     row = table[Revocation, number]
     assert row == Revocation(number, 2, 0, (prefix("10.66.2.0/24"),), key(77), state.peers[2].id)

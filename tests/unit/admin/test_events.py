@@ -15,7 +15,7 @@ from support.operators import Cluster, serving, until
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.events import MAX_CLIENTS, MAX_EACH, MAX_RECENT
 from wgmap_cluster.admin.requests import Pieces
-from wgmap_cluster.state.commands import Expire, Origin, Seen, SetPeer
+from wgmap_cluster.state.commands import Expire, Origin, Renew, SetPeer
 
 READER = Origin("ms1", "token grafana", "")
 
@@ -37,10 +37,10 @@ def events_of(cluster: Cluster) -> list[tuple[str, str, str]]:
 async def test_a_peers_life(cluster: Cluster) -> None:
     await cluster.apply(founded.register(1, 1, "10.66.1.1/32", ttl=1))
     await cluster.apply(founded.register(1, 1, "10.66.1.1/32", ttl=1))
-    await cluster.apply(Seen((1,)))
+    await cluster.apply(Renew((1,)))
     await cluster.apply(founded.register(1, 2, "10.66.1.1/32", ttl=0))
     await cluster.apply(Expire(9.0))
-    await cluster.apply(Seen((1,)))
+    await cluster.apply(Renew((1,)))
     await cluster.apply(founded.register(1, 3, "10.66.1.1/32", ttl=1))
     await cluster.apply(Expire(999.0, (1,)))
     await cluster.apply(SetPeer("a1", founded.ORIGIN, new_name="b1"))

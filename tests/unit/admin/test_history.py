@@ -9,7 +9,7 @@ from wgmap.daemon.metrics.histogram import Histogram
 from wgmap_cluster.admin.metrics import MAX_SAMPLES, History
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.log.interface import LogStatus, Role
-from wgmap_cluster.stream.messages import CountersView, Glance, no_counters
+from wgmap_cluster.stream.messages import CountersView, ReplicaStatus, no_counters
 
 
 @pytest.fixture(autouse=True)
@@ -66,7 +66,7 @@ def test_a_responder_is_not_counted_again_with_each_replica() -> None:
     reports = [[{"lookup.received": 1000}], [], [{}], [{"lookup.received": 1010}]]
     for reported in reports:
         counters = no_counters() | {"responders": reported}
-        replica._take(Glance(LogStatus(Role.LEADER, None, 1, 1), (), b"", 1, counters))
+        replica._take(ReplicaStatus(LogStatus(Role.LEADER, None, 1, 1), (), b"", 1, counters))
         history.take()
         replica.glance = None  # its connection ended
         history.take()

@@ -12,8 +12,8 @@ from wgmap.protocol.joining import (
     Answer,
     Invitation,
     InvitationError,
+    InvitedServer,
     Request,
-    Server,
     Status,
     decode,
     encode,
@@ -22,7 +22,7 @@ from wgmap.protocol.joining import (
 from wgmap.wg.keys import PrivateKey
 
 SERVERS = tuple(
-    Server(bytes(PrivateKey(bytes([n]) * 32).public), bytes((192, 0, 2, n)), 51822, n)
+    InvitedServer(bytes(PrivateKey(bytes([n]) * 32).public), bytes((192, 0, 2, n)), 51822, n)
     for n in (1, 2, 3)
 )
 INVITATION = Invitation(b"s" * 16, 1_800_000_000, 2, 0xFD77_676D_6170_0000, SERVERS)

@@ -13,17 +13,17 @@ from pydantic import TypeAdapter, ValidationError
 from support.eventually import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.config import ListenField
-from wgmap.daemon.metrics.families import Counted, counted, gauge, render, unflat
+from wgmap.daemon.metrics.families import MetricSpec, counted, gauge, render, unflat
 from wgmap.daemon.metrics.histogram import FINE_S, Histogram
 from wgmap.daemon.metrics.listener import MAX_HEAD, Health, MetricsServer
 from wgmap.errors import ConfigError, ConflictError
 
 COUNTERS = {"peer.failover": 3, "now.tunnel_setups": 2, "run.inject.EINVAL": 1, "new.one": 4}
 CATALOGUE = (
-    Counted("peer.failover", "Failovers."),
-    Counted("never.counted", "Never."),
-    Counted("now.tunnel_setups", "Flows.", size=True),
-    Counted("run.inject.*", "Not injected.", "error"),
+    MetricSpec("peer.failover", "Failovers."),
+    MetricSpec("never.counted", "Never."),
+    MetricSpec("now.tunnel_setups", "Flows.", size=True),
+    MetricSpec("run.inject.*", "Not injected.", "error"),
 )
 WELL = Health({"registered": True})
 
@@ -79,7 +79,9 @@ def test_a_histogram_travels_as_numbers() -> None:
     there = unflat("wgmap_sync_seconds", "Sync.", "sync", flat)
     assert [one.value for one in there.samples[-2:]] == [4, pytest.approx(4.00605)]  # count, sum
     assert unflat("wgmap_none_seconds", "None.", "none", flat).samples[-1].value == 0
-    assert [family.name for family in counted("x", (Counted("syncs", "S."),), flat)] == ["x_syncs"]
+    assert [family.name for family in counted("x", (MetricSpec("syncs", "S."),), flat)] == [
+        "x_syncs"
+    ]
 
 
 def test_where_to_listen() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError
-from wgmap.protocol.joining import Invitation, Server
+from wgmap.protocol.joining import Invitation, InvitedServer
 from wgmap_agent.cli import join
 from wgmap_agent.cli.join import make_config
 from wgmap_agent.config import IDENTITY, load, place
@@ -65,7 +65,9 @@ def test_map_servers_take_over_no_public_prefix_as_their_own(path: Path) -> None
 def test_a_new_identity_that_the_file_would_override_is_not_asked_for(path: Path) -> None:
     with path.open("a") as file:
         file.write('name = "db"\nprefixes = ["10.66.9.9/32"]\n')
-    invitation = Invitation(bytes(16), 0, 1, 0, (Server(bytes(32), bytes((127, 0, 0, 1)), 1, 1),))
+    invitation = Invitation(
+        bytes(16), 0, 1, 0, (InvitedServer(bytes(32), bytes((127, 0, 0, 1)), 1, 1),)
+    )
     with pytest.raises(ConfigError, match=r"remove agent\.name and agent\.prefixes from it"):
         next(join.join(invitation, path, new=True, progress=Progress("test")))
 

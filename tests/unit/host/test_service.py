@@ -38,7 +38,7 @@ from wgmap_agent.core.types import (
 )
 from wgmap_agent.host import control_socket, desired, service, store
 from wgmap_agent.host.control_client import Json, request
-from wgmap_agent.host.control_socket import Operator
+from wgmap_agent.host.control_socket import ControlSocket
 from wgmap_agent.host.kernel import UP, Changed, Kernel, Link
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.service import Service
@@ -66,7 +66,7 @@ async def waiting(tmp_path: Path) -> AsyncIterator[Service]:
     path.write_text(CONFIG.format(folder=tmp_path, key=PrivateKey.generate().public))
     make_keys(tmp_path / "state")
     one = Service(path)
-    answering = Operator(one)
+    answering = ControlSocket(one)
     await answering.start()
     yield one
     await answering.close()
@@ -111,7 +111,7 @@ async def test_nobody_holds_the_operators_socket_up(
         writer.close()
     assert await ask(waiting, "status")
     with pytest.raises(ConflictError):
-        await Operator(waiting).start()
+        await ControlSocket(waiting).start()
     with pytest.raises(WgmapError, match="is no request"):
         await ask(waiting, "fly")
 
@@ -122,7 +122,7 @@ async def test_a_file_that_is_no_socket_is_not_touched(waiting: Service, tmp_pat
     section = waiting.config.agent.model_copy(update={"socket": path})
     waiting.config = waiting.config.model_copy(update={"agent": section})
     with pytest.raises(ConfigError, match="not a socket"):
-        await Operator(waiting).start()
+        await ControlSocket(waiting).start()
     assert path.read_text() == "mine"
     with pytest.raises(UnavailableError, match="no agent answers"):
         await ask(waiting, "status")
@@ -133,7 +133,7 @@ async def test_a_socket_has_a_path_of_any_length(waiting: Service, tmp_path: Pat
     path = tmp_path / ("long" * 30) / "agent.sock"
     section = waiting.config.agent.model_copy(update={"socket": path})
     waiting.config = waiting.config.model_copy(update={"agent": section})
-    answering = Operator(waiting)
+    answering = ControlSocket(waiting)
     await answering.start()
     assert not (await ask(waiting, "status"))["registered"]
     await answering.close()
@@ -157,7 +157,7 @@ async def test_a_problem_is_logged_when_it_begins_and_when_it_ends(
     waiting: Service, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     rounds = list[tuple[str, ...]]()
-    monkeypatch.setattr(service, "AGAIN_S", 0.01)
+    monkeypatch.setattr(service, "RETRY_S", 0.01)
     monkeypatch.setattr(service, "notify", lambda *lines: rounds.append(lines))
     caplog.set_level("INFO")
     waiting.problems.add(now(), "key", "the disk is full", "make room")
@@ -366,7 +366,7 @@ async def test_a_service_manager_that_has_too_much_to_read_is_notified_again(
     waiting: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would wait for READY=1 for ever."""
-    monkeypatch.setattr(service, "AGAIN_S", 0.01)
+    monkeypatch.setattr(service, "RETRY_S", 0.01)
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
     with socket.socket(socket.AF_UNIX, kind) as manager, socket.socket(socket.AF_UNIX, kind) as one:

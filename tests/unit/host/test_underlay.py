@@ -2,7 +2,7 @@
 
 import ipaddress
 
-from wgmap_agent.host.desired import MOST, Underlay, choose
+from wgmap_agent.host.desired import MAX_ADDRESSES, Underlay, choose
 from wgmap_agent.host.kernel import RUNNING, UP, Address, Link
 
 LINKS = {
@@ -46,7 +46,10 @@ def test_the_address_in_use_comes_first_then_ipv4_then_by_interface() -> None:
     order = ["192.0.2.9", "192.0.2.3", "192.0.2.10", "2001:db8::1"]
     for some in (states, states[::-1]):
         assert list(map(str, chosen(*some, used="192.0.2.9").addresses)) == order
-    assert len(chosen(*(at(f"192.0.2.{number}/24") for number in range(1, 40))).addresses) == MOST
+    assert (
+        len(chosen(*(at(f"192.0.2.{number}/24") for number in range(1, 40))).addresses)
+        == MAX_ADDRESSES
+    )
 
 
 def test_a_tunnel_fits_through_the_narrowest_link() -> None:

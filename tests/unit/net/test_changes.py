@@ -5,7 +5,7 @@ import struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wgmap.net.changes import Change, ChangeKind, parse_changes
+from wgmap.net.changes import ChangeKind, KernelEvent, parse_changes
 
 NEWLINK, DELADDR, NEWROUTE, DELRULE = 16, 21, 24, 33
 OWN, FOREIGN = 87, 4
@@ -28,10 +28,10 @@ def test_several_messages_in_one_datagram() -> None:
         + message(DELRULE, struct.pack("=8BI", 10, 0, 0, 0, 0, 0, 0, 6, 0))
     )
     assert parse_changes(data, OWN) == [
-        Change(ChangeKind.LINK, added=True, index=7),
-        Change(ChangeKind.ADDRESS, added=False, index=9),
-        Change(ChangeKind.ROUTE, added=True),
-        Change(ChangeKind.ROUTE, added=False),
+        KernelEvent(ChangeKind.LINK, added=True, index=7),
+        KernelEvent(ChangeKind.ADDRESS, added=False, index=9),
+        KernelEvent(ChangeKind.ROUTE, added=True),
+        KernelEvent(ChangeKind.ROUTE, added=False),
     ]
 
 

@@ -5,7 +5,7 @@ import pytest
 from support.raftrig import Rig, RigWire
 from support.simdisk import SimDisk
 from wgmap_cluster.log.interface import Member, Outcome, Proposal
-from wgmap_cluster.log.raft.membership import Change
+from wgmap_cluster.log.raft.membership import MembershipChange
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
 
@@ -14,7 +14,7 @@ D = Member("d", "10.0.0.4:4343")
 
 def change(rig: Rig, name: str, *, add: bool, member: Member) -> list[Proposal]:
     result: list[Proposal] = []
-    command = Change(add=add, member=member).pack()
+    command = MembershipChange(add=add, member=member).pack()
     rig.nodes[name].proposals.add(command, rig.time + 1.5, result.append)
     return result
 

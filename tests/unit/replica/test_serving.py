@@ -17,7 +17,7 @@ from support.replica import Client
 from wgmap.clock import now
 from wgmap_cluster.log.interface import LogStatus, Member, Role
 from wgmap_cluster.replica import publisher
-from wgmap_cluster.replica.publisher import FED, Feeder
+from wgmap_cluster.replica.publisher import FED, Publisher
 from wgmap_cluster.state import audit, commands
 from wgmap_cluster.state.commands import Command, Reason, Register, Revoke, SetPeer
 from wgmap_cluster.state.machine import Machine
@@ -28,9 +28,9 @@ from wgmap_cluster.stream.messages import (
     Attach,
     Cloned,
     Contact,
-    Ended,
     Frame,
-    Glance,
+    ProposeResult,
+    ReplicaStatus,
     connect,
     no_counters,
 )
@@ -47,7 +47,7 @@ class Bench:
         self.machine = Machine()
         self.log = MemoryLog(self.machine)
         proposer = Proposer("ms1", self.log)
-        self.feeder = Feeder(
+        self.feeder = Publisher(
             self.machine, self.log, proposer, lambda: pytest.fail("nobody asks for it")
         )
 
@@ -94,16 +94,16 @@ def same_tables(bench: Bench, client: Client) -> bool:
 
 
 async def test_the_changes_of_a_command_come_before_its_end(bench: Bench, client: Client) -> None:
-    assert await client.propose(register(1, 7, PREFIX)) == Ended(1, applied=True)
+    assert await client.propose(register(1, 7, PREFIX)) == ProposeResult(1, applied=True)
     assert len(client.state.mappings) == 1
     assert client.state.registrations[1].nonce == 7
     refused = await client.propose(register(1, 8, "10.67.0.0/24"))
-    assert refused == Ended(2, applied=False, refused=Reason.NOT_OWNER)
+    assert refused == ProposeResult(2, applied=False, refused=Reason.NOT_OWNER)
 
 
 async def test_without_a_quorum_nothing_is_applied(bench: Bench, client: Client) -> None:
     bench.log.quorum = False
-    assert await client.propose(register(1, 1, PREFIX)) == Ended(1, applied=False)
+    assert await client.propose(register(1, 1, PREFIX)) == ProposeResult(1, applied=False)
     assert not await client.barrier(77)
 
 
@@ -196,7 +196,7 @@ async def test_a_responder_ahead_of_a_restarted_replica_waits_for_it(
 async def test_an_admin_process_ahead_of_a_restarted_replica_is_shown_how_the_server_is(
     bench: Bench,
 ) -> None:
-    glance = Glance(LogStatus(Role.FOLLOWER, None, 1, 1), (), b"", 1, no_counters())
+    glance = ReplicaStatus(LogStatus(Role.FOLLOWER, None, 1, 1), (), b"", 1, no_counters())
     bench.feeder.glance = lambda: glance
     link = await connect(bench.path)
     index, cluster = bench.machine.index + 1, bench.machine.state.cluster.id

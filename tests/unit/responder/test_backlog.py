@@ -8,7 +8,7 @@ from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import MapNotifyAck, MapRegister
 from wgmap_cluster.responder.backlog import (
     LATE_S,
-    MOST_EACH,
+    MAX_WAITING_EACH,
     SHARE,
     Backlog,
     is_later,
@@ -64,12 +64,12 @@ def test_the_sources_of_a_class_take_turns() -> None:
 
 
 def test_one_source_fills_no_class() -> None:
-    waiting, counters = backlog(most=2 * MOST_EACH)
-    for _ in range(5 * MOST_EACH):
+    waiting, counters = backlog(most=2 * MAX_WAITING_EACH)
+    for _ in range(5 * MAX_WAITING_EACH):
         waiting.add(LOOKUP, A1, 0.0)
-    assert counters == {"shed.lookup": 4 * MOST_EACH}
+    assert counters == {"shed.lookup": 4 * MAX_WAITING_EACH}
     waiting.add(LOOKUP, A2, 0.0)
-    assert waiting.waiting == MOST_EACH + 1
+    assert waiting.waiting == MAX_WAITING_EACH + 1
     assert [each.source for each in islice(waiting.take(), 2)] == [A1, A2]
 
 

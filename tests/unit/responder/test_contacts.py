@@ -7,7 +7,7 @@ from support.tables import Network, enrolled, mapped, replies, request, server, 
 from wgmap_cluster.responder import subscriptions
 from wgmap_cluster.responder.notifier import MAX_CONTACTS
 from wgmap_cluster.responder.outbox import LOOKUP_ATTEMPTS
-from wgmap_cluster.stream.messages import Contact, Known, PeerQuery
+from wgmap_cluster.stream.messages import Contact, ContactsReply, PeerQuery
 
 THREE = (
     *(enrolled("a1"), enrolled("a2"), enrolled("a3")),
@@ -17,7 +17,7 @@ THREE = (
 
 def known(network: Network, peer: int = 0, other: int = 0, most: int = 100) -> list[Contact]:
     (answer,) = told(network.service.feed(PeerQuery(5, peer, other, most), network.now))
-    assert isinstance(answer, Known)
+    assert isinstance(answer, ContactsReply)
     assert answer.number == 5
     return list(answer.contacts)
 

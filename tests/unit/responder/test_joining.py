@@ -12,7 +12,7 @@ from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, host_name
 from wgmap_cluster.state import joining
 from wgmap_cluster.state.commands import Join
 from wgmap_cluster.state.rows import Invitation
-from wgmap_cluster.stream.messages import Ended, Propose
+from wgmap_cluster.stream.messages import Propose, ProposeResult
 
 AT = "fd77:676d:6170::abc"
 ROW = Invitation(*("i1", "{host}", 0, (), (key("tunnel"),), (packed(AT),), 3600.0, 1), replaces=0)
@@ -42,7 +42,7 @@ def committed(made: Network, proposed: Propose) -> list[Action]:
     """Have the log take a command, as replica and state machine do."""
     assert isinstance(proposed.command, Join)
     made.change(*joining.join(made.service.follower.tables, proposed.command).rows)
-    return made.service.feed(Ended(proposed.number, applied=True), made.now)
+    return made.service.feed(ProposeResult(proposed.number, applied=True), made.now)
 
 
 def test_a_host_learns_who_it_is_once_the_log_has_it() -> None:
@@ -69,7 +69,7 @@ def test_without_a_quorum_a_host_is_to_ask_again() -> None:
     made = network()
     (proposed,) = told(ask(made))
     assert isinstance(proposed, Propose)
-    ended = made.service.feed(Ended(proposed.number, applied=False), made.now)
+    ended = made.service.feed(ProposeResult(proposed.number, applied=False), made.now)
     assert answer(ended).status is Status.UNAVAILABLE
     assert told(ask(made)), "and is proposed again then"
 

@@ -31,9 +31,9 @@ from wgmap_cluster.stream.messages import (
     Attach,
     Barrier,
     BarrierDone,
-    Ended,
     Frame,
     Propose,
+    ProposeResult,
     ResponderNote,
     ToReplica,
 )
@@ -202,7 +202,9 @@ async def _registered(rig: Rig, agent: Agent) -> None:
     assert isinstance(asked, Propose)
     assert isinstance(asked.command, Register)
     assert rig.link
-    rig.link.send(Frame(6, (mapped("a1", "10.66.1.1/32", version=7),)), Ended(asked.number, True))
+    rig.link.send(
+        Frame(6, (mapped("a1", "10.66.1.1/32", version=7),)), ProposeResult(asked.number, True)
+    )
     answer = decode(await agent.receive())
     assert isinstance(answer, MapNotify)
     assert (answer.nonce, answer.records[0].version) == (1, 7)

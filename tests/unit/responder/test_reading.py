@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import SyncToken
-from wgmap_cluster.responder.lookups import read_any, read_usual
+from wgmap_cluster.responder.lookups import read_any, read_fastpath
 
 addresses = st.ip_addresses()
 requests = st.builds(
@@ -37,7 +37,7 @@ SOURCE = ("fd77:676d:6170::1", 4342)
 @given(requests)
 def test_the_usual_request_is_read_as_the_codec_reads_it(message: MapRequest) -> None:
     data = encode(message)
-    assert read_usual(data, SOURCE) == read_any(data, 0, SOURCE)
+    assert read_fastpath(data, SOURCE) == read_any(data, 0, SOURCE)
 
 
 def in_instance(message: MapRequest, instance: int) -> bytes:
@@ -53,7 +53,7 @@ def test_it_is_read_in_the_instance_of_its_sender_and_in_no_other(
 ) -> None:
     data = in_instance(message, asked)
     expected = read_any(data, own, SOURCE) if asked == own else None
-    assert read_usual(data, SOURCE, own) == expected
+    assert read_fastpath(data, SOURCE, own) == expected
 
 
 @given(requests, st.sampled_from([0, 7]), st.data())
@@ -64,7 +64,7 @@ def test_what_is_read_without_the_codec_is_always_a_good_request(
     for _ in range(data.draw(st.integers(0, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(raw[: data.draw(st.integers(0, len(raw)))] if data.draw(st.booleans()) else raw)
-    usual = read_usual(cut, SOURCE, instance)
+    usual = read_fastpath(cut, SOURCE, instance)
     if usual is None:
         return
     assert usual == read_any(cut, instance, SOURCE)

@@ -30,13 +30,13 @@ from wgmap_cluster.state.commands import (
     Expire,
     NewPeer,
     Register,
+    Renew,
     Revoke,
-    Seen,
     SetInstance,
     SetPeer,
 )
 from wgmap_cluster.state.rows import Registration
-from wgmap_cluster.stream.messages import Cloned, Ended, Source
+from wgmap_cluster.stream.messages import Cloned, ProposeResult, Source
 
 PLAIN = ("10.9.9.9", 4342)
 
@@ -89,7 +89,7 @@ def test_what_is_not_committed_is_not_acknowledged(server: Registering) -> None:
     server.held = []
     for nonce in (1, 2):
         assert server.send(register(nonce, "10.66.1.0/24")) == []
-        end = Ended(server.held[-1].number, applied=False)
+        end = ProposeResult(server.held[-1].number, applied=False)
         assert server.do(server.service.feed(end, server.now)) == []
     assert server.counted("registration.not_committed") == 2
     # The replica forgets it: it is given up, and the next one has its turn.
@@ -120,7 +120,7 @@ def test_an_unchanged_registration_is_no_log_entry_and_counts_as_seen(server: Re
         assert server.register(datagram) == first
     assert len(server.driver.log) == entries
     server.tick(SEEN_EVERY_S)
-    assert server.proposed[-1].command == Seen((1,)), "once"
+    assert server.proposed[-1].command == Renew((1,)), "once"
     assert seen(server) == 50.0
     server.lease(0.0)
     assert server.send(datagram) == []
@@ -141,13 +141,13 @@ def test_who_was_seen_is_reported_to_the_log_even_if_it_takes_two_tries(
     server.register(register(5, "10.66.1.0/24"))
     server.held = []
     server.tick(SEEN_EVERY_S)
-    server.do(server.service.feed(Ended(server.held[0].number, applied=False), server.now))
+    server.do(server.service.feed(ProposeResult(server.held[0].number, applied=False), server.now))
     assert seen(server) == 0.0
     server.tick(SEEN_EVERY_S)
     server.service.detached()
     server.service.attached(server.now)
     server.tick(SEEN_EVERY_S)
-    assert [asked.command for asked in server.held] == 3 * [Seen((1,))]
+    assert [asked.command for asked in server.held] == 3 * [Renew((1,))]
     server.end(server.held[-1])
     assert seen(server) == 50.0
 

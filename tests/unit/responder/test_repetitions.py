@@ -15,7 +15,7 @@ from support.registering import OUTER, Registering, agent
 from support.replica import map_register
 from wgmap_cluster.responder import registrations
 from wgmap_cluster.responder.registrations import Repetitions
-from wgmap_cluster.state.commands import Command, Expire, Revoke, Seen, SetInstance, SetPeer
+from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetInstance, SetPeer
 
 RLOC, ELSEWHERE = str(OUTER), "192.0.2.12"
 ENROLLED = ("10.66.1.0/24", "fd66::1/128")
@@ -81,7 +81,7 @@ COMMANDS: list[Command] = [
     SetInstance(0, ORIGIN, early_packets=False),
     Revoke("a1", ORIGIN),
     Expire(100.0),
-    Seen((1,)),
+    Renew((1,)),
     Expire(1e6, (1,)),
 ]
 REGISTERS = [

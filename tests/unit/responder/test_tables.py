@@ -28,7 +28,7 @@ from wgmap_cluster.responder.lookups import MAX_WAITING
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.prefixes import host
-from wgmap_cluster.state.rows import Instance, Mapping, gone
+from wgmap_cluster.state.rows import Instance, Mapping, tombstone
 from wgmap_cluster.stream.messages import Attach, Barrier, Frame, ResponderNote
 
 # A small corner of the address space, so that prefixes often lie in one another.
@@ -103,7 +103,7 @@ def test_coverings_come_narrowest_first_and_removal_leaves_no_trace(
     tables = _tables(rows)
     owner = dict(rows)
     for where in {rows[n][0] for n in removed if n < len(rows)}:
-        tables.put(gone(tables.mappings[0, where]))
+        tables.put(tombstone(tables.mappings[0, where]))
         del owner[where]
     for where in owner:
         network = prefix_from_bytes(where)
@@ -143,7 +143,7 @@ def test_an_instance_may_have_an_overlay_of_its_own() -> None:
         tables.put(row)
     assert tables.overlay(7) == own.overlay
     assert tables.overlay(0) == tables.overlay(8) == CLUSTER.overlay
-    tables.put(gone(own))
+    tables.put(tombstone(own))
     assert tables.overlay(7) == CLUSTER.overlay
 
 

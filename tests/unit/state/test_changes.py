@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.founded import Driver, enrol, register
-from wgmap_cluster.state.machine import Change, Changes, Machine
+from wgmap_cluster.state.machine import Changes, ChangeSet, Machine
 from wgmap_cluster.state.rows import (
     TABLES,
     Audit,
@@ -43,7 +43,7 @@ def test_each_command_is_read_alone_or_several_together() -> None:
 
 
 def test_the_oldest_go_and_who_needs_them_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wgmap_cluster.state.machine.MOST_ROWS", 3)
+    monkeypatch.setattr("wgmap_cluster.state.machine.MAX_ROWS", 3)
     changes = Changes()
     for index in range(1, 6):
         changes.add(index, (ROWS[index],))
@@ -65,7 +65,9 @@ def test_a_machine_keeps_what_each_command_changes() -> None:
     driver.registered(register(1, 1, "10.66.1.0/24"))
     driver.apply_bytes(b"\x01 nonsense")
     changes = driver.machine.changes
-    kinds = [list(map(type, (changes.since(index) or Change(0, ())).rows)) for index in (1, 2, 3)]
+    kinds = [
+        list(map(type, (changes.since(index) or ChangeSet(0, ())).rows)) for index in (1, 2, 3)
+    ]
     assert kinds == [[Peer, Audit, Cluster], [Mapping, Registration], []]
     assert driver.machine.index == 4
 

@@ -27,8 +27,8 @@ from wgmap_cluster.state.commands import (
     Reason,
     Register,
     RemoveServer,
+    Renew,
     Revoke,
-    Seen,
     SetPeer,
     SetServer,
 )
@@ -299,7 +299,7 @@ def test_expiry_spares_who_was_seen(driver: Driver) -> None:
     driver.done(Expire(60.0))
     assert driver.machine.state.cluster.clock == 100.0
     nobody = 9
-    assert driver.done(Seen((2, nobody, 2))).count == 1
+    assert driver.done(Renew((2, nobody, 2))).count == 1
     driver.done(Expire(179.9, (1, 2)))
     assert versions(driver) == {"10.66.2.0/24": 1, "fd66::1/128": 1}
     driver.done(Expire(180.0, (1, 2, nobody)))

@@ -24,13 +24,13 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.registration import standing
 from wgmap_cluster.state.rows import (
     Cluster,
-    Gone,
     Instance,
     Mapping,
-    Past,
     Peer,
     Row,
     Server,
+    Tombstone,
+    VersionFloor,
     about,
     pack,
     table_of,
@@ -141,7 +141,7 @@ def test_a_batch_takes_the_mappings_inside_its_prefixes_once(driver: Driver) -> 
     batch = (new("b", 2, "10.66.1.64/26"), new("c", 3, "10.66.1.64/27"))
     driver.done(Enrol(batch, ORIGIN))
     (gone,) = about(driver.changed(), [Mapping])
-    assert isinstance(gone, Gone)
+    assert isinstance(gone, Tombstone)
     assert [k[1] for k in driver.machine.state.mappings] == [prefix("10.66.1.9/32")]
 
 
@@ -310,8 +310,8 @@ def test_only_an_empty_cluster_with_the_same_control_prefix_takes_a_backup(
     [
         Cluster(overlay=(b"\x08\x0a\0\0\1",)),
         server(9),
-        Gone(table_of(Server), "ms9"),
-        Past(0, prefix("10.0.0.0/8"), 4096),
+        Tombstone(table_of(Server), "ms9"),
+        VersionFloor(0, prefix("10.0.0.0/8"), 4096),
         replace(a_peer("a", 1), name="a/b"),
         replace(a_peer("a", 1), control_key=b"short"),
         Instance(1, (b"no prefix",)),
@@ -334,7 +334,7 @@ def test_prefixes_that_nothing_is_known_of_start_above_the_floor() -> None:
     driver = restoring()
     rows = (
         Cluster(version_floor=1024),
-        Past(0, prefix("10.66.1.0/24"), 3500),
+        VersionFloor(0, prefix("10.66.1.0/24"), 3500),
         a_peer("a1", 1, "10.66.1.0/24", "fd66::1/128"),
     )
     driver.done(RestoreRows(DIGEST, 1, piece(*rows)))

@@ -38,11 +38,11 @@ from wgmap_cluster.state.commands import (
     Expire,
     Refused,
     RemoveServer,
+    Renew,
     RestoreBegin,
     RestoreEnd,
     RestoreRows,
     Revoke,
-    Seen,
     SetInstance,
     SetPeer,
     SetServer,
@@ -56,9 +56,9 @@ from wgmap_cluster.state.rows import (
     Cluster,
     Instance,
     Mapping,
-    Past,
     Peer,
     Row,
+    VersionFloor,
     is_newer,
     next_version,
     pack,
@@ -120,7 +120,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         lambda n, nonce, p, t, a: register(n, nonce, *p, ttl=t, at=a),
         *(PEERS, st.integers(0, 5), SOME_PREFIXES, TTLS, ADDRESSES),
     ),
-    st.builds(lambda peers: Seen(tuple(peers)), st.lists(PEERS)),
+    st.builds(lambda peers: Renew(tuple(peers)), st.lists(PEERS)),
     st.builds(lambda c: Expire(c, (1, 2, 3, 4)), st.floats(0, 1000)),
     st.builds(Expire, st.floats(0, 1000)),
     st.builds(lambda n: SetServer(server(n), ORIGIN), PEERS),
@@ -276,7 +276,7 @@ def test_a_bad_snapshot_is_refused_and_changes_nothing(pieces: list[bytes]) -> N
 
 
 def test_rows_larger_than_a_piece_travel_alone() -> None:
-    rows = [Past(0, prefix(f"10.{n}.0.0/16"), 1) for n in range(3)]
+    rows = [VersionFloor(0, prefix(f"10.{n}.0.0/16"), 1) for n in range(3)]
     pieces = list(pack(rows, 10))
     assert len(pieces) == 3
     assert [row for piece in pieces for row in unpack(piece)] == rows

@@ -10,8 +10,8 @@ from lookups.replica import Responder, listening
 
 from wgmap_cluster.state.rows import Instance
 from wgmap_cluster.stream.messages import (
-    LONGEST,
-    MOST_BYTES,
+    MAX_BATCH_BYTES,
+    MAX_BUFFERED_BYTES,
     SOCKET_NAME,
     Attach,
     BarrierDone,
@@ -62,7 +62,7 @@ async def test_who_does_not_read_costs_little_and_loses_nothing_that_was_taken(p
         taken += 1
         assert taken < 100
         await asyncio.sleep(0)
-    assert taken * 60_000 < 8 * MOST_BYTES, "with what the kernel keeps"
+    assert taken * 60_000 < 8 * MAX_BUFFERED_BYTES, "with what the kernel keeps"
     for _ in range(taken):
         assert await pair.replica.receive() == (NOTE,)
     await pair.responder.drain()
@@ -80,7 +80,7 @@ async def test_the_end_of_the_other_side_is_an_end_of_file(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize(
-    "data", [b"\0\0\0\3abc", b"\0\0\0\1\x80", (LONGEST + 1).to_bytes(4)], ids=repr
+    "data", [b"\0\0\0\3abc", b"\0\0\0\1\x80", (MAX_BATCH_BYTES + 1).to_bytes(4)], ids=repr
 )
 async def test_what_are_no_messages_is_refused(tmp_path: Path, data: bytes) -> None:
     async with listening(tmp_path) as came:

@@ -25,11 +25,11 @@ from wgmap_cluster.log.interface import (
 )
 from wgmap_cluster.log.raft.disk import Disk
 from wgmap_cluster.log.raft.library import now
-from wgmap_cluster.log.raft.membership import HAND_OVER, REGULAR, Change
+from wgmap_cluster.log.raft.membership import HAND_OVER, REGULAR, MembershipChange
 from wgmap_cluster.log.raft.messages import Answer, Ask
 from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
-from wgmap_cluster.log.raft.transport import MeshTransport, Wire, parse_address
+from wgmap_cluster.log.raft.transport import MeshTransport, Transport, parse_address
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +100,7 @@ class RaftLog:
         self._asked: dict[tuple[str, int], asyncio.Future[bytes]] = {}
         self._answering: set[asyncio.Task[None]] = set()
         self._node: RaftNode | None = None
-        self._transport = Wire()  # until the start, and for good where it is alone
+        self._transport = Transport()  # until the start, and for good where it is alone
         self._timer: asyncio.Handle | None = None
         self._woken: asyncio.Handle | None = None
         self._check_due = 0.0
@@ -308,13 +308,13 @@ class RaftLog:
     async def add_member(self, member: Member, deadline_s: float = 30.0) -> Proposal:
         """Add a server, which must run with an empty state; waits until it has caught up."""
         parse_address(member)
-        return await self._change(Change(add=True, member=member), deadline_s)
+        return await self._change(MembershipChange(add=True, member=member), deadline_s)
 
     async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
         """Remove a server other than the leader."""
-        return await self._change(Change(add=False, member=Member(name, "")), deadline_s)
+        return await self._change(MembershipChange(add=False, member=Member(name, "")), deadline_s)
 
-    async def _change(self, change: Change, deadline_s: float) -> Proposal:
+    async def _change(self, change: MembershipChange, deadline_s: float) -> Proposal:
         """Ask again while the leader refuses; a change is idempotent."""
         end = now() + deadline_s
         while True:

@@ -14,7 +14,7 @@ import msgspec
 from wgmap_cluster.log.interface import Member, MemberStatus, RefusedError
 from wgmap_cluster.log.raft.library import Library, now
 from wgmap_cluster.log.raft.messages import Note
-from wgmap_cluster.log.raft.transport import Wire
+from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import OWN, Entry
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ _LEARNER_S = 5.0  # a server that is being added is forgotten so long after the 
 _CAUGHT_UP = 100  # entries behind the leader
 
 
-class Change(msgspec.Struct, frozen=True):
+class MembershipChange(msgspec.Struct, frozen=True):
     """A request to the leader: add a server, or remove one."""
 
     add: bool
@@ -36,7 +36,7 @@ class Change(msgspec.Struct, frozen=True):
         return CHANGE + msgspec.msgpack.encode(self)
 
     @classmethod
-    def unpack(cls, command: bytes) -> "Change":
+    def unpack(cls, command: bytes) -> "MembershipChange":
         """Read a command; raises RefusedError."""
         try:
             return msgspec.msgpack.decode(command[1:], type=cls)
@@ -115,7 +115,7 @@ class Membership:
 
         ``answering`` are the servers that answer it at present.
         """
-        change = Change.unpack(command)
+        change = MembershipChange.unpack(command)
         first = node.first_of_term
         if first is None or node.commit < first or node.commit < self.index:
             msg = "another change is not committed yet"
@@ -124,7 +124,9 @@ class Membership:
         self._require_quorum(members, answering)
         return pack_members(members)
 
-    def _changed(self, node: Library, change: Change, answering: set[str]) -> tuple[Member, ...]:
+    def _changed(
+        self, node: Library, change: MembershipChange, answering: set[str]
+    ) -> tuple[Member, ...]:
         known = {member.name: member for member in self.members}
         if not change.add:
             if change.member.name == self._name:
@@ -172,7 +174,7 @@ class Membership:
 class Others:
     """The other servers as one of them sees them: their notes, and which disks they have."""
 
-    def __init__(self, node: Library, membership: Membership, wire: Wire) -> None:
+    def __init__(self, node: Library, membership: Membership, wire: Transport) -> None:
         self._node, self._membership, self._wire = node, membership, wire
         self._note, self._note_due = b"", 0.0
         self._notes: dict[str, bytes] = {}

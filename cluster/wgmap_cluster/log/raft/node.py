@@ -36,11 +36,11 @@ from wgmap_cluster.log.raft.membership import (
 )
 from wgmap_cluster.log.raft.proposals import Proposals
 from wgmap_cluster.log.raft.reads import Reads
-from wgmap_cluster.log.raft.replication import Following, Leading
+from wgmap_cluster.log.raft.replication import Follower, Leader
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.snapshot import Background, SnapshotMeta, SnapshotStore, in_thread
 from wgmap_cluster.log.raft.transfer import Bridging, Handover
-from wgmap_cluster.log.raft.transport import Wire
+from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import Entry, WriteAheadLog
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class RaftNode(Library):
         members: tuple[Member, ...],
         state_dir: Path,
         machine: StateMachine,
-        wire: Wire,
+        wire: Transport,
         *,
         disk: Disk,
         settings: Settings,
@@ -77,8 +77,8 @@ class RaftNode(Library):
         self.others = Others(self, self.membership, wire)
         self.on_message: OnMessage = lambda *_: None
         self.elections = Elections(self, wire.connected)
-        self.leading_side = Leading(self, self.elections, self.snapshots)
-        self.following_side = Following(self, self.elections)
+        self.leading_side = Leader(self, self.elections, self.snapshots)
+        self.following_side = Follower(self, self.elections)
         self.reads = Reads(self, self.elections, self.leading_side)
         self.proposals = Proposals(self, self.elections)
         self.bridging = Bridging(self, self.elections, self.proposals)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from wgmap_cluster.log.raft.elections import Elections
 from wgmap_cluster.log.raft.library import Library, now
 from wgmap_cluster.log.raft.messages import ReadReply, ReadRequest
-from wgmap_cluster.log.raft.replication import Leading
+from wgmap_cluster.log.raft.replication import Leader
 
 Done = Callable[[int | None], None]  # gets the index read at, None: not confirmed
 
@@ -45,7 +45,7 @@ class _Asked:
 class Reads:
     """The reads of one server."""
 
-    def __init__(self, node: Library, elections: Elections, leading: Leading) -> None:
+    def __init__(self, node: Library, elections: Elections, leading: Leader) -> None:
         self._node, self._elections, self._leading = node, elections, leading
         self._waiting: list[_Read] = []
         self._remote: list[tuple[str, int]] = []

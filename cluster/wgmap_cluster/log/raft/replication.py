@@ -38,7 +38,7 @@ class _Transfer:
         return self.sent - self.taken
 
 
-class Leading:
+class Leader:
     """The leader's side: what every other server has, and what it is sent next."""
 
     def __init__(self, node: Library, elections: Elections, snapshots: SnapshotStore) -> None:
@@ -263,7 +263,7 @@ class Leading:
             transfer.file.close()
 
 
-class Following:
+class Follower:
     """The follower's side."""
 
     def __init__(self, node: Library, elections: Elections) -> None:

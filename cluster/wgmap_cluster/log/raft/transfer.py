@@ -16,7 +16,7 @@ from wgmap_cluster.log.raft.proposals import Proposals
 log = logging.getLogger(__name__)
 
 BRIDGE_TIMEOUT_S = 5.0
-_LONGEST_S = 300.0
+_MAX_WAIT_S = 300.0
 _FORGET_S = 600.0  # without an attempt: the first timeout again
 _GAP_S = 1.5  # more than between two pre-votes of an isolated server
 _DEADLINE_S = 1.5
@@ -113,7 +113,7 @@ class Bridging:
         node = self._node
         log.warning("requesting leadership: %s cannot reach leader %s", name, node.leader)
         self._asking.clear()
-        self._tried, self._timeout = now(), min(2 * self._timeout, _LONGEST_S)
+        self._tried, self._timeout = now(), min(2 * self._timeout, _MAX_WAIT_S)
         node.counters["bridge_elections"] += 1
         self._proposals.add(HAND_OVER + node.name.encode(), now() + _DEADLINE_S, _log_outcome)
 

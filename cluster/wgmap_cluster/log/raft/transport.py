@@ -60,7 +60,7 @@ class TransportUser(Protocol):
         """Handle the opening or closing of the connection to a server."""
 
 
-class Wire:
+class Transport:
     """Carries frames to other servers: unreliable, in order per connection.
 
     This one has no port and no connection: it is that of a single server without a mesh.
@@ -166,7 +166,7 @@ class _Connection(asyncio.Protocol):
         self.closed.set()
 
 
-class MeshTransport(Wire):
+class MeshTransport(Transport):
     """The connections of one server; all methods belong to its loop."""
 
     def __init__(
@@ -185,7 +185,7 @@ class MeshTransport(Wire):
         self._relistening: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """See Wire."""
+        """See Transport."""
         await self._listen()
         self._running = True
         self._dial_missing()
@@ -267,7 +267,7 @@ class MeshTransport(Wire):
         return sock
 
     async def stop(self) -> None:
-        """See Wire."""
+        """See Transport."""
         self._running = False
         tasks = [*self._dialling.values()]
         tasks += [] if self._relistening is None else [self._relistening]
@@ -283,7 +283,7 @@ class MeshTransport(Wire):
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
 
     def send(self, name: str, frame: bytes) -> None:
-        """See Wire."""
+        """See Transport."""
         connection = self._connections.get(name)
         if connection is None:
             return
@@ -292,27 +292,27 @@ class MeshTransport(Wire):
             connection.abort("it does not read")
 
     def flush(self) -> None:
-        """See Wire."""
+        """See Transport."""
         for connection in self._connections.values():
             connection.flush()
 
     def connected(self, name: str) -> bool:
-        """See Wire."""
+        """See Transport."""
         return name in self._connections
 
     def drop(self, name: str, reason: str) -> None:
-        """See Wire."""
+        """See Transport."""
         connection = self._connections.get(name)
         if connection is not None:
             connection.abort(reason)
 
     def backlog(self, name: str) -> int:
-        """See Wire."""
+        """See Transport."""
         connection = self._connections.get(name)
         return 0 if connection is None else connection.backlog()
 
     def set_members(self, members: tuple[Member, ...]) -> None:
-        """See Wire."""
+        """See Transport."""
         before = self._members
         self._members = {m.name: m for m in members if m.name != self._own.name}
         for name, connection in list(self._connections.items()):
@@ -323,7 +323,7 @@ class MeshTransport(Wire):
         self._dial_missing()
 
     def check(self) -> None:
-        """See Wire."""
+        """See Transport."""
         self._follow_device()
         time = now()
         for connection in list(self._connections.values()):

@@ -20,7 +20,7 @@ from prometheus_client.registry import Collector
 from wgmap.daemon.metrics.histogram import SUM, counts_of, is_flat
 
 
-class Counted(NamedTuple):
+class MetricSpec(NamedTuple):
     """A number that is kept under a name elsewhere, as it is shown.
 
     A name that ends with ``*`` stands for all that begin so: the rest is the value of ``label``.
@@ -37,7 +37,7 @@ class Counted(NamedTuple):
         return self.name[:-1] if self.name.endswith("*") else None
 
 
-Catalogue: TypeAlias = tuple[Counted, ...]
+Catalogue: TypeAlias = tuple[MetricSpec, ...]
 
 
 def unflat(name: str, text: str, source: str, values: Mapping[str, int]) -> Metric:
@@ -68,10 +68,10 @@ def counted(prefix: str, catalogue: Catalogue, values: Mapping[str, int]) -> Ite
     for one in catalogue:
         yield _family(prefix, one, labelled.get(one.name) or values.get(one.name, 0))
     for name, value in unknown.items():
-        yield _family(prefix, Counted(name, f"Not described: {name}."), value)
+        yield _family(prefix, MetricSpec(name, f"Not described: {name}."), value)
 
 
-def _family(prefix: str, entry: Counted, values: Mapping[str, int] | int) -> Metric:
+def _family(prefix: str, entry: MetricSpec, values: Mapping[str, int] | int) -> Metric:
     kind = GaugeMetricFamily if entry.size else CounterMetricFamily
     name = _name(prefix, entry.name.removeprefix("now."))
     if entry.stem is None:
