@@ -61,7 +61,7 @@ fuzz: setup ## Fuzz parsers, agent, responder and API for FUZZ_SECONDS each; fin
 		-max_len=2048 -len_control=0 -artifact_prefix=.fuzz/ .fuzz/agent
 	PYTHONPATH=tests .venv/bin/python tests/fuzz/fuzz_hostile.py -max_total_time=$(FUZZ_SECONDS) \
 		-max_len=256 -len_control=0 -artifact_prefix=.fuzz/ .fuzz/hostile tests/fuzz/hostile
-	WGMAP_API_SECONDS=$(FUZZ_SECONDS) WGMAP_API_SEED=$$(date +%s) $(PYTEST) tests/cluster/test_api.py
+	WGMAP_API_SECONDS=$(FUZZ_SECONDS) WGMAP_API_SEED=$$(date +%s) $(PYTEST) tests/integration/test_api.py
 
 test-kernel: setup ## Test the kernel's WireGuard in a virtual machine (5 min)
 	tests/kernel/test.sh
@@ -81,11 +81,11 @@ chaos-mutants: setup ## Check that the chaos checkers catch the mutants (30 min)
 	@scripts/as-root .venv/bin/python scripts/mutants.py chaos $(ONLY)
 
 test-guarantees: setup ## Test the invariants thousands of times under faults (1 h)
-	WGMAP_LONG=1 $(PYTEST) --log-cli-level=INFO --durations=0 tests/netns/guarantees \
-		tests/netns/interfaces/test_reboot.py tests/netns/interfaces/test_clock_back.py \
-		tests/cluster/test_keeping_alive.py \
-		tests/netns/test_silence.py tests/netns/test_agent_face.py \
-		tests/netns/test_documents.py
+	WGMAP_LONG=1 $(PYTEST) --log-cli-level=INFO --durations=0 tests/e2e/guarantees \
+		tests/e2e/interfaces/test_reboot.py tests/e2e/interfaces/test_clock_back.py \
+		tests/integration/test_keeping_alive.py \
+		tests/e2e/test_silence.py tests/e2e/test_agent_status.py \
+		tests/e2e/test_documents.py
 
 chaos-log: setup ## Run Raft alone under random faults: SEED, MINUTES, SERVERS
 	@scripts/as-root .venv/bin/wgmap-chaos log --minutes $(MINUTES) --seed $(SEED) --servers $(SERVERS)

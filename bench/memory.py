@@ -22,8 +22,8 @@ from lookups import servers  # noqa: E402
 from registrations import START_S, imported  # noqa: E402
 from usage import Usage  # noqa: E402
 
+from support.processes.supervisor import Server, wait_for  # noqa: E402
 from support.sources import address  # noqa: E402
-from support.supervised import Server, wait_for  # noqa: E402
 from wgmap_chaos.lab.observation import admin_get  # noqa: E402
 from wgmap_cluster.stream.messages import SOCKET_NAME, Attach, Frame, connect  # noqa: E402
 

@@ -114,11 +114,11 @@ def by_log(mutant: Mutant) -> str | None:
 def _log_fault(mutant: Mutant) -> str | None:
     with mutated(mutant) as (_, env):
         if mutant.test:
-            test = f"tests/unit/raft/{mutant.test}"
+            test = f"tests/unit/cluster/raft/{mutant.test}"
             done = execute(PYTHON, "-m", "pytest", "-qx", test, env=env, timeout_s=LOG_S)
             return mutant.test if done.returncode else None
         sizes = ("--seed", "1", "--seeds", str(LOG_SEEDS), "--servers", str(mutant.servers))
-        done = execute(PYTHON, "-m", "support.raftsim", *sizes, env=env, timeout_s=LOG_S)
+        done = execute(PYTHON, "-m", "support.sim.raft", *sizes, env=env, timeout_s=LOG_S)
         text = done.stderr.strip().splitlines()
         return text[-1].partition("Error: ")[2] if done.returncode else None
 

@@ -38,12 +38,12 @@ OUTSIDE = {"WGMAP_LAB", "WGMAP_ROLLOUT"}
 # Tests run side by side in three processes. What keeps real time runs in turn, in two groups: one
 # shares a lab, the other makes its hosts itself. All else gives way to them, a file at a time.
 _GROUPS = {  # the first prefix that fits counts
-    **dict.fromkeys((f"tests/netns/{name}/" for name in ("interfaces", "net", "wg")), ""),
+    **dict.fromkeys((f"tests/e2e/{name}/" for name in ("interfaces", "net", "wg")), ""),
     **dict.fromkeys(
-        (f"tests/netns/{name}" for name in ("agent/", "test_chaos", "test_log", "test_documents")),
+        (f"tests/e2e/{name}" for name in ("agent/", "test_chaos", "test_log", "test_documents")),
         "hosts",
     ),
-    **dict.fromkeys(("tests/netns/", "tests/cluster/test_overload"), "lab"),
+    **dict.fromkeys(("tests/e2e/", "tests/integration/test_overload"), "lab"),
 }
 NICE = 5
 

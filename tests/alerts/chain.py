@@ -18,9 +18,9 @@ from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
 from alerts.faults import TIMEOUT_S, stopped
-from support.control_host import PROGRAMS, ControlHost
 from support.lab import Lab, wait_until
 from support.monitoring import ALERTMANAGER, play
+from support.processes.ansible import PROGRAMS, ControlHost
 from wgmap_chaos.lab import shell, toml
 
 PROMETHEUS, WEBHOOK = "127.0.0.1:9090", ("127.0.0.1", 9099)

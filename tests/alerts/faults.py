@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
-from support.control_host import REPOSITORY
 from support.lab import Lab, wait_until
 from support.monitoring import VARIABLES
+from support.processes.ansible import REPOSITORY
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults import disks, processes, releases, wallclock
 from wgmap_chaos.lab import environment, removal, shell, toml, topology

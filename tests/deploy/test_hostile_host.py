@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from support.control_host import REPOSITORY, ControlHost, Done, needs_ansible
+from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), needs_ansible]
 PLAYBOOKS = REPOSITORY / "deploy/ansible/playbooks"

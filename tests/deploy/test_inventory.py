@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from support.control_host import ControlHost, needs_ansible
+from support.processes.ansible import ControlHost, needs_ansible
 
 WHEELHOUSE = "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar"
 NOWHERE = {"ansible_port": 1, "ansible_ssh_common_args": "-o ConnectTimeout=5"}  # of 127.0.0.1

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from support.control_host import ControlHost, Done, needs_ansible
+from support.processes.ansible import ControlHost, Done, needs_ansible
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
 AGENT, SERVER = "wgmap-agent.service", "wgmap-server.service"

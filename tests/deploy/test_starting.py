@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.control_host import ControlHost, Done, needs_ansible
+from support.processes.ansible import ControlHost, Done, needs_ansible
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
 STARTED = 1_700_000_000

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from support.control_host import ControlHost, needs_ansible
+from support.processes.ansible import ControlHost, needs_ansible
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
 SCRIPT = """#!/bin/sh

@@ -1,6 +1,6 @@
 """Coverage-guided fuzzing of the agent's whole core: ``make fuzz``.
 
-Finds are kept under .fuzz/; a crash gets a test in tests/unit/core/test_any_event.py with its fix.
+Finds are kept under .fuzz/; a crash gets a test in tests/unit/agent/core/test_any_event.py with its fix.
 """
 
 import sys
@@ -8,7 +8,7 @@ import sys
 import atheris
 
 with atheris.instrument_imports(include=["wgmap_agent.core", "wgmap.lisp"]):
-    from support.agent_check import check_life
+    from support.properties.agent import check_life
 
 if __name__ == "__main__":
     atheris.Setup(sys.argv, check_life)

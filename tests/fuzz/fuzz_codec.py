@@ -7,8 +7,8 @@ import sys
 
 import atheris
 
-with atheris.instrument_imports(include=["wgmap.lisp", "support.lisp_check"]):
-    from support.lisp_check import check_bytes
+with atheris.instrument_imports(include=["wgmap.lisp", "support.properties.lisp"]):
+    from support.properties.lisp import check_bytes
 
 if __name__ == "__main__":
     atheris.Setup(sys.argv, check_bytes)

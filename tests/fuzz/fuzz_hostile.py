@@ -11,7 +11,7 @@ import atheris
 INSTRUMENTED = ["wgmap_agent.core", "wgmap_cluster.responder", "wgmap_cluster.state"]
 
 with atheris.instrument_imports(include=INSTRUMENTED):
-    from support.hostile_check import check_siege
+    from support.properties.hostile_peer import check_siege
 
 
 def check(data: bytes) -> None:

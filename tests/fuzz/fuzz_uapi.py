@@ -7,8 +7,10 @@ import sys
 
 import atheris
 
-with atheris.instrument_imports(include=["wgmap.wg.uapi", "wgmap.addresses", "support.uapi_check"]):
-    from support.uapi_check import check_answer
+with atheris.instrument_imports(
+    include=["wgmap.wg.uapi", "wgmap.addresses", "support.properties.uapi"]
+):
+    from support.properties.uapi import check_answer
 
 if __name__ == "__main__":
     atheris.Setup(sys.argv, check_answer)

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from fuzz.make_corpus import seeds
-from support.hostile_check import check_siege
-from support.lisp_check import check_bytes
-from support.uapi_check import accept, check_answer
+from support.properties.hostile_peer import check_siege
+from support.properties.lisp import check_bytes
+from support.properties.uapi import accept, check_answer
 
 CORPUS = Path(__file__).parent / "corpus"
 FILES = sorted(CORPUS.iterdir())

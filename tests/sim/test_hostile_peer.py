@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from support.core_net import DATA_PORT, Host, Net, key_of, server_info
-from support.real_servers import Cluster
+from support.sim.map_servers import Cluster
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import (

@@ -14,9 +14,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from support import founded
+from support.builders import state_machine
 from support.core_net import Net
-from support.real_servers import Cluster
+from support.sim.map_servers import Cluster
 from wgmap.addresses import prefix_from_bytes
 from wgmap_cluster.state.commands import Done
 
@@ -52,7 +52,9 @@ class Overlay:
     def register(self, owner: int, prefix: IPv4Network) -> None:
         """Give a prefix to a peer, which registers all of its prefixes."""
         self.enrol(owner, prefix)
-        command = founded.register(owner, next(self._nonces), *self.enrolled(owner), at="192.0.2.9")
+        command = state_machine.register(
+            owner, next(self._nonces), *self.enrolled(owner), at="192.0.2.9"
+        )
         assert isinstance(self.cluster.apply(command), Done)
 
     def remove(self, _: int, prefix: IPv4Network) -> None:

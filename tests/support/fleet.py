@@ -6,8 +6,16 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from support.agents import AgentHost, Sections, World, connect, make_agent, make_server, world
-from support.map_server import MapServer
+from support.fakes.map_server import MapServer
+from support.processes.agents import (
+    AgentHost,
+    Sections,
+    World,
+    connect,
+    make_agent,
+    make_server,
+    world,
+)
 from wgmap_chaos.lab.netem import RelayControl
 
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from support.voice import Voice, fresh_nonces, own
+from support.lisp_client import Voice, fresh_nonces, own
 from wgmap.addresses import host_prefix
 from wgmap.clock import now
 from wgmap.lisp.codec import encode

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from support.control_host import REPOSITORY, ControlHost, Done
+from support.processes.ansible import REPOSITORY, ControlHost, Done
 
 VARIABLES = yaml.safe_load(
     (REPOSITORY / "deploy/ansible/roles/monitoring/vars/main.yml").read_text()

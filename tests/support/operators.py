@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from unittest import mock
 
-from support import founded
-from support.contacts import Responders
-from support.memory_log import ClusterLog
+from support.builders import state_machine
+from support.fakes.cluster_log import ClusterLog
+from support.fakes.contacts import Responders
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.cli.main import main
@@ -88,7 +88,7 @@ async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -
     cluster = Cluster(machine, log, operations, socket, responders=responders)
     for number in range(2, servers + 1):
         log.followers.add(f"ms{number}")
-    await cluster.apply(founded.bootstrap(servers))
+    await cluster.apply(state_machine.bootstrap(servers))
     return cluster
 
 

@@ -4,8 +4,8 @@ import ipaddress
 import random
 from collections.abc import Iterable
 
-from support.founded import CONTROL, Driver, address_of, key
-from support.tables import give
+from support.builders.state_machine import CONTROL, Driver, address_of, key
+from support.builders.tables import give
 from wgmap.addresses import IPAddress
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapNotify

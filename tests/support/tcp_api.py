@@ -10,7 +10,7 @@ from typing import Any
 
 import aiohttp
 
-from support import tls
+from support.builders import tls
 from support.operators import Cluster, found
 from wgmap.addresses import Endpoint
 from wgmap_cluster.admin.http import tokens

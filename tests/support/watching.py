@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from support.lab import Lab, wait_until
-from support.voice import Voice, ports
+from support.lisp_client import Voice, ports
 from wgmap.clock import now
 from wgmap_chaos.checkers.freshness import Acknowledged, Answered, Cut, History
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry

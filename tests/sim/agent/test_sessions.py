@@ -1,6 +1,6 @@
 """What the agent promises of first packets, known peers, one-way flows and new keys.
 
-``tests/unit/core`` asks the same of hosts with one map server that always answers. Here control
+``tests/unit/agent/core`` asks the same of hosts with one map server that always answers. Here control
 tunnels have handshakes too, and there are three servers.
 """
 

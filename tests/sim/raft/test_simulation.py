@@ -1,11 +1,11 @@
-"""The whole log in virtual time. A failure names its seed: python -m support.raftsim --seed N."""
+"""The whole log in virtual time. A failure names its seed: python -m support.sim.raft --seed N."""
 
 from collections.abc import Iterator
 
 import pytest
 
 from support.lanes import slow
-from support.raftsim.world import simulate
+from support.sim.raft.world import simulate
 from wgmap import clock
 from wgmap_cluster.log.raft import library
 

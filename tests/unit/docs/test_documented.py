@@ -1,4 +1,4 @@
-"""The guides have no command that escapes tests/netns/test_documents.py, and its reader works."""
+"""The guides have no command that escapes tests/e2e/test_documents.py, and its reader works."""
 
 import re
 

@@ -1,0 +1,102 @@
+"""An agent shares its host: first packets, a transfer and a restart with each other user.
+
+Firewalls and Docker from their packages are in ``tests/rollout``.
+"""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from support.eventually import eventually
+from support.fleet import fleet
+from support.flows import Flow, flow, transfer
+from support.processes.agents import AgentHost
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
+OTHER_LINK = (
+    "ip link add other0 type veth peer name other1; ip link set other0 up; ip link set other1 up"
+)
+
+
+class Neighbour(NamedTuple):
+    """What is done to the first host before its agent starts; $0 is its uplink, $1 its LAN."""
+
+    script: str
+    keeps: str = ""  # an address whose packets must still leave by other0
+    is_behind: bool = False  # the sender is in the LAN, and has IPv4 only
+    hides: bool = False  # the peer's IPv4 address: it is the LAN's until there is a tunnel
+
+
+NEIGHBOURS = {
+    "containers": Neighbour(
+        "outer=$(ip -o addr show to 10.77.1.1 | cut -d' ' -f2);"
+        " ip link add docker0 up type bridge; ip link set $outer master docker0;"
+        " ip addr add 172.17.0.1/16 dev docker0;"
+        " ip -n $1 -4 addr flush scope global;"
+        " inner=$(ip -n $1 -o addr show to fd88:1::2 | cut -d' ' -f2);"
+        " ip -n $1 addr add 172.17.0.2/16 dev $inner;"
+        " ip -n $1 route replace default via 172.17.0.1;"
+        " nft 'table ip box { chain out { type nat hook postrouting priority 100;"
+        " ip saddr 172.17.0.0/16 masquerade; }; }'",
+        is_behind=True,
+    ),
+    "another VPN": Neighbour(
+        f"{OTHER_LINK}; ip addr add 100.100.1.1/32 dev other0;"
+        " ip route add 100.64.0.0/10 dev other0 table 52; ip rule add lookup 52 priority 5270",
+        keeps="100.100.1.2",
+    ),
+    "in the network that the peer routes": Neighbour(
+        f"{OTHER_LINK}; ip addr add 10.77.2.9/24 dev other0", keeps="10.77.2.2"
+    ),
+    "a LAN that hides a part of the overlay": Neighbour(
+        f"{OTHER_LINK}; ip addr add 10.66.3.9/24 dev other0", keeps="10.66.3.1"
+    ),
+    "a LAN that hides the peer": Neighbour(
+        f"{OTHER_LINK}; ip addr add 10.66.2.9/24 dev other0", keeps="10.66.2.8", hides=True
+    ),
+    "DSL's MTU": Neighbour("ip link set $0 mtu 1492"),
+    "a phone's MTU": Neighbour("ip link set $0 mtu 1360"),
+    "strict rp_filter": Neighbour("sysctl -w net.ipv4.conf.all.rp_filter=1"),
+}
+
+
+def is_routed(agent: AgentHost, target: str) -> bool:
+    return agent.data in agent.namespace.ip("route", "get", target)
+
+
+def has_sent(datagrams: Flow, count: int) -> bool:
+    return len(datagrams.sent) >= count
+
+
+@pytest.mark.parametrize("name", NEIGHBOURS)
+async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name: str) -> None:
+    neighbour = NEIGHBOURS[name]
+    async with fleet(tmp_path, 20) as bed:
+        one, two = bed.one, bed.two
+        await asyncio.to_thread(one.terminate)
+        one.namespace.run("sh", "-ec", neighbour.script, one.port, one.lan.name)
+        await asyncio.to_thread(one.start)
+        source = one.lan if neighbour.is_behind else one.namespace
+        targets = two.eids[:1] if neighbour.is_behind else two.eids
+        if neighbour.hides:
+            assert "dev other0" in one.namespace.ip("route", "get", targets[0])
+            targets = targets[::-1]
+        for target in targets:
+            # One after the other: TCP finds its speed by filling queues until packets are lost.
+            async with flow(source, two.namespace, target) as first:
+                await eventually(partial(is_routed, one, target), "the tunnel is in use")
+                await eventually(partial(has_sent, first, len(first.sent) + 10), "more are sent")
+            assert first.lost == []
+            await transfer(source, two.namespace, target, megabytes=5)
+        for target in one.eids:
+            await transfer(two.namespace, one.namespace, target)
+        async with flow(source, two.namespace, targets[0]) as meanwhile:
+            await asyncio.to_thread(one.kill)
+            await asyncio.to_thread(one.start)
+        assert meanwhile.lost == []
+        assert one.status()["problems"] == []
+        if neighbour.keeps:
+            assert "dev other0" in one.namespace.ip("route", "get", neighbour.keeps)

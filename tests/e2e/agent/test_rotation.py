@@ -1,0 +1,137 @@
+"""The data key rotates under traffic, over real tunnels; the agent is killed meanwhile."""
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from support.fleet import Fleet, fleet
+from support.flows import exchange, flow
+from support.lanes import slow
+from support.netns import TIME_SCALE
+from support.processes.agents import AgentHost
+from wgmap_agent.host.store import DATA_KEY
+
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+
+OVER_S = 30.0 * TIME_SCALE
+
+
+async def contact(bed: Fleet) -> None:
+    for target in bed.two.eids:
+        assert (await exchange(bed.one.namespace, bed.two.namespace, target, 5)).lost == []
+
+
+async def rotate(agent: AgentHost) -> str:
+    """Begin a rotation; returns the new key."""
+    text = await asyncio.to_thread(agent.ask, "rotate-key", "--json")
+    key: str = json.loads(text)["key"]
+    return key
+
+
+def data_key(agent: AgentHost) -> str:
+    """Return the public key of the data interface."""
+    return agent.namespace.run("wg", "show", agent.data, "public-key", check=False).strip()
+
+
+async def rotated(agent: AgentHost, key: str) -> None:
+    """Wait until the data interface has this key; the loop, which has flows, continues."""
+    end = time.monotonic() + OVER_S
+    while await asyncio.to_thread(data_key, agent) != key:
+        assert time.monotonic() < end, f"not rotated\n{agent.log()}"
+        await asyncio.sleep(0.2)
+
+
+def data_peer(agent: AgentHost) -> str:
+    [peer] = agent.status()["peers"]
+    key: str = peer["key"]
+    return key
+
+
+@asynccontextmanager
+async def flows(bed: Fleet, most: int = 0) -> AsyncIterator[None]:
+    """Have a flow each way, one of each family; neither loses more than ``most`` packets."""
+    one, two = bed.one, bed.two
+    async with (
+        flow(one.namespace, two.namespace, two.eids[0]) as there,
+        flow(two.namespace, one.namespace, one.eids[1]) as back,
+    ):
+        await asyncio.sleep(0.5)
+        yield
+        await asyncio.sleep(0.5)
+    assert max(len(there.lost), len(back.lost)) <= most, (there.lost, back.lost)
+
+
+@pytest.mark.parametrize("delay_ms", [20, *slow(0)])
+async def test_an_established_flow_loses_nothing(tmp_path: Path, delay_ms: float) -> None:
+    async with fleet(tmp_path, delay_ms) as bed:
+        await contact(bed)
+        for _ in range(2):
+            async with flows(bed):
+                key = await rotate(bed.one)
+                await rotated(bed.one, key)
+            assert data_peer(bed.two) == key
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_ms", [0, 20])
+async def test_both_ends_rotate_at_once(tmp_path: Path, delay_ms: float) -> None:
+    async with fleet(tmp_path, delay_ms) as bed:
+        await contact(bed)
+        # Each end removes the other's old key: what is on its way meanwhile is lost, a tenth of a
+        # second of it where the machine does other work.
+        async with flows(bed, most=10):
+            new = await asyncio.gather(rotate(bed.one), rotate(bed.two))
+            await asyncio.gather(*map(rotated, (bed.one, bed.two), new))
+        assert (data_peer(bed.two), data_peer(bed.one)) == tuple(new)
+
+
+STEPS_S = (0.0, 0.15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("after_s", STEPS_S)
+async def test_an_agent_killed_in_the_middle_ends_with_one_key_and_its_tunnels(
+    tmp_path: Path, after_s: float
+) -> None:
+    """Killed so long after it began: with the new key on disk alone, and registered."""
+    async with fleet(tmp_path, 20) as bed:
+        one, two = bed.one, bed.two
+        await contact(bed)
+        key = await rotate(one)
+        await asyncio.sleep(after_s)  # what is tested is any moment, not a condition
+        await asyncio.to_thread(one.kill)
+        await asyncio.to_thread(one.start)
+        await rotated(one, key)
+        for source, target in ((one, two), (two, one)):
+            for eid in target.eids:
+                sent = await exchange(source.namespace, target.namespace, eid, 20)
+                assert sent.lost == [], one.log() + two.log()
+        assert data_peer(two) == key
+
+
+@pytest.mark.slow
+async def test_a_key_that_changed_unannounced_is_found_by_silence(tmp_path: Path) -> None:
+    """The agent lost its state and its interfaces; nobody pushes, for no server knew the asker."""
+    async with fleet(tmp_path, 20) as bed:
+        one, two = bed.one, bed.two
+        await contact(bed)
+        before = data_peer(one)
+        peer = next(p for p in bed.server.peers.values() if p.prefixes == two.prefixes)
+        peer.subscribers.clear()
+        await asyncio.to_thread(two.kill)
+        await asyncio.to_thread(two.ask, "down", "--config", str(two.config))
+        (two.directory / "state" / DATA_KEY).unlink()
+        await asyncio.to_thread(two.start)
+        peer.subscribers.clear()
+        async with flow(one.namespace, two.namespace, two.eids[0]) as found:
+            end = time.monotonic() + OVER_S
+            while not found.round_trips:
+                assert time.monotonic() < end, one.log()
+                await asyncio.sleep(0.05)
+        assert data_peer(one) != before
+        assert (await exchange(two.namespace, one.namespace, one.eids[1], 10)).lost == []

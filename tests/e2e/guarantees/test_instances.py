@@ -1,0 +1,204 @@
+"""Two virtual networks with the same addresses, over real WireGuard: nothing of one in the other.
+
+a1 and a2 are in instance 0. The hosts of a3 and a4 are enrolled again, as b1 and b2 of instance 7
+with the very prefixes of a1 and a2.
+"""
+
+import ipaddress
+import json
+import os
+import select
+import signal
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.lab import Lab, execute, program, running_lab, wait_until
+from support.lisp_client import KEY, Voice, ports
+from support.netns import Namespace
+from wgmap.addresses import Endpoint, IPNetwork, control_address, host_prefix
+from wgmap.lisp.messages import Locator
+from wgmap.net import rawport
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY, STATE
+from wgmap_chaos.lab import removal, toml, topology
+from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.lab.settings import agent_settings
+from wgmap_chaos.moves.natted import tunnel
+from wgmap_cluster.config import CONTROL_PORT
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
+INSTANCE = 7
+DATA_PORT = 51820
+NEW = bytes([70]) + KEY[1:]
+
+
+@pytest.fixture
+def twice(tmp_path: Path) -> Iterator[Lab]:
+    with running_lab(tmp_path) as lab:
+        a1, a2 = lab.file.agents[:2]
+        for host, name, twin in (("a3", "b1", a1), ("a4", "b2", a2)):
+            enrol_again(lab, lab.file.agent(host), name, twin)
+        lab.start_agents("a3", "a4")
+        for host in ("a3", "a4"):
+            wait_until(
+                lambda: (lab.agent_status(lab.file.agent(host)) or {}).get("registered"),  # noqa: B023
+                f"{host} is registered in the other instance",
+            )
+        yield lab
+
+
+def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> None:
+    """Give a host new keys, and enrol it in the other instance with the prefixes of ``twin``."""
+    pid = agent.pids["agent"]
+    assert pid is not None
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not removal.alive(pid), f"{agent.name} is dead")
+    for secret in (CONTROL_KEY, DATA_KEY, STATE):
+        (agent.state_dir / secret).unlink()
+    argv = [program("wgmap-agent"), "keygen", "--dir", str(agent.state_dir), "--json"]
+    made = execute(*argv)
+    assert made.returncode == 0, made.stderr
+    prefixes = [word for eid in twin.eids for word in ("--prefix", str(eid))]
+    printed = lab.wgmap(
+        *("peer", "add", name, "--control-key", json.loads(made.stdout)["control_key"], *prefixes),
+        *("--instance", str(INSTANCE), "--allowed-endpoint", "192.0.2.0/24"),
+        *("--allowed-endpoint", "2001:db8:6::/64"),
+    )
+    plan = topology.plan(lab.directory, 3, 4)
+    place = next(one for one in plan.agents if one.name == agent.name)
+    settings = agent_settings(plan, place, printed)
+    settings["agent"]["control_port"] = CONTROL_PORT  # With this, it asks for a relay.
+    agent.config.write_text(toml.dumps(settings))
+
+
+def data_key(lab: Lab, agent: AgentEntry) -> str:
+    return lab.run(agent.netns, "wg", "show", agent.data_interface, "public-key").strip()
+
+
+def peers(lab: Lab, agent: AgentEntry) -> dict[str, set[IPNetwork]]:
+    """Return the data peers of a host with their prefixes."""
+    text = lab.run(agent.netns, "wg", "show", agent.data_interface, "allowed-ips")
+    found: dict[str, set[IPNetwork]] = {}
+    for line in text.splitlines():
+        key, _, prefixes = line.partition("\t")
+        found[key] = {ipaddress.ip_network(one) for one in prefixes.split() if one != "(none)"}
+    return found
+
+
+def control_of(lab: Lab, agent: AgentEntry) -> AgentEntry:
+    """Return the entry of a host with the control address that it has now."""
+    key = lab.run(agent.netns, "wg", "show", agent.control_interface, "public-key").strip()
+    prefix = ipaddress.IPv6Network("fd77:676d:6170::/64")
+    return agent.model_copy(update={"control": control_address(prefix, PublicKey.parse(key))})
+
+
+def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> None:
+    lab = twice
+    a1, a2, b1, b2 = lab.file.agents
+    shared, prefix = a2.eids[0], host_prefix(a2.eids[0])
+    keys = {agent.name: data_key(lab, agent) for agent in lab.file.agents}
+
+    # Lookups and tunnels: the same lookup, in each network its own answer.
+    for asker in (a1, b1):
+        assert lab.ping(asker, a2, eid=shared) is not None
+    for here, there in ((a1, a2), (b1, b2)):
+        assert prefix in peers(lab, here)[keys[there.name]]
+        assert set(peers(lab, here)) == {keys[there.name]}
+        assert set(peers(lab, there)) == {keys[here.name]}, "the push stays in its network"
+    table = {instance: resolve(lab, str(shared), instance)["key"] for instance in (0, INSTANCE)}
+    assert table == {0: keys["a2"], INSTANCE: keys["a4"]}
+
+    # A change in one is pushed there and nowhere else; nobody reaches into the other.
+    pid = b2.pids["agent"]
+    assert pid is not None
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not removal.alive(pid), "b2 is dead")
+    with Voice(control_of(lab, b2)) as voice:
+        change_and_trespass(lab, voice, base, twin=a2, at=b2)
+    new = str(PublicKey(NEW))
+    wait_until(lambda: new in peers(lab, b1), "b1 is notified of the new key")
+    assert set(peers(lab, a1)) == {keys["a2"]}, "a1 is not"
+    assert resolve(lab, str(shared), 0)["key"] == keys["a2"]
+
+    # A revocation takes the peer out of its own network alone.
+    lab.wgmap("peer", "revoke", "b2", check=False)
+    wait_until(lambda: new not in peers(lab, b1), "b1 has dropped it")
+    assert lab.ping(a1, a2, eid=shared) is not None
+    assert set(peers(lab, a1)) == {keys["a2"]}
+    assert not resolve(lab, str(shared), INSTANCE)["found"]
+    assert resolve(lab, str(shared), 0)["found"]
+
+
+def test_the_relay_stays_within_an_instance(twice: Lab) -> None:
+    lab = twice
+    a1, a2, b1, b2 = lab.file.agents
+    with lab.only_port(b1.netns, CONTROL_PORT), lab.only_port(b2.netns, CONTROL_PORT):
+        assert lab.ping(b1, a2, eid=a2.eids[0]) is not None  # b2 has the addresses of a2
+        wait_until(lambda: tunnel(b1, a2).get("path") == "relay", "b1 reaches b2 by the relay")
+        target = Endpoint.parse(tunnel(b1, a2)["endpoint"])
+
+        # a1 has learned that address somehow, and routes it into its tunnel to that server.
+        pid = a1.pids["agent"]
+        assert pid is not None
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: not removal.alive(pid), "a1 is dead")
+        allowed = lab.run(a1.netns, "wg", "show", a1.control_interface, "allowed-ips")
+        [(server_key, own_prefix)] = [
+            (line.split()[0], ipaddress.IPv6Network(prefix))
+            for line in allowed.splitlines()
+            for prefix in line.split()[1:]
+            if target.address in ipaddress.IPv6Network(prefix).supernet(new_prefix=32)
+        ]
+        source = own_prefix[int.from_bytes(a1.control.packed[8:])]
+        route = f"{target.address}/128", "dev", a1.control_interface, "src", str(source)
+        lab.run(a1.netns, "ip", "route", "add", *route)
+        widen = "peer", server_key, "allowed-ips", "::/0"
+        lab.run(a1.netns, "wg", "set", a1.control_interface, *widen)
+        neighbour = Endpoint(own_prefix[int.from_bytes(a2.control.packed[8:])], DATA_PORT)
+
+        with (
+            data_port(a1) as from_a1,
+            data_port(a2) as at_a2,
+            data_port(b1) as from_b1,
+            data_port(b2) as at_b2,
+        ):
+            rawport.send(from_a1, target, DATA_PORT, b"!stranger")
+            rawport.send(from_a1, neighbour, DATA_PORT, b"!neighbour")
+            assert next_message(at_a2) == b"!neighbour"  # so the server has seen the first one
+            rawport.send(from_b1, target, DATA_PORT, b"!member")
+            assert next_message(at_b2) == b"!member"
+
+
+def data_port(agent: AgentEntry) -> socket.socket:
+    """Open a raw socket on a host's data port, for messages that begin with "!"."""
+    with Namespace(agent.netns).entered():
+        return rawport.open_raw(socket.AF_INET6, DATA_PORT, b"!", 1 << 16)
+
+
+def next_message(receiver: socket.socket) -> bytes:
+    select.select([receiver], [], [], 10)
+    return rawport.receive(receiver).data
+
+
+def resolve(lab: Lab, eid: str, instance: int) -> dict[str, object]:
+    arguments = ("resolve", eid, "--json", "--instance", str(instance))
+    found: dict[str, object] = json.loads(lab.wgmap(*arguments, check=False))
+    return found
+
+
+def change_and_trespass(
+    lab: Lab, voice: Voice, base: int, twin: AgentEntry, at: AgentEntry
+) -> None:
+    """Change b2's key in its own network, and try the same and a lookup in the other one."""
+    server = lab.file.servers[0]
+    locator = Locator(at.underlay[0], 51820, NEW)
+    own = [host_prefix(eid) for eid in twin.eids]
+    foreign = voice.register_bytes(base + 1, locator, prefixes=own, instance=0)
+    assert voice.register(server, foreign, wait_s=1.0) is None
+    assert voice.ask(server, twin.eids[0], instance=0) is None
+    right = voice.register_bytes(base + 2, locator, prefixes=own, instance=INSTANCE)
+    wait_until(lambda: voice.register(server, right), "it is right in its own network")
+    assert ports(voice.ask(server, twin.eids[0], wait_s=5, instance=INSTANCE)) == {51820}

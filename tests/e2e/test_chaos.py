@@ -1,0 +1,60 @@
+"""Chaos over the whole product, short and seeded; ``make chaos`` runs it for long."""
+
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from support.lab import running_lab, wait_until
+from wgmap_chaos.checkers import all as checkers
+from wgmap_chaos.faults import membership, networks
+from wgmap_chaos.faults.site import Site
+from wgmap_chaos.history import file
+from wgmap_chaos.run import runner
+from wgmap_chaos.run.cli import text
+from wgmap_chaos.run.scenario import FaultsSection, LoadSection, RunSection, Scenario
+
+pytestmark = [
+    pytest.mark.netns,
+    pytest.mark.slow,
+    pytest.mark.timeout(500),
+]
+MAIN = (
+    *("kill the leader", "kill all servers", "the power goes", "stop the leader"),
+    *("kill a responder", "cut the leader off", "kill an agent", "both ends move"),
+    *("a clock jumps", "twice and in disorder"),
+)
+LEAST = 5  # faults, on a machine that is slow
+
+
+def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
+    scenario = Scenario(
+        run=RunSection(seed=1, minutes=1.5),
+        load=LoadSection(clients=60, askers=8, probes=10, rotations=0.1),
+        faults=FaultsSection(kinds=MAIN, hold_s=(1.0, 3.0), calm_s=(0.5, 1.5)),
+    )
+    history = file.read(runner.run(scenario, tmp_path / "out", "tests/e2e/test_chaos.py"))
+    results = checkers.check(history)
+    assert all(one.held for one in results), text(results)
+    assert any(dump.sessions for dump in history.dumps), "a hostile peer had a session"
+    names = [fault.name for fault in history.faults]
+    assert len(names) >= LEAST
+    assert len({*names}) >= min(len(names) // 3, len(MAIN) - 3), "they are of all kinds"
+
+
+async def test_an_agent_that_is_cut_from_a_server_finds_its_replacement(tmp_path: Path) -> None:
+    """Two faults may be drawn for the same server; that must not end a run."""
+    with running_lab(tmp_path, "--servers", "3", "--agents", "1") as lab:
+        site, [agent] = Site(tmp_path), lab.file.agents
+        lost = Random(1).choice(site.servers)
+        async with (
+            networks.cut(site, {(agent.name, lost), (lost, agent.name)}),
+            membership.replace_server(site, Random(1)) as replacement,
+        ):
+            assert replacement.targets == (lost,)
+
+        def has_session() -> bool:
+            table = lab.run(agent.netns, "wg", "show", agent.control_interface, "latest-handshakes")
+            return dict(map(str.split, table.splitlines())).get(site.new_keys[lost], "0") != "0"
+
+        wait_until(has_session, "the agent has a session with the new server", 60)

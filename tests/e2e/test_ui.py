@@ -1,0 +1,72 @@
+"""The web UI before a lab: a server dies, an agent is revoked, two meet for the first time."""
+
+import os
+import signal
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from support.lab import Lab, chaos, running_lab, wait_until
+from support.processes.browser import Browser, browser, needs_browser
+from support.processes.ui_proxy import proxied
+from wgmap_chaos.lab.inventory import ServerEntry
+from wgmap_chaos.lab.observation import admin_get
+
+pytestmark = [pytest.mark.netns, needs_browser, pytest.mark.slow, pytest.mark.timeout(180)]
+
+
+@pytest.fixture
+def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    with running_lab(tmp_path_factory.mktemp("lab")) as lab:
+        yield lab
+
+
+def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
+    first, _, last = own_lab.file.servers
+    with browser() as window, proxied(first.admin_socket) as proxy:
+        window.open(proxy.address)
+        window.says("#health", "healthy")
+        assert len(window.all(".server")) == 3
+        for pid in last.pids.values():
+            assert pid is not None
+            os.kill(pid, signal.SIGKILL)
+        window.one(f".server.unreachable[data-server={last.name}]")
+        window.says("#health", "degraded")
+        _revoke(window, "a4")
+        window.says("dialog .outcome", f"not yet confirmed by {last.name}")
+        window.one("dialog .actions button:last-child").click()
+        source, target = own_lab.file.agents[0], own_lab.file.agents[3]
+        assert own_lab.ping(source, target) is None
+        window.driver.execute_script("location.hash = 'contacts'")
+        window.says("#sources", f"Incomplete: {last.name} did not respond")
+        assert not window.all('.map [data-pair="a1 a2"]')
+        window.driver.execute_script("location.hash = 'cluster'")
+        contacts = '[data-chart="peer_notification_p99_s"]'
+        window.says(f"{contacts} footer", "nothing yet")
+        window.driver.execute_script("location.hash = 'contacts'")
+        assert own_lab.ping(source, own_lab.file.agents[1]) is not None
+        window.one('.map [data-pair="a1 a2"].new.acknowledged')
+        # Each server draws what it did itself, and a1 may ask any of them.
+        asked = wait_until(lambda: _notifier(own_lab), "a server has timed the notification")
+        with proxied(asked.admin_socket) as other:
+            window.open(other.address)
+            window.one(f'{contacts} .dots[d^="M"], {contacts} .line[d*="L"]')
+            window.says(f"{contacts} footer", "top")
+            chaos(own_lab.directory, "start-servers", last.name)
+            window.says("#health", "healthy")
+
+
+def _notifier(lab: Lab) -> ServerEntry | None:
+    for server in lab.file.servers[:-1]:  # the last one is dead
+        samples: Any = admin_get(server.admin_socket, "/v1/history") or []
+        if any(one["peer_notification_p99_s"] for one in samples):
+            return server
+    return None
+
+
+def _revoke(window: Browser, name: str) -> None:
+    window.driver.execute_script("location.hash = 'peers'")
+    window.one(f'tr[data-key="{name}"]').click()
+    window.one("#revoke").click()
+    window.keys(f"{name}\ue007")

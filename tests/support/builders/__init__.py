@@ -1,0 +1,1 @@
+"""Builders of rows, commands, messages and certificates."""

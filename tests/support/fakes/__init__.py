@@ -1,0 +1,1 @@
+"""Fakes that hold state and refuse what the real thing refuses."""

@@ -1,0 +1,72 @@
+"""A replica without a log: ``python -m support.fakes.replica --config FILE``.
+
+Feeds a fixed network to responders with a lease that lasts.
+Agent a1 has the control address in STATE_DIR/a1, or one of loopback.
+Where STATE_DIR/fail holds a number it ends with that code instead; where STATE_DIR/deaf exists
+it does not listen to SIGTERM.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import signal
+import sys
+from pathlib import Path
+
+from lookups.replica import Responder, fill, listening
+from msgspec.structs import replace
+
+from support.builders.tables import CLUSTER, enrolled, mapped, packed
+from wgmap.config import load
+from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.state.rows import Peer, Row
+
+
+def on_loopback(peer: Peer, address: str) -> Peer:
+    """Give a peer an address of loopback."""
+    return replace(peer, control_address=packed(address))
+
+
+def rows(state_dir: Path) -> tuple[Row, ...]:
+    address = "127.0.0.21"
+    with contextlib.suppress(FileNotFoundError):
+        address = (state_dir / "a1").read_text()
+    return (*ROWS, on_loopback(enrolled("a1"), address))
+
+
+ROWS = (
+    CLUSTER,
+    on_loopback(enrolled("a2"), "127.0.0.22"),
+    mapped("a1", "10.66.1.1/32"),
+    mapped("a2", "10.66.2.1/32"),
+)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--config", type=Path, required=True)
+    state_dir = load(parser.parse_args().config, ServerConfig).server.state_dir
+    with contextlib.suppress(FileNotFoundError):
+        return int((state_dir / "fail").read_text())
+    if (state_dir / "deaf").exists():
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    asyncio.run(_serve(state_dir))
+    return 0
+
+
+async def _serve(state_dir: Path) -> None:
+    async with listening(state_dir) as attached, asyncio.TaskGroup() as tasks:
+        while True:
+            tasks.create_task(_feed(await attached.get(), rows(state_dir)))
+
+
+async def _feed(link: Responder, rows: tuple[Row, ...]) -> None:
+    with contextlib.suppress(EOFError, ConnectionError):
+        await fill(link, rows, 5, 3600)
+        while True:
+            await link.receive()
+    await link.close()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

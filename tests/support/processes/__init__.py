@@ -1,0 +1,1 @@
+"""Real programs and processes under a test's control."""

@@ -1,0 +1,438 @@
+"""What holds whatever a hostile peer sends: for the tests and for the fuzzer.
+
+Bytes are read as a sequence of valid, authenticated messages of one enrolled peer. They go to a
+real responder with a real state machine, and to the core of a real agent, the victim. Another real
+agent is the honest peer that the victim talks to. Only the network and the devices are simulated.
+"""
+
+import ipaddress
+import random
+import socket
+from collections import Counter, deque
+from collections.abc import Iterable
+from itertools import islice
+
+from support.builders.state_machine import (
+    CONTROL,
+    ORIGIN,
+    Driver,
+    address_of,
+    bootstrap,
+    enrol,
+    key,
+    server,
+)
+from support.builders.tables import give, request
+from support.properties.agent import Choices
+from support.registering import Registering, Tunnels
+from wgmap.addresses import Endpoint, IPAddress, host_prefix
+from wgmap.lisp.codec import decode
+from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
+from wgmap.protocol import joining
+from wgmap.protocol.dns import DNS_PORT, MAX_BYTES
+from wgmap.wg.device import DeviceState, PeerState
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.core import packet as ip
+from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.sealing import Secrets, Type, read_head
+from wgmap_agent.core.settings import Settings
+from wgmap_agent.core.types import (
+    Common,
+    Device,
+    Identity,
+    Interface,
+    Kind,
+    Peer,
+    ServerInfo,
+    State,
+)
+from wgmap_chaos.checkers.hostile import MAX_PREFIXES
+from wgmap_chaos.workloads.attacks import DATA_PORT, Attacker, Datagram, Knowledge
+from wgmap_cluster.responder.actions import Action, Requeue, Send
+from wgmap_cluster.responder.dns import Names
+from wgmap_cluster.state import rows
+from wgmap_cluster.state.commands import Expire, Invite, Revoke
+from wgmap_cluster.stream.messages import Barrier, BarrierDone
+
+EPOCH = 1_700_000_000.0
+VICTIM, HONEST, HOSTILE, OBSERVER, INVITED = range(1, 6)  # numbers of control keys
+OVERLAY = ipaddress.ip_network("10.66.0.0/16"), ipaddress.ip_network("fd66::/64")
+SUBNETS = ipaddress.ip_network("10.66.64.0/22"), ipaddress.ip_network("fd66::bad:0/112")
+SERVER = ServerInfo(
+    "ms1",
+    PublicKey(server(1).control_key),
+    Endpoint(ipaddress.ip_address(server(1).underlay), server(1).control_port),
+    ipaddress.IPv6Address(server(1).control_address),
+)
+STEPS_S = (0.001, 0.06, 0.3, 3.0, 20.0, 200.0)
+SETTLE_S = (0.01, 0.06, 0.3, 1.0, 1.0)  # enough for a registration, or a coalesced notification
+INVITATION_USES = 2
+
+MAX_EVENTS = 40
+MAX_COPIES = 5  # of a flood: more would only slow the fuzzer down
+MAX_DATAGRAM = 65_527  # bytes that UDP over IPv6 carries
+MAX_DELIVERIES = 300  # datagrams that one event may cause before the network is quiet
+MAX_TUNNELS = 4  # of the victim to the hostile peer
+
+
+def control(number: int) -> ipaddress.IPv6Address:
+    return ipaddress.IPv6Address(address_of(key(number)))
+
+
+def eid(number: int) -> IPAddress:
+    return ipaddress.ip_address(f"10.66.{number}.1")
+
+
+def endpoint(number: int) -> Endpoint:
+    return Endpoint(ipaddress.ip_address(f"192.0.2.{10 + number}"), DATA_PORT)
+
+
+def is_hostile(address: IPAddress) -> bool:
+    return any(address in subnet for subnet in SUBNETS)
+
+
+def ip_packet(source: IPAddress, destination: IPAddress, payload: bytes) -> bytes:
+    """Return an IPv4 packet of protocol 253 (RFC 3692)."""
+    header = b"\x45\x00" + (20 + len(payload)).to_bytes(2) + bytes(5) + b"\xfd\x00\x00"
+    return header + source.packed + destination.packed + payload
+
+
+class OuterAddresses(Tunnels):
+    """Each control tunnel comes from its own host; a peer's number is that of its key."""
+
+    def outer(self, peer: rows.Peer, max_age_s: float) -> IPAddress | None:  # noqa: ARG002
+        return endpoint(peer.number).address
+
+
+class MapServer(Registering):
+    """A responder whose commands commit, and whose read barriers return, at once."""
+
+    def __init__(self) -> None:
+        driver = Driver(founded=False)
+        driver.done(bootstrap(servers=1))
+        driver.done(enrol("a1", VICTIM, str(eid(VICTIM))))
+        driver.done(enrol("a2", HONEST, str(eid(HONEST))))
+        driver.done(enrol("hostile", HOSTILE, *map(str, SUBNETS)))
+        driver.done(enrol("observer", OBSERVER, str(eid(OBSERVER))))
+        keys = (key(INVITED),)
+        driver.done(Invite("i", "{host}", 0, (), keys, 3600.0, INVITATION_USES, False, ORIGIN))
+        super().__init__(driver, OuterAddresses())
+
+    def do(self, actions: Iterable[Action]) -> list[Send]:
+        sent: list[Send] = []
+        for action in actions:
+            if isinstance(action, Barrier):
+                sent += self.do(self.service.feed(BarrierDone(action.number, ok=True), self.now))
+            elif isinstance(action, Requeue):
+                data, source, until = action
+                sent += self.do(self.service.serve(data, source, self.now, until))
+            else:
+                sent += super().do([action])
+        return sent
+
+    def receive(self, number: int, data: bytes) -> list[Send]:
+        return self.do(give(self.service, data, (str(control(number)), LISP_PORT), self.now))
+
+
+class Host:
+    """The core of an agent, and a kernel that does what it is told."""
+
+    def __init__(self, number: int, now: float) -> None:
+        self.number = number
+        self.secret = PrivateKey(bytes([number]) * 32)
+        self.delivered: list[bytes] = []  # early packets, for its applications
+        self.handshakes: dict[PublicKey, float] = {}
+        self.state = State()
+        prefixes = (host_prefix(eid(number)),)
+        public = self.secret.public
+        identity = Identity(
+            0, prefixes, OVERLAY, control(number), public, DATA_PORT, (SERVER,), 60, CONTROL
+        )
+        underlay = (endpoint(number).address,)
+        common = Common(identity, Settings(), random.Random(number), EPOCH, underlay=underlay)
+        self.agent = Agent(common, self.secret, State())
+        devices = {name: self.device(name) for name in (Interface.DATA, Interface.CONTROL)}
+        self.agent.start(now, {}, devices)
+
+    def peers(self, interface: Interface = Interface.DATA) -> dict[PublicKey, Peer]:
+        return {
+            name[1]: peer
+            for (kind, name), peer in self.state.items()
+            if kind is Kind.PEER and name[0] is interface and isinstance(peer, Peer)
+        }
+
+    def device(self, interface: Interface) -> DeviceState:
+        peers = {}
+        for public, peer in self.peers(interface).items():
+            handshake = self.handshakes.get(public)
+            peers[public] = PeerState(
+                public, peer.endpoint, peer.prefixes, peer.keepalive_s, handshake, 0, 0
+            )
+        device = self.state.get((Kind.DEVICE, interface))
+        if not isinstance(device, Device):
+            return DeviceState(interface, None, 0, peers)
+        return DeviceState(interface, device.key, device.port, peers)
+
+    def run(self, now: float) -> tuple[list[bytes], list[tuple[Endpoint, bytes]]]:
+        """Do all that is due; return the datagrams for the server, and those for data ports."""
+        datagrams: list[bytes] = []
+        early: list[tuple[Endpoint, bytes]] = []
+        for _ in range(100):
+            replies = self.agent.replies(now)
+            datagrams += [data for _, data in replies.datagrams]
+            early += [(target, seal()) for target, seal in replies.early]
+            self.delivered += replies.deliver
+            effects = self.agent.effects(now)
+            for change in (*replies.lost, *effects.changes, *effects.routes):
+                self.state[change.kind, change.name] = change.new
+            for interface in effects.poll:
+                self.agent.polled(now, now, interface, self.device(interface))
+            if self.agent.deadline() <= now:
+                self.agent.timer(now)
+            elif not effects.poll:
+                return datagrams, early
+        raise AssertionError("the agent's timer always leaves something due")
+
+
+class Siege:
+    """A server, two agents and the hostile peer."""
+
+    def __init__(self, data: bytes, dns_socket: socket.socket) -> None:
+        self.choices = Choices(data)
+        self.reached = Counter[str]()  # how far the messages got
+        self.server = MapServer()
+        service = self.server.service
+        self.names = Names(dns_socket, service.follower, service.counters, service.budget)
+        self.victim = Host(VICTIM, self.now)
+        self.honest = Host(HONEST, self.now)
+        self.hosts = self.victim, self.honest
+        self.foreign_keys: list[bytes] = [SERVER.control_key]
+        self.foreign_keys += [host.secret.public for host in self.hosts]
+        knowledge = Knowledge(
+            name="hostile",
+            control=control(HOSTILE),
+            underlay=endpoint(HOSTILE).address,
+            subnets=SUBNETS,
+            victims=(eid(HONEST), eid(VICTIM)),
+            foreign_endpoints=(endpoint(VICTIM).address, endpoint(HONEST).address),
+            foreign_keys=self.foreign_keys,
+        )
+        self.attacker = Attacker(knowledge, self.choices.number)
+        self.hides = self.choices.number(2) == 1  # just before its revocation
+        self.is_revoked = False
+        self.settle()
+
+    @property
+    def now(self) -> float:
+        return self.server.now
+
+    def run(self) -> None:
+        """Go through all events and check after each; then revoke the peer, and check again."""
+        events = (
+            *[self.attack] * 12,
+            *[self.early] * 6,
+            *[self.introduce, self.wait, self.packet] * 3,
+            *[self.handshake] * 2,
+            *(self.join, self.rotate, self.revoke),
+        )
+        for _ in range(MAX_EVENTS):
+            if not self.choices:
+                break
+            self.choices.one(events)()
+            self.deliver([])
+            self.check_limits()
+            self.check_honest_mapping()
+        self.check_honest_packet()
+        self.revoke()
+        self.check_honest_packet()
+
+    # ------------------------------------------------------------------------------------ events
+
+    def introduce(self) -> None:
+        for datagram in self.attacker.introduce():
+            self.send(datagram)
+
+    def attack(self) -> None:
+        # A long attack takes as much time as twenty other inputs, so most are cut short.
+        count = None if self.choices.number(32) == 31 else 5
+        for datagram in islice(self.attacker.attack(), count):
+            for _ in range(min(datagram.copies, MAX_COPIES)):
+                self.send(datagram)
+
+    def send(self, datagram: Datagram) -> None:
+        if datagram.port != DNS_PORT:
+            self.deliver(self.server.receive(HOSTILE, datagram.data))
+        elif answer := self.names.answer(datagram.data, str(control(HOSTILE)), self.now):
+            assert len(answer) <= MAX_BYTES
+            assert not self.is_revoked, "a revoked peer learns a name"
+            self.reached["name"] += 1
+
+    def early(self) -> None:
+        """Send the victim a correctly sealed early packet, acknowledgement or greeting."""
+        choices = self.choices
+        attacker = self.attacker
+        secret = attacker.secrets.get(attacker.key) or choices.one(tuple(attacker.secrets.values()))
+        contact = choices.one((attacker.contacts[-1], choices.one(tuple(attacker.contacts))))
+        if choices.number(4) == 1:  # a contact that no server has announced
+            newer = contact % (1 << 62) + choices.one((1, 1 << 61))
+            contact = choices.number(4) << 62 | min(newer, (1 << 62) - 1)
+        is_initiator = choices.number(4) != 1
+        [seal] = Secrets(secret).seals(contact, self.victim.secret.public, asked=is_initiator)
+        source = choices.one((SUBNETS[0][0], SUBNETS[0][0], SUBNETS[0][1], eid(HONEST)))
+        destination = choices.one((eid(VICTIM), eid(VICTIM), eid(HONEST)))
+        packet = ip_packet(source, destination, b"hostile")
+        payload = choices.one((packet, packet, packet[:19], b"", b"\xff" * 8, bytes(60_000)))
+        kind = choices.one((Type.PACKET, Type.PACKET, Type.ACKNOWLEDGEMENT))
+        number = choices.one((1, 2, 3, 0, (1 << 32) - 1))
+        own = endpoint(HOSTILE)
+        origins = own, own, own._replace(port=1), endpoint(HONEST), Endpoint(SUBNETS[0][0], 1)
+        self.victim.agent.early(self.now, choices.one(origins), seal.seal(kind, number, payload))
+
+    def wait(self) -> None:
+        self.advance(self.choices.one(STEPS_S))
+        self.server.driver.done(Expire(self.now, (VICTIM, HONEST, HOSTILE)))
+        self.deliver(self.server.follow())
+
+    def packet(self) -> None:
+        """Have an application of the victim send to the hostile peer, or to the honest one."""
+        destination = self.choices.one((SUBNETS[0][0], SUBNETS[0][1], eid(HONEST)))
+        self.victim.agent.packet(self.now, ip_packet(eid(VICTIM), destination, b"victim"))
+
+    def handshake(self) -> None:
+        """Complete WireGuard's handshake with the victim, for each key that the attacker owns."""
+        for public in self.victim.peers():
+            if public in self.attacker.secrets:
+                self.victim.handshakes[public] = EPOCH + self.now
+
+    def join(self) -> None:
+        control_key = self.choices.one((*map(key, range(1, 10)), *self.foreign_keys))
+        name = self.choices.one(("new", "a2", "hostile", "wpad", "", "-", "x" * 63, "é.\0"))
+        message = joining.encode(joining.Request(bytes(control_key), name))
+        self.deliver(self.server.receive(INVITED, message))
+
+    def rotate(self) -> None:
+        """Give the honest agent a new data key, so that the attacker can take the former one."""
+        self.honest.secret = PrivateKey(bytes([100 + len(self.foreign_keys)]) * 32)
+        self.honest.agent.rotate(self.now, self.honest.secret)
+        self.settle()
+        self.foreign_keys.append(self.honest.secret.public)
+
+    def revoke(self) -> None:
+        self.reached["known"] += bool(self.hostile_tunnels(self.victim))
+        if self.hides:
+            for datagram in self.attacker.hide():
+                self.send(datagram)
+        self.server.driver.done(Revoke("hostile", ORIGIN))
+        self.deliver(self.server.follow())
+        self.settle()
+        self.is_revoked = True
+        self.check_limits()
+
+    # ----------------------------------------------------------------------------------- network
+
+    def advance(self, seconds: float) -> None:
+        self.deliver(self.server.tick(seconds))
+
+    def settle(self) -> None:
+        self.deliver([])
+        for seconds in SETTLE_S:
+            self.advance(seconds)
+
+    def deliver(self, sent: list[Send]) -> None:
+        """Carry datagrams, and those that they cause, until the network is quiet."""
+        queue = deque(sent)
+        count = 0
+        is_busy = True
+        while is_busy:
+            count += len(queue)
+            while queue:
+                self.arrive(queue.popleft())
+            is_busy = False
+            for host in self.hosts:
+                datagrams, early = host.run(self.now)
+                for data in datagrams:
+                    queue += self.server.receive(host.number, data)
+                for target, data in early:
+                    self.arrive_early(host, target, data)
+                count += len(datagrams) + len(early)
+                is_busy = is_busy or bool(datagrams or early)
+            assert count <= MAX_DELIVERIES, "one event causes a storm"
+
+    def arrive(self, sent: Send) -> None:
+        assert len(sent.datagram) <= MAX_DATAGRAM, "the server cannot send this"
+        address = ipaddress.ip_address(sent.destination[0])
+        for host in self.hosts:
+            if address == host.agent.identity.control_address:
+                host.agent.datagram(self.now, SERVER.control_address, sent.datagram)
+        if address == control(HOSTILE):
+            assert not self.is_revoked, "the server talks to a revoked peer"
+            if isinstance(message := decode(sent.datagram), MapNotify):
+                self.attacker.notified(message)
+
+    def arrive_early(self, sender: Host, target: Endpoint, data: bytes) -> None:
+        for host in self.hosts:
+            if target == endpoint(host.number):
+                host.agent.early(self.now, endpoint(sender.number), data)
+        if target.address == endpoint(HOSTILE).address and (head := read_head(data)):
+            self.attacker.contacts.append(head.contact)
+            self.reached["acknowledged"] += head.type == Type.ACKNOWLEDGEMENT
+
+    # ------------------------------------------------------------------------------------ checks
+
+    def hostile_tunnels(self, host: Host) -> list[Peer]:
+        return [
+            peer
+            for public, peer in host.peers().items()
+            if public in self.attacker.secrets
+            or any(is_hostile(prefix.network_address) for prefix in peer.prefixes)
+        ]
+
+    def check_limits(self) -> None:
+        for host in self.hosts:
+            tunnels = self.hostile_tunnels(host)
+            prefixes = [prefix for peer in tunnels for prefix in peer.prefixes]
+            assert not (self.is_revoked and tunnels), "an agent keeps a revoked peer"
+            assert len(tunnels) <= MAX_TUNNELS, "tunnels pile up"
+            assert len(prefixes) <= MAX_PREFIXES, "prefixes pile up"
+            assert all(is_hostile(prefix.network_address) for prefix in prefixes)
+            assert list(host.peers(Interface.CONTROL)) == [SERVER.control_key]
+        for packet in self.victim.delivered:
+            header = ip.read(packet)
+            assert header is not None
+            assert header.destination == eid(VICTIM)
+            assert is_hostile(header.source), "the hostile peer speaks for another"
+            assert not self.is_revoked, "a revoked peer's packet is delivered"
+            self.reached["delivered"] += 1
+        self.victim.delivered.clear()
+        state = self.server.driver.machine.state
+        assert len(state.peers) <= OBSERVER + INVITATION_USES
+        self.reached["joined"] = len(state.peers) - OBSERVER
+
+    def check_honest_mapping(self) -> None:
+        [sent] = self.server.receive(OBSERVER, request(str(eid(HONEST)), nonce=1))[:1]
+        reply = decode(sent.datagram)
+        assert isinstance(reply, MapReply)
+        [record] = reply.records
+        [locator] = record.locators
+        assert record.eid.prefix == host_prefix(eid(HONEST))
+        assert (locator.address, locator.port) == endpoint(HONEST)
+        assert locator.key == self.honest.secret.public
+
+    def check_honest_packet(self) -> None:
+        """Check that a packet of the victim still reaches the honest agent."""
+        packet = ip_packet(eid(VICTIM), eid(HONEST), str(self.now).encode())
+        # These two have no WireGuard handshakes, so their tunnel may time out with the first try.
+        for _ in range(2):
+            self.victim.agent.packet(self.now, packet)
+            self.settle()
+            if packet in self.honest.delivered:
+                return
+        raise AssertionError("the victim no longer reaches the honest peer")
+
+
+def check_siege(data: bytes) -> Counter[str]:
+    """Let a hostile peer do what the bytes say; return counts of how far it got."""
+    with socket.socket(type=socket.SOCK_DGRAM) as dns_socket:  # nothing is sent through it
+        siege = Siege(data, dns_socket)
+        siege.run()
+    return siege.reached + siege.server.service.counters

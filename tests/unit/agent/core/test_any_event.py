@@ -1,0 +1,14 @@
+"""The whole core, with any events in any order; ``make fuzz`` searches for worse ones."""
+
+import random
+
+import pytest
+
+from support.properties.agent import check_life
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_no_life_breaks_the_agent(seed: int) -> None:
+    rng = random.Random(seed)
+    for size in (50, 200, 800):
+        check_life(rng.randbytes(size))

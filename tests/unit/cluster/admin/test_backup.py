@@ -1,0 +1,225 @@
+"""The bytes of a backup, its sealed keys, and what a restore makes of its rows."""
+
+from collections.abc import Iterator
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix, register, server
+from wgmap.errors import ConfigError
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.admin import backup
+from wgmap_cluster.admin.backup import AHEAD, REVOCATION_GAP, Restoring, ahead
+from wgmap_cluster.state.commands import (
+    RestoreBegin,
+    RestoreEnd,
+    RestoreRows,
+    Revoke,
+    SetServer,
+)
+from wgmap_cluster.state.rows import (
+    Audit,
+    Cluster,
+    Mapping,
+    Peer,
+    Registration,
+    Revocation,
+    Row,
+    VersionFloor,
+    is_newer,
+    next_version,
+    pack,
+)
+
+CLUSTER = b"c" * 16
+
+
+def cluster() -> Driver:
+    driver = Driver()
+    driver.done(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128"))
+    driver.done(enrol("a2", 2, "10.66.2.0/24"))
+    driver.done(enrol("a3", 3, "10.66.3.0/24"))
+    driver.registered(register(1, 5, "10.66.1.1/32"))
+    driver.registered(register(2, 6, "10.66.2.2/32", data=77))
+    driver.done(Revoke("a3", ORIGIN))
+    return driver
+
+
+def pieces(driver: Driver, keys: backup.Keys | None = None) -> list[bytes]:
+    return list(backup.write(driver.machine.state, driver.machine.index, "then", "ms1", keys))
+
+
+def rows(written: list[bytes]) -> Iterator[Row]:
+    for frame in backup.read(written):
+        if isinstance(frame, backup.Rows):
+            yield from frame.rows()
+
+
+def test_what_is_written_is_read_however_it_is_cut() -> None:
+    driver = cluster()
+    sealed = backup.Keys("ms1", b"sealed")
+    written = pieces(driver, sealed)
+    whole = list(backup.read(written))
+    head, keys, *_ = whole
+    assert isinstance(head, backup.Head)
+    assert (head.cluster_id, head.index, head.wall) == (CLUSTER, driver.machine.index, "then")
+    assert [name for name, _ in head.servers] == ["ms1", "ms2", "ms3"]
+    assert keys == sealed
+    data = b"".join(written)
+    assert list(backup.read(data[n : n + 1] for n in range(len(data)))) == whole
+    kinds = [type(row) for row in rows(written)]
+    assert kinds == sorted(kinds, key=backup.KEPT.index)
+
+
+def test_every_cut_and_every_flipped_byte_is_noticed() -> None:
+    data = b"".join(pieces(cluster()))
+    for length in range(len(data)):
+        with pytest.raises(backup.BackupError):
+            list(backup.read([data[:length]]))
+    for position in range(len(data)):
+        damaged = bytearray(data)
+        damaged[position] ^= 0x01
+        with pytest.raises(backup.BackupError):
+            list(backup.read([bytes(damaged)]))
+    with pytest.raises(backup.BackupError, match="follows"):
+        list(backup.read([data + b"x"]))
+
+
+def test_a_frame_that_is_left_out_is_noticed() -> None:
+    written = pieces(cluster())
+    with pytest.raises(backup.BackupError, match="does not fit"):
+        list(backup.read([*written[:-2], written[-1]]))
+
+
+def test_a_picture_of_the_moment() -> None:
+    driver = cluster()
+    writing = backup.write(driver.machine.state, 1, "then", "ms1", None)
+    before = b"".join(pieces(driver))
+    begun = [next(writing)]
+    driver.done(Revoke("a1", ORIGIN))
+    assert sum(isinstance(row, Mapping) for row in rows([*begun, *writing])) == 2
+    assert before != b"".join(pieces(driver))
+
+
+# Sealed keys.
+
+
+def test_only_the_operators_key_opens_them() -> None:
+    operator, other = PrivateKey.generate(), PrivateKey.generate()
+    keys = {"control.key": b"k" * 32}
+    sealed = backup.seal(keys, operator.public, CLUSTER, "ms1")
+    assert backup.unseal(sealed, operator, CLUSTER, "ms1") == keys
+    assert b"k" * 32 not in sealed
+    assert backup.seal(keys, operator.public, CLUSTER, "ms1") != sealed
+    for attempt in (
+        (sealed, other, CLUSTER, "ms1"),
+        (sealed, operator, b"d" * 16, "ms1"),
+        (sealed, operator, CLUSTER, "ms2"),
+        (sealed[:-1], operator, CLUSTER, "ms1"),
+        (sealed[:31], operator, CLUSTER, "ms1"),
+        (bytes(32) + sealed[32:], operator, CLUSTER, "ms1"),
+    ):
+        with pytest.raises(ConfigError):
+            backup.unseal(*attempt)
+    with pytest.raises(ConfigError, match="not a public key"):
+        backup.seal(keys, PublicKey(bytes(32)), CLUSTER, "ms1")
+
+
+# Numbers that must not go back.
+
+
+@settings(max_examples=500)
+@example(version=1023, later=0, earlier=AHEAD - 2)
+@example(version=3072, later=AHEAD - 1, earlier=0)
+@given(st.integers(1, 4095), st.integers(0, AHEAD - 1), st.integers(0, AHEAD - 2))
+def test_versions_are_newer_than_all_that_can_have_been_served(
+    version: int, later: int, earlier: int
+) -> None:
+    """``later`` changes that the backup missed, agents that hold one ``earlier`` than it has."""
+    restored = ahead(version)
+    assert 1 <= restored <= 4095
+    served = version
+    for _ in range(later):
+        served = next_version(served)
+    held = (version - 1 - earlier) % 4095 + 1
+    assert is_newer(restored, served)
+    assert is_newer(restored, held)
+
+
+def restored(driver: Driver, *revoked: str) -> tuple[Restoring, dict[tuple[type, object], Row]]:
+    restoring = Restoring(123.0, revoked)
+    first = list(restoring.rows(rows(pieces(driver))))
+    assert not any(isinstance(row, Peer) for row in first), "they are last"
+    return restoring, {(type(row), row.key): row for row in (*first, *restoring.finish())}
+
+
+def test_rows_come_back_with_numbers_that_continue() -> None:
+    driver = cluster()
+    state, (_, table) = driver.machine.state, restored(driver)
+    place = 0, prefix("10.66.1.1/32")
+    assert table[Mapping, place] == replace(state.mappings[place], version=1025)
+    registration = table[Registration, 1]
+    assert isinstance(registration, Registration)
+    assert (registration.nonce, registration.seen) == (5, 123.0)
+    assert table[Revocation, 1] == state.revocations[1]
+    assert table[Audit, 5] == state.audit[5]
+    row = table[Cluster, 0]
+    assert isinstance(row, Cluster)
+    assert (row.version_floor, row.last_revocation) == (AHEAD, 1 + REVOCATION_GAP)
+    assert (row.last_audit, row.last_peer) == (5, 3)
+
+
+def test_the_new_cluster_keeps_its_id_and_its_clock() -> None:
+    old, new = cluster(), Driver()
+    own = replace(new.machine.state.cluster, id=b"n" * 16, clock=7.0)
+    new.machine.state.put(own)
+    (data,) = pack(restored(old)[1].values(), 1 << 20)
+    digest = b"d" * 32
+    new.done(RestoreBegin(digest, own.control_prefix, ORIGIN))
+    new.done(RestoreRows(digest, 1, data))
+    new.done(RestoreEnd(digest, 1, "", ORIGIN))
+    there = new.machine.state.cluster
+    assert (there.id, there.clock, there.last_peer) == (own.id, own.clock, 3)
+
+
+def test_a_server_that_is_added_meanwhile_stays_in_the_audit_trail() -> None:
+    restoring, new, digest = Restoring(0.0, ()), Driver(), b"d" * 32
+    new.done(RestoreBegin(digest, new.machine.state.cluster.control_prefix, ORIGIN))
+    first, *others = pack(restoring.rows(rows(pieces(cluster()))), 100)
+    new.done(RestoreRows(digest, 1, first))
+    new.done(SetServer(server(4), ORIGIN))
+    others += pack(restoring.finish(), 100)
+    for number, data in enumerate(others, 2):
+        new.done(RestoreRows(digest, number, data))
+    new.done(RestoreEnd(digest, 1 + len(others), "", ORIGIN))
+    actions = [row.action for _, row in sorted(new.machine.state.audit.items())]
+    assert actions == [*("bootstrap", "enrol", "enrol", "enrol", "revoke"), "set server", "restore"]
+
+
+def test_who_was_revoked_since_does_not_come_back() -> None:
+    driver = cluster()
+    state, (restoring, table) = driver.machine.state, restored(driver, "a2", "a3", "a9")
+    assert restoring.met == {"a2", "a3"}
+    assert table[Peer, 2] == replace(state.peers[2], revoked=True, revision=2)
+    assert (Mapping, (0, prefix("10.66.2.2/32"))) not in table
+    assert (Registration, 2) not in table
+    assert table[VersionFloor, (0, prefix("10.66.2.2/32"))] == VersionFloor(
+        0, prefix("10.66.2.2/32"), 1025
+    )
+    number = 2 + REVOCATION_GAP
+    row = table[Revocation, number]
+    assert row == Revocation(number, 2, 0, (prefix("10.66.2.0/24"),), key(77), state.peers[2].id)
+    there = table[Cluster, 0]
+    assert isinstance(there, Cluster)
+    assert there.last_revocation >= number
+    assert table[Peer, 3] == state.peers[3], "it was before"
+
+
+def test_a_second_restore_continues_from_the_first() -> None:
+    driver = cluster()
+    driver.machine.state.put(replace(driver.machine.state.cluster, version_floor=1024))
+    there = restored(driver)[1][Cluster, 0]
+    assert isinstance(there, Cluster)
+    assert there.version_floor == 2 * AHEAD

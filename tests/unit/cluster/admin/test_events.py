@@ -1,0 +1,134 @@
+"""Events: what they tell of, and what becomes of clients that do not read."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, aclosing
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from support.builders import state_machine
+from support.eventually import TIMEOUT_S
+from support.operators import Cluster, serving, until
+from wgmap.errors import UnavailableError
+from wgmap_cluster.admin.events import MAX_CLIENTS, MAX_EACH, MAX_RECENT
+from wgmap_cluster.admin.requests import Pieces
+from wgmap_cluster.state.commands import Expire, Origin, Renew, SetPeer
+
+READER = Origin("ms1", "token grafana", "")
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        await cluster.apply(state_machine.enrol("a1", 1, "10.66.1.0/24"))
+        yield cluster
+
+
+def events_of(cluster: Cluster) -> list[tuple[str, str, str]]:
+    return [
+        (event["event"], event["subject"], event["detail"])
+        for event in cluster.operations.events.recent
+    ]
+
+
+async def test_a_peers_life(cluster: Cluster) -> None:
+    await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32", ttl=1))
+    await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32", ttl=1))
+    await cluster.apply(Renew((1,)))
+    await cluster.apply(state_machine.register(1, 2, "10.66.1.1/32", ttl=0))
+    await cluster.apply(Expire(9.0))
+    await cluster.apply(Renew((1,)))
+    await cluster.apply(state_machine.register(1, 3, "10.66.1.1/32", ttl=1))
+    await cluster.apply(Expire(999.0, (1,)))
+    await cluster.apply(SetPeer("a1", state_machine.ORIGIN, new_name="b1"))
+    await until(lambda: events_of(cluster)[-1][0] == "changed")
+    assert [each for each in events_of(cluster) if "leader" not in each[0]][2:-1] == [
+        ("registered", "a1", "10.66.1.1/32"),
+        ("withdrawn", "a1", "10.66.1.1/32"),
+        ("registered", "a1", "10.66.1.1/32"),
+        ("expired", "a1", "10.66.1.1/32"),
+    ]
+
+
+async def test_who_leads(cluster: Cluster) -> None:
+    await until(lambda: ("leader elected", "ms1", "") in events_of(cluster))
+    cluster.log.leader = None
+    await until(lambda: events_of(cluster)[-1] == ("leader lost", "", "after ms1"))
+    cluster.log.leader = "ms2"
+    await until(lambda: events_of(cluster)[-1] == ("leader elected", "ms2", ""))
+
+
+async def test_what_is_kept_is_bounded(cluster: Cluster) -> None:
+    for nonce in range(1, MAX_RECENT + 10):
+        await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
+    await until(lambda: len(cluster.operations.events.recent) == MAX_RECENT)
+
+
+async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluster) -> None:
+    hub = cluster.operations.events
+    slow = hub.show(READER, follow=True)
+    assert await anext(slow) == b""
+    for nonce in range(1, MAX_RECENT + 50):
+        await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
+    await until(lambda: f'"index": {cluster.machine.index}' in json.dumps(list(hub.recent)[-1:]))
+    assert json.loads(await anext(slow))["event"] == "dropped"
+    assert [piece async for piece in slow] == []
+    assert hub.followers.total() == 0
+
+
+async def test_streams_are_limited_for_each_caller_and_in_all(cluster: Cluster) -> None:
+    hub = cluster.operations.events
+    async with AsyncExitStack() as held:
+        for number in range(MAX_CLIENTS // MAX_EACH):
+            caller = Origin("ms1", f"token {number}", "")
+            for _ in range(MAX_EACH):
+                one = await held.enter_async_context(aclosing(hub.show(caller, follow=True)))
+                assert await anext(one) == b""
+            with pytest.raises(UnavailableError, match="close one"):
+                await anext(hub.show(caller, follow=True))
+        with pytest.raises(UnavailableError, match=f"{MAX_CLIENTS} clients"):
+            await anext(hub.show(READER, follow=True))
+    assert hub.followers.total() == 0
+
+
+async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path: Path) -> None:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        connector = aiohttp.UnixConnector(str(cluster.socket))
+        session = aiohttp.ClientSession("http://localhost", connector=connector)
+        response = await session.get("/v1/events?follow=1")
+        assert response.content_type == "application/jsonl"
+        await until(lambda: cluster.operations.events.followers.total() == 1)
+        await cluster.apply(state_machine.enrol("a1", 1, "10.66.1.0/24"))
+        lines: list[dict[str, str]] = []
+        while not any(line.get("event") == "enrolled" for line in lines):
+            lines.append(json.loads(await response.content.readline()))
+    async with asyncio.timeout(TIMEOUT_S), session:
+        await response.content.read()
+        response.close()
+    assert cluster.operations.events.followers.total() == 0
+
+
+async def test_restored_rows_are_no_events(cluster: Cluster, tmp_path: Path) -> None:
+    pieces = [piece async for piece in cluster.operations.archive.backup(state_machine.ORIGIN)]
+
+    async def body() -> Pieces:
+        yield json.dumps({"digest": "d" * 64}).encode() + b"\n"
+        for piece in pieces:
+            yield piece
+
+    async with serving(tmp_path / "other.sock") as other:
+        await other.operations.archive.restore(body(), state_machine.ORIGIN)
+        await until(lambda: events_of(other)[-1][0] == "restored")
+        told = [event for event, _, _ in events_of(other) if event != "leader elected"]
+        assert told == ["cluster created", "restored"]
+
+
+async def test_servers_lost_and_found_are_reported(cluster: Cluster) -> None:
+    await until(lambda: ("leader elected", "ms1", "") in events_of(cluster))  # it was looked at
+    cluster.log.lose("ms3")
+    await until(lambda: events_of(cluster)[-1] == ("unreachable", "ms3", ""))
+    cluster.log.hear("ms3", 1)
+    await until(lambda: events_of(cluster)[-1] == ("reachable", "ms3", ""))

@@ -1,0 +1,253 @@
+"""Finding out: mapping, trace, doctor, and how people see it."""
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders import state_machine
+from support.operators import Cluster, serving, wgmap
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.cli.commands import PAGE
+from wgmap_cluster.state.commands import Note, Revoke
+from wgmap_cluster.state_dir import make_keys
+
+CONFIG = """
+[server]
+name = "ms1"
+state_dir = "{folder}/state"
+[control]
+insecure_listen = "127.0.0.1:1"
+"""
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        for number in range(1, 5):
+            await cluster.apply(state_machine.enrol(f"a{number}", number, f"10.66.{number}.0/24"))
+        await cluster.apply(state_machine.register(1, 1, "10.66.1.0/24"))
+        await cluster.apply(state_machine.register(2, 1, "10.66.2.0/24", at="192.0.2.12", data=98))
+        await cluster.apply(Revoke("a4", state_machine.ORIGIN))
+        yield cluster
+
+
+async def good(cluster: Cluster, *arguments: str) -> Any:
+    ended = await wgmap(cluster, *arguments, "--json")
+    assert ended.code == 0, ended.err
+    return json.loads(ended.out)
+
+
+async def test_mappings(cluster: Cluster) -> None:
+    rows = await good(cluster, "mapping", "list")
+    assert [(row["peer"], row["prefix"]) for row in rows] == [
+        ("a1", "10.66.1.0/24"),
+        ("a2", "10.66.2.0/24"),
+    ]
+    assert await good(cluster, "mapping", "list", "--search", "192.0.2.12") == rows[1:]
+    assert await good(cluster, "mapping", "list", "--limit", "1") == rows[:1]
+    assert await good(cluster, "mapping", "list", "--instance", "3") == []
+    assert await good(cluster, "mapping", "show", "10.66.2.0/24") == rows[1]
+    assert (await wgmap(cluster, "mapping", "show", "10.66.2.0/25")).code == 1
+    assert (await wgmap(cluster, "mapping", "show", "10.66.2.1/24")).code == 2
+    text = (await wgmap(cluster, "mapping", "list")).out
+    assert "192.0.2.12:51820" in text
+
+
+async def test_more_mappings_than_fit_a_page(cluster: Cluster) -> None:
+    row = next(iter(cluster.machine.state.mappings.values()))
+    for number in range(PAGE):
+        prefix = bytes((32, 10, 9, *number.to_bytes(2)))
+        cluster.machine.state.put(replace(row, prefix=prefix))
+    assert len(await good(cluster, "mapping", "list")) == PAGE + 2
+    assert len(await good(cluster, "mapping", "list", "--limit", str(PAGE + 1))) == PAGE + 1
+
+
+async def traced(cluster: Cluster, *arguments: str) -> tuple[int, dict[str, bool]]:
+    ended = await wgmap(cluster, "trace", *arguments, "--json")
+    value = json.loads(ended.out)
+    assert value["found"] == (ended.code == 0)
+    return ended.code, {step["step"]: step["ok"] for step in value["steps"]}
+
+
+async def test_a_trace_says_where_a_packet_stops(cluster: Cluster) -> None:
+    assert await traced(cluster, "10.66.2.9") == (
+        0,
+        {"enrolled": True, "mapping": True, "quorum": True},
+    )
+    assert (await traced(cluster, "10.66.3.1"))[1]["mapping"] is False  # enrolled, not registered
+    assert (await traced(cluster, "10.77.0.1"))[1]["enrolled"] is False
+    assert (await traced(cluster, "10.66.4.1"))[1]["enrolled"] is False
+    revoked = (await wgmap(cluster, "trace", "10.66.4.1")).out
+    assert "STOP enrolled: it belonged to a4, now revoked" in revoked
+    text = (await wgmap(cluster, "trace", "10.66.2.9")).out
+    assert "registered" in text  # the last events of its peer
+
+
+async def test_a_trace_without_a_quorum_only_warns(cluster: Cluster) -> None:
+    cluster.log.quorum = False
+    steps = {"enrolled": True, "mapping": True, "quorum": None}
+    assert await traced(cluster, "10.66.2.9") == (0, steps)
+
+
+async def test_a_peer_is_found_by_its_name(cluster: Cluster) -> None:
+    by_name = await wgmap(cluster, "trace", "a2", "--json")
+    assert json.loads(by_name.out)["peer"] == "a2"
+    resolved = await wgmap(cluster, "resolve", "a2", "--instance", "7")
+    assert (resolved.code, "a2" in resolved.out) == (0, True)
+    assert "no peer named 'a99'" in (await wgmap(cluster, "resolve", "a99")).err
+
+
+async def test_a_trace_names_the_owner_among_many(cluster: Cluster) -> None:
+    await cluster.apply(state_machine.enrol("a0", 10, "10.66.0.0/16"))
+    await cluster.apply(state_machine.enrol("10.66.3.1", 11, "10.9.0.0/24"))
+    for number in range(20, 32):
+        await cluster.apply(state_machine.enrol(f"a1-{number}", number, "10.66.5.1/32"))
+        await cluster.apply(Revoke(f"a1-{number}", state_machine.ORIGIN))
+    await cluster.apply(state_machine.enrol("a5", 12, "10.66.5.1/32"))
+    for eid, owner in (("10.66.3.1", "a3"), ("10.66.5.1", "a5")):
+        text = (await wgmap(cluster, "trace", eid)).out
+        assert f"ok   enrolled: {owner}, never seen" in text
+
+
+async def test_a_trace_from_a_peer(cluster: Cluster) -> None:
+    before = {"source": True, "enrolled": True, "mapping": True, "quorum": True}
+    assert await traced(cluster, "10.66.2.9", "--from", "a1") == (
+        *(0, before | {"lookup": None, "notification": None}),
+    )
+    cluster.responders.tell(1, 2, 7.0)
+    cluster.responders.tell(2, 1, 7.0, "pending")
+    assert (await traced(cluster, "10.66.2.9", "--from", "a1"))[1] == (
+        before | {"lookup": True, "notification": None}
+    )
+    text = (await wgmap(cluster, "trace", "10.66.2.9", "--from", "a1")).out
+    assert re.search(r"ok   lookup: a1 was notified about a2 by ms1 \d+\.\d s ago", text)
+    assert re.search(r"\?    notification: a2 was notified about a1 by ms1 \d+\.\d s ago", text)
+    assert "not acknowledged yet (no response from ms2, ms3)" in text
+
+
+async def test_a_trace_from_a_peer_says_where_it_stops(cluster: Cluster) -> None:
+    cluster.responders.tell(1, 2, 1.0)
+    cluster.responders.tell(2, 1, 1.0, "timed_out")
+    code, steps = await traced(cluster, "10.66.2.9", "--from", "a1")
+    assert (code, steps["lookup"], steps["notification"]) == (1, True, False)
+    for source in ("a3", "a4"):  # not registered, and revoked
+        assert (await traced(cluster, "10.66.2.9", "--from", source))[1]["source"] is False
+    elsewhere = await traced(cluster, "10.66.2.9", "--from", "a1", "--instance", "7")
+    assert elsewhere[1]["source"] is False
+    ended = await wgmap(cluster, "trace", "10.66.2.9", "--from", "nobody")
+    assert (ended.code, "no peer named 'nobody'" in ended.err) == (1, True)
+
+
+async def test_a_trace_from_an_agent(cluster: Cluster, tmp_path: Path) -> None:
+    step = {"step": "tunnel", "ok": False, "detail": "no handshake yet"}
+    answer = {"eid": "10.66.2.9", "found": False, "steps": [step], "servers": []}
+
+    async def answers(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        assert json.loads(await reader.readline()) == {"op": "trace", "eid": "10.66.2.9"}
+        writer.write(json.dumps({"ok": answer}).encode() + b"\n")
+        writer.close()
+
+    async with await asyncio.start_unix_server(answers, tmp_path / "agent.sock"):
+        ended = await wgmap(cluster, "trace", "10.66.2.9", "--from", str(tmp_path / "agent.sock"))
+        assert (ended.code, "STOP tunnel: no handshake yet" in ended.out) == (1, True)
+    ended = await wgmap(cluster, "trace", "10.66.2.9", "--from", str(tmp_path / "none"))
+    assert (ended.code, "wgmap-agent trace" in ended.err) == (1, True)
+
+
+async def findings(cluster: Cluster | None, *arguments: str) -> tuple[int, dict[str, Any]]:
+    ended = await wgmap(cluster, "doctor", "--json", *arguments)
+    found = {each["check"]: each for each in json.loads(ended.out)}
+    assert all(each["verdict"] == "ok" or each["advice"] for each in found.values())
+    return ended.code, found
+
+
+async def test_doctor_finds_what_is_wrong_with_the_cluster(cluster: Cluster) -> None:
+    _, found = await findings(cluster)
+    assert found["quorum"]["verdict"] == "ok"
+    assert {"versions", "clock", "WireGuard", "TUN", "version"} <= set(found)
+    cluster.log.lose("ms3")
+    code, found = await findings(cluster)
+    assert found["quorum"]["verdict"] == "fail"
+    assert "ms3 is unreachable" in found["quorum"]["detail"]
+    assert code == 1
+    cluster.log.leader = None
+    assert "no leader" in (await findings(cluster))[1]["quorum"]["detail"]
+
+
+async def test_status_and_doctor_name_peers_whose_keys_two_hosts_have(cluster: Cluster) -> None:
+    assert "cloned" not in (await wgmap(cluster, "status")).out
+    assert "cluster" not in (await findings(cluster))[1]
+    await cluster.apply(
+        Note("cloned", "a2", "two hosts have its keys: 192.0.2.12", state_machine.ORIGIN)
+    )
+    [problem] = (await good(cluster, "status"))["problems"]
+    assert problem["what"] == "a2 is cloned; two hosts have its keys: 192.0.2.12"
+    assert "degraded: a2 is cloned" in (await wgmap(cluster, "status")).out
+    assert (await findings(cluster))[1]["cluster"]["verdict"] == "warn"
+
+
+async def test_a_test_alert_that_cannot_work_says_why(cluster: Cluster) -> None:
+    ended = await wgmap(cluster, "test-alert")
+    assert (ended.code, "set metrics.listen" in ended.err) == (1, True)
+    ended = await wgmap(cluster, "test-alert", "--alertmanager", "http://127.0.0.1:1")
+    assert (ended.code, "cannot read alerts" in ended.err) == (1, True)
+
+
+async def test_doctor_finds_what_is_wrong_with_a_server(tmp_path: Path) -> None:
+    config = tmp_path / "server.toml"
+    config.write_text(CONFIG.format(folder=tmp_path))
+    asked = ("--config", str(config), "--socket", str(tmp_path / "none.sock"))
+    code, found = await findings(None, *asked)
+    assert (code, found["state"]["verdict"], found["admin socket"]["verdict"]) == (
+        *(1, "fail", "fail"),
+    )
+    make_keys(tmp_path / "state")
+    (tmp_path / "state").chmod(0o755)
+    _, found = await findings(None, *asked)
+    assert "open to others" in found["state"]["detail"]
+    config.write_text(CONFIG.format(folder=tmp_path).partition("[control]")[0])
+    (tmp_path / "state" / "control.key").chmod(0o640)
+    (tmp_path / "state").chmod(0o700)
+    _, found = await findings(None, *asked)
+    assert found["state"]["verdict"] == "ok"
+    assert found["control.key"]["verdict"] == "fail"
+    assert found["wgm-ctl"]["verdict"] == "fail"
+    config.write_text('[server]\nname = "a"\nstate_dir = "/x"\nnaem = 1\n')
+    assert "naem" in (await findings(None, *asked))[1]["configuration"]["detail"]
+
+
+async def test_colours_and_hidden_keys(cluster: Cluster) -> None:
+    show = ("peer", "show", "a1")
+    key = str(PublicKey(state_machine.key(1)))
+    plain = await wgmap(cluster, *show)
+    assert key in plain.out
+    assert "\033" not in plain.out  # no terminal reads
+    coloured = await wgmap(cluster, *show, WG_COLOR_MODE="always")
+    assert re.sub("\033\\[[0-9;]*m", "", coloured.out) == plain.out != coloured.out
+    hidden = await wgmap(cluster, *show, WG_HIDE_KEYS="always")
+    assert key not in hidden.out
+    assert "(hidden)" in hidden.out
+
+
+def test_the_web_ui_requires_the_printed_address(tmp_path: Path) -> None:
+    from support.processes.ui_proxy import opened  # noqa: PLC0415
+
+    with opened(tmp_path) as proxy:
+        code = {"Authorization": f"Bearer {proxy.code}"}
+        assert proxy.get("/v1/status")[0] == 401
+        assert proxy.get("/v1/status", code)[0] == 401, "the link itself is no token"
+        for guess in ("", "x" * 43, "é"):
+            assert proxy.ask("POST", "/session", {"Authorization": f"Bearer {guess}"})[0] == 401
+        assert proxy.ask("POST", "/session", {**code, "Origin": "http://evil.example"})[0] == 403
+        own = {"Authorization": f"Bearer {proxy.sign_in()}"}  # guesses have not used the code up
+        assert proxy.get("/v1/status", own)[0] == 200
+        assert proxy.ask("POST", "/session", code)[0] == 401  # good once
+        assert proxy.get("/v1/status", {**own, "Host": "evil.example"})[0] == 403
+        assert proxy.get("/v1/status", {**own, "Origin": "http://evil.example"})[0] == 403
+        assert proxy.get("/v1/backup", {**own, "Wgmap-Role": "admin"})[0] == 403

@@ -1,0 +1,323 @@
+"""The control interface follows the table of peers."""
+
+import asyncio
+import contextlib
+import errno
+import ipaddress
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from ipaddress import IPv6Address
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec import structs
+
+from support.eventually import eventually
+from support.fakes.device import MemoryDevice
+from wgmap import clock
+from wgmap.addresses import Endpoint, control_address, host_prefix, relay_address
+from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.interfaces import control, setup
+from wgmap_cluster.interfaces.activity import SILENT_S
+from wgmap_cluster.interfaces.control import (
+    JOINED_S,
+    RESET_KEEPALIVE_S,
+    ControlPeers,
+    ControlPlan,
+)
+from wgmap_cluster.state.machine import Copy
+from wgmap_cluster.state.rows import Invitation, Peer
+from wgmap_cluster.state.state import State
+
+CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
+HOME = Endpoint(ipaddress.ip_address("192.0.2.11"), 51822)
+
+
+def key(number: int) -> PublicKey:
+    return PublicKey(number.to_bytes(32, "big"))
+
+
+def address(number: int) -> IPv6Address:
+    return control_address(CONTROL, key(number))
+
+
+def row(number: int, *, revoked: bool = False, key_of: int = 0) -> Peer:
+    """Return a peer's row; its key and its address are of the same number unless others are."""
+    of = key_of or number
+    return Peer(number, f"p{number}", bytes(key(of)), address(of).packed, 0, (), revoked=revoked)
+
+
+def called(number: int) -> tuple[PeerConfig, PeerConfig]:
+    """Return what starts a handshake with a peer at home."""
+    allowed = (host_prefix(address(number)),)
+    again = PeerConfig(key(number), HOME, allowed, RESET_KEEPALIVE_S)
+    return PeerConfig(key(number), remove=True), again
+
+
+# As the state machine has it: two peers never share a key.
+changes = st.lists(
+    st.builds(
+        lambda number, revoked, is_new: row(number, revoked=revoked, key_of=number + 10 * is_new),
+        *(st.integers(1, 9), st.booleans(), st.booleans()),
+    ),
+    max_size=30,
+)
+lost = st.sets(st.integers(1, 9))  # what a table that was restored lacks
+
+
+@given(st.lists(st.tuples(changes, lost), min_size=1, max_size=4), st.sets(st.integers(1, 12)))
+async def test_the_device_ends_with_what_the_table_says(
+    rounds: list[tuple[list[Peer], set[int]]], stale: set[int]
+) -> None:
+    device, plan = MemoryDevice(), ControlPlan()
+    for number in stale:
+        await device.configure(DeviceConfig(peers=(PeerConfig(key(number), allowed_ips=()),)))
+    plan.compare(await device.read(), {})
+    table: dict[int, Peer] = {}
+    for some, lacking in rounds:
+        for value in some:
+            plan.change(value)
+            table[value.number] = value
+        if lacking:
+            table = {number: value for number, value in table.items() if number not in lacking}
+            plan.replace(table.values())
+        while batch := plan.changes():
+            await device.configure(DeviceConfig(peers=batch))
+        wanted = {
+            PublicKey(value.control_key): (host_prefix(IPv6Address(value.control_address)),)
+            for value in table.values()
+            if not value.revoked
+        }
+        assert {k: peer.allowed_ips for k, peer in device.peers.items()} == wanted
+
+
+async def test_a_server_that_relays_has_a_second_address_for_each_peer() -> None:
+    server, device = key(77), MemoryDevice()
+    plan = ControlPlan(server)
+    plan.change(row(1))
+    await device.configure(DeviceConfig(peers=plan.changes()))
+    allowed = tuple(map(host_prefix, (address(1), relay_address(server, address(1)))))
+    assert device.peers[key(1)].allowed_ips == allowed
+    for kept in (allowed, allowed[::-1]):  # devices have an order of their own
+        device.peers[key(1)] = replace(device.peers[key(1)], allowed_ips=kept)
+        plan.compare(await device.read(), {})
+        assert plan.changes() == ()
+
+
+def test_plain_clients_are_no_wireguard_peers() -> None:
+    plan = ControlPlan()
+    plan.change(Peer(1, "oor", b"", address(1).packed, 0, ()))
+    assert plan.changes() == ()
+
+
+async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> None:
+    """Whatever its clock: one that was used forgets who used it, and nobody is called."""
+    device, plan = MemoryDevice(), ControlPlan()
+    keys, addresses = (bytes(key(7)),), (address(7).packed,)
+    invitation = Invitation("i1", "{host}", 0, (), keys, addresses, 60.0, 1, replaces=0)
+    plan.replace([row(1), invitation])
+    await device.configure(DeviceConfig(peers=plan.changes()))
+    assert {*device.peers} == {key(1), key(7)}
+    at_home = tuple(PeerConfig(key(number), HOME) for number in (1, 7))
+    await device.configure(DeviceConfig(peers=at_home))
+    state = await device.read()
+    assert plan.endpoints(state, {}) == {key(1): HOME}
+    plan.reset_silent(0.0, state)
+    forgotten, again = plan.resets()
+    assert (forgotten, again.endpoint) == (PeerConfig(key(7), remove=True), None)
+    plan.change(structs.replace(invitation, joined=1), 10.0)
+    plan.reset_used(10.0 + JOINED_S / 2)
+    assert not plan.resets(), "the host still waits for its answer"
+    plan.reset_used(10.0 + JOINED_S)
+    assert plan.resets() == (forgotten, again)
+    plan.remove("i1")
+    assert plan.changes() == (PeerConfig(key(7), remove=True),)
+
+
+class Rig:
+    """What keeps the peers of a device, with a table and a clock."""
+
+    def __init__(self, folder: Path) -> None:
+        self.device, self.machine, self.now = MemoryDevice(), Copy(), 1000.0
+        self.saved = folder / "control-endpoints"
+        self.peers = ControlPeers(self.device.open, self.machine, self.saved)
+
+    def put(self, *rows: Peer) -> None:
+        self.machine.put(self.machine.index + 1, rows)
+
+    def restore(self, *rows: Peer) -> None:
+        """Replace the whole table."""
+        self.machine.state = State()
+        for one in rows:
+            self.machine.state.put(one)
+        self.machine.changes.restart(self.machine.index + 1)
+
+    def seen(self, number: int, handshake: float = 1.0) -> None:
+        """Have a peer at home, with a handshake."""
+        known = self.device.peers[key(number)]
+        self.device.peers[key(number)] = replace(
+            known, endpoint=HOME, last_handshake=handshake, rx_bytes=known.rx_bytes + 148
+        )
+
+    @contextlib.asynccontextmanager
+    async def running(self, *numbers: int) -> AsyncIterator[None]:
+        """Run with these peers; yields when the device has them, and no others."""
+        self.put(*map(row, numbers))
+        task = asyncio.create_task(self.peers.run())
+        try:
+            await self.has(*numbers)
+            yield
+        finally:
+            task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await task
+
+    async def has(self, *numbers: int) -> None:
+        """Wait until the device has these peers and no others."""
+        await eventually(lambda: self.device.peers.keys() == set(map(key, numbers)))
+
+
+@pytest.fixture
+def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
+    rig = Rig(tmp_path)
+    monkeypatch.setattr(clock, "now", lambda: rig.now)
+    monkeypatch.setattr(control, "CHECK_S", 0.01)
+    monkeypatch.setattr(setup, "RETRY_S", 0.01)
+    return rig
+
+
+async def test_changes_reach_the_device_in_bounded_requests(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(control, "BATCH", 5)
+    async with rig.running(*range(1, 13)):
+        assert [len(request.peers) for request in rig.device.log] == [5, 5, 2]
+        rig.put(row(1, revoked=True), row(2, revoked=True))
+        await rig.has(*range(3, 13))
+
+
+async def test_what_an_earlier_process_left_is_compared_not_flushed(rig: Rig) -> None:
+    async with rig.running(1, 2):
+        rig.seen(1)
+    rig.device.log.clear()
+    rig.restore()
+    async with rig.running(1, 3):
+        pass
+    assert rig.device.peers[key(1)].endpoint == HOME
+    assert key(1) not in {peer.key for request in rig.device.log for peer in request.peers}
+
+
+async def test_a_refusal_is_no_end(rig: Rig) -> None:
+    async with rig.running(1):
+        rig.device.refuses = errno.ENOBUFS
+        rig.put(row(2))
+        await eventually(lambda: rig.device.refuses is None, "it was closed and opened again")
+        await rig.has(1, 2)
+
+
+async def test_revoked_peers_are_removed_from_a_device_that_takes_no_more(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """wireguard-go has room for 65,536 peers; a request ends with the first one too many."""
+    monkeypatch.setattr(control, "BATCH", 5)
+    apply = rig.device._apply
+
+    def apply_if_there_is_room(change: PeerConfig) -> None:
+        if change.key not in rig.device.peers and not change.remove and len(rig.device.peers) > 9:
+            raise DeviceError("wg", errno.EINVAL, "too many peers")
+        apply(change)
+
+    monkeypatch.setattr(rig.device, "_apply", apply_if_there_is_room)
+    async with rig.running(*range(1, 11)):
+        rig.put(*map(row, range(11, 100)))
+        rig.put(*(row(number, revoked=True) for number in range(1, 11)))
+        await eventually(lambda: not rig.device.peers.keys() & set(map(key, range(1, 11))))
+
+
+async def test_an_interface_that_was_made_again_has_its_peers_soon(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    index = 1
+    monkeypatch.setattr(control, "index_of", lambda _: index)
+    async with rig.running(1, 2):
+        rig.device.peers.clear()
+        index = 2
+        await rig.has(1, 2)
+
+
+async def test_silent_peers_are_reset_where_they_are_in_small_groups(rig: Rig) -> None:
+    clients = range(1, 2 * control.RESETS)
+    async with rig.running(*clients):
+        for number in clients:
+            rig.seen(number)
+        rig.now += control.COMPARE_S
+        await eventually(rig.saved.exists, "the device was compared")
+        rig.device.log.clear()
+
+        def resets() -> list[int]:
+            return [sum(peer.remove for peer in request.peers) for request in rig.device.log]
+
+        rig.now += SILENT_S + 1  # as when the machine was suspended
+        await eventually(lambda: sum(resets()) == len(clients))
+        assert max(resets()) == control.RESETS
+        assert set(called(1)) <= {peer for request in rig.device.log for peer in request.peers}
+
+
+async def test_reachable_is_who_is_enrolled_and_shook_hands(rig: Rig) -> None:
+    assert await rig.peers.reachable() is None, "nobody has looked"
+    async with rig.running(1, 2):
+        assert await rig.peers.reachable() == 0
+        await rig.device.configure(DeviceConfig(peers=(PeerConfig(key(3)),)))
+        for number in (2, 3):
+            rig.seen(number, handshake=1e12)
+        assert await rig.peers.reachable() == 1
+        rig.restore()
+        rig.now += control.COMPARE_S
+        await rig.has()
+        rig.restore(row(1), row(2))
+        await rig.has(1, 2)
+        assert await rig.peers.reachable() == 0, "it lost its session"
+
+
+class TestAfterReboot:
+    async def test_peers_are_called_where_they_were(self, rig: Rig) -> None:
+        async with rig.running(1, 2):
+            rig.seen(1)
+            rig.now += control.COMPARE_S
+            await eventually(rig.saved.exists)
+        again = Rig(rig.saved.parent)
+        again.now = rig.now
+        async with again.running(1, 2, 3):
+            assert again.device.log[-1].peers == called(1)
+            rig.now += control.COMPARE_S
+            await eventually(lambda: again.device.peers[key(1)].keepalive_s == 0)
+            assert again.device.peers[key(1)].endpoint == HOME
+
+    async def test_a_second_reboot_soon_after_finds_the_endpoints_as_well(self, rig: Rig) -> None:
+        rig.saved.write_text(f"{key(1)} {HOME}\n{key(9)} {HOME}\n")  # that one was revoked since
+        async with Rig(rig.saved.parent).running(1):
+            pass
+        assert control.load(rig.saved) == {key(1): HOME}
+
+    async def test_a_restarted_daemon_calls_nobody(self, rig: Rig) -> None:
+        async with rig.running(1):
+            pass
+        rig.saved.write_text(f"{key(1)} {HOME}\n")
+        reads, rig.device.log = rig.device.reads, []
+        rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved)
+        async with rig.running(1):
+            await eventually(lambda: rig.device.reads > reads)
+        assert rig.device.log == []
+
+    def test_a_damaged_file_is_a_missing_hint(self, rig: Rig) -> None:
+        assert control.load(rig.saved) == {}
+        rig.saved.write_bytes(b"\xff\x00 nonsense\n" + f"{key(1)} {HOME}\n".encode())
+        assert control.load(rig.saved) == {key(1): HOME}
+
+    async def test_a_full_disk_stops_nothing(self, tmp_path: Path, rig: Rig) -> None:
+        rig.peers = ControlPeers(rig.device.open, rig.machine, tmp_path / "no" / "folder")
+        async with rig.running(1):
+            pass

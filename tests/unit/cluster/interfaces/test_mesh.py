@@ -1,0 +1,165 @@
+"""What is decided about the tunnels between servers."""
+
+import ipaddress
+from dataclasses import replace
+
+import pytest
+
+from support.fakes.device import MemoryDevice
+from wgmap.addresses import Endpoint, host_prefix
+from wgmap.wg.device import DeviceConfig, PeerConfig
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.interfaces.activity import SILENT_S
+from wgmap_cluster.interfaces.mesh import (
+    HANDSHAKE_S,
+    KEEPALIVE_S,
+    MeshPlan,
+    peer_of,
+)
+from wgmap_cluster.state.rows import Server
+
+LOW, HIGH = PublicKey(bytes([1]) * 32), PublicKey(bytes([9]) * 32)
+ROAMED = Endpoint(ipaddress.ip_address("198.51.100.7"), 7)
+
+
+def server(key: PublicKey, underlay: str) -> Server:
+    return Server(
+        name=str(key[0]),
+        mesh_key=bytes(key),
+        control_key=bytes(32),
+        underlay=ipaddress.ip_address(underlay).packed,
+        control_port=51822,
+        mesh_port=51821,
+        mesh_address=ipaddress.ip_address(f"fd77:6d65::{key[0]}").packed,
+        control_address=bytes(16),
+    )
+
+
+SERVERS = {"low": server(LOW, "192.0.2.1"), "high": server(HIGH, "192.0.2.9")}
+TO_LOW, TO_HIGH = peer_of(SERVERS["low"]), peer_of(SERVERS["high"])
+
+
+class Side:
+    """One server's plan on a device in memory."""
+
+    def __init__(self, own: PublicKey, device: MemoryDevice | None = None) -> None:
+        self.device = device or MemoryDevice()
+        self.other = HIGH if own == LOW else LOW
+        self.plan = MeshPlan(own)
+        self.plan.update(SERVERS)
+
+    async def step(self, now: float, *, restate: bool = False) -> list[PeerConfig]:
+        changes = self.plan.step(now, await self.device.read(), restate=restate)
+        await self.device.configure(DeviceConfig(peers=tuple(changes)))
+        return changes
+
+    def hears(self, rx_bytes: int, endpoint: Endpoint | None = None) -> None:
+        """Have packets of the other come in."""
+        known = self.device.peers[self.other]
+        at = endpoint or known.endpoint or TO_LOW.endpoint
+        state = replace(known, last_handshake=1e9, rx_bytes=rx_bytes, endpoint=at)
+        self.device.peers[self.other] = state
+
+
+async def established(own: PublicKey) -> Side:
+    """Return a side that has a tunnel since 1 s."""
+    side = Side(own)
+    await side.step(0)
+    side.hears(148)
+    await side.step(1)
+    return side
+
+
+async def test_the_lower_key_initiates_at_once() -> None:
+    assert await Side(LOW).step(0) == [TO_HIGH]
+
+
+async def test_the_higher_key_waits_without_an_endpoint_and_then_initiates_as_well() -> None:
+    side = Side(HIGH)
+    assert await side.step(0) == [PeerConfig(LOW, allowed_ips=TO_LOW.allowed_ips)]
+    assert side.device.peers[LOW].endpoint is None
+    assert await side.step(HANDSHAKE_S - 0.01) == []
+    assert await side.step(HANDSHAKE_S) == [TO_LOW]
+    assert await side.step(HANDSHAKE_S + 60) == [], "that it repeats would cross with the other's"
+
+
+async def test_a_new_server_keeps_its_tunnels_while_it_replays_old_tables() -> None:
+    side = await established(LOW)
+    side.plan.update({"high": server(PublicKey(bytes([5]) * 32), "192.0.2.9")})
+    assert await side.step(2) == []
+
+
+async def test_a_handshake_in_time_spares_that() -> None:
+    side = Side(HIGH)
+    await side.step(0)
+    side.hears(148)
+    assert await side.step(0.5) == [PeerConfig(LOW, keepalive_s=KEEPALIVE_S, update_only=True)]
+    assert await side.step(HANDSHAKE_S + 1) == []
+
+
+async def test_the_lower_key_repeats_a_handshake_ever_more_slowly() -> None:
+    side, repeated = Side(LOW), []
+    await side.step(0)
+    for tenth in range(1, 1300):
+        if changes := await side.step(tenth / 10):
+            assert changes == [PeerConfig(HIGH, remove=True), TO_HIGH]
+            repeated.append(tenth / 10)
+    assert repeated == [1.0, 3.0, 7.0, 15.0, 31.0, 61.0, 91.0, 121.0]
+
+
+async def test_an_established_tunnel_is_left_alone_while_packets_come() -> None:
+    side = await established(LOW)
+    for second in range(2, 1000):
+        side.hears(148 + second, ROAMED)
+        assert await side.step(second) == []
+    assert list(side.plan.moved()) == [("high", ROAMED.address)]
+
+
+@pytest.mark.parametrize("own", [LOW, HIGH])
+async def test_both_reset_a_peer_after_180_s_of_silence_where_it_was_last(own: PublicKey) -> None:
+    side = await established(own)
+    side.hears(149, ROAMED)
+    await side.step(2)
+    assert await side.step(SILENT_S + 1) == []
+    removed, added = await side.step(SILENT_S + 2)
+    assert removed == PeerConfig(side.other, remove=True)
+    assert (added.endpoint, added.keepalive_s) == (ROAMED, KEEPALIVE_S)
+
+
+async def test_a_restarted_daemon_touches_nothing_of_an_established_mesh() -> None:
+    assert await Side(LOW, (await established(LOW)).device).step(2) == []
+
+
+async def test_the_higher_key_that_restarts_keeps_waiting() -> None:
+    first = Side(HIGH)
+    await first.step(0)
+    second = Side(HIGH, first.device)
+    assert await second.step(5) == []
+    assert await second.step(5 + HANDSHAKE_S) != []
+
+
+async def test_servers_come_move_and_go() -> None:
+    side = await established(LOW)
+    third = PublicKey(bytes([5]) * 32)
+    side.plan.update({**SERVERS, "third": server(third, "192.0.2.5")})
+    (added,) = await side.step(2)
+    assert added.key == third
+    moved = {"low": SERVERS["low"], "high": server(HIGH, "192.0.2.99")}
+    side.plan.update(moved)
+    removed, corrected = await side.step(3)
+    assert removed == PeerConfig(third, remove=True)
+    assert corrected == PeerConfig(HIGH, peer_of(moved["high"]).endpoint, update_only=True)
+    assert side.plan.peers.keys() == {HIGH}
+
+
+async def test_what_others_did_to_a_prefix_is_put_right() -> None:
+    side = await established(LOW)
+    side.device.peers[HIGH] = replace(side.device.peers[HIGH], allowed_ips=())
+    allowed = (host_prefix(ipaddress.ip_address("fd77:6d65::9")),)
+    assert await side.step(2) == [PeerConfig(HIGH, None, allowed, update_only=True)]
+
+
+async def test_restating_sets_an_endpoint_as_it_is() -> None:
+    side = await established(LOW)
+    side.hears(149, ROAMED)
+    assert await side.step(2, restate=True) == [PeerConfig(HIGH, ROAMED, update_only=True)]

@@ -1,0 +1,32 @@
+"""Interfaces are kept whatever happens to them."""
+
+import asyncio
+
+import pytest
+
+from support.fakes.device import MemoryDevice
+from wgmap.errors import ConfigError
+from wgmap.wg.device import Device
+from wgmap_cluster.interfaces import setup
+
+
+async def test_a_server_without_wireguard_for_a_moment_continues(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As while the package of wireguard-go is upgraded: its tunnels are up all the time."""
+    monkeypatch.setattr(setup, "RETRY_S", 0.01)
+    has_wireguard, kept = iter((False, True)), asyncio.Event()
+
+    async def opened() -> Device:
+        if not next(has_wireguard):
+            raise ConfigError("no WireGuard")
+        return MemoryDevice()
+
+    async def step(_: Device) -> None:
+        kept.set()
+        await asyncio.sleep(60)
+
+    keeping = asyncio.create_task(setup.keep(opened, step))
+    await asyncio.wait((keeping, asyncio.create_task(kept.wait())), return_when="FIRST_COMPLETED")
+    assert not keeping.done()
+    keeping.cancel()

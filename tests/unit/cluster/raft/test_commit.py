@@ -1,0 +1,223 @@
+"""What a leader sends before its own sync, and what it counts as committed."""
+
+from copy import deepcopy
+
+import pytest
+from msgspec.structs import replace
+
+from support.sim.disk import PowerLossError
+from support.sim.raft_stepper import Rig
+from wgmap_cluster.log.interface import Outcome
+from wgmap_cluster.log.raft.messages import AppendEntries, AppendReply, Message, encode
+from wgmap_cluster.log.raft.replication import ContradictionError
+from wgmap_cluster.log.raft.settings import Settings
+
+
+def with_entries(messages: list[Message]) -> list[AppendEntries]:
+    return [m for m in messages if isinstance(m, AppendEntries) and m.entries]
+
+
+def test_entries_leave_before_the_leaders_sync_and_nothing_else_does() -> None:
+    rig = Rig()
+    leader = rig.elect("a")
+    rig.run(0.1)
+    ended = rig.propose("a", b"x")
+    forwarded = rig.propose("b", b"y")
+    rig.tick("b")
+    rig.disks["a"].power_lost_in = 0
+    with pytest.raises(PowerLossError):
+        rig.deliver("b", "a")
+    ahead = with_entries(rig.sent("a", "c"))
+    assert [entry[0][1:] for message in ahead for entry in message.entries] == [b"y", b"x"]
+    assert {type(message) for message in rig.sent("a", "b")} == {AppendEntries}
+    assert leader.wal.synced < leader.wal.last
+    assert ended == forwarded == []
+
+
+def test_a_leader_that_dies_before_its_sync_may_have_sent_what_then_holds() -> None:
+    """The others have it: they may keep it; it forgets it, and never leads that term again."""
+    rig = Rig()
+    rig.elect("a")
+    rig.run(0.1)
+    ended = rig.propose("a", b"x")
+    rig.disks["a"].power_lost_in = 0
+    with pytest.raises(PowerLossError):
+        rig.tick("a")
+    for name in "bc":
+        rig.deliver("a", name)
+    term, last = rig.nodes["a"].term, rig.nodes["b"].wal.last
+    again = rig.crash("a")
+    assert (again.term, again.vote, again.wal.last) == (term, "a", last - 1)
+    rig.elect("b")
+    rig.run(0.2)
+    assert {tuple(machine.commands) for machine in rig.machines.values()} == {(b"x",)}
+    assert ended == []
+
+
+def test_a_follower_acknowledges_only_what_is_on_its_disk() -> None:
+    rig = Rig()
+    rig.elect("a")
+    rig.run(0.1)
+    ended = rig.propose("a", b"x")
+    rig.tick("a")
+    for name in "bc":
+        rig.disks[name].power_lost_in = 0
+        with pytest.raises(PowerLossError):
+            rig.deliver("a", name)
+        assert rig.sent(name, "a") == []
+    rig.tick("a")
+    assert ended == []
+
+
+def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
+    """Raft, figure 8: a majority has it, and a server with a later term could still replace it."""
+    rig = Rig("abcde")
+    rig.elect("a")
+    rig.run(0.1)
+    rig.isolate("a")
+    rig.propose("a", b"old")
+    rig.tick("a")
+    old = rig.nodes["a"].wal.last
+    rig.elect("e", "bcde")
+    rig.isolate("e")
+    for name in "bcd":
+        rig.connect("a", name)
+    rig.nodes["a"].enter_term(rig.nodes["e"].term, None)
+    rig.time += 1.0
+    leader = rig.nodes["a"]
+    commit = leader.commit
+    leader.follow(None)
+    leader.enter_term(leader.term + 1, "a")
+    leader.lead()
+    rig.tick("a")
+    assert leader.wal.last == old + 1  # the empty entry of its term
+    for at, committed in ((old, commit), (old + 1, old + 1)):
+        for name in "bc":
+            leader.receive(name, _reply(leader.term, leader.leading_side.round, at))
+        rig.tick("a")
+        assert leader.commit == committed
+
+
+def _reply(term: int, number: int, at: int) -> bytes:
+    return encode(AppendReply(term, number, success=True, at=at))
+
+
+def test_a_follower_commits_only_what_is_known_to_match() -> None:
+    """A new leader tells what is committed before it has sent it; ours behind it may be others."""
+    rig = Rig()
+    rig.elect("a")
+    rig.run(0.1)
+    for number in range(3):
+        rig.propose("a", b"of the old leader %d" % number)
+    rig.tick("a")
+    rig.deliver("a", "b")
+    node = rig.nodes["b"]
+    commit, last = node.commit, node.wal.last
+    assert last == commit + 3
+    term = node.wal.term_at(commit) or 0
+    rig.inject("c", "b", AppendEntries(node.term + 1, 0, commit, term, last, ()))
+    assert (node.commit, rig.machines["b"].commands) == (commit, [])
+
+
+@pytest.mark.parametrize("names", ["a", "ab", "abc", "abcd", "abcde"])
+def test_a_command_is_committed_once_a_majority_has_it(names: str) -> None:
+    rig = Rig(names)
+    leader = rig.elect("a")
+    rig.run(0.1)
+    ended = rig.propose("a", b"x")
+    rig.tick("a")
+    needed = len(names) // 2
+    for count, name in enumerate(names[1:], 1):
+        assert bool(ended) == (count > needed)
+        rig.inject(name, "a", AppendReply(leader.term, 0, success=True, at=leader.wal.last))
+    assert ended[0].outcome is Outcome.APPLIED
+
+
+def test_a_server_counts_with_nothing_that_it_has_said_to_lack() -> None:
+    """Put back to a snapshot, b lacks what it had acknowledged: two of five have the command."""
+    rig = Rig("abcde")
+    leader = rig.elect("a")
+    rig.run(0.1)
+    ended = rig.propose("a", b"x")
+    rig.tick("a")
+    late = AppendReply(leader.term, leader.leading_side.round, success=True, at=leader.wal.last)
+    rig.inject("b", "a", late)
+    rig.inject("b", "a", replace(late, success=False))
+    rig.inject("b", "a", late)
+    rig.inject("c", "a", late)
+    assert ended == []
+    rig.inject("b", "a", replace(late, round=leader.leading_side.round))
+    assert ended[0].outcome is Outcome.APPLIED
+
+
+@pytest.mark.parametrize("retained", [1, 100])
+def test_a_server_that_is_put_back_to_a_snapshot_gets_what_it_had(retained: int) -> None:
+    """It has lost what it acknowledged; the log that it needs may be cut already."""
+    rig = Rig(settings=Settings(snapshot_entries=10, retain_entries=retained))
+    rig.elect("a")
+    commands = [b"%d" % number for number in range(40)]
+    for command in commands[:15]:
+        rig.propose("a", command)
+    rig.run()
+    snapshot = deepcopy(rig.disks["c"])
+    for command in commands[15:]:
+        rig.propose("a", command)
+    rig.run()
+    rig.isolate("c")
+    rig.disks["c"] = snapshot
+    rig.boot("c")
+    for other in "ab":
+        rig.connect("c", other)
+    rig.run(1.0)
+    assert rig.machines["c"].commands == commands
+
+
+def test_a_server_that_has_what_all_others_lost_stops_and_they_continue() -> None:
+    """Its log begins behind the end of theirs: whoever led them had nothing to send to it."""
+    rig = Rig(settings=Settings(snapshot_entries=10, retain_entries=1))
+    rig.elect("a")
+    rig.run(0.1)
+    snapshots = {name: deepcopy(rig.disks[name]) for name in "ab"}
+    for number in range(40):
+        rig.propose("a", b"%d" % number)
+    rig.run()
+    for name, disk in snapshots.items():
+        rig.isolate(name)
+        rig.disks[name] = disk
+        rig.boot(name)
+    rig.connect("a", "b")
+    leader = rig.elect("a", "ab")
+    assert rig.nodes["c"].wal.first > leader.wal.last
+    rig.connect("a", "c")
+    with pytest.raises(ContradictionError, match="which is committed here"):
+        rig.run()
+    rig.isolate("c")
+    rig.propose("a", b"x")
+    rig.run(0.1, "ab")
+    assert rig.machines["b"].commands == [b"x"]
+
+
+def test_proposals_that_never_found_a_leader_leave_nothing_behind() -> None:
+    rig = Rig()
+    rig.isolate("a")
+    rig.run(0.5, "a")
+    ended = [rig.propose("a", b"x", 0.05) for _ in range(100)]
+    rig.run(0.1, "a")
+    assert {result[0].outcome for result in ended} == {Outcome.NOT_APPLIED}
+    assert not rig.nodes["a"].proposals._queue
+
+
+def test_the_more_entries_wait_for_their_quorum_the_longer_a_leader_gathers() -> None:
+    rig = Rig()
+    leader = rig.elect("a")
+    rig.run(0.1)
+    assert leader.gather_s() == 0
+    rig.propose("a", b"x")
+    rig.tick("a")
+    assert leader.gather_s() == leader.settings.gather_s
+    for _ in range(100):
+        rig.propose("a", b"x")
+    rig.tick("a")
+    assert leader.gather_s() == leader.settings.gather_max_s
+    rig.run(0.1)
+    assert leader.gather_s() == rig.nodes["b"].gather_s() == 0

@@ -1,0 +1,80 @@
+"""The small decisions of the replica: expiry and clock."""
+
+import pytest
+
+from support.builders.state_machine import Driver, enrol, register
+from wgmap_cluster.replica import expiry
+from wgmap_cluster.replica.expiry import LeaderClock
+from wgmap_cluster.state.commands import Expire, encode
+
+
+def founded() -> Driver:
+    driver = Driver()
+    driver.done(enrol("a1", 1, "10.66.1.0/24"))
+    driver.registered(register(1, 1, "10.66.1.0/24", ttl=1))
+    return driver
+
+
+def test_many_registrations_are_looked_at_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiry, "CHECKED", 2)
+    driver = founded()
+    for number in (2, 3):
+        driver.done(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
+        driver.registered(register(number, 1, f"10.66.{number}.0/24", ttl=1))
+    clock, state = LeaderClock(), driver.machine.state
+    commands = [clock.tick(1000.0 + passed, 3, state) for passed in range(0, 195, 5)]
+    assert [one.peers for one in commands[-4:] if one] == [(), (1, 2), (3,), (1, 2)]
+
+
+def test_the_clock_continues_where_the_last_leader_left_it() -> None:
+    driver = founded()
+    driver.done(Expire(50.0))
+    clock = LeaderClock()
+    state = driver.machine.state
+    assert clock.tick(1000.0, None, state) is None
+    assert clock.tick(1000.0, 3, state) == Expire(50.0)
+    assert clock.tick(1005.0, 3, state) == Expire(55.0)
+    assert clock.tick(1100.0, None, state) is None
+    assert clock.tick(2000.0, 4, state) == Expire(50.0), "its own time was not counted"
+    for passed in range(5, 180, 5):
+        assert clock.tick(2000.0 + passed, 4, state) == Expire(50.0 + passed)
+    command = clock.tick(2190.0, 4, state)
+    assert command == Expire(240.0, (1,)), "grace again: 180 s after it became leader"
+    assert command is not None
+    driver.apply_bytes(encode(command))
+    assert not state.mappings
+    assert state.cluster.clock == 240.0
+
+
+def ticked(clock: LeaderClock, driver: Driver, start: float, for_s: int) -> None:
+    """Let a leader of term 3 tick every 5 s, and apply what it proposes; nobody may expire."""
+    for passed in range(0, for_s, 5):
+        command = clock.tick(start + passed, 3, driver.machine.state)
+        assert command is not None
+        assert not command.peers, f"{command} {passed} s after {start}"
+        driver.apply_bytes(encode(command))
+
+
+def test_a_leader_that_was_stopped_for_longer_than_the_grace_expires_nobody() -> None:
+    driver = founded()
+    clock = LeaderClock()
+    ticked(clock, driver, 1000.0, 100)
+    # An hour later it continues where it was, in the same term: nobody has led meanwhile.
+    ticked(clock, driver, 4600.0, 175)
+    assert driver.machine.state.cluster.clock < 300.0, "what it slept does not count"
+    assert driver.machine.state.mappings
+    assert clock.tick(4600.0 + 180, 3, driver.machine.state) == Expire(
+        driver.machine.state.cluster.clock + 10.0, (1,)
+    ), "who does not come back has left"
+
+
+def test_a_tick_that_is_a_little_late_counts_as_time() -> None:
+    driver = founded()
+    clock = LeaderClock()
+    ticked(clock, driver, 1000.0, 20)
+    assert clock.tick(1030.0, 3, driver.machine.state) == Expire(30.0)
+
+
+def test_no_clock_before_the_cluster_is_founded() -> None:
+    driver = Driver(founded=False)
+    assert LeaderClock().tick(1.0, 1, driver.machine.state) is None

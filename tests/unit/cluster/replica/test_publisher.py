@@ -1,0 +1,350 @@
+"""The replica's parts together, over a real socket and a log in memory."""
+
+import asyncio
+import ipaddress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from support.builders.state_machine import ORIGIN, bootstrap, enrol, register
+from support.eventually import TIMEOUT_S, eventually
+from support.fakes.log import MemoryLog
+from support.replica import Client
+from wgmap.clock import now
+from wgmap_cluster.log.interface import LogStatus, Member, Role
+from wgmap_cluster.replica import publisher
+from wgmap_cluster.replica.publisher import FED, Publisher
+from wgmap_cluster.state import audit, commands
+from wgmap_cluster.state.commands import Command, Reason, Register, Revoke, SetPeer
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import TABLES
+from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.messages import (
+    SOCKET_NAME,
+    Attach,
+    Cloned,
+    Contact,
+    Frame,
+    ProposeResult,
+    ReplicaStatus,
+    connect,
+    no_counters,
+)
+from wgmap_cluster.stream.proposer import ATTEMPTS, Proposer
+
+PREFIX = "10.66.1.0/24"
+
+
+class Bench:
+    """A machine on a memory log, with a feeder around it."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.machine = Machine()
+        self.log = MemoryLog(self.machine)
+        proposer = Proposer("ms1", self.log)
+        self.feeder = Publisher(
+            self.machine, self.log, proposer, lambda: pytest.fail("nobody asks for it")
+        )
+
+    async def do(self, command: Command) -> None:
+        await self.log.propose(commands.encode(command))
+
+    def counted(self) -> dict[str, int]:
+        return dict(self.feeder.counters)
+
+
+@asynccontextmanager
+async def bench_at(path: Path) -> AsyncIterator[Bench]:
+    bench = Bench(path)
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(bench.feeder.serve(path))
+        try:
+            yield bench
+        finally:
+            task.cancel()
+
+
+@pytest.fixture
+async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
+    async with bench_at(tmp_path / SOCKET_NAME) as made:
+        await made.do(bootstrap())
+        await made.do(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128"))
+        yield made
+
+
+@pytest.fixture
+async def client(bench: Bench) -> AsyncIterator[Client]:
+    made = await Client.attach(bench.path)
+    await made.until(lambda: made.copies)
+    yield made
+    await made.close()
+
+
+def same_tables(bench: Bench, client: Client) -> bool:
+    both = zip(TABLES, bench.machine.state.tables, client.state.tables, strict=True)
+    return all(its == (own if kind in FED else {}) for kind, own, its in both)
+
+
+# What responders propose.
+
+
+async def test_the_changes_of_a_command_come_before_its_end(bench: Bench, client: Client) -> None:
+    assert await client.propose(register(1, 7, PREFIX)) == ProposeResult(1, applied=True)
+    assert len(client.state.mappings) == 1
+    assert client.state.registrations[1].nonce == 7
+    refused = await client.propose(register(1, 8, "10.67.0.0/24"))
+    assert refused == ProposeResult(2, applied=False, refused=Reason.NOT_OWNER)
+
+
+async def test_without_a_quorum_nothing_is_applied(bench: Bench, client: Client) -> None:
+    bench.log.quorum = False
+    assert await client.propose(register(1, 1, PREFIX)) == ProposeResult(1, applied=False)
+    assert not await client.barrier(77)
+
+
+@pytest.mark.parametrize("deaths", [[False], [True], [False, True]])
+async def test_a_command_that_a_dying_leader_took_along_is_proposed_again(
+    bench: Bench, client: Client, deaths: list[bool]
+) -> None:
+    bench.log.deaths = list(deaths)
+    assert (await client.propose(register(1, 9, PREFIX))).applied
+    assert [one.version for one in client.state.mappings.values()] == [1], "it took effect once"
+    assert not bench.log.deaths
+
+
+async def test_a_command_is_not_proposed_for_ever(bench: Bench, client: Client) -> None:
+    bench.log.deaths = [False] * 10
+    assert not (await client.propose(register(1, 9, PREFIX))).applied
+    assert len(bench.log.deaths) == 10 - ATTEMPTS
+
+
+async def test_a_command_that_another_server_does_not_read_yet_is_not_proposed(
+    bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would stop that server; the agent hears nothing and tries again."""
+    monkeypatch.setattr(commands, "VERSION", 2)
+    monkeypatch.setattr(Register, "SINCE", 2)
+    proposed = len(bench.log.commands)
+    bench.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # its note has never come
+    assert not (await client.propose(register(1, 1, PREFIX))).applied
+    assert bench.counted()["registration.needs_upgrade"] == 1
+    assert len(bench.log.commands) == proposed
+    del bench.log.servers["ms2"]
+    assert (await client.propose(register(1, 2, PREFIX))).applied
+
+
+async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: Client) -> None:
+    state = bench.machine.state
+    await bench.do(register(1, 10, PREFIX, at="192.0.2.13"))
+
+    def clocks() -> list[float]:
+        return [row.clock for row in state.audit.values() if row.action == "cloned"]
+
+    assert clocks() == []
+    for number, clock in enumerate((1.0, 600.0, 602.0), 1):
+        await bench.do(commands.Expire(clock))
+        client.link.send(Cloned(1, ipaddress.ip_address("192.0.2.11").packed))
+        await client.barrier(number)  # the clock is stopped until it has arrived
+        await eventually(lambda: "a1" in audit.clones(state, publisher.CLONED_AGAIN_S))
+    assert clocks() == [1.0, 602.0]
+    assert audit.clones(state) == {"a1": "two hosts have its keys: 192.0.2.11 and 192.0.2.13"}
+    await bench.do(commands.Expire(602.0 + audit.SHOWN_S))
+    assert not audit.clones(state)
+
+
+# What responders follow.
+
+
+async def test_a_copy_and_then_changes(bench: Bench, client: Client) -> None:
+    assert same_tables(bench, client)
+    for number in range(2, 40):
+        await bench.do(enrol(f"p{number}", number, f"10.67.{number}.0/24"))
+    await client.until(lambda: same_tables(bench, client))
+    assert client.copies == 1
+    assert client.index == bench.machine.index
+
+
+async def test_attaching_at_a_known_index_takes_no_copy(bench: Bench, client: Client) -> None:
+    index = client.index
+    await bench.do(enrol("b", 2, "10.66.2.0/24"))
+    late = await Client.attach(bench.path, index)
+    await late.until(lambda: "b" in late.state.names)
+    assert late.copies == 0
+    assert "a1" not in late.state.names, "only what was missed"
+    await late.close()
+
+
+async def test_a_responder_ahead_of_a_restarted_replica_waits_for_it(
+    bench: Bench, client: Client
+) -> None:
+    index = bench.machine.index
+    ahead = await Client.attach(bench.path, index + 1)
+    await eventually(lambda: len(bench.feeder.responders) == 2)
+    await bench.do(enrol("b", 2, "10.66.2.0/24"))
+    await bench.do(enrol("c", 3, "10.66.3.0/24"))
+    await ahead.until(lambda: ahead.state.names)
+    assert list(ahead.state.names) == ["c"], "what it had already is not told again"
+    assert ahead.copies == 0
+    await ahead.close()
+
+
+async def test_an_admin_process_ahead_of_a_restarted_replica_is_shown_how_the_server_is(
+    bench: Bench,
+) -> None:
+    glance = ReplicaStatus(LogStatus(Role.FOLLOWER, None, 1, 1), (), b"", 1, no_counters())
+    bench.feeder.glance = lambda: glance
+    link = await connect(bench.path)
+    index, cluster = bench.machine.index + 1, bench.machine.state.cluster.id
+    link.send(Attach(index, cluster, is_admin=True))
+    async with asyncio.timeout(TIMEOUT_S):
+        for _ in range(3):
+            assert await link.receive() == (glance,)
+            bench.feeder.look()
+    await link.close()
+
+
+async def test_a_responder_that_claims_too_much_gets_a_copy(bench: Bench) -> None:
+    ahead = await Client.attach(bench.path, 10_000)
+    await eventually(lambda: any(one._index == 10_000 for one in bench.feeder.responders))
+    bench.feeder.lease(5.0)
+    await ahead.until(lambda: ahead.copies)
+    assert same_tables(bench, ahead)
+    await ahead.close()
+
+
+async def test_a_restored_state_is_copied_to_everybody(bench: Bench, client: Client) -> None:
+    other = Machine()
+    other.apply(1, commands.encode(bootstrap()))
+    other.apply(9, commands.encode(enrol("x", 8, "10.66.8.0/24")))
+    bench.machine.restore(iter(list(other.snapshot())))
+    bench.feeder.lease(5.0)
+    await client.until(lambda: client.lease == 5.0)
+    assert list(client.state.names) == ["x"], "it comes behind the state that it is about"
+    assert client.copies == 2
+
+
+async def test_a_revocation_arrives_after_a_snapshot_that_gave_a_name_to_another_peer(
+    bench: Bench, client: Client
+) -> None:
+    other = Machine()
+    other.restore(iter(list(bench.machine.snapshot())))
+    missed = SetPeer("a1", ORIGIN, new_name="old"), enrol("a1", 2, "10.66.2.0/24")
+    for command in missed:
+        other.apply(other.index + 1, commands.encode(command))
+    bench.machine.restore(iter(list(other.snapshot())))
+    await client.until(lambda: client.copies == 2)
+    bench.machine.apply(other.index + 1, commands.encode(Revoke("old", ORIGIN)))
+    await client.until(lambda: client.index == bench.machine.index)
+    revoked = {peer.name: peer.revoked for peer in client.state.peers.values()}
+    assert revoked == {"old": True, "a1": False}
+
+
+async def test_changes_during_a_copy_are_neither_lost_nor_undone(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publisher, "FRAME_ROWS", 1)
+    for number in range(2, 30):
+        await bench.do(enrol(f"p{number}", number, f"10.67.{number}.0/24"))
+    late = await Client.attach(bench.path)
+    await bench.do(commands.RemoveServer("ms3", ORIGIN))
+    for number in reversed(range(2, 30)):  # the walk goes the other way
+        await bench.do(SetPeer(f"p{number}", ORIGIN, new_name=f"q{number}"))
+        await bench.do(enrol(f"r{number}", 100 + number, f"10.68.{number}.0/24"))
+        await asyncio.sleep(0)
+    await late.until(lambda: late.copies and late.index == bench.machine.index)
+    assert same_tables(bench, late)
+    await late.close()
+
+
+class Busy:
+    """The link to a responder that has room for one message; what it gets is put into ``state``."""
+
+    def __init__(self, meanwhile: Callable[[State], Awaitable[None]]) -> None:
+        self.state, self.is_full = State(), False
+        self._messages = iter([(Attach(0, b""),)])
+        self._meanwhile = meanwhile  # is awaited until there is room again
+
+    def send(self, frame: Frame) -> None:
+        self.is_full = True
+        for row in frame.rows:
+            self.state.put(row)
+
+    async def drain(self) -> None:
+        await self._meanwhile(self.state)
+        self.is_full = False
+
+    async def receive(self) -> tuple[Attach, ...]:
+        return next(self._messages, ()) or await asyncio.Future()
+
+
+async def test_rows_that_change_while_there_is_no_room_are_sent_as_they_are(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publisher, "FRAME_ROWS", 1)
+    for number in (2, 3, 4):
+        await bench.do(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
+
+    async def revoke_the_next(sent: State) -> None:
+        if len(sent.peers) < 4:
+            await bench.do(Revoke(f"a{len(sent.peers) + 1}", ORIGIN))
+
+    link: Any = Busy(revoke_the_next)
+    session = publisher.Session(link, bench.feeder)
+    serving = asyncio.create_task(session.run())
+    await eventually(lambda: session.streaming)
+    serving.cancel()
+    assert link.state.peers == bench.machine.state.peers
+
+
+async def test_many_commits_at_once_reach_a_responder_in_small_frames(bench: Bench) -> None:
+    link = await connect(bench.path)
+    link.send(Attach(bench.machine.index, bench.machine.state.cluster.id))
+    for number in range(2, 102):
+        command = commands.encode(enrol(f"p{number}", number, f"10.67.{number}.0/24"))
+        bench.machine.apply(bench.machine.index + 1, command)
+    frames: list[Frame] = []
+    while not frames or frames[-1].index < bench.machine.index:
+        frames += [one for one in await link.receive() if isinstance(one, Frame)]
+    await link.close()
+    assert sum(len(one.rows) for one in frames) >= 100
+    assert max(len(one.rows) for one in frames) <= 20
+
+
+async def test_leases_and_barriers_come_in_order(bench: Bench, client: Client) -> None:
+    bench.feeder.lease(123.5)
+    await client.until(lambda: client.lease == 123.5)
+    await bench.do(enrol("b", 2, "10.66.2.0/24"))
+    assert await client.barrier(5)
+    assert "b" in client.state.names
+    bench.log.quorum = False
+    assert not await client.barrier(6)
+
+
+async def test_a_responder_that_talks_nonsense_is_cut_off(bench: Bench) -> None:
+    reader, writer = await asyncio.open_unix_connection(bench.path)
+    writer.write(b"\0\0\0\3abc")
+    assert await reader.read() == b""
+    assert bench.counted()["feed.errors"] == 1
+    writer.close()
+
+
+async def test_responders_report_their_notifications(
+    bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publisher, "ANSWER_S", 0.2)
+    asked = msgspec.msgpack.encode((0, 0, 9))
+    assert await bench.feeder.contacts(asked) == b"", "it does not answer"
+    client.known = (Contact(1, 2, now() - 1.5, "acknowledged"),)
+    (told,) = msgspec.msgpack.decode(await bench.feeder.contacts(asked), type=list[Contact])
+    assert (told.agent, told.subject, told.state) == (1, 2, "acknowledged")
+    assert 1.5 <= told.at < 60
+    for nonsense in (b"", b"\xc1", msgspec.msgpack.encode((0, 0, -1))):
+        assert await bench.feeder.contacts(nonsense) == b""
+    await client.close()
+    await eventually(lambda: not bench.feeder.responders)
+    assert await bench.feeder.contacts(asked) == b"", "there is none"

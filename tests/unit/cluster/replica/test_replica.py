@@ -1,0 +1,283 @@
+"""The replica as a whole, on a log in memory and a device in memory."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+from lookups.replica import fill, listening
+
+from support.builders.state_machine import CONTROL, ORIGIN, bootstrap, enrol, key, prefix, register
+from support.eventually import TIMEOUT_S, eventually
+from support.fakes.device import MemoryDevice
+from support.fakes.log import MemoryLog
+from support.operators import config
+from support.replica import Client
+from wgmap.clock import now
+from wgmap.config import parse
+from wgmap.errors import UnavailableError
+from wgmap.wg.device import DeviceConfig, PeerConfig
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.operations import Operations
+from wgmap_cluster.admin.replica import Replica as Remote
+from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.interfaces.control import ControlPeers
+from wgmap_cluster.log.interface import LogError, Member, Outcome, RefusedError
+from wgmap_cluster.replica import replica as module
+from wgmap_cluster.replica.replica import Replica
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.commands import Done, Refused
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.prefixes import text
+from wgmap_cluster.state.rows import Instance
+from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
+
+CONFIG = """
+[server]
+name = "ms1"
+state_dir = "{directory}"
+staleness_s = 0.2
+[overlay]
+prefixes = ["10.66.0.0/16", "fd66::/64"]
+[[bootstrap.server]]
+name = "ms1"
+mesh_key = "{mesh}"
+control_key = "{control}"
+endpoint = "192.0.2.1:51999"
+mesh_address = "fd77:6d65::1"
+control_address = "fd77:676d:6170::1"
+"""
+UNKNOWN_KEY = PublicKey(key(77))
+
+
+class Whole:
+    """A replica with what is around it."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        keys = {"mesh": PublicKey(key(201)), "control": PublicKey(key(221))}
+        written = CONFIG.format(directory=directory, **keys)
+        self.config = parse(written.encode(), ServerConfig, "test")
+        self.machine = Machine()
+        self.log = MemoryLog(self.machine)
+        self.device = MemoryDevice()
+        tunnels = ControlPeers(self.device.open, self.machine, directory / "control-endpoints")
+        self.replica = Replica(self.config, self.machine, self.log, tunnels)
+
+    def before(self, *earlier: commands.Command) -> None:
+        """Have these in the log when it starts."""
+        self.log.commands += [commands.encode(each) for each in earlier]
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(self.replica.run())
+            try:
+                yield
+            finally:
+                task.cancel()
+
+
+@pytest.fixture
+def whole(tmp_path: Path) -> Whole:
+    return Whole(tmp_path)
+
+
+async def test_it_founds_the_cluster_from_its_configuration(whole: Whole) -> None:
+    async with whole.running():
+        await eventually(lambda: bool(whole.machine.state.cluster.id))
+        state = whole.machine.state
+        assert state.cluster.control_prefix == prefix(str(CONTROL))
+        assert [text(each) for each in state.cluster.overlay] == ["10.66.0.0/16", "fd66::/64"]
+        row = state.servers["ms1"]
+        assert (row.control_port, row.mesh_port) == (51999, 51821)
+        assert row.mesh_key == key(201)
+
+
+async def test_a_cluster_that_exists_is_left_alone(whole: Whole) -> None:
+    whole.before(bootstrap())
+    async with whole.running():
+        await eventually(lambda: whole.log.barriers > 2)
+        assert sorted(whole.machine.state.servers) == ["ms1", "ms2", "ms3"]
+        assert len(whole.log.commands) == 1
+
+
+async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> None:
+    left_over = DeviceConfig(peers=(PeerConfig(UNKNOWN_KEY, allowed_ips=()),))
+    await whole.device.configure(left_over)
+    whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"))
+    whole.log.quorum = False
+    async with whole.running():
+        await eventually(lambda: whole.log.barriers > 3)
+        assert whole.device.log == [left_over], "its table may be old: nothing is torn down"
+        whole.log.quorum = True
+        await eventually(lambda: list(whole.device.peers) == [key(1)])
+
+
+def operations(whole: Whole) -> Operations:
+    replica = whole.replica
+    return Operations(config("ms1", 1.0), replica.machine, replica.log, replica.note)
+
+
+async def test_a_revocation_takes_the_control_tunnel(whole: Whole) -> None:
+    whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"), enrol("a2", 2, "10.66.2.0/24"))
+    async with whole.running():
+        await eventually(lambda: len(whole.device.peers) == 2)
+        await operations(whole).revoke_peer("a1", ORIGIN)
+        await eventually(lambda: list(whole.device.peers) == [key(2)])
+
+
+async def test_the_lease_is_held_while_there_is_a_quorum(whole: Whole) -> None:
+    async with whole.running():
+        client = await Client.attach(whole.directory / SOCKET_NAME)
+        await client.until(lambda: client.lease)
+        assert client.lease <= now() + whole.config.server.staleness_s
+        assert whole.replica.note().authoritative
+        whole.log.quorum = False
+        await eventually(lambda: not whole.replica.note().authoritative)
+        last = client.lease
+        asked = whole.log.barriers
+        await eventually(lambda: whole.log.barriers > asked + 2)
+        assert client.lease == last < now()
+        whole.log.quorum = True
+        await client.until(lambda: client.lease > last)
+        await client.close()
+
+
+async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_yet(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "TICK_S", 0.02)
+    monkeypatch.setattr(commands, "VERSION", 2)
+    monkeypatch.setattr(commands.Expire, "SINCE", 2)
+    whole.before(bootstrap())
+    whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # its note has never come
+    async with whole.running():
+        await eventually(lambda: whole.replica.note().authoritative)
+        proposed = len(whole.log.commands)
+        await eventually(lambda: whole.replica.feeder.counters["housekeeping.needs_upgrade"] > 1)
+        assert len(whole.log.commands) == proposed
+        del whole.log.servers["ms2"]
+        await eventually(lambda: whole.machine.state.cluster.clock > 0)
+
+
+async def test_an_operator_has_the_numbers_of_replica_log_and_responders(whole: Whole) -> None:
+    whole.before(bootstrap())
+    async with whole.running():
+        client = await Client.attach(whole.directory / SOCKET_NAME)
+        client.link.send(ResponderNote({"index": 1, "lookup.received": 7}))
+        told = {"index": 1, "lookup.received": 7}
+        await eventually(lambda: told in whole.replica.glance().counters["responders"])
+        whole.replica.feeder.counters["feed.errors"] += 3
+        counters = whole.replica.glance().counters
+        assert counters["replica"]["feed.errors"] == 3
+        assert counters["log"]["commit_index"] == len(whole.log.commands) > 0
+        await client.close()
+
+
+async def test_the_leader_moves_the_clock_and_ends_registrations(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "TICK_S", 0.02)
+    monkeypatch.setattr("wgmap_cluster.state.registration.GRACE", 0.005)
+    whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"))
+    whole.before(register(1, 1, "10.66.1.0/24", ttl=1))
+    async with whole.running():
+        client = await Client.attach(whole.directory / SOCKET_NAME)
+        await client.until(lambda: client.state.mappings)
+        await client.until(lambda: not client.state.mappings)
+        assert 0.3 <= whole.machine.state.cluster.clock < 30
+        await client.close()
+
+
+@asynccontextmanager
+async def followed(whole: Whole) -> AsyncIterator[Remote]:
+    """Have the admin process's end connected."""
+    remote = Remote(whole.directory / SOCKET_NAME)
+    task = asyncio.create_task(remote.run())
+    try:
+        await asyncio.wait_for(remote.whole.wait(), TIMEOUT_S)
+        yield remote
+    finally:
+        task.cancel()
+
+
+async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> None:
+    whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"))
+    async with whole.running(), followed(whole) as remote:
+        for number in range(2, 30):
+            command = commands.encode(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
+            proposal = await remote.propose(command)
+            assert proposal.result == Done(1)
+            assert f"a{number}" in remote.machine.state.names, "it is there with the answer"
+        refused = await remote.propose(commands.encode(enrol("a1", 77, "10.66.77.0/24")))
+        assert isinstance(refused.result, Refused)
+        assert refused.result.position == 0
+        assert remote.machine.copies() == whole.machine.copies()
+        added = await remote.add_member(Member("ms2", "[fd00::2]:4343"), 1.0)
+        assert (added.outcome, "ms2" in whole.log.servers) == (Outcome.APPLIED, True)
+        assert await remote.hand_over("ms2") == "ms2"
+        with pytest.raises(RefusedError, match="nobody fits"):
+            await remote.hand_over("ms9")
+
+
+async def test_of_a_log_that_ends_the_admin_process_hears_why(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def full(*_: object) -> NoReturn:
+        raise LogError("raft.wal: cannot write: No space left on device")
+
+    whole.before(bootstrap())
+    async with whole.running(), followed(whole) as remote:
+        monkeypatch.setattr(whole.log, "propose", full)
+        with pytest.raises(LogError, match="No space left"):
+            await remote.propose(b"x")
+
+
+async def test_who_waits_for_a_replica_that_ends_is_notified(whole: Whole) -> None:
+    whole.before(bootstrap())
+    async with followed_while_it_runs(whole) as (remote, end):
+        whole.log.gate.clear()
+        asked = asyncio.create_task(remote.propose(b"x", 30.0))
+        whole.log.asked.clear()
+        await whole.log.asked.wait()
+        end()
+        with pytest.raises(UnavailableError, match="check on another server"):
+            await asked
+        await eventually(lambda: remote.glance is None)
+        with pytest.raises(UnavailableError, match="try again"):
+            remote.status()
+
+
+@asynccontextmanager
+async def followed_while_it_runs(
+    whole: Whole,
+) -> AsyncIterator[tuple[Remote, Callable[[], object]]]:
+    """Like ``followed``; what comes second ends the replica."""
+    running = asyncio.create_task(whole.replica.run())
+    async with followed(whole) as remote:
+        yield remote, running.cancel
+    with suppress(asyncio.CancelledError):
+        await running
+
+
+async def test_an_admin_process_forgets_a_walk_that_broke_off(tmp_path: Path) -> None:
+    """Else all that changes goes to tables that nobody will ever see."""
+    remote = Remote(tmp_path / SOCKET_NAME)
+    async with listening(tmp_path) as attached:
+        task = asyncio.create_task(remote.run())
+        try:
+            link = await attached.get()
+            await fill(link, (Instance(7),), 5, 60.0)
+            await asyncio.wait_for(remote.whole.wait(), TIMEOUT_S)
+            link.send(Frame(6, (Instance(8),), begins=True))
+            await link.drain()
+            await link.close()
+            link = await asyncio.wait_for(attached.get(), TIMEOUT_S)
+            link.send(Frame(7, (Instance(9),)))
+            await eventually(lambda: set(remote.machine.state.instances) == {7, 9})
+            await link.close()
+        finally:
+            task.cancel()

@@ -1,0 +1,242 @@
+"""What agents missed: a new responder, and revocations while they were away."""
+
+import ipaddress
+
+import pytest
+
+from support.builders.tables import (
+    Network,
+    control,
+    enrolled,
+    key,
+    mapped,
+    notifies,
+    prefix,
+    request,
+)
+from wgmap.lisp.codec import decode, encode
+from wgmap.lisp.messages import (
+    Eid,
+    MapNotify,
+    MapNotifyAck,
+    MapRegister,
+    MapRequest,
+    Record,
+    RequestRecord,
+)
+from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, UNKNOWN, SyncToken, marked
+from wgmap_cluster.admin.backup import REVOCATION_GAP
+from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.responder.notifier import ANNOUNCEMENTS
+from wgmap_cluster.responder.outbox import MAX_RECORDS, MAX_SCANNED
+from wgmap_cluster.state.rows import Revocation
+
+OWN = Record(Eid(ipaddress.ip_network("10.66.1.1/32")))
+ROWS = (
+    enrolled("a1"),
+    enrolled("a2"),
+    enrolled("a4", instance=4),
+    mapped("a1", "10.66.1.1/32"),
+    mapped("a2", "10.66.2.1/32"),
+    mapped("a4", "10.66.4.1/32", instance=4),
+)
+
+
+def gone(number: int, instance: int = 0, *, held: bool = True) -> Revocation:
+    where = (prefix(f"10.66.200.{number % 256}/32"),)
+    data_key = key(f"x{number}") if held else b""
+    return Revocation(number, 1000 + number, instance, where, data_key, peer_id=number)
+
+
+def lookup(token: SyncToken, *, refresh: bool = False, instance: int = 0) -> bytes:
+    eid = Eid(ipaddress.ip_network("10.66.2.1/32"), instance)
+    rloc = ipaddress.ip_address(control("a1"))
+    records = (RequestRecord(eid),)
+    return encode(MapRequest(7, (rloc,), records, smr_invoked=refresh, xtr=token.xtr()))
+
+
+def register(token: SyncToken) -> bytes:
+    return encode(MapRegister(3, (OWN,), xtr=token.xtr()))
+
+
+def acknowledgement(notify: MapNotify, token: SyncToken) -> bytes:
+    return encode(MapNotifyAck(notify.nonce, notify.records, xtr=token.xtr()))
+
+
+def catch_up(actions: list[Action], name: str = "a1") -> list[MapNotify]:
+    """Return the messages with a token that go to an agent."""
+    pushed = [notify for to, notify in notifies(actions) if to == control(name)]
+    return [notify for notify in pushed if notify.xtr is not None]
+
+
+def token_of(notify: MapNotify) -> SyncToken:
+    assert notify.xtr is not None
+    return SyncToken.of(notify.xtr)
+
+
+def introduced(network: Network) -> SyncToken:
+    """Have a1 hear of everything; returns the sync token of an agent that missed nothing."""
+    (notify,) = catch_up(network.send("a1", lookup(SyncToken(UNKNOWN, NOTHING_HELD))))
+    token = token_of(notify)._replace(since=0)
+    network.send("a1", acknowledgement(notify, token))
+    return token
+
+
+def revoked_ids(notify: MapNotify) -> set[int]:
+    return {record.peer_id for record in notify.records}
+
+
+def test_who_holds_nothing_gets_the_incarnation_and_the_number_alone() -> None:
+    network = Network(*ROWS, gone(1), gone(2))
+    (notify,) = catch_up(network.send("a1", lookup(SyncToken(UNKNOWN, NOTHING_HELD))))
+    token = token_of(notify)
+    assert (notify.records, token.number, token.since) == ((), 2, 2)
+    assert token.incarnation != UNKNOWN
+
+
+def test_who_missed_nothing_is_not_notified() -> None:
+    network = Network(*ROWS, gone(1))
+    token = introduced(network)
+    assert catch_up(network.send("a1", lookup(token))) == []
+    # One that is not ours, or of an earlier version.
+    actions = network.send("a1", request("10.66.2.1/32"))
+    assert (len(actions), catch_up(actions)) == (2, [])
+
+
+@pytest.mark.parametrize("make", [lookup, register])
+def test_another_incarnation_is_sent_whatever_the_message(make: object) -> None:
+    assert callable(make)
+    network = Network(*ROWS, gone(1))
+    network.service.attached(network.now)
+    token = introduced(network)
+    (notify,) = catch_up(network.send("a1", make(token._replace(incarnation=b"another one here"))))
+    assert token_of(notify) == token._replace(since=1)
+
+
+def test_a_registration_has_a_sync_token_but_for_a_signed_one() -> None:
+    datagram = register(SyncToken(UNKNOWN, 0))
+    assert len(catch_up(Network(*ROWS).send("a1", datagram))) == 1
+    signed = datagram[:12] + bytes((0, 2, 0, 16)) + bytes(16) + datagram[16:]
+    assert catch_up(Network(*ROWS).send("a1", signed)) == []
+
+
+def test_a_revocation_that_came_before_older_ones_is_reported() -> None:
+    """As it does where a peer is revoked while a responder gets all rows."""
+    network = Network(*ROWS, gone(3), gone(1), gone(2))
+    token = introduced(network)
+    assert token.number == 3
+    (notify,) = catch_up(network.send("a1", lookup(token._replace(number=2))))
+    assert revoked_ids(notify) == {3}
+
+
+def test_what_was_missed_is_reported_for_the_own_instance_alone() -> None:
+    network = Network(*ROWS, gone(1), gone(2, instance=4), gone(3), gone(4, held=False))
+    token = introduced(network)
+    (notify,) = catch_up(network.send("a1", lookup(token._replace(number=1))))
+    assert revoked_ids(notify) == {3, 4}, "also who has no key: it may have had one"
+    assert (token_of(notify).since, token_of(notify).number) == (1, 4)
+    (notify,) = catch_up(network.send("a4", lookup(token._replace(number=0), instance=4)), "a4")
+    assert revoked_ids(notify) == {2}
+
+
+def test_many_are_sent_piece_by_piece_as_they_are_acknowledged() -> None:
+    count = 3 * MAX_RECORDS + 5
+    network = Network(*ROWS, *map(gone, range(1, count + 1)))
+    token = introduced(network)._replace(number=0)
+    seen: set[int] = set()
+    messages = catch_up(network.send("a1", lookup(token)))
+    while messages:
+        (notify,) = messages
+        assert len(encode(notify)) < 4096
+        assert token_of(notify).since == token.number
+        assert not seen & revoked_ids(notify)
+        seen |= revoked_ids(notify)
+        token = token._replace(number=token_of(notify).number)
+        messages = catch_up(network.send("a1", acknowledgement(notify, token)))
+    assert len(seen) == count
+
+
+def test_those_of_other_instances_are_passed_over_in_bounded_turns() -> None:
+    network = Network(*ROWS, *(gone(number, instance=4) for number in range(1, 2001)))
+    token = introduced(network)._replace(number=0)
+    (notify,) = catch_up(network.send("a1", lookup(token)))
+    assert (notify.records, token_of(notify).number) == ((), MAX_SCANNED)
+    token = token._replace(number=MAX_SCANNED)
+    (notify,) = catch_up(network.send("a1", acknowledgement(notify, token)))
+    assert (notify.records, token_of(notify).number) == ((), 2000)
+
+
+def test_catch_up_notifications_are_repeated_but_never_twice_at_a_time() -> None:
+    network = Network(*ROWS, gone(1))
+    token = introduced(network)._replace(number=0)
+    assert len(catch_up(network.send("a1", lookup(token)))) == 1
+    assert catch_up(network.send("a1", lookup(token))) == []
+    assert len(catch_up(network.tick(0.2))) == 2
+    network.tick(60)  # given up
+    network.lease(1)
+    assert len(catch_up(network.send("a1", lookup(token)))) == 1
+
+
+def test_without_a_lease_nothing_is_sent() -> None:
+    network = Network(*ROWS, gone(1))
+    token = introduced(network)._replace(number=0)
+    network.now += 3600
+    assert catch_up(network.send("a1", lookup(token))) == []
+
+
+def test_who_knows_of_more_than_there_is_is_set_back() -> None:
+    network = Network(*ROWS, gone(1))
+    token = introduced(network)
+    (notify,) = catch_up(network.send("a1", lookup(token._replace(number=7))))
+    assert (notify.records, token_of(notify).since, token_of(notify).number) == ((), 1, 1)
+
+
+def test_a_revocation_carries_its_number_to_all_agents() -> None:
+    network = Network(*ROWS, gone(1))
+    (notify,) = catch_up(network.change(gone(2)))
+    assert (token_of(notify).since, token_of(notify).number) == (1, 2)
+    assert revoked_ids(notify) == {2}
+
+
+def test_a_gap_in_the_numbers_costs_no_turns() -> None:
+    """After a restore revocations continue 2^20 higher: one message, not a thousand, bridges it."""
+    after = 3 + REVOCATION_GAP
+    network = Network(*ROWS, gone(3))
+    token = introduced(network)
+    (notify,) = catch_up(network.change(gone(after)))
+    assert (token_of(notify).since, token_of(notify).number) == (3, after)
+    network.send("a1", acknowledgement(notify, token._replace(number=after)))
+    # And so for an agent that was away.
+    (notify,) = catch_up(network.send("a1", lookup(token._replace(number=1))))
+    assert (token_of(notify).since, token_of(notify).number) == (1, after)
+    assert revoked_ids(notify) == {3, after}
+
+
+def test_a_new_responder_tells_every_agent_its_incarnation_some_at_a_time() -> None:
+    names = [f"a{number}" for number in range(10, 110)]
+    rows = [row for name in names for row in (enrolled(name), mapped(name, f"10.66.{name[1:]}.1"))]
+    plain = enrolled("a5", plain=True), mapped("a5", "10.66.5.1/32", plain=True)
+    network = Network(*rows, *plain, gone(1))
+    network.service.announce()
+    told: list[str] = []
+    while messages := notifies(actions := network.tick(0.01)):
+        assert len(messages) <= 2 * ANNOUNCEMENTS
+        assert {(notify.records, token_of(notify).number) for _, notify in messages} == {((), 1)}
+        told += [address for address, _ in messages]
+        network.acknowledge(actions)
+    assert told == list(map(control, names))
+
+
+def test_the_sync_token_is_the_end_of_every_message() -> None:
+    token = SyncToken(bytes(range(16)), 9, 4)
+    unmarked = SyncToken(UNKNOWN, 0)
+    for datagram in (
+        lookup(unmarked),
+        register(unmarked),
+        acknowledgement(MapNotify(9, (OWN,)), unmarked),
+    ):
+        changed = marked(datagram, token)
+        message = decode(changed)
+        assert isinstance(message, MapRequest | MapRegister | MapNotifyAck)
+        assert message.xtr is not None
+        assert SyncToken.of(message.xtr) == token == SyncToken.decode(changed[-SYNC_TOKEN_BYTES:])

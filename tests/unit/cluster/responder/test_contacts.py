@@ -1,0 +1,102 @@
+"""Peer notifications, as a responder reports them to its replica."""
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.tables import Network, enrolled, mapped, replies, request, server, told
+from wgmap_cluster.responder import subscriptions
+from wgmap_cluster.responder.notifier import MAX_CONTACTS
+from wgmap_cluster.responder.outbox import LOOKUP_ATTEMPTS
+from wgmap_cluster.stream.messages import Contact, ContactsReply, PeerQuery
+
+THREE = (
+    *(enrolled("a1"), enrolled("a2"), enrolled("a3")),
+    *(mapped("a1", "10.66.1.1/32"), mapped("a2", "10.66.2.1/32"), mapped("a3", "10.66.3.1/32")),
+)
+
+
+def known(network: Network, peer: int = 0, other: int = 0, most: int = 100) -> list[Contact]:
+    (answer,) = told(network.service.feed(PeerQuery(5, peer, other, most), network.now))
+    assert isinstance(answer, ContactsReply)
+    assert answer.number == 5
+    return list(answer.contacts)
+
+
+def states(contacts: list[Contact]) -> dict[tuple[int, int], str]:
+    return {(one.agent, one.subject): one.state for one in contacts}
+
+
+def test_the_initiator_counts_as_notified_and_the_destination_once_it_acknowledges() -> None:
+    network = Network(*THREE)
+    pushed = network.ask("a1", "10.66.2.1/32")
+    assert states(known(network)) == {(1, 2): "acknowledged", (2, 1): "pending"}
+    network.acknowledge(pushed)
+    network.now += 3
+    assert states(known(network)) == {(1, 2): "acknowledged", (2, 1): "acknowledged"}
+    assert {one.at for one in known(network)} == {network.now - 3}
+
+
+def test_who_never_acknowledged_did_not_hear_until_it_asks_itself() -> None:
+    network = Network(*THREE)
+    network.ask("a1", "10.66.2.1/32")
+    network.tick(60.0 * LOOKUP_ATTEMPTS)
+    assert states(known(network, 2, 1))[2, 1] == "timed_out"
+    network.ask("a2", "10.66.1.1/32")
+    assert states(known(network, 2, 1))[2, 1] == "acknowledged"
+
+
+def test_those_of_a_peer_and_those_of_two() -> None:
+    network = Network(*THREE)
+    for asker, eid in (("a1", "10.66.2.1/32"), ("a3", "10.66.2.1/32")):
+        network.now += 1
+        network.ask(asker, eid)
+    assert list(states(known(network, 2))) == [(3, 2), (2, 3), (1, 2), (2, 1)]
+    assert set(states(known(network, 1))) == {(1, 2), (2, 1)}
+    assert set(states(known(network, 3, 2))) == {(3, 2), (2, 3)}
+    assert known(network, 3, 1) == []
+    assert known(network, 99) == []
+    assert len(known(network, most=1)) == 1
+
+
+def test_what_is_over_is_not_told() -> None:
+    network = Network(*THREE)
+    network.acknowledge(network.ask("a1", "10.66.2.1/32"))
+    network.now += 60 * 60 + 1  # the TTL is an hour
+    assert known(network) == known(network, 1) == known(network, 1, 2) == []
+
+
+def test_the_server_set_is_no_contact() -> None:
+    network = Network(*THREE, server("ms1"))
+    assert replies(network.ask("a1", "fd77:676d:6170::/64"))
+    assert known(network) == []
+
+
+def test_a_renamed_peer_keeps_its_contacts() -> None:
+    network = Network(*THREE)
+    network.acknowledge(network.ask("a1", "10.66.2.1/32"))
+    network.change(replace(enrolled("a1"), name="b1"))
+    assert set(states(known(network, 1))) == {(1, 2), (2, 1)}
+
+
+@pytest.mark.slow
+def test_an_answer_is_bounded_whoever_asks() -> None:
+    count = subscriptions.RECENT
+    peers = [f"a{n}" for n in range(10, 10 + count)]
+    rows = [
+        row
+        for name in peers
+        for row in (enrolled(name), mapped(name, _own(name), rloc="192.0.2.1"))
+    ]
+    network = Network(*THREE, *rows)
+    for name in peers:
+        network.now += 0.01
+        network.send(name, request("10.66.2.1/32"))
+    for contacts in (known(network, most=1 << 31), known(network, 2, most=1 << 31)):
+        assert len(contacts) == MAX_CONTACTS
+        assert contacts[0].at == network.now
+    assert set(states(known(network, 10))) == {(10, 2), (2, 10)}
+
+
+def _own(name: str) -> str:
+    number = int(name[1:])
+    return f"10.66.{100 + number // 250}.{number % 250}/32"

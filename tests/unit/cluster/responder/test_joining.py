@@ -1,0 +1,108 @@
+"""The responder answers hosts that join: the log decides, and each change costs one entry."""
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from support.builders.tables import SETTINGS, Network, enrolled, key, packed, server, told
+from wgmap.config import parse
+from wgmap.protocol.joining import MESSAGE, Answer, Request, Status, decode, encode
+from wgmap_agent.config import Identity
+from wgmap_cluster.responder.actions import Action, Send
+from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, host_name
+from wgmap_cluster.state import joining
+from wgmap_cluster.state.commands import Join
+from wgmap_cluster.state.rows import Invitation
+from wgmap_cluster.stream.messages import Propose, ProposeResult
+
+AT = "fd77:676d:6170::abc"
+ROW = Invitation(*("i1", "{host}", 0, (), (key("tunnel"),), (packed(AT),), 3600.0, 1), replaces=0)
+
+
+def network() -> Network:
+    return Network(server("ms1"), ROW)
+
+
+def ask(
+    made: Network, name: str = "web1.example.org", host: str = "k", at: str = AT
+) -> list[Action]:
+    data = encode(Request(key(host), name))
+    if not made.service.admits(data, (at, 40000), made.now):
+        return []
+    return list(made.service.serve(data, (at, 40000), made.now))
+
+
+def answer(actions: list[Action]) -> Answer:
+    (action,) = actions
+    assert isinstance(action, Send)
+    assert action.destination == (AT, 40000)
+    return decode(action.datagram, Answer)
+
+
+def committed(made: Network, proposed: Propose) -> list[Action]:
+    """Have the log take a command, as replica and state machine do."""
+    assert isinstance(proposed.command, Join)
+    made.change(*joining.join(made.service.follower.tables, proposed.command).rows)
+    return made.service.feed(ProposeResult(proposed.number, applied=True), made.now)
+
+
+def test_a_host_learns_who_it_is_once_the_log_has_it() -> None:
+    made = network()
+    (proposed,) = told(ask(made))
+    assert isinstance(proposed, Propose)
+    assert ask(made) == [], "it is being committed: nothing is proposed twice"
+    joined = answer(committed(made, proposed))
+    assert joined.status is Status.JOINED
+    identity = parse(joined.text.encode(), Identity, "answer")
+    assert identity.agent.name == "web1"
+    assert [str(one) for one in identity.agent.prefixes] == ["10.66.0.1/32", "fd66::1/128"]
+    assert answer(ask(made)) == joined, "asked again: the same, without the log"
+
+
+def test_a_late_host_is_rejected_without_the_log() -> None:
+    made = network()
+    made.change(replace(ROW, joined=1, last="db"))
+    refused = answer(ask(made))
+    assert refused == Answer(Status.REFUSED, "the invitation has been used: db joined with it")
+
+
+def test_without_a_quorum_a_host_is_to_ask_again() -> None:
+    made = network()
+    (proposed,) = told(ask(made))
+    assert isinstance(proposed, Propose)
+    ended = made.service.feed(ProposeResult(proposed.number, applied=False), made.now)
+    assert answer(ended).status is Status.UNAVAILABLE
+    assert told(ask(made)), "and is proposed again then"
+
+
+def test_an_invitation_opens_nothing_else() -> None:
+    made = network()
+    made.change(enrolled("a1"))
+    assert not ask(made, at="fd77:676d:6170::def")
+    lookup = b"\x10" + bytes(40)
+    assert made.service.admits(lookup, (AT, 4342), made.now)
+    assert not list(made.service.serve(lookup, (AT, 4342), made.now))
+    assert made.service.counters["rejected.malformed"] == 1
+    flood = [made.service.admits(MESSAGE, (AT, 1), made.now) for _ in range(99)]
+    assert sum(flood) < SETTINGS.joins[1]
+
+
+def test_a_long_request_is_refused_by_its_length() -> None:
+    made = network()
+    for padding, proposals in ((1000, 0), (100, 1)):  # a field of a later release is skipped
+        data = MESSAGE + msgpack.encode([key("k"), "web1", [0] * padding])
+        assert len(list(made.service.serve(data, (AT, 40000), made.now))) == proposals
+
+
+def test_one_invitation_leaves_room_for_the_hosts_of_another() -> None:
+    made = network()
+    elsewhere = "fd77:676d:6170::def"
+    made.change(replace(ROW, id="i2", keys=(key("other"),), addresses=(packed(elsewhere),)))
+    for number in range(MAX_IN_FLIGHT):
+        data = encode(Request(key(f"k{number}"), "web"))
+        list(made.service.serve(data, (AT, 40000), made.now))
+    assert told(ask(made, at=elsewhere))
+
+
+def test_names_of_hosts_are_made_names_of_peers() -> None:
+    given = "Web1.example.org", "Größe_7", "--", "x" * 80
+    assert [*map(host_name, given)] == ["web1", "gr-e-7", "host", "x" * 40]

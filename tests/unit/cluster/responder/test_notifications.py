@@ -1,0 +1,630 @@
+"""Unsolicited messages to agents: peer notifications, changes, withdrawals, revocations."""
+
+import ipaddress
+from dataclasses import replace
+from itertools import chain
+
+import pytest
+from msgspec import structs
+
+from support.builders.tables import (
+    NONCE,
+    SETTINGS,
+    Network,
+    control,
+    enrolled,
+    key,
+    mapped,
+    notifies,
+    prefix,
+    replies,
+    revocation,
+    sent,
+    server,
+    unmapped,
+)
+from support.builders.tables import told as tells
+from wgmap.addresses import prefix_from_bytes
+from wgmap.lisp.codec import decode, encode
+from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, MapRequest
+from wgmap.lisp.messages import Action as MapReplyAction
+from wgmap_cluster.responder import outbox
+from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.responder.outbox import CHANGE_ATTEMPTS, LOOKUP_ATTEMPTS, MAX_RECORDS, MAX_SENT
+from wgmap_cluster.state.rows import Instance, Mapping, Row
+from wgmap_cluster.stream.messages import Barrier, ResponderNote
+
+THREE = (
+    enrolled("a1"),
+    enrolled("a2"),
+    enrolled("a3"),
+    mapped("a1", "10.66.1.1/32"),
+    mapped("a1", "fd66::1/128"),
+    mapped("a2", "10.66.2.1/32"),
+    mapped("a3", "10.66.3.1/32"),
+)
+
+
+RLOC = "192.0.2.99"
+
+
+def told(actions: list[Action], name: str) -> list[MapNotify]:
+    """Return what an agent was pushed."""
+    return [notify for address, notify in notifies(actions) if address == control(name)]
+
+
+def prefixes(notify: MapNotify) -> set[str]:
+    return {str(record.eid.prefix) for record in notify.records}
+
+
+def revoked_ids(notify: MapNotify) -> list[int]:
+    action = MapReplyAction.AUTHENTICATION_FAILURE
+    return [record.peer_id for record in notify.records if record.action is action]
+
+
+def acknowledge(network: Network, name: str, push: MapNotify) -> None:
+    network.send(name, encode(MapNotifyAck(push.nonce, push.records)))
+
+
+def settled(*rows: Row) -> Network:
+    """A network in which a1 has asked for a2, and all pushes are acknowledged."""
+    network = Network(*THREE, *rows)
+    network.acknowledge(network.ask("a1", "10.66.2.1/32"))
+    return network
+
+
+# ----------------------------------------------------------------------- peer notifications
+
+
+def test_the_destination_is_notified_of_the_whole_requester_before_the_answer() -> None:
+    network = Network(*THREE)
+    actions = network.ask("a1", "10.66.2.1/32")
+    assert [type(decode(s.datagram)).__name__ for s in sent(actions)] == ["MapNotify", "MapReply"]
+    (push,) = told(actions, "a2")
+    assert prefixes(push) == {"10.66.1.1/32", "fd66::1/128"}
+    assert push.records[0].locators[0].key == key("a1")
+    assert (push.authentication.algorithm, push.authentication.data) == (0, b"")
+    assert sent(actions)[0].destination == (control("a2"), 4342)
+
+
+def test_a_push_is_repeated_with_growing_pauses_until_it_is_given_up() -> None:
+    network = Network(*THREE)
+    (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+    start = network.now
+    times = []
+    late = replace(first, nonce=first.nonce ^ BEGINS)  # the requester may have its tunnel by then
+    for _ in range(3000):
+        again = told(network.tick(0.01), "a2")
+        assert all(notify == (first if network.now - start < 1 else late) for notify in again)
+        times += [network.now - start] * len(again)
+    assert times == pytest.approx([0.05, 0.15, 0.35, 0.75, 1.55, 3.15, 6.15], abs=0.08)
+    assert len(times) == LOOKUP_ATTEMPTS - 1
+    assert network.service.counters["notification.timed_out"] == 1
+    assert len(told(network.tick(30), "a2")) == 0
+
+
+def test_only_the_agents_own_acknowledgement_with_the_nonce_ends_a_push() -> None:
+    network = Network(*THREE)
+    (push,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+    network.send("a3", encode(MapNotifyAck(push.nonce, push.records)))
+    network.send("a2", encode(MapNotifyAck(push.nonce ^ 1, push.records)))
+    assert network.service.counters["notification.unknown_ack"] == 2
+    assert len(told(network.tick(0.06), "a2")) == 1
+    network.send("a2", encode(MapNotifyAck(push.nonce, push.records)))
+    assert network.service.counters["notification.acknowledged"] == 1
+    assert told(network.tick(60), "a2") == []
+
+
+def test_one_push_is_out_for_a_pair_and_the_newer_takes_its_place() -> None:
+    network = Network(*THREE)
+    (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+    (second,) = told(network.ask("a1", "10.66.2.1/32", nonce=NONCE + 1), "a2")
+    assert (first.nonce, second.nonce) == (NONCE, NONCE + 1)
+    assert {notify.nonce | BEGINS for notify in told(network.tick(60), "a2")} == {second.nonce}
+
+
+@pytest.mark.parametrize("eids", [("10.66.2.1/32",), ("10.66.2.1/32", "10.66.3.1/32")])
+def test_the_nonce_of_a_lookup_says_whether_its_destination_is_notified(
+    eids: tuple[str, ...],
+) -> None:
+    network = Network(*THREE)
+    for refresh in (False, True):
+        for nonce in (0, NOTIFIES - 1, NOTIFIES, NOTIFIES | NOTIFIES - 1):
+            actions = network.ask("a1", *eids, nonce=nonce, refresh=refresh)
+            if refresh:
+                (barrier,) = actions
+                assert isinstance(barrier, Barrier)
+                actions = network.barrier(barrier.number)
+            assert {reply.nonce for reply in replies(actions)} == {nonce}
+            nonces = [notify.nonce for _, notify in notifies(actions)]
+            assert nonces == (len(eids) * [nonce] if nonce & NOTIFIES else [])
+            network.acknowledge(actions)
+
+
+def test_who_notifies_nobody_is_notified_of_changes_all_the_same() -> None:
+    network = Network(*THREE)
+    assert notifies(network.ask("a1", "10.66.2.1/32", nonce=7)) == []
+    (push,) = told(network.change(mapped("a2", "10.66.2.1/32", version=2)), "a1")
+    assert not push.nonce & NOTIFIES
+
+
+def test_two_that_choose_the_same_nonce_for_one_destination_are_both_made_known() -> None:
+    network = Network(*THREE)
+    pushes = [told(network.ask(name, "10.66.2.1/32"), "a2")[0] for name in ("a1", "a3")]
+    assert [push.nonce for push in pushes] == [NONCE, NONCE]
+    acknowledge(network, "a2", pushes[0])
+    assert told(network.tick(0.06), "a2") == [pushes[1]]
+    acknowledge(network, "a2", pushes[1])
+    assert told(network.tick(60), "a2") == []
+    assert network.service.counters["notification.acknowledged"] == 2
+
+
+def test_a_lookup_that_is_repeated_has_its_notification_repeated_no_faster() -> None:
+    network = Network(*THREE)
+    for _ in range(3):
+        network.ask("a1", "10.66.2.1/32")
+        network.now += 0.001
+    assert len(told(network.tick(0.2), "a2")) == 2, "after 0.05 s and 0.1 s more"
+
+
+def test_a_change_in_the_place_of_a_push_still_says_why_the_requester_asked() -> None:
+    network = Network(*THREE)
+    (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+    (moved,) = told(network.change(mapped("a1", "10.66.1.1/32", version=2)), "a2")
+    assert (moved.nonce, moved.records[0].version) == (NONCE, 2)
+    acknowledge(network, "a2", first)  # it was in transit, and says nothing about the change
+    assert told(network.tick(0.06), "a2") == [moved]
+    acknowledge(network, "a2", moved)
+    (later,) = told(network.change(mapped("a1", "10.66.1.1/32", version=3)), "a2")
+    assert not later.nonce & NOTIFIES
+
+
+def test_a_revocation_never_has_the_nonce_of_a_lookup() -> None:
+    network = Network(*THREE)
+    network.ask("a1", "10.66.2.1/32")
+    (push,) = told(network.change(revocation(1, "a1", "10.66.1.1/32")), "a2")
+    assert not push.nonce & NOTIFIES
+
+
+def test_who_is_renamed_while_it_repeats_its_lookup_is_one_requester() -> None:
+    network = Network(*THREE[:2], THREE[3], THREE[5])
+    (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
+    for name in ("b1", "a1"):
+        network.change(structs.replace(enrolled("a1"), name=name))
+        assert told(network.ask("a1", "10.66.2.1/32"), "a2") == [first]
+        acknowledge(network, "a2", first)
+        assert told(network.tick(1), "a2") == []
+
+
+def test_nobody_is_introduced_who_has_registered_nothing_or_asks_for_itself() -> None:
+    network = Network(*THREE, enrolled("a6"))
+    assert notifies(network.ask("a6", "10.66.2.1/32")) == []
+    assert notifies(network.ask("a1", "10.66.1.1/32")) == []
+    assert notifies(network.ask("a1", "10.66.99.1/32")) == []
+
+
+def test_peer_notifications_are_limited_for_requester_and_destination_and_counted() -> None:
+    settings = replace(SETTINGS, per_pair=(1.0, 3), to_each=(1.0, 5))
+    network = Network(*THREE, settings=settings)
+    asked = [network.ask("a1", "10.66.2.1/32") for _ in range(10)]
+    assert sum(bool(notifies(actions)) for actions in asked) == 3
+    assert all(replies(actions) for actions in asked)
+    assert network.service.counters["notification.rate_limited.requester"] == 7
+    asked = [network.ask("a3", "10.66.2.1/32") for _ in range(3)]
+    assert sum(bool(notifies(actions)) for actions in asked) == 2
+    assert network.service.counters["notification.rate_limited.destination"] == 1
+
+
+# ----------------------------------------------------------------------------------- changes
+
+
+def test_a_change_is_pushed_at_once_to_who_asked_and_to_who_was_pushed() -> None:
+    network = settled()
+    actions = network.change(mapped("a2", "10.66.2.1/32", version=2, rloc="192.0.2.99"))
+    (push,) = told(actions, "a1")
+    assert [str(at.address) for at in push.records[0].locators] == ["192.0.2.99"]
+    assert push.records[0].version == 2
+    assert told(actions, "a3") == told(actions, "a2") == []
+    actions = network.change(mapped("a1", "10.66.1.1/32", version=2, rloc="192.0.2.98"))
+    (push,) = told(actions, "a2")  # it holds the requester, though it never asked
+    assert prefixes(push) == {"10.66.1.1/32", "fd66::1/128"}
+    repeated = told(network.tick(60), "a2")
+    assert len(repeated) == CHANGE_ATTEMPTS - 1
+
+
+def test_who_asked_longer_ago_than_the_ttl_is_not_told() -> None:
+    network = settled()
+    network.now += 3601
+    assert notifies(network.change(mapped("a2", "10.66.2.1/32", version=2))) == []
+
+
+def test_an_unchanged_row_is_no_change() -> None:
+    network = settled()
+    assert network.change(mapped("a2", "10.66.2.1/32")) == []
+
+
+def test_a_notification_names_all_that_a_peer_has_and_nothing_that_it_lost() -> None:
+    network = settled(mapped("a2", "fd66::2/128"))
+    (push,) = told(network.change(unmapped("fd66::2/128")), "a1")
+    (left,) = push.records
+    assert (str(left.eid.prefix), left.ttl_minutes) == ("10.66.2.1/32", 60)
+    assert (left.peer_id, left.partial) == (2, False)
+
+
+def test_the_last_mapping_of_a_peer_is_withdrawn_from_all_who_hold_it() -> None:
+    network = settled()
+    (push,) = told(network.change(unmapped("10.66.2.1/32")), "a1")
+    assert [(str(r.eid.prefix), r.ttl_minutes) for r in push.records] == [("10.66.2.1/32", 0)]
+    assert push.records[0].peer_id == 2
+
+
+def test_a_router_with_many_hosts_of_others_in_its_prefix_is_notified_of_as_any_peer() -> None:
+    others = enrolled("a3", *(f"10.66.1.{n}/32" for n in range(2, 250, 4)))
+    network = Network(enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.1/32"), others)
+    network.change(router := mapped("a1", "10.66.1.0/24"))
+    actions = network.ask("a1", "10.66.2.1/32")
+    (push,) = told(actions, "a2")
+    assert "10.66.1.248/29" in prefixes(push), "as the destination of its lookup"
+    assert push.records[0].partial
+    network.acknowledge(actions)
+    moved = structs.replace(mapped("a1", "10.66.1.0/24", rloc=RLOC), version=router.version + 1)
+    (push,) = told(network.change(moved), "a2")
+    assert {str(one.locators[0].address) for one in push.records} == {RLOC}
+    assert not push.records[0].partial, "earlier pieces may be wrong now"
+
+
+def test_a_prefix_that_is_enrolled_inside_a_mapping_is_taken_from_who_holds_that() -> None:
+    network = Network(*THREE, enrolled("a40"), mapped("a40", "10.66.40.0/24"))
+    network.acknowledge(network.ask("a1", "10.66.40.7/32"))
+    actions = network.change(enrolled("a5", "10.66.40.0/25"))
+    assert [prefixes(notify) for notify in told(actions, "a1")] == [{"10.66.40.128/25"}]
+    network.acknowledge(actions)
+    assert told(network.change(mapped("a5", "10.66.40.7/32")), "a1") == [], "it costs a40 nothing"
+    (push,) = told(network.change(enrolled("a5", "10.66.40.0/25", revoked=True)), "a1")
+    assert prefixes(push) == {"10.66.40.0/24"}
+
+
+def test_who_missed_an_eid_is_notified_when_it_appears() -> None:
+    network = Network(*THREE, enrolled("a4"))
+    network.ask("a1", "10.66.4.1/32")
+    (push,) = told(network.change(mapped("a4", "10.66.4.0/24")), "a1")
+    assert prefixes(push) == {"10.66.4.0/24"}
+    network.ask("a3", "10.66.5.1/32")
+    network.now += 61
+    assert told(network.change(mapped("a4", "10.66.5.0/24")), "a3") == []
+
+
+def test_a_lookup_in_vain_is_of_one_instance_and_displaces_no_other_agents() -> None:
+    other = enrolled("a7", "10.66.0.0/16", instance=7)
+    network = Network(*THREE, enrolled("a4"), other)
+    network.ask("a3", "10.66.4.1/32")
+    for count in range(5000):
+        network.now += 0.001
+        network.ask("a1", f"10.66.{100 + count % 100}.{count // 100}/32")
+    assert told(network.change(mapped("a7", "10.66.4.1/32", instance=7)), "a3") == []
+    (push,) = told(network.change(mapped("a4", "10.66.4.1/32")), "a3")
+    assert prefixes(push) == {"10.66.4.1/32"}
+
+
+def test_many_changes_of_one_subject_are_put_together() -> None:
+    network = settled()
+    pushes = []
+    for version in range(2, 102):
+        pushes += told(network.change(mapped("a2", "10.66.2.1/32", version=version)), "a1")
+    assert len(pushes) < 30
+    later = told(network.tick(1.0), "a1")
+    assert later[-1].records[0].version == 101
+    assert network.service.counters["notification.coalesced"] >= 1
+
+
+def test_a_plain_client_is_asked_to_ask_again() -> None:
+    network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
+    assert len(replies(network.ask("a5", "10.66.2.1/32"))) == 1
+    actions = network.change(mapped("a2", "10.66.2.1/32", version=2))
+    (smr,) = [decode(s.datagram) for s in sent(actions) if s.destination[0] == control("a5")]
+    assert isinstance(smr, MapRequest)
+    assert smr.smr
+    assert smr.source_eid is not None
+    assert str(smr.source_eid.prefix) == "10.66.2.1/32"
+    assert str(smr.records[0].eid.prefix) == "10.66.5.0/24"
+
+
+def test_a_plain_client_is_notified_of_the_change_of_a_prefix_by_an_address_in_it() -> None:
+    network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
+    network.change(mapped("a2", "10.66.32.0/20"))
+    network.ask("a5", "10.66.40.1/32")
+    actions = network.change(mapped("a2", "10.66.32.0/20", version=2))
+    solicited = [decode(s.datagram) for s in sent(actions) if s.destination[0] == control("a5")]
+    sources = [one.source_eid for one in solicited if isinstance(one, MapRequest)]
+    assert Eid(ipaddress.ip_network("10.66.32.0/32")) in sources
+
+
+def test_a_plain_client_is_notified_of_a_mapping_that_is_gone() -> None:
+    """It would send to the former place for up to an hour."""
+    network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
+    network.ask("a5", "10.66.2.1/32")
+    actions = network.change(unmapped("10.66.2.1/32"))
+    (smr,) = [decode(s.datagram) for s in sent(actions) if s.destination[0] == control("a5")]
+    assert isinstance(smr, MapRequest)
+    assert smr.source_eid == Eid(ipaddress.ip_network("10.66.2.1/32"))
+
+
+def test_changes_of_the_server_set_are_pushed_to_who_asked_for_it() -> None:
+    network = Network(*THREE, server("ms1"))
+    network.ask("a1", "fd77:676d:6170::/64")
+    (push,) = told(network.change(server("ms2")), "a1")
+    assert prefixes(push) == {"fd77:676d:6170::1001/128", "fd77:676d:6170::1002/128"}
+
+
+# ------------------------------------------------------------------------ unreachable agents
+
+
+def version(number: int, name: str = "a2") -> Mapping:
+    where = f"10.66.{int(name[1:]) % 256}.{1 + int(name[1:]) // 256}/32"
+    return mapped(name, where, version=number, rloc=RLOC)
+
+
+def test_an_unreachable_agent_is_notified_of_what_is_now_when_it_sends_anything() -> None:
+    network = settled(mapped("a2", "fd66::2/128"))
+    network.change(unmapped("fd66::2/128"))
+    assert len(told(network.tick(100), "a1")) == CHANGE_ATTEMPTS - 1
+    for number in range(2, 50):
+        assert len(told(network.change(version(number)), "a1")) == 1, "it may be back"
+        assert told(network.tick(10), "a1") == []
+    assert waiting(network) == 1, "however often the peer changes"
+    (push,) = told(network.ask("a1", "10.66.99.1/32"), "a1")
+    assert [(record.ttl_minutes, record.version) for record in push.records] == [(60, 49)]
+    assert len(told(network.tick(100), "a1")) == CHANGE_ATTEMPTS - 1
+    network.acknowledge(network.ask("a1", "10.66.99.1/32"))
+    assert waiting(network) == 0
+
+
+def test_a_lookup_of_an_unreachable_agent_is_notified_as_often_as_any_other() -> None:
+    network = settled()
+    network.change(version(2))
+    network.tick(100)
+    assert len(told(network.ask("a3", "10.66.1.1/32") + network.tick(10), "a1")) == LOOKUP_ATTEMPTS
+
+
+@pytest.mark.parametrize("before", [42.0, 100.0])
+def test_an_agent_that_is_back_just_after_the_last_attempt_is_notified_all_the_same(
+    before: float,
+) -> None:
+    network = settled()
+    network.change(version(2))
+    network.tick(before)
+    network.change(*[version(3)] * (before == 100.0))  # it is unreachable: that is sent once
+    network.tick(1)
+    network.ask("a1", "10.66.99.1/32")
+    network.tick(10)
+    assert told(network.ask("a1", "10.66.99.1/32"), "a1")
+
+
+def test_an_agent_that_is_there_and_acknowledges_nothing_is_not_sent_the_same_for_ever() -> None:
+    network = settled()
+    network.change(version(2))
+    for _ in range(100):
+        network.tick(1)
+        network.ask("a1", "10.66.99.1/32")
+    assert told(network.tick(100), "a1") == []
+    assert waiting(network) == 0
+
+
+def test_what_is_due_for_one_unreachable_agent_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outbox, "MAX_DUE", 5)
+    names = [f"a{number}" for number in range(10, 40)]
+    network = settled(*(row for name in names for row in (enrolled(name), version(1, name))))
+    for name in names:
+        network.acknowledge(network.ask("a1", f"10.66.{name[1:]}.1/32"))
+    for name in names:
+        network.change(version(2, name))
+        network.tick(60)
+    assert 0 < waiting(network) <= 5
+
+
+def waiting(network: Network) -> int:
+    """Return how many notifications the responder says are not acknowledged."""
+    messages = tells(network.tick(1.0))
+    return [one for one in messages if isinstance(one, ResponderNote)][-1].counters[
+        "notifications_pending"
+    ]
+
+
+def test_so_many_changes_are_sent_to_one_agent_at_a_time_and_lookups_do_not_wait_for_them() -> None:
+    names = [f"a{number}" for number in range(10, 10 + MAX_SENT + 100)]
+    rows = [(enrolled(name), version(1, name)) for name in names]
+    network = settled(*(row for pair in rows for row in pair))
+    wanted = {str(prefix_from_bytes(mapping.prefix)) for _, mapping in rows}
+    for eid in wanted:
+        network.acknowledge(network.ask("a1", eid))
+    pushed = network.change(*(version(2, name) for name in names))
+    assert len(told(pushed, "a1")) == MAX_SENT
+    assert told(network.ask("a3", "10.66.1.1/32"), "a1"), "in the same turn"
+    seen: set[str] = set()
+    while pushed:
+        seen |= {prefix for push in told(pushed, "a1") for prefix in prefixes(push)}
+        pushed = network.acknowledge(pushed)
+    assert seen == wanted
+
+
+# ------------------------------------------------------------------------------- revocations
+
+
+def revoked(network: Network, name: str) -> list[Action]:
+    number = int(name[1:])
+    return network.change(
+        enrolled(name, revoked=True),
+        unmapped(f"10.66.{number}.1/32"),
+        revocation(number, name, f"10.66.{number}.0/24"),
+    )
+
+
+def test_a_revocation_is_pushed_to_all_agents_and_repeated_long() -> None:
+    network = settled()
+    actions = revoked(network, "a2")
+    for name in ("a1", "a3"):
+        (push,) = told(actions, name)
+        assert prefixes(push) == {"10.66.2.0/24"}
+        assert {record.ttl_minutes for record in push.records} == {0}
+        assert revoked_ids(push) == [2]
+    assert told(actions, "a2") == []
+    assert len(told(network.tick(300), "a3")) == CHANGE_ATTEMPTS - 1
+    assert network.ask("a2", "10.66.1.1/32") == []
+
+
+def test_a_revocation_says_so_also_where_the_mapping_is_the_whole_prefix() -> None:
+    """What is withdrawn at the same place, now or before, does not take its place."""
+    for before in ((), (unmapped("10.66.2.1/32"),)):
+        network = settled()
+        network.change(*before)
+        changes = (
+            *(enrolled("a2", revoked=True), unmapped("10.66.2.1/32")),
+            revocation(2, "a2", "10.66.2.1/32"),
+        )
+        (push,) = told(network.change(*changes), "a3")
+        assert revoked_ids(push) == [2]
+
+
+def test_subscribers_get_a_second_revocation_while_the_first_goes_to_all_agents() -> None:
+    crowd = range(300, 1300)
+    rows = [row for n in crowd for row in (enrolled(f"a{n}"), _host(n))]
+    subscriber = f"a{crowd[-1]}"  # the last in a round
+    network = Network(*THREE, *rows)
+    network.acknowledge(network.ask(subscriber, "10.66.3.1/32"))
+    actions = revoked(network, "a2")
+    assert told(actions, subscriber) == []
+    second = revoked(network, "a3")
+    address, first_sent = notifies(second)[0]
+    assert (address, revoked_ids(first_sent)) == (control(subscriber), [3])
+    actions += second + network.tick(0.2)
+    for name in ("a1", f"a{crowd[0]}", f"a{crowd[-2]}"):
+        assert {*chain.from_iterable(map(revoked_ids, told(actions, name)))} == {2, 3}
+
+
+def test_a_peer_that_changes_all_the_time_does_not_delay_its_revocation() -> None:
+    network = settled()
+    for number in range(2, 100):
+        network.change(version(number))
+    assert [revoked_ids(push) for push in told(revoked(network, "a2"), "a1")] == [[2]]
+
+
+def test_a_plain_client_is_asked_to_look_a_revoked_peer_up_again() -> None:
+    network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
+    network.ask("a5", "10.66.2.1/32")
+    sends = [send for send in sent(revoked(network, "a2")) if send.destination[0] == control("a5")]
+    (smr,) = [decode(send.datagram) for send in sends]
+    assert isinstance(smr, MapRequest)
+    assert smr.source_eid == Eid(ipaddress.ip_network("10.66.2.1/32"))
+
+
+def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
+    network, agent = Network(*THREE), enrolled("a1")
+    for number in range(100, 100_100):
+        asking = structs.replace(agent, number=number)
+        network.service._notifier.looked_up(asking, 2, 60, 0, network.now)
+    assert network.service._notifier.gauges()["subscriptions.evicted"] == 0
+
+
+def test_many_revocations_while_many_agents_are_off_hinder_no_contact() -> None:
+    """Whoever is off is owed one message, not one for each revocation."""
+    live, revoked_ones, off = range(1, 4), range(100, 300), range(300, 800)
+    rows = [
+        row
+        for n in (*live, *revoked_ones, *off)
+        for row in (enrolled(f"a{n}"), mapped(f"a{n}", f"10.66.{n >> 8}.{n & 255}/32", rloc=RLOC))
+    ]
+    network = Network(*rows)
+    actions: list[Action] = []
+    for count, n in enumerate(revoked_ones, 1):
+        where = f"10.66.{n >> 8}.{n & 255}/32"
+        gone = enrolled(f"a{n}", revoked=True), unmapped(where), revocation(count, f"a{n}", where)
+        sends = sent([*network.change(*gone), *network.tick(0.01)])
+        actions += [one for one in sends if one.destination[0] == control("a3")]
+    assert told(network.ask("a1", "10.66.0.2/32"), "a2")
+    assert network.service.counters["notification.queue_full"] == 0
+    learnt = {one.eid.prefix for push in told(actions, "a3") for one in push.records}
+    assert len(learnt) == MAX_RECORDS, "the next ones come with its acknowledgement"
+
+
+def test_agents_that_are_off_keep_no_other_waiting_for_a_revocation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(outbox, "MAX_DUE", 50)
+    names = [f"a{number}" for number in range(10, 310)]
+    network = settled(*(row for name in names for row in (enrolled(name), version(1, name))))
+    there = {control(name) for name in names[::3]}
+    actions, left = revoked(network, "a2"), set(there)
+    for _ in range(1000):
+        answering = [one for one in sent(actions) if one.destination[0] in there]
+        left -= {one.destination[0] for one in answering}
+        network.acknowledge(list(answering))
+        actions = network.tick(0.01)
+    assert not left
+
+
+def test_pushes_to_a_revoked_agent_end() -> None:
+    network = Network(*THREE)
+    network.ask("a1", "10.66.2.1/32")
+    revoked(network, "a2")
+    assert told(network.tick(60), "a2") == []
+
+
+@pytest.mark.slow
+def test_a_revocation_reaches_thousands_without_one_long_turn() -> None:
+    rows = [row for n in range(10, 2010) for row in (enrolled(f"a{n}"), _host(n))]
+    network = Network(*THREE, *rows)
+    actions = revoked(network, "a2")
+    assert 0 < len(notifies(actions)) <= 256
+    everybody = {address for address, _ in notifies(actions)}
+    everybody |= {address for address, _ in notifies(network.tick(2.0))}
+    assert len(everybody) == 2002
+
+
+def _host(n: int) -> Row:
+    return mapped(f"a{n}", f"10.66.{n >> 8 | 128}.{n & 255}/32", rloc="192.0.2.9")
+
+
+def test_a_renamed_peer_causes_no_notification_and_its_changes_still_reach_those_who_hold_it() -> (
+    None
+):
+    network = settled()
+    assert told(network.change(structs.replace(enrolled("a2"), name="b2")), "a1") == []
+    assert told(network.tick(10), "a1") == []
+    (push,) = told(network.change(mapped("a2", "10.66.2.1/32", version=2)), "a1")
+    assert (prefixes(push), push.records[0].version) == ({"10.66.2.1/32"}, 2)
+    newer = mapped("a1", "10.66.1.1/32", version=2)
+    assert len(told(network.change(newer), "a2")) == 1, "as an agent it continues too"
+
+
+def test_the_overlay_of_an_instance_decides_what_goes_natively() -> None:
+    other = Instance(7, (prefix("172.16.0.0/12"),))
+    network = Network(*THREE, enrolled("a7", "172.16.0.0/12", instance=7), other)
+    (inside,) = replies(network.ask("a7", "172.16.9.9/32", instance=7))
+    (outside,) = replies(network.ask("a7", "10.66.2.1/32", instance=7))
+    actions = [reply.records[0].action for reply in (inside, outside)]
+    assert actions == [MapReplyAction.SEND_MAP_REQUEST, MapReplyAction.NATIVELY_FORWARD]
+
+
+# ------------------------------------------------------------------------------------ copies
+
+
+def test_a_revocation_in_a_new_copy_is_pushed_where_nobody_asked_for_anything() -> None:
+    network = Network(*THREE)
+    (push,) = told(network.copy(50, *THREE, revocation(1, "a2", "10.66.2.0/24")), "a1")
+    assert prefixes(push) == {"10.66.2.0/24"}
+
+
+def test_a_new_copy_tells_those_who_hold_what_is_different_in_it() -> None:
+    network = settled()
+    network.service.detached()
+    network.service.attached(network.now)
+    without = [row for row in THREE if row != THREE[5]]
+    actions = network.copy(50, *without, mapped("a2", "10.66.2.1/32", version=7))
+    (push,) = told(actions, "a1")
+    assert push.records[0].version == 7
+    actions = network.copy(
+        60, *without, enrolled("a2", revoked=True), revocation(1, "a2", "10.66.2.0/24")
+    )
+    (push,) = told(actions, "a1")
+    assert prefixes(push) == {"10.66.2.0/24"}
+    assert {record.ttl_minutes for record in push.records} == {0}

@@ -1,0 +1,181 @@
+"""How long until the other side has heard who asked for it: who is timed, from when, who is not."""
+
+from dataclasses import replace
+
+import pytest
+
+from support.builders.tables import (
+    SETTINGS,
+    Network,
+    enrolled,
+    mapped,
+    notifies,
+    revocation,
+    sent,
+    told,
+)
+from wgmap.daemon.metrics.families import unflat
+from wgmap.lisp.codec import acknowledgement, encode
+from wgmap.lisp.messages import MapNotify, MapNotifyAck
+from wgmap_cluster.responder import outbox
+from wgmap_cluster.stream.messages import ResponderNote
+
+THREE = (
+    enrolled("a1"),
+    enrolled("a2"),
+    enrolled("a3"),
+    mapped("a1", "10.66.1.1/32"),
+    mapped("a2", "10.66.2.1/32"),
+    mapped("a3", "10.66.3.1/32"),
+)
+GIVEN_UP_S = 10.0  # by then no peer notification is out any more
+
+
+def noted(network: Network) -> dict[str, int]:
+    """Return what the responder tells its replica next."""
+    notes = [one for one in told(network.tick(1.0)) if isinstance(one, ResponderNote)]
+    return notes[-1].counters
+
+
+def measured(network: Network) -> tuple[int, float]:
+    """Return how many peer notifications were timed, and their seconds together."""
+    family = unflat("seconds", "", "peer_notification", noted(network))
+    values = {sample.name: sample.value for sample in family.samples if "le" not in sample.labels}
+    return int(values["seconds_count"]), round(values["seconds_sum"], 6)
+
+
+def acknowledge(network: Network, push: MapNotify, name: str = "a2") -> None:
+    network.send(name, encode(MapNotifyAck(push.nonce, push.records)))
+
+
+def test_it_is_timed_from_the_answer_to_the_other_sides_acknowledgement() -> None:
+    network = Network(*THREE)
+    actions = network.ask("a1", "10.66.2.1/32")
+    network.now += 0.042
+    network.acknowledge(actions)
+    assert measured(network) == (1, 0.042)
+
+
+def test_an_acknowledgement_as_agents_send_it_counts_as_well() -> None:
+    network = Network(*THREE)
+    push, _ = sent(network.ask("a1", "10.66.2.1/32"))
+    network.now += 0.021
+    network.send("a2", acknowledgement(push.datagram))
+    network.send("a2", acknowledgement(push.datagram))
+    assert measured(network) == (1, 0.021)
+
+
+def test_every_lookup_is_timed() -> None:
+    network = Network(*THREE)
+    for asking, asked in (("a1", "10.66.2.1/32"), ("a1", "10.66.2.1/32"), ("a2", "10.66.1.1/32")):
+        actions = network.ask(asking, asked)
+        network.now += 0.01
+        network.acknowledge(actions)
+    assert measured(network) == (3, 0.03)
+
+
+def test_a_refresh_is_timed_from_its_answer() -> None:
+    network = Network(*THREE)
+    network.ask("a1", "10.66.2.1/32", refresh=True)
+    actions = network.barrier(1, later=0.2)
+    network.now += 0.01
+    network.acknowledge(actions)
+    assert measured(network) == (1, 0.01)
+
+
+def test_a_notification_that_is_repeated_is_timed_from_the_lookup() -> None:
+    network = Network(*THREE)
+    ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
+    start = network.now
+    assert len(notifies(network.tick(1.0))) > 1
+    acknowledge(network, push)
+    assert measured(network) == (1, round(network.now - 1.0 - start, 6))
+
+
+def test_who_asks_again_meanwhile_still_waits_since_the_first_lookup() -> None:
+    network = Network(*THREE)
+    ((_, first),) = notifies(network.ask("a1", "10.66.2.1/32"))
+    network.now += 0.3
+    ((_, second),) = notifies(network.ask("a1", "10.66.2.1/32"))
+    network.now += 0.1
+    acknowledge(network, first)
+    acknowledge(network, second)
+    assert measured(network) == (1, 0.4)
+
+
+def test_a_change_that_takes_the_place_of_the_peer_notification_is_waited_for() -> None:
+    network = Network(*THREE)
+    network.ask("a1", "10.66.2.1/32")
+    network.now += 0.3
+    moved = network.change(mapped("a1", "10.66.1.1/32", version=2, rloc="192.0.2.99"))
+    network.now += 0.1
+    network.acknowledge(moved)
+    assert measured(network) == (1, 0.4)
+
+
+def test_one_that_is_never_acknowledged_counts_as_timed_out_and_not_as_a_time() -> None:
+    network = Network(*THREE)
+    ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
+    network.tick(GIVEN_UP_S)
+    acknowledge(network, push)
+    assert noted(network)["peer_notification.timed_out"] == 1
+    assert measured(network) == (0, 0.0)
+    network.now += 60.0
+    network.acknowledge(network.change(mapped("a2", "10.66.2.1/32", rloc="192.0.2.99")))
+    assert measured(network) == (0, 0.0), "nobody asked: it is a change"
+
+
+def test_a_change_that_is_never_acknowledged_is_not_counted_here() -> None:
+    network = Network(*THREE)
+    network.acknowledge(network.ask("a1", "10.66.2.1/32"))
+    network.change(mapped("a2", "10.66.2.1/32", version=2, rloc="192.0.2.99"))
+    network.tick(60.0)
+    values = noted(network)
+    assert values["notification.timed_out"] == 1
+    assert "peer_notification.timed_out" not in values
+
+
+def test_the_acknowledgement_of_somebody_else_does_not_end_it() -> None:
+    network = Network(*THREE)
+    ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
+    acknowledge(network, push, "a3")
+    assert measured(network) == (0, 0.0)
+    acknowledge(network, push)
+    assert measured(network)[0] == 1
+
+
+def test_a_peer_that_is_revoked_meanwhile_counts_as_neither() -> None:
+    network = Network(*THREE)
+    ((_, push),) = notifies(network.ask("a1", "10.66.2.1/32"))
+    network.change(enrolled("a2", revoked=True), revocation(1, "a2", "10.66.2.1/32"))
+    acknowledge(network, push)
+    network.tick(GIVEN_UP_S)
+    assert measured(network) == (0, 0.0)
+    assert "peer_notification.timed_out" not in noted(network)
+
+
+def test_one_that_could_not_be_notified_is_neither() -> None:
+    limited = replace(SETTINGS, to_each=(1.0, 1))
+    network = Network(*THREE, settings=limited)
+    network.acknowledge(network.ask("a1", "10.66.2.1/32"))
+    assert not notifies(network.ask("a3", "10.66.2.1/32"))
+    values = noted(network)
+    assert values["notification.rate_limited.destination"] == 1
+    assert "peer_notification.timed_out" not in values
+    assert measured(network)[0] == 1
+
+
+def test_the_agent_that_was_silent_for_longest_makes_room_and_is_not_timed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(outbox, "MAX_DUE", 5)
+    names = [f"a{number}" for number in range(4, 10)]
+    rows = [(enrolled(name), mapped(name, f"10.66.{name[1:]}.1/32")) for name in names]
+    network = Network(*THREE, *(row for pair in rows for row in pair))
+    pushed = {name: notifies(network.ask("a1", f"10.66.{name[1:]}.1/32")) for name in names}
+    assert [len(each) for each in pushed.values()] == [1] * 6, "each is notified at once"
+    network.now += 0.02
+    for name, ((_, push),) in pushed.items():
+        acknowledge(network, push, name)
+    assert measured(network) == (5, 0.1)
+    assert noted(network)["notification.queue_full"] == 1

@@ -1,0 +1,66 @@
+"""Records written from rows are to the byte those of the codec."""
+
+import ipaddress
+from dataclasses import replace
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from support.builders.tables import record
+from wgmap.addresses import prefix_to_bytes
+from wgmap.lisp.records import encode_record, read_record
+from wgmap.lisp.wire import Reader
+from wgmap_cluster.responder.answers import join, record_bytes
+from wgmap_cluster.state.prefixes import is_host
+from wgmap_cluster.state.rows import Locator, Mapping
+
+addresses = st.ip_addresses().map(lambda address: address.packed)
+bytes_of_8_bits = st.integers(0, 255)
+locators = st.builds(
+    Locator,
+    addresses,
+    st.integers(1, 65535),
+    bytes_of_8_bits,
+    bytes_of_8_bits,
+    st.just(b"") | addresses,
+)
+prefixes = st.builds(
+    lambda address, length: prefix_to_bytes(
+        ipaddress.ip_network(f"{address}/{min(length, address.max_prefixlen)}", strict=False)
+    ),
+    st.ip_addresses(),
+    st.integers(0, 128),
+)
+mappings = st.builds(
+    Mapping,
+    st.just(0) | st.integers(1, 2**32 - 1),
+    prefixes,
+    st.just(1),
+    st.just(b"") | st.binary(min_size=32, max_size=32),
+    st.lists(locators, min_size=1, max_size=5).map(tuple),
+    st.integers(0, 2**32 - 1),
+    st.integers(0, 4095),
+)
+
+
+@given(mappings, st.integers(0, 2**63))
+def test_a_record_is_written_as_the_codec_writes_it(mapping: Mapping, peer_id: int) -> None:
+    expected = encode_record(replace(record(mapping), peer_id=peer_id))
+    assert record_bytes(mapping, peer_id=peer_id) == expected
+
+
+@given(mappings)
+def test_what_is_read_of_a_record_is_what_was_written(mapping: Mapping) -> None:
+    read = read_record(Reader(record_bytes(mapping)))
+    assert (read.eid.instance, prefix_to_bytes(read.eid.prefix)) == mapping.key
+    assert {at.key or b"" for at in read.locators} == {mapping.data_key}
+    assert is_host(mapping.prefix) == (read.eid.prefix.num_addresses == 1)
+    assert (read.ttl_minutes, read.version) == (mapping.ttl_minutes, mapping.version)
+
+
+@given(st.lists(mappings, max_size=4))
+def test_the_bit_of_authority_is_taken_away_and_nothing_else(several: list[Mapping]) -> None:
+    records = [replace(record(one), authoritative=False) for one in several]
+    assert join(map(record_bytes, several), authoritative=False) == b"".join(
+        map(encode_record, records)
+    )

@@ -1,0 +1,374 @@
+"""Map-Registers at a responder with a log behind it: what is taken, answered, refused, counted."""
+
+import ipaddress
+from dataclasses import replace
+
+import pytest
+
+from support.builders.state_machine import ORIGIN, enrol, prefix
+from support.builders.state_machine import key as control_key
+from support.builders.state_machine import register as registers
+from support.registering import A1, OUTER, Registering, agent
+from support.replica import map_register
+from wgmap.lisp.auth import sign, verify
+from wgmap.lisp.codec import decode, encode
+from wgmap.lisp.messages import (
+    AuthAlgorithm,
+    Authentication,
+    Eid,
+    Locator,
+    LocatorForm,
+    MapNotify,
+    MapRegister,
+    Record,
+    XtrId,
+)
+from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
+from wgmap_cluster.responder.registrations import SEEN_EVERY_S, TIMEOUT_S
+from wgmap_cluster.state.commands import (
+    Enrol,
+    Expire,
+    NewPeer,
+    Register,
+    Renew,
+    Revoke,
+    SetInstance,
+    SetPeer,
+)
+from wgmap_cluster.state.rows import Registration
+from wgmap_cluster.stream.messages import Cloned, ProposeResult, Source
+
+PLAIN = ("10.9.9.9", 4342)
+
+
+@pytest.fixture
+def server() -> Registering:
+    made = Registering()
+    made.apply(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128"))
+    return made
+
+
+def register(nonce: int, *prefixes: str, at: str = str(OUTER), ttl: int = 60) -> bytes:
+    return map_register(nonce, *prefixes, at=at, ttl=ttl)
+
+
+def mappings(server: Registering) -> list[str]:
+    found = server.driver.machine.state.mappings
+    return sorted(str(ipaddress.ip_network((raw[1:], raw[0]))) for _, raw in found)
+
+
+def prefixes(notify: MapNotify) -> list[str]:
+    return [str(record.eid.prefix) for record in notify.records]
+
+
+def test_a_registration_is_acknowledged_with_what_was_accepted(server: Registering) -> None:
+    notify = server.register(register(7, "10.66.1.0/24", "fd66::1/128"))
+    assert notify.nonce == 7
+    assert prefixes(notify) == ["10.66.1.0/24", "fd66::1/128"]
+    assert all(record.version == 1 and record.authoritative for record in notify.records)
+    locator = notify.records[0].locators[0]
+    assert (locator.address, locator.port, locator.key) == (OUTER, 51820, control_key(99))
+
+
+def test_the_acknowledgement_says_whether_packets_may_travel_early(server: Registering) -> None:
+    for early in (True, False, True):
+        server.apply(SetInstance(0, ORIGIN, early_packets=early))
+        notify = server.register(register(7, "10.66.1.0/24"))
+        assert [record.early for record in notify.records] == [early]
+
+
+def test_it_is_acknowledged_only_after_commit(server: Registering) -> None:
+    server.held = []
+    assert server.send(register(1, "10.66.1.0/24")) == []
+    (asked,) = server.held
+    (answer,) = server.end(asked)
+    assert answer.destination == A1
+
+
+def test_what_is_not_committed_is_not_acknowledged(server: Registering) -> None:
+    server.held = []
+    for nonce in (1, 2):
+        assert server.send(register(nonce, "10.66.1.0/24")) == []
+        end = ProposeResult(server.held[-1].number, applied=False)
+        assert server.do(server.service.feed(end, server.now)) == []
+    assert server.counted("registration.not_committed") == 2
+    # The replica forgets it: it is given up, and the next one has its turn.
+    assert server.send(register(3, "10.66.1.0/24")) == []
+    assert server.tick(TIMEOUT_S) == []
+    assert server.counted("registration.not_committed") == 3
+    assert server.send(register(3, "10.66.1.0/24")) == []
+    assert len(server.held) == 4
+
+
+def test_what_a_lost_replica_had_is_forgotten(server: Registering) -> None:
+    server.held = []
+    server.send(register(1, "10.66.1.0/24"))
+    server.service.detached()
+    assert server.send(register(1, "10.66.1.0/24")) == []
+    assert server.counted("rejected.registration_no_replica") == 1
+    server.service.attached(server.now)
+    server.send(register(1, "10.66.1.0/24"))
+    assert len(server.end(server.held[-1])) == 1
+
+
+def test_an_unchanged_registration_is_no_log_entry_and_counts_as_seen(server: Registering) -> None:
+    datagram = register(5, "10.66.1.0/24")
+    first = server.register(datagram)
+    server.apply(Expire(50.0))
+    entries = len(server.driver.log)
+    for _ in range(3):
+        assert server.register(datagram) == first
+    assert len(server.driver.log) == entries
+    server.tick(SEEN_EVERY_S)
+    assert server.proposed[-1].command == Renew((1,)), "once"
+    assert seen(server) == 50.0
+    server.lease(0.0)
+    assert server.send(datagram) == []
+    assert server.counted("rejected.registration_no_lease") == 1
+
+
+def seen(server: Registering) -> float:
+    row = server.driver.machine.state.registrations[1]
+    assert isinstance(row, Registration)
+    return row.seen
+
+
+def test_who_was_seen_is_reported_to_the_log_even_if_it_takes_two_tries(
+    server: Registering,
+) -> None:
+    server.register(register(5, "10.66.1.0/24"))
+    server.apply(Expire(50.0))
+    server.register(register(5, "10.66.1.0/24"))
+    server.held = []
+    server.tick(SEEN_EVERY_S)
+    server.do(server.service.feed(ProposeResult(server.held[0].number, applied=False), server.now))
+    assert seen(server) == 0.0
+    server.tick(SEEN_EVERY_S)
+    server.service.detached()
+    server.service.attached(server.now)
+    server.tick(SEEN_EVERY_S)
+    assert [asked.command for asked in server.held] == 3 * [Renew((1,))]
+    server.end(server.held[-1])
+    assert seen(server) == 50.0
+
+
+def test_an_older_nonce_is_answered_with_what_is_stored(server: Registering) -> None:
+    server.register(register(50, "10.66.1.0/24"))
+    for datagram in (register(3, "fd66::1/128"), register(50, "fd66::1/128")):
+        notify = server.register(datagram)
+        assert notify.nonce == 50
+        assert prefixes(notify) == ["10.66.1.0/24"]
+    assert mappings(server) == ["10.66.1.0/24"]
+    server.register(register(51, "fd66::1/128"))
+    assert mappings(server) == ["fd66::1/128"]
+
+
+def test_a_clone_is_reported_to_the_replica(server: Registering) -> None:
+    server.register(register(9, "10.66.1.0/24"))
+    assert server.cloned == []
+    message = decode(register(9, "10.66.1.0/24"))
+    assert isinstance(message, MapRegister)
+    assert server.send(encode(replace(message, xtr=SyncToken(UNKNOWN, 0, CLONED).xtr())))
+    assert server.cloned == [Cloned(1, OUTER.packed)]
+
+
+def test_nobody_fills_the_audit_trail_with_clones(server: Registering) -> None:
+    """The replica notes each that it hears of before the first note is committed."""
+    server.register(register(9, "10.66.1.0/24"))
+    message = decode(register(9, "10.66.1.0/24"))
+    assert isinstance(message, MapRegister)
+    for number in range(200):
+        server.send(encode(replace(message, xtr=SyncToken(UNKNOWN, number, CLONED).xtr())))
+    assert len(server.cloned) == 2
+    server.now += 120.0
+    server.send(encode(replace(message, xtr=SyncToken(UNKNOWN, 0, CLONED).xtr())))
+    assert len(server.cloned) == 3
+
+
+def test_an_expired_mapping_comes_back_with_the_same_bytes(server: Registering) -> None:
+    datagram = register(5, "10.66.1.0/24", ttl=1)
+    server.register(datagram)
+    server.apply(Expire(1000.0, (1,)))
+    assert mappings(server) == []
+    assert server.register(datagram).records[0].version == 2
+    assert mappings(server) == ["10.66.1.0/24"]
+
+
+def test_a_withdrawal_is_acknowledged_with_ttl_zero(server: Registering) -> None:
+    server.register(register(1, "10.66.1.0/24"))
+    notify = server.register(register(2, "10.66.1.0/24", ttl=0))
+    assert [(r.ttl_minutes, r.locators) for r in notify.records] == [(0, ())]
+    assert mappings(server) == []
+
+
+def test_a_flood_of_one_peer_is_coalesced(server: Registering) -> None:
+    server.held = []
+    for nonce in (1, 1, 2, 3, 9, 8):
+        assert server.send(register(nonce, "10.66.1.0/24")) == []
+    assert server.counted("registration.coalesced") == 5
+    answers = [decode(each.datagram) for asked in server.held for each in server.end(asked)]
+    assert [answer.nonce for answer in answers if isinstance(answer, MapNotify)] == [1, 9]
+
+
+# Refusals: each with a counter, none with an answer.
+
+
+def with_locators(*locators: Locator, ttl: int = 60) -> bytes:
+    record = Record(Eid(ipaddress.ip_network("10.66.1.0/24")), locators, ttl)
+    return encode(MapRegister(1, (record,)))
+
+
+def signed(secret: bytes) -> bytes:
+    return sign(register(1, "10.66.1.0/24"), 0, AuthAlgorithm.HMAC_SHA256_128, secret)
+
+
+VICTIM = Locator(ipaddress.ip_address("198.51.100.1"), 51820, control_key(9))
+OWN = Locator(OUTER, 51820, control_key(9))
+OTHER_KEY = Locator(OUTER, 51821, control_key(8))
+IN_OTHER_INSTANCE = encode(
+    MapRegister(1, (Record(Eid(ipaddress.ip_network("10.66.1.0/24"), 3), (OWN,)),))
+)
+
+
+@pytest.mark.parametrize(
+    ("datagram", "source", "counter"),
+    [
+        (b"\x30\x00", A1, "malformed"),
+        (register(1, "10.66.1.0/24") + b"\0", A1, "malformed"),
+        (register(1, "10.66.1.0/24"), ("fd77:676d:6170::99", 4342), "unknown_source"),
+        (register(1, "10.66.1.0/24"), ("10.66.1.1", 4342), "unknown_source"),
+        (register(1, "10.66.2.0/24"), A1, "not_owner"),
+        (register(1, "10.66.1.0/24", "10.0.0.0/8"), A1, "not_owner"),
+        (register(1, "10.66.1.0/24"), agent(2), "not_owner"),
+        (IN_OTHER_INSTANCE, A1, "not_owner"),
+        (signed(b"secret"), A1, "authentication"),
+        (with_locators(VICTIM), A1, "no_locator"),
+        (with_locators(), A1, "no_locator"),
+        (with_locators(OWN, OTHER_KEY), A1, "invalid"),
+        (encode(MapRegister(1, ())), A1, "limit"),
+    ],
+)
+def test_refused_counted_and_not_answered(
+    server: Registering, datagram: bytes, source: Source, counter: str
+) -> None:
+    server.apply(enrol("a2", 2, "10.66.2.0/25"))
+    assert server.send(datagram, source) == []
+    assert server.counted(f"rejected.{counter}") == 1
+    assert not server.proposed
+
+
+def test_nobody_registers_the_data_key_of_another(server: Registering) -> None:
+    """Agents would send to the thief's endpoint, and drop the owner when the thief is revoked."""
+    server.apply(enrol("a2", 2, "10.66.2.0/24"))
+    server.register(map_register(1, "10.66.1.0/24", at="192.0.2.11", data=42))
+    assert server.send(map_register(1, "10.66.2.0/24", at="192.0.2.11", data=42), agent(2)) == []
+    assert server.counted("rejected.data_key_taken") == 1
+
+
+def test_a_revocation_between_proposal_and_commit_wins(server: Registering) -> None:
+    server.held = []
+    server.send(register(1, "10.66.1.0/24"))
+    server.apply(Revoke("a1", ORIGIN))
+    assert server.end(server.held[0]) == []
+    assert server.counted("rejected.revoked") == 1
+    assert server.send(register(1, "10.66.1.0/24")) == []
+    assert server.counted("rejected.unknown_source") == 1
+
+
+def test_locators_elsewhere_are_dropped_unless_enrolled(server: Registering) -> None:
+    notify = server.register(with_locators(OWN, VICTIM))
+    assert [locator.address for locator in notify.records[0].locators] == [OUTER]
+    assert server.counted("registration.endpoints_rejected") == 1
+    server.apply(SetPeer("a1", ORIGIN, allowed_endpoints=(prefix("198.51.100.0/24"),)))
+    record = Record(Eid(ipaddress.ip_network("10.66.1.0/24")), (OWN, VICTIM))
+    notify = server.register(encode(MapRegister(2, (record,))))
+    assert len(notify.records[0].locators) == 2
+
+
+@pytest.mark.parametrize("inside", ["8.8.8.8", "127.0.0.1", "10.66.0.9", "fd66::9", "100.65.0.9"])
+def test_others_learn_a_private_address_only_if_it_can_be_one(
+    server: Registering, inside: str
+) -> None:
+    """Not a public one, nor one in the overlay, which would lead the tunnel into itself."""
+    hidden = replace(OWN, private_address=ipaddress.ip_address(inside))
+    [stored] = server.register(with_locators(hidden)).records[0].locators
+    assert stored.private_address == (hidden.private_address if inside == "100.65.0.9" else None)
+
+
+def test_an_agent_behind_a_nat_is_registered_without_a_locator_that_counts(
+    server: Registering,
+) -> None:
+    """Its data port may have another public address than its control tunnel; a relay reaches it."""
+    home = replace(VICTIM, private_address=ipaddress.ip_address("192.168.1.2"))
+    unseen = replace(VICTIM, address=ipaddress.ip_address("192.168.1.2"))
+    record = Record(Eid(ipaddress.ip_network("10.66.1.0/24")), (), 60)
+    for nonce, locator in enumerate((home, unseen), 1):
+        message = MapRegister(nonce, (replace(record, locators=(locator,)),))
+        [stored] = server.register(encode(message)).records
+        assert (stored.locators, stored.ttl_minutes) == ((), 60)
+    assert server.counted("registration.endpoints_rejected") == 2
+    gone = server.register(encode(MapRegister(3, (replace(record, ttl_minutes=0),))))
+    assert gone.records[0].ttl_minutes == 0
+
+
+# Where the control tunnel comes from.
+
+
+def test_who_moves_is_looked_at_and_who_repeats_itself_is_not(server: Registering) -> None:
+    home = register(1, "10.66.1.0/24")
+    server.register(home)
+    server.register(home)
+    assert server.looks == 0, "it was seen there"
+    server.tunnels.seen_at, server.tunnels.at = OUTER, ipaddress.ip_address("198.51.100.1")
+    server.register(home)
+    assert server.looks == 0, "a look from before the move is believed"
+    server.register(register(2, "10.66.1.0/24", at="198.51.100.1"))
+    looks = server.looks
+    assert server.send(register(3, "10.66.1.0/24")) == [], (
+        "the address is not the tunnel's any more"
+    )
+    assert server.looks == looks + 1
+    assert server.counted("rejected.no_locator") == 1
+
+
+def test_nobody_is_aimed_at_where_a_tunnel_was(server: Registering) -> None:
+    server.tunnels.seen_at = ipaddress.ip_address("203.0.113.9")
+    assert server.send(register(5, "10.66.1.0/24", at="203.0.113.9")) == []
+    assert (server.looks, server.counted("rejected.no_locator")) == (1, 1)
+
+
+# Plain LISP clients.
+
+
+def test_a_plain_client_proves_itself_and_is_answered_in_kind(server: Registering) -> None:
+    address = ipaddress.ip_address(PLAIN[0]).packed
+    oor = NewPeer(
+        *("oor", 0, (prefix("10.66.5.0/24"),)),
+        control_address=address,
+        lisp_key=b"hush",
+        lisp_auth=AuthAlgorithm.HMAC_SHA1,
+    )
+    server.apply(Enrol((oor,), ORIGIN))
+    locator = Locator(OUTER, form=LocatorForm.PLAIN)
+    record = Record(Eid(ipaddress.ip_network("10.66.5.0/24")), (locator,), 10)
+    blank = MapRegister(9, (record,), Authentication(1), xtr=XtrId(b"x" * 16, b"s" * 8))
+    good = sign(encode(blank), 1, AuthAlgorithm.HMAC_SHA1, b"hush")
+    for bad in (encode(blank), sign(encode(blank), 1, AuthAlgorithm.HMAC_SHA1, b"wrong")):
+        assert server.send(bad, PLAIN) == []
+    assert server.counted("rejected.authentication") == 2
+    for _ in range(2):
+        (answer,) = server.send(good, PLAIN)
+        notify = decode(answer)
+        assert isinstance(notify, MapNotify)
+        assert notify.nonce == 9
+        assert verify(answer, notify, b"hush", legacy_sha1=True)
+        assert notify.xtr == XtrId(b"x" * 16, b"s" * 8)
+        assert notify.records[0].locators[0].form is LocatorForm.PLAIN
+    assert [type(asked.command) for asked in server.proposed] == [Register]
+
+
+def test_what_another_server_took_is_known_here(server: Registering) -> None:
+    server.apply(registers(1, 8, "10.66.1.0/24", at=str(OUTER)))
+    notify = server.register(register(8, "10.66.1.0/24"))
+    assert notify.nonce == 8
+    assert not server.proposed

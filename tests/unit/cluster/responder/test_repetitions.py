@@ -1,0 +1,130 @@
+"""A registration that is known to the byte is answered as one that is read.
+
+Whatever has happened.
+"""
+
+import ipaddress
+from typing import Any
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from support.builders.state_machine import ORIGIN, Driver, enrol, prefix
+from support.registering import OUTER, Registering, agent
+from support.replica import map_register
+from wgmap_cluster.responder import registrations
+from wgmap_cluster.responder.registrations import Repetitions
+from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetInstance, SetPeer
+
+RLOC, ELSEWHERE = str(OUTER), "192.0.2.12"
+ENROLLED = ("10.66.1.0/24", "fd66::1/128")
+
+
+class Forgetful(Repetitions):
+    """Knows nothing: every registration is read."""
+
+    def find(self, *_: Any) -> None:
+        return None
+
+
+class Pair:
+    """Two responders of one log: one that knows registers, and one that reads them all."""
+
+    def __init__(self) -> None:
+        self.driver = Driver()
+        self.driver.done(enrol("a1", 1, *ENROLLED))
+        self.both = Registering(self.driver), Registering(self.driver)
+        self.both[1].service._registrations._repetitions = Forgetful()
+
+    def do(self, step: Command | bytes | bool | str) -> None:
+        for one in self.both:
+            if isinstance(step, bool):
+                one.lease(1e6 if step else 0.0)
+            elif isinstance(step, str):
+                one.tunnels.at = ipaddress.ip_address(step)
+        if isinstance(step, bytes):
+            self.both[1].send(step)  # as by another server
+        elif not isinstance(step, bool | str):
+            self.driver.apply(step)
+        for one in self.both:
+            one.follow()
+
+    def same(self, register: bytes) -> None:
+        """Give it to both, often enough that it would be known; only the first may commit it."""
+        self.both[0].send(register)
+        self.both[1].follow()
+        before = [dict(one.service.counters) for one in self.both]
+        for _ in range(3):
+            answers = [one.send(register) for one in self.both]
+            assert answers[0] == answers[1], before
+        grown = [
+            {name: count - old.get(name, 0) for name, count in one.service.counters.items()}
+            for one, old in zip(self.both, before, strict=True)
+        ]
+        changed = [{name: by for name, by in one.items() if by} for one in grown]
+        assert changed[0] == changed[1]
+
+
+def setting(**values: Any) -> SetPeer:
+    return SetPeer(name="a1", origin=ORIGIN, **values)
+
+
+COMMANDS: list[Command] = [
+    enrol("a2", 2, "10.66.1.128/25"),  # inside: what a1 has there goes
+    enrol("a3", 3, "10.67.0.0/16"),
+    setting(allowed_endpoints=(prefix("192.0.2.0/24"),)),
+    setting(allowed_endpoints=()),
+    setting(prefixes=(prefix(ENROLLED[0]),)),
+    setting(prefixes=tuple(map(prefix, ENROLLED))),
+    setting(new_name="b1"),
+    SetInstance(0, ORIGIN, early_packets=False),
+    Revoke("a1", ORIGIN),
+    Expire(100.0),
+    Renew((1,)),
+    Expire(1e6, (1,)),
+]
+REGISTERS = [
+    map_register(nonce, *where, at=at, ttl=ttl)
+    for nonce in (5, 6)
+    for where in (ENROLLED, ("10.66.1.200/32",))
+    for at in (RLOC, ELSEWHERE)
+    for ttl in (60, 0)
+]
+steps = st.one_of(
+    st.sampled_from(COMMANDS),
+    st.sampled_from(REGISTERS),
+    st.sampled_from([True, False]),  # the lease
+    st.sampled_from([RLOC, ELSEWHERE]),  # where the tunnel comes from
+)
+
+
+# A newer one of the same content came by another server.
+@example([REGISTERS[0], REGISTERS[8]])
+# What the operator allowed he takes back, and the tunnel is elsewhere.
+@example([COMMANDS[2], ELSEWHERE, COMMANDS[3]])
+# The virtual network is configured to have no early packets.
+@example([True, SetInstance(0, ORIGIN, early_packets=False)])
+@settings(max_examples=150, deadline=None)
+@given(st.lists(steps, max_size=12))
+def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -> None:
+    pair = Pair()
+    pair.both[0].send(REGISTERS[0])
+    for step in [*plan, True]:
+        pair.do(step)
+        pair.same(REGISTERS[0])
+    for register in (one for one in plan if isinstance(one, bytes)):
+        pair.same(register)
+
+
+def test_what_is_known_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registrations, "MAX_KNOWN", 2)
+    server = Registering()
+    for number in range(1, 5):
+        eid = f"10.66.{number}.0/24"
+        server.apply(enrol(f"a{number}", number, eid))
+        for count in range(3):
+            register = map_register(1, eid, at=RLOC, data=number)
+            assert server.send(register, agent(number))
+            known = len(server.service._registrations._repetitions)
+            assert known == min(number - (count == 0), 2), "the first one was new"

@@ -1,0 +1,137 @@
+"""Tables that are no longer answered from are compared and let go of in pieces, and do go."""
+
+import gc
+from collections.abc import Iterator
+from weakref import WeakValueDictionary
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.tables import CLUSTER, Network, enrolled, mapped, notifies, revocation
+from wgmap_cluster.responder.follower import PIECE, Follower
+from wgmap_cluster.responder.tables import Tables
+from wgmap_cluster.state.rows import Peer, Row
+from wgmap_cluster.stream.messages import Frame
+
+COUNT = 3 * PIECE
+
+
+class Watched(str):  # noqa: SLOT000  # weak references need that
+    """The name in a row, which shows whether the row is still there."""
+
+
+THERE = WeakValueDictionary[int, Watched]()
+
+
+@pytest.fixture(autouse=True)
+def _uncollected() -> Iterator[None]:
+    """Have the interpreter collect nothing, as in a responder whose tables are frozen."""
+    gc.collect()
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def peers() -> int:
+    return len(THERE)
+
+
+def watched(peer: Peer) -> Peer:
+    one = Watched(peer.name)
+    THERE[id(one)] = one
+    return replace(peer, name=one)
+
+
+def name(number: int) -> str:
+    return f"a{number}"
+
+
+def host(number: int) -> str:
+    return f"10.66.{number >> 8}.{number & 255}/32"
+
+
+def network(version: int) -> tuple[Row, ...]:
+    hosts = [mapped(name(n), host(n), version=version, rloc="192.0.2.9") for n in range(1, COUNT)]
+    return (*(watched(enrolled(name(number))) for number in range(1, COUNT + 1)), *hosts)
+
+
+def test_a_copy_takes_the_place_of_the_former_tables_which_go() -> None:
+    there = Network()
+    before = peers()
+    for index in range(2, 6):
+        there.copy(index, CLUSTER, *network(index))
+        there.tick(1.0)
+        assert peers() == before + COUNT
+    assert not there.service.counters["rejected.unknown_source"]
+
+
+def test_a_copy_that_is_broken_off_or_begun_again_goes_as_well() -> None:
+    there = Network(*network(1))
+    before = peers()
+    there.service.feed(Frame(8, (CLUSTER, *network(8)), begins=True), there.now)
+    there.service.feed(Frame(9, (CLUSTER, *network(9)), begins=True), there.now)
+    assert peers() == before + 2 * COUNT
+    there.service.detached()
+    there.service.attached(there.now)
+    there.tick(1.0)
+    assert peers() == before
+
+
+def test_who_was_notified_of_the_former_tables_is_notified_of_what_is_new_piece_by_piece() -> None:
+    there = Network(*network(1))
+    for number in range(1, COUNT):
+        there.ask(name(COUNT), host(number))
+    first = there.copy(8, CLUSTER, *network(8))
+    assert len(notifies(first)) <= PIECE
+    told: set[str] = set()
+    pushed = first
+    while pushed:
+        there.acknowledge(pushed)
+        told |= {str(record.eid.prefix) for _, one in notifies(pushed) for record in one.records}
+        pushed = there.tick(0.05)
+        assert all(record.version == 8 for _, one in notifies(pushed) for record in one.records)
+    assert told == {host(number) for number in range(1, COUNT)}
+
+
+def test_a_revocation_that_came_with_new_tables_is_notified_once() -> None:
+    there = Network(*network(1))
+    for number in range(1, COUNT):
+        there.ask(name(COUNT), host(number))
+    pushed = there.copy(8, CLUSTER, *network(1), revocation(1, "a9000", "10.67.0.0/32"))
+    told: list[str] = []
+    while pushed:
+        told += [to for to, one in notifies(pushed) if one.xtr]
+        there.acknowledge(pushed)
+        pushed = there.tick(0.04)  # less than before a repetition
+    assert len(told) == len(set(told)) == COUNT - 1, "of all that registered"
+
+
+def tables() -> Tables:
+    filled = Tables()
+    for row in network(1):
+        filled.put(row)
+    return filled
+
+
+def test_nothing_is_left_that_would_go_at_once() -> None:
+    former = tables()
+    while former.dismantle(PIECE):
+        pass
+    assert [*former.names, *former.keys, *former.addresses, *former.held] == []
+    assert len(former.space(0, 4)) == 0
+
+
+def steps(count: int) -> int:
+    """Return how many steps it takes to let go of so many tables."""
+    follower = Follower(relay=None)
+    for _ in range(count):
+        follower.retire(tables())
+    taken = 0
+    while follower.has_retired:
+        follower.dismantle()
+        taken += 1
+    return taken
+
+
+def test_several_that_wait_go_as_fast_as_one() -> None:
+    assert 1 < steps(3) == steps(1)

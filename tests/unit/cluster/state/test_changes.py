@@ -1,0 +1,113 @@
+"""The newest changes, read by index: all of them in order, or the word that some are gone."""
+
+import tracemalloc
+from collections.abc import Sequence
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.state_machine import Driver, enrol, register
+from wgmap_cluster.state.machine import Changes, ChangeSet, Machine
+from wgmap_cluster.state.rows import (
+    TABLES,
+    Audit,
+    Cluster,
+    Instance,
+    Mapping,
+    Peer,
+    Registration,
+    Row,
+    table_of,
+)
+from wgmap_cluster.state.state import State
+
+ROWS = [Instance(number) for number in range(10)]
+
+
+def read(changes: Changes, index: int, most: int = 1) -> tuple[int, Sequence[Row]] | None:
+    change = changes.since(index, most)
+    return None if change is None else (change.index, change.rows)
+
+
+def test_each_command_is_read_alone_or_several_together() -> None:
+    changes = Changes()
+    changes.add(3, (ROWS[3],))
+    changes.add(4, ())
+    changes.add(7, (ROWS[7], ROWS[8]))
+    assert read(changes, 0) == (3, [ROWS[3]])
+    assert read(changes, 3) == (7, [ROWS[7], ROWS[8]])
+    assert read(changes, 0, most=9) == (7, [ROWS[3], ROWS[7], ROWS[8]])
+    assert read(changes, 7) == (7, [])
+    assert read(changes, 9) == (9, []), "it knows more than we: we have just started"
+    assert read(changes, -1) is None
+
+
+def test_the_oldest_go_and_who_needs_them_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wgmap_cluster.state.machine.MAX_ROWS", 3)
+    changes = Changes()
+    for index in range(1, 6):
+        changes.add(index, (ROWS[index],))
+    assert read(changes, 1) is None
+    assert read(changes, 2, most=9) == (5, ROWS[3:6])
+
+
+def test_who_waits_is_called_once() -> None:
+    changes, called = Changes(), []
+    changes.once(lambda: called.append(changes.index))
+    changes.add(1, ())
+    changes.add(2, ())
+    assert called == [1]
+
+
+def test_a_machine_keeps_what_each_command_changes() -> None:
+    driver = Driver()
+    driver.done(enrol("a1", 1, "10.66.1.0/24"))
+    driver.registered(register(1, 1, "10.66.1.0/24"))
+    driver.apply_bytes(b"\x01 nonsense")
+    changes = driver.machine.changes
+    kinds = [
+        list(map(type, (changes.since(index) or ChangeSet(0, ())).rows)) for index in (1, 2, 3)
+    ]
+    assert kinds == [[Peer, Audit, Cluster], [Mapping, Registration], []]
+    assert driver.machine.index == 4
+
+    other = Machine()
+    other.restore(iter(list(driver.machine.snapshot())))
+    assert other.changes.since(3) is None
+    assert read(other.changes, 4) == (4, [])
+
+
+def test_tables_are_in_the_order_of_their_numbers_on_the_wire() -> None:
+    assert all(table_of(kind) == kind.__struct_config__.tag for kind in TABLES)
+
+
+@pytest.mark.parametrize("peers", [0, 1])
+def test_a_walk_during_a_restore_finds_the_rows_of_peers_that_come_later(peers: int) -> None:
+    state = State()
+    rows: list[Row] = [replace(state.cluster, restoring=b"digest")]
+    for number in (1, 2):
+        address = number.to_bytes(4)
+        rows += [Peer(number, f"p{number}", b"", address, 0, ())] * (number <= peers)
+        rows.append(Registration(number, 1, b"", 0.0, 1))
+        rows.append(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
+    for row in rows:
+        state.put(row)
+    walked = [row for piece in state.walk(TABLES, 256) for row in piece]
+    assert [row for row in rows if row not in walked] == []
+
+
+def test_a_walk_that_is_stuck_holds_no_copy_of_a_large_table() -> None:
+    state, count = State(), 5000
+    for number in range(1, count + 1):
+        address = number.to_bytes(4)
+        state.put(Peer(number, f"p{number}", b"", address, 0, ()))
+        state.put(Registration(number, 1, b"", 0.0, 1))
+        state.put(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
+    walks = [state.walk([kind], 1) for kind in (Peer, Registration, Mapping)]
+    tracemalloc.start()
+    for walk in walks:
+        next(walk)
+    held, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert held < 4 * count, "a list of keys takes 8 bytes for each"
+    assert [len(list(walk)) for walk in walks] == [count - 1] * 3

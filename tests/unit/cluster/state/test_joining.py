@@ -1,0 +1,248 @@
+"""Invitations: who may join by them, and which name and addresses a host gets."""
+
+from collections import Counter
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from msgspec.structs import replace
+
+from support.builders.state_machine import ORIGIN, Driver, address_of, enrol, key, prefix, register
+from wgmap_cluster.state import joining
+from wgmap_cluster.state.commands import (
+    Done,
+    Expire,
+    Invite,
+    Join,
+    Reason,
+    Refused,
+    Revoke,
+    SetInstance,
+    SetPeer,
+    Withdraw,
+)
+from wgmap_cluster.state.machine import Machine, digest
+from wgmap_cluster.state.prefixes import text
+from wgmap_cluster.state.rows import Peer
+
+
+def invite(name: str = "{host}", number: int = 1, **fields: object) -> Invite:
+    """Return an invitation with a tunnel of its own."""
+    made = Invite(f"i{number}", name, 0, (), (key(1000 + number),), 3600.0, 1, False, ORIGIN)
+    return replace(made, **fields)
+
+
+def join(number: int, host: str = "web", invitation: int = 1) -> Join:
+    return Join(f"i{invitation}", key(number), host, ORIGIN)
+
+
+def texts(peer: Peer) -> list[str]:
+    return [*map(text, peer.prefixes)]
+
+
+@pytest.fixture
+def driver() -> Driver:
+    return Driver()
+
+
+def peer(driver: Driver, name: str) -> Peer:
+    found = driver.machine.state.peer(name)
+    assert found is not None
+    return found
+
+
+def refusal(driver: Driver, command: Join | Invite) -> str:
+    result = driver.apply(command)
+    assert isinstance(result, Refused)
+    return str(result)
+
+
+def test_a_host_gets_its_own_name_and_one_number_in_both_families(driver: Driver) -> None:
+    driver.done(enrol("a1", 90, "10.66.1.1/32", "fd66::1/128"))
+    driver.done(invite())
+    assert driver.done(join(1)).count == 1
+    assert texts(peer(driver, "web")) == ["10.66.0.2/32", "fd66::2/128"]
+    assert driver.machine.state.addresses[address_of(key(1))] == peer(driver, "web").number
+
+
+def test_one_line_lets_one_host_in_and_tells_the_next_who_it_was(driver: Driver) -> None:
+    driver.done(invite())
+    driver.done(join(1))
+    assert refusal(driver, join(2)) == "the invitation has been used: web joined with it"
+    assert driver.done(join(1, "other")).count == 0, "asked again: the answer was lost"
+
+
+def test_an_invitation_ends_in_time_or_is_withdrawn(driver: Driver) -> None:
+    driver.done(invite(valid_s=60.0))
+    driver.done(invite(number=2, uses=2))
+    driver.done(Expire(59.0))
+    driver.done(join(1))
+    driver.done(join(2, invitation=2))
+    driver.done(Withdraw("i2", ORIGIN))
+    assert driver.done(Withdraw("i2", ORIGIN)).count == 0
+    assert refusal(driver, join(3, invitation=2)) == "the invitation was withdrawn"
+    driver.done(invite(number=3, valid_s=1.0))
+    driver.done(Expire(60.0))
+    assert refusal(driver, join(3, invitation=3)) == "the invitation has expired"
+    assert len(driver.machine.state.members) == 1, "who joined stays"
+    driver.done(Expire(60.0 + joining.KEPT_S))
+    assert not driver.machine.state.invitations
+    assert not driver.machine.state.invited
+
+
+def test_a_name_that_is_not_to_be_had_gets_the_number(driver: Driver) -> None:
+    driver.done(invite(uses=9))
+    for number, host in enumerate(("web", "web", "wpad", "ms1"), 1):
+        driver.done(join(number, host))
+    driver.done(Revoke("web", ORIGIN))
+    driver.done(join(5, "web"))
+    assert {*driver.machine.state.names} == {"web", "web-2", "wpad-3", "ms1-4", "web-5"}
+    driver.done(invite("node{n}", 2))
+    driver.done(join(6, invitation=2))
+    assert peer(driver, "node6").control_key == key(6)
+
+
+def test_an_operator_gives_any_name_and_any_addresses(driver: Driver) -> None:
+    driver.done(invite("wpad", prefixes=(prefix("10.66.200.1/32"),)))
+    driver.done(join(1))
+    assert texts(peer(driver, "wpad")) == ["10.66.200.1/32"]
+    taken = invite("b", 2, prefixes=(prefix("10.66.200.1/32"),))
+    assert driver.refused(taken) is Reason.PREFIX_TAKEN
+    assert driver.refused(invite("b", 2, uses=2)) is Reason.INVALID
+
+
+def test_a_new_machine_takes_the_place_of_an_old_one(driver: Driver) -> None:
+    driver.done(enrol("db", 1, "10.66.9.9/32"))
+    driver.registered(register(1, 7, "10.66.9.9/32"))
+    assert refusal(driver, invite("db")) == (
+        "the name is taken: db; a new machine takes over its name and addresses with --replace"
+    )
+    driver.done(invite("db", replaces=True))
+    driver.done(join(2))
+    assert peer(driver, "db").control_key == key(2)
+    assert texts(peer(driver, "db")) == ["10.66.9.9/32"]
+    assert not driver.machine.state.mappings, "those of the old machine"
+    assert driver.refused(invite("nobody", 2, replaces=True)) is Reason.UNKNOWN_PEER
+
+
+def test_the_peer_that_was_meant_is_replaced_whatever_it_is_called_now(driver: Driver) -> None:
+    driver.done(enrol("db", 1, "10.66.9.9/32"))
+    driver.done(invite("db", replaces=True))
+    driver.done(SetPeer("db", ORIGIN, new_name="old"))
+    driver.done(enrol("db", 2, "10.66.9.10/32"))
+    driver.done(join(3))
+    assert (peer(driver, "old").control_key, peer(driver, "db").control_key) == (key(3), key(2))
+
+
+def test_the_key_of_an_invitation_is_no_peers(driver: Driver) -> None:
+    """Its holder has the private key, and a server would have one tunnel for two rows."""
+    driver.done(invite())
+    assert refusal(driver, join(1001)) == "the control key is taken: by an invitation"
+    assert driver.refused(enrol("a1", 1001, "10.66.1.1/32")) is Reason.KEY_TAKEN
+
+
+def test_an_invitation_reveals_nothing_of_other_virtual_networks(driver: Driver) -> None:
+    driver.done(invite(instance=7))
+    driver.done(enrol("secret", 1, "10.66.1.1/32"))
+    taken = "the control key is taken: by a peer of another virtual network"
+    assert refusal(driver, join(1)) == taken
+
+
+def test_the_search_for_an_address_skips_wide_prefixes(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joining, "SEARCHED", 3)
+    driver.done(enrol("gateway", 90, "10.66.0.0/17", "fd66::8000/120"))
+    driver.done(invite())
+    driver.done(join(1))
+    assert texts(peer(driver, "web")) == ["10.66.129.0/32", "fd66::8100/128"]
+
+
+def test_a_revoked_host_does_not_come_back_by_an_invitation(driver: Driver) -> None:
+    driver.done(invite(uses=2))
+    driver.done(join(1))
+    driver.done(Revoke("web", ORIGIN))
+    assert refusal(driver, join(1)) == "the peer is revoked: web"
+
+
+def test_an_address_is_used_again_after_all_others(driver: Driver) -> None:
+    driver.done(SetInstance(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
+    driver.done(enrol("wide", 90, "10.66.8.4/31"))  # has .4 and .5
+    driver.done(invite("n{n}", uses=99))
+    for number in (1, 2, 3, 4):
+        driver.done(join(number))
+    assert [*driver.machine.state.names][1:] == ["n1", "n2", "n3", "n6"]
+    assert refusal(driver, join(5)) == "there are too many: no address of instance 0 is free"
+    driver.done(Revoke("n2", ORIGIN))
+    driver.done(join(5))
+    assert texts(peer(driver, "n2-2")) == ["10.66.8.2/32"]
+
+
+def test_invitations_that_are_over_make_room(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joining, "MAX_KEYS", 3)
+    for number in (1, 2, 3):
+        driver.done(invite(number=number))
+    assert driver.refused(invite(number=4)) is Reason.INVITATIONS
+    driver.done(join(1, invitation=2))
+    driver.done(invite(number=4))
+    assert [*driver.machine.state.invitations] == ["i1", "i3", "i4"]
+
+
+NUMBERS, LINES = st.integers(1, 6), st.integers(1, 4)
+
+
+class AnyOrder(RuleBasedStateMachine):
+    """Whatever happens in whatever order; a second server starts from a snapshot at times."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.driver, self.other = Driver(), Machine()
+        self.other.apply(1, self.driver.log[0])
+        self.driver.done(SetInstance(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
+        self.other.apply(2, self.driver.log[1])
+
+    def both(self, command: Invite | Join | Withdraw | Revoke | Expire) -> Done | Refused:
+        result = self.driver.apply(command)
+        assert self.other.apply(len(self.driver.log), self.driver.log[-1]) == result
+        return result
+
+    @rule(number=LINES, uses=st.integers(1, 3), valid_s=st.sampled_from((5.0, 1e6)))
+    def invites(self, number: int, uses: int, valid_s: float) -> None:
+        self.both(invite(number=number, uses=uses, valid_s=valid_s))
+
+    @rule(number=NUMBERS, line=LINES, host=st.sampled_from(("a", "b")))
+    def joins(self, number: int, line: int, host: str) -> None:
+        self.both(join(number, host, line))
+
+    @rule(number=LINES)
+    def withdraws(self, number: int) -> None:
+        self.both(Withdraw(f"i{number}", ORIGIN))
+
+    @rule(name=st.sampled_from(("a", "b")))
+    def revokes(self, name: str) -> None:
+        self.both(Revoke(name, ORIGIN))
+
+    @rule(later_s=st.sampled_from((5.0, joining.KEPT_S)))
+    def waits(self, later_s: float) -> None:
+        self.both(Expire(self.driver.machine.state.cluster.clock + later_s))
+
+    @rule()
+    def restarts(self) -> None:
+        self.other.restore(iter([*self.driver.machine.snapshot()]))
+
+    @invariant()
+    def holds(self) -> None:
+        state = self.driver.machine.state
+        there = (one for one in state.peers.values() if not one.revoked)
+        owned = Counter(each for one in there for each in one.prefixes)
+        assert set(owned.values()) <= {1}
+        assert all(not row.uses or row.joined <= row.uses for row in state.invitations.values())
+        assert {*state.invited.values()} == {*state.invitations}
+        assert digest(self.other.copies()) == digest(self.driver.machine.copies())
+
+
+TestAnyOrder = AnyOrder.TestCase
+TestAnyOrder.settings = settings(max_examples=25, stateful_step_count=25, deadline=None)

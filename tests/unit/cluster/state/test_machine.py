@@ -1,0 +1,333 @@
+"""The rules of the state machine, one by one."""
+
+import ipaddress
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.state_machine import (
+    CONTROL,
+    ORIGIN,
+    Driver,
+    address_of,
+    bootstrap,
+    enrol,
+    key,
+    locator,
+    prefix,
+    register,
+    server,
+)
+from wgmap_cluster.state import prefixes
+from wgmap_cluster.state.commands import (
+    Enrol,
+    Expire,
+    NewPeer,
+    Offer,
+    Reason,
+    Register,
+    RemoveServer,
+    Renew,
+    Revoke,
+    SetPeer,
+    SetServer,
+)
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.registration import Taken, standing
+
+
+@pytest.fixture
+def driver() -> Driver:
+    """Return a founded cluster with peer a1 enrolled."""
+    made = Driver()
+    made.done(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128"))
+    return made
+
+
+def versions(driver: Driver) -> dict[str, int]:
+    return {
+        prefixes.text(place[1]): row.version for place, row in driver.machine.state.mappings.items()
+    }
+
+
+# Bootstrap and servers.
+
+
+def test_bootstrap_only_on_an_empty_state() -> None:
+    driver = Driver(founded=False)
+    assert driver.refused(enrol("a1", 1, "10.66.1.1/32")) is Reason.NOT_FOUNDED
+    driver.done(bootstrap())
+    state = driver.machine.state
+    assert state.cluster.control_prefix == prefix(str(CONTROL))
+    assert state.overlay(0) == (prefix("10.66.0.0/16"), prefix("fd66::/64"))
+    assert sorted(state.servers) == ["ms1", "ms2", "ms3"]
+    assert driver.refused(replace(bootstrap(), cluster_id=b"d" * 16)) is Reason.NOT_EMPTY
+    assert state.cluster.id == b"c" * 16
+
+
+def test_servers_come_and_go_but_the_last_stays() -> None:
+    driver = Driver()
+    driver.done(SetServer(server(4), ORIGIN))
+    assert not driver.done(SetServer(server(4), ORIGIN)).count
+    assert driver.refused(SetServer(server(4, "ms5"), ORIGIN)) is Reason.INVALID
+    for name in ("ms1", "ms2", "ms3"):
+        driver.done(RemoveServer(name, ORIGIN))
+    assert driver.refused(RemoveServer("ms1", ORIGIN)) is Reason.UNKNOWN_SERVER
+    assert driver.refused(RemoveServer("ms4", ORIGIN)) is Reason.INVALID
+
+
+# Enrolment.
+
+
+def test_enrolment_is_idempotent_and_conflicts_are_typed(driver: Driver) -> None:
+    assert not driver.done(enrol("a1", 1, "fd66::1/128", "10.66.1.0/24")).count
+    assert driver.machine.state.peers[1].control_address == address_of(key(1))
+    assert driver.refused(enrol("a1", 1, "10.66.2.0/24")) is Reason.NAME_TAKEN
+    assert driver.refused(enrol("b", 1, "10.66.2.0/24")) is Reason.KEY_TAKEN
+    assert driver.refused(enrol("b", 2, "10.66.1.0/24")) is Reason.PREFIX_TAKEN
+    client = NewPeer("b", 0, (), control_address=address_of(key(1)))
+    assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
+    for wrong in (replace(client, control_address=b""), replace(client, control_key=key(7))):
+        assert driver.refused(Enrol((wrong,), ORIGIN)) is Reason.INVALID
+    driver.done(enrol("b", 2, "10.66.1.0/24", instance=7))
+
+
+def test_an_agent_cannot_be_enrolled_as_a_server(driver: Driver) -> None:
+    its = server(1)
+    client = NewPeer("b", 0, (), control_address=its.control_address)
+    assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
+    for stolen in (its.control_key, its.mesh_key):
+        thief = NewPeer("b", 0, (), control_key=stolen)
+        assert driver.refused(Enrol((thief,), ORIGIN)) is Reason.KEY_TAKEN
+
+
+@pytest.mark.parametrize("field", ["control_key", "mesh_key"])
+def test_a_server_cannot_have_the_key_of_a_peer(driver: Driver, field: str) -> None:
+    added = replace(server(4), **{field: key(1)})
+    assert driver.refused(SetServer(added, ORIGIN)) is Reason.KEY_TAKEN
+    driver.done(SetPeer("a1", ORIGIN, limit=3))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("fd77:676d:6170::/48", "fd77:676d:6170:0:1::/80", "fd77:6d65::99/128", "::/0"),
+        *("0.0.0.0/0", "224.0.1.0/24", "127.0.0.1/32", "169.254.1.0/24", "255.255.255.255/32"),
+        *("fe80::1/128", "ff02::/16", "::1/128"),
+    ],
+)
+def test_prefixes_of_the_cluster_and_not_unicast_are_refused(driver: Driver, text: str) -> None:
+    assert driver.refused(enrol("b", 2, text)) is Reason.PREFIX_RESERVED
+    change = SetPeer("a1", ORIGIN, prefixes=(prefix(text),))
+    assert driver.refused(change) is Reason.PREFIX_RESERVED
+
+
+def test_set_peer_takes_mappings_outside_the_new_prefixes(driver: Driver) -> None:
+    driver.registered(register(1, 1, "10.66.1.7/32", "fd66::1/128"))
+    driver.done(SetPeer("a1", ORIGIN, prefixes=(prefix("fd66::1/128"),)))
+    assert list(versions(driver)) == ["fd66::1/128"]
+    assert driver.refused(register(1, 1, "10.66.1.7/32", "fd66::1/128")) is Reason.NOT_OWNER
+    assert not driver.done(SetPeer("a1", ORIGIN)).count
+    assert driver.refused(SetPeer("nobody", ORIGIN)) is Reason.UNKNOWN_PEER
+
+
+def test_a_new_control_key_resets_the_peer(driver: Driver) -> None:
+    driver.registered(register(1, 50, "fd66::1/128"))
+    driver.done(SetPeer("a1", ORIGIN, control_key=key(9)))
+    assert versions(driver) == {}
+    assert driver.refused(register(1, 51, "fd66::1/128")) is Reason.UNKNOWN_PEER
+    assert driver.registered(register(9, 1, "fd66::1/128")).taken is Taken.APPLIED
+    assert versions(driver) == {"fd66::1/128": 2}
+
+
+def test_a_more_specific_enrolment_takes_the_mappings_inside_it(driver: Driver) -> None:
+    driver.registered(register(1, 1, "10.66.1.0/24", "10.66.1.64/32"))
+    driver.done(enrol("b", 2, "10.66.1.64/26"))
+    assert list(versions(driver)) == ["10.66.1.0/24"]
+    assert driver.refused(register(1, 2, "10.66.1.64/32")) is Reason.NOT_OWNER
+    driver.registered(register(2, 1, "10.66.1.64/32"))
+    assert versions(driver)["10.66.1.64/32"] == 2, "newer than what the former owner had"
+
+
+def test_audit_tells_who_did_what_and_no_secret(driver: Driver) -> None:
+    client = NewPeer("oor", 0, (), control_address=b"\x0a\0\0\1", lisp_key=b"hush!")
+    driver.done(Enrol((client,), ORIGIN))
+    driver.done(Revoke("a1", ORIGIN))
+    rows = driver.machine.state.audit
+    assert [(n, row.action, row.subject) for n, row in rows.items()] == [
+        (1, "bootstrap", (b"c" * 16).hex()),
+        (2, "enrol", "a1"),
+        (3, "enrol", "oor"),
+        (4, "revoke", "a1"),
+    ]
+    assert "hush" not in repr(rows)
+    assert rows[2].operator == "root"
+
+
+# Revocation.
+
+
+def test_revocation_removes_and_reserves(driver: Driver) -> None:
+    driver.registered(register(1, 1, "fd66::1/128", data=42))
+    driver.done(Revoke("a1", ORIGIN))
+    state = driver.machine.state
+    assert state.cluster.last_revocation == 1
+    assert versions(driver) == {}
+    assert state.revocations[1].data_key == key(42)
+    assert prefix("fd66::1/128") in state.revocations[1].prefixes
+    assert not driver.done(Revoke("a1", ORIGIN)).count
+    assert driver.refused(register(1, 2, "fd66::1/128")) is Reason.REVOKED
+    assert driver.refused(SetPeer("a1", ORIGIN)) is Reason.REVOKED
+    assert driver.refused(enrol("a1", 3, "10.66.9.0/24")) is Reason.NAME_TAKEN
+    assert driver.refused(enrol("a1b", 1, "10.66.9.0/24")) is Reason.KEY_TAKEN
+    driver.done(enrol("heir", 3, "fd66::1/128"))
+    driver.registered(register(3, 1, "fd66::1/128"))
+    assert versions(driver) == {"fd66::1/128": 2}
+    assert driver.refused(Revoke("nobody", ORIGIN)) is Reason.UNKNOWN_PEER
+    assert state.counts()[:3] == (1, 1, 1)
+
+
+def test_a_revocation_on_condition_is_decided_where_it_is_applied(driver: Driver) -> None:
+    driver.done(SetPeer("a1", ORIGIN, limit=3))  # somebody else was faster
+    assert driver.refused(Revoke("a1", ORIGIN, if_match=1)) is Reason.CHANGED
+    assert not driver.machine.state.revocations
+    assert driver.done(Revoke("a1", ORIGIN, if_match=2)).count
+    for revision in (2, 3, 9):  # repeated, it is no failure: what was wanted is so
+        assert not driver.done(Revoke("a1", ORIGIN, if_match=revision)).count
+
+
+# Registration.
+
+
+def test_only_the_owner_registers_exactly_or_inside(driver: Driver) -> None:
+    driver.done(enrol("b", 2, "10.66.2.0/24"))
+    driver.registered(register(1, 1, "10.66.1.0/24", "10.66.1.9/32"))
+    assert driver.refused(register(1, 2, "10.66.2.0/24")) is Reason.NOT_OWNER
+    assert driver.refused(register(1, 2, "10.66.0.0/16")) is Reason.NOT_OWNER
+    assert driver.refused(register(1, 2, "10.66.1.0/24", "10.66.2.1/32")) is Reason.NOT_OWNER
+    assert driver.refused(register(9, 2, "10.66.1.0/24")) is Reason.UNKNOWN_PEER
+    other = replace(register(1, 2, "10.66.1.0/24"), instance=5)
+    assert driver.refused(other) is Reason.NOT_OWNER
+    twice = register(1, 2, "10.66.1.0/24", "10.66.1.0/24")
+    assert driver.refused(twice) is Reason.INVALID
+    keyless = replace(register(1, 2, "10.66.1.0/24"), data_key=b"")
+    assert driver.refused(keyless) is Reason.INVALID
+
+
+def test_only_an_agent_is_registered_without_a_locator(driver: Driver) -> None:
+    """A relay reaches it by its control tunnel, which a plain LISP client does not have."""
+    nowhere = (Offer(prefix("10.66.1.0/24"), (), 60),)
+    driver.registered(replace(register(1, 1, "10.66.1.0/24"), offers=nowhere))
+    address, own = b"\x0a\0\0\1", (prefix("10.66.5.0/24"),)
+    client = NewPeer("oor", 0, own, control_address=address, lisp_key=b"s", lisp_auth=1)
+    driver.done(Enrol((client,), ORIGIN))
+    bare = Register(address, 1, 0, b"", (Offer(own[0], (), 60),))
+    assert driver.refused(bare) is Reason.INVALID
+
+
+def test_a_data_key_belongs_to_one_peer(driver: Driver) -> None:
+    driver.done(enrol("thief", 2, "10.66.2.0/24"))
+    driver.registered(register(1, 1, "fd66::1/128", data=42))
+    stolen = register(2, 1, "10.66.2.0/24", data=42)
+    assert driver.refused(stolen) is Reason.DATA_KEY_TAKEN
+    driver.done(Expire(1e6, (1,)))
+    assert driver.refused(stolen) is Reason.DATA_KEY_TAKEN, "a1 may come back with it"
+    driver.registered(register(1, 2, "fd66::1/128", data=43))
+    driver.registered(stolen)
+    driver.done(Revoke("thief", ORIGIN))
+    assert driver.machine.state.data_keys == {key(43): 1}
+
+
+def test_nonces_greater_equal_older(driver: Driver) -> None:
+    first = register(1, 10, "fd66::1/128")
+    assert driver.registered(first).taken is Taken.APPLIED
+    assert driver.registered(first).taken is Taken.UNCHANGED
+    older = driver.registered(register(1, 9, "fd66::1/128", at="192.0.2.99"))
+    assert (older.taken, older.nonce) == (Taken.OUTDATED, 10)
+    assert older.mappings[0].locators == (locator("192.0.2.11"),)
+    changed = driver.registered(register(1, 10, "fd66::1/128", at="192.0.2.99"))
+    assert (changed.taken, changed.nonce) == (Taken.OUTDATED, 10)
+    newer = driver.registered(register(1, 2**64 - 1, "fd66::1/128", at="192.0.2.99"))
+    assert (newer.taken, newer.mappings[0].version) == (Taken.APPLIED, 2)
+
+
+def test_a_registration_replaces_the_whole_set_and_ttl_zero_withdraws(driver: Driver) -> None:
+    driver.registered(register(1, 1, "10.66.1.1/32", "10.66.1.2/32"))
+    driver.registered(register(1, 2, "10.66.1.2/32", "fd66::1/128"))
+    assert sorted(versions(driver)) == ["10.66.1.2/32", "fd66::1/128"]
+    driver.registered(register(1, 3, "10.66.1.2/32", ttl=0))
+    assert versions(driver) == {}
+    assert driver.machine.state.registrations[1].ttl_minutes == 0
+
+
+def test_versions_rise_with_changes_only_and_survive(driver: Driver) -> None:
+    driver.registered(register(1, 1, "10.66.1.0/24", "fd66::1/128"))
+    driver.registered(register(1, 2, "10.66.1.0/24", "fd66::1/128"))
+    assert versions(driver) == {"10.66.1.0/24": 1, "fd66::1/128": 1}
+    driver.registered(register(1, 3, "10.66.1.0/24", "fd66::1/128", data=5))
+    assert set(versions(driver).values()) == {2}
+    driver.registered(register(1, 4, "10.66.1.0/24", data=5))
+    driver.registered(register(1, 5, "10.66.1.0/24", "fd66::1/128", data=5))
+    assert versions(driver) == {"10.66.1.0/24": 2, "fd66::1/128": 3}
+
+
+def test_plain_clients_register_prefix_by_prefix_in_any_nonce_order(driver: Driver) -> None:
+    address = ipaddress.ip_address("10.0.0.1").packed
+    own = (prefix("10.66.5.0/24"), prefix("10.66.6.0/24"))
+    client = NewPeer("oor", 0, own, control_address=address, lisp_key=b"s", lisp_auth=1)
+    driver.done(Enrol((client,), ORIGIN))
+
+    def one(nonce: int, each: bytes, at: str = "192.0.2.50") -> Register:
+        return Register(address, nonce, 0, b"", (Offer(each, (locator(at),), 10),))
+
+    assert driver.registered(one(900, own[0])).taken is Taken.APPLIED
+    assert driver.registered(one(3, own[1])).taken is Taken.APPLIED
+    assert len(driver.machine.state.mappings) == 2
+    assert driver.registered(one(2, own[0])).taken is Taken.UNCHANGED
+    assert driver.registered(one(1, own[0], "192.0.2.51")).taken is Taken.APPLIED
+    assert versions(driver) == {"10.66.5.0/24": 2, "10.66.6.0/24": 1}
+
+
+# Clock and expiry.
+
+
+def test_expiry_spares_who_was_seen(driver: Driver) -> None:
+    driver.done(enrol("b", 2, "10.66.2.0/24"))
+    driver.registered(register(1, 1, "fd66::1/128", ttl=1))
+    driver.registered(register(2, 1, "10.66.2.0/24", ttl=1))
+    driver.done(Expire(100.0))
+    driver.done(Expire(60.0))
+    assert driver.machine.state.cluster.clock == 100.0
+    nobody = 9
+    assert driver.done(Renew((2, nobody, 2))).count == 1
+    driver.done(Expire(179.9, (1, 2)))
+    assert versions(driver) == {"10.66.2.0/24": 1, "fd66::1/128": 1}
+    driver.done(Expire(180.0, (1, 2, nobody)))
+    assert versions(driver) == {"10.66.2.0/24": 1}
+    back = driver.registered(register(1, 1, "fd66::1/128", ttl=1))
+    assert back.taken is Taken.UNCHANGED, "the nonce outlives the mapping"
+    assert versions(driver) == {"10.66.2.0/24": 1, "fd66::1/128": 2}
+    assert driver.machine.state.registrations[1].seen == 180.0
+
+
+# Queries.
+
+
+def test_the_longest_prefix_wins_within_an_instance(driver: Driver) -> None:
+    driver.registered(register(1, 1, "10.66.1.0/24", "10.66.1.128/25"))
+    state = driver.machine.state
+    narrow, wide = standing(state, 1)[::-1]
+    assert state.match((0, prefix("10.66.1.200/32"))) == narrow
+    assert state.match((0, prefix("10.66.1.3/32"))) == wide
+    for instance, text in ((1, "10.66.1.3/32"), (0, "10.66.2.3/32"), (0, "fd66::1/128")):
+        assert state.match((instance, prefix(text))) is None
+    assert state.keys[key(1)] == state.addresses[address_of(key(1))] == state.names["a1"] == 1
+
+
+def test_mappings_of_a_peer_share_their_values_also_out_of_a_snapshot(driver: Driver) -> None:
+    driver.registered(register(1, 1, "10.66.1.1/32", "10.66.1.2/32", "10.66.1.3/32"))
+    other = Machine()
+    other.restore(iter(list(driver.machine.snapshot())))
+    rows = other.state.mappings.values()
+    assert len(rows) == 3
+    assert len({id(row.data_key) for row in rows}) == len({id(row.locators) for row in rows}) == 1

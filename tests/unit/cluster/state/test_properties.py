@@ -1,0 +1,432 @@
+"""The state machine against a model, and its determinism, over random histories."""
+
+import ipaddress
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from msgspec.structs import replace
+
+from support.builders.state_machine import (
+    ORIGIN,
+    Driver,
+    address_of,
+    bootstrap,
+    enrol,
+    key,
+    locator,
+    new,
+    prefix,
+    register,
+    server,
+)
+from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, CannotApplyError
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.cluster import tag
+from wgmap_cluster.state.commands import (
+    VERSION,
+    Command,
+    CommandError,
+    Done,
+    Enrol,
+    Expire,
+    Refused,
+    RemoveServer,
+    Renew,
+    RestoreBegin,
+    RestoreEnd,
+    RestoreRows,
+    Revoke,
+    SetInstance,
+    SetPeer,
+    SetServer,
+    decode,
+    encode,
+)
+from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError
+from wgmap_cluster.state.prefixes import text
+from wgmap_cluster.state.registration import standing
+from wgmap_cluster.state.rows import (
+    Cluster,
+    Instance,
+    Mapping,
+    Peer,
+    Row,
+    VersionFloor,
+    is_newer,
+    next_version,
+    pack,
+    unpack,
+)
+from wgmap_cluster.state.state import State
+
+PEERS = st.integers(1, 4)
+PREFIXES = ("10.66.0.0/16", "10.66.1.0/24", "10.66.1.7/32", "10.66.2.0/24", "fd66::1/128")
+SOME_PREFIXES = st.lists(st.sampled_from(PREFIXES), max_size=3, unique=True)
+ADDRESSES = st.sampled_from(("192.0.2.11", "192.0.2.12", "2001:db8:6::11"))
+TTLS = st.sampled_from((0, 1, 2))
+
+
+def some_rows(number: int, prefixes: list[str], version: int) -> Iterator[Row]:
+    """Yield rows of a peer as a backup has them."""
+    wide = tuple(sorted(map(prefix, prefixes)))
+    yield Cluster(version_floor=version, last_peer=number)
+    for one in wide:
+        yield Mapping(0, one, number, key(9), (locator(),), 1, version)
+    yield Peer(number, f"p{number}", key(number), address_of(key(number)), 0, wide)
+
+
+COMMANDS: st.SearchStrategy[Command] = st.one_of(
+    st.just(bootstrap()),
+    st.builds(lambda n, p: enrol(f"p{n}", n, *p), PEERS, SOME_PREFIXES),
+    st.builds(
+        lambda n, p: SetPeer(f"p{n}", ORIGIN, prefixes=tuple(map(prefix, p))), PEERS, SOME_PREFIXES
+    ),
+    st.builds(lambda n, k: SetPeer(f"p{n}", ORIGIN, control_key=key(k)), PEERS, PEERS),
+    st.builds(
+        lambda n, revision: Revoke(f"p{n}", ORIGIN, revision),
+        *(PEERS, st.none() | st.integers(1, 3)),
+    ),
+    st.builds(
+        lambda n, new, limit, revision: SetPeer(
+            f"p{n}", ORIGIN, new_name=f"p{new}", limit=limit, if_match=revision
+        ),
+        *(PEERS, PEERS, st.integers(0, 2), st.none() | st.integers(1, 3)),
+    ),
+    st.builds(
+        lambda ns, p: Enrol(tuple(new(f"p{n}", n, *p) for n in ns), ORIGIN),
+        *(st.lists(PEERS, max_size=3), SOME_PREFIXES),
+    ),
+    st.builds(
+        lambda n, p, *values: SetInstance(n, ORIGIN, tuple(map(prefix, p)), *values),
+        *(st.integers(0, 1), SOME_PREFIXES, st.integers(0, 2), st.none() | st.booleans()),
+        st.none() | st.just(tag(Instance(0))),
+    ),
+    st.builds(lambda: RestoreBegin(b"d" * 32, prefix("fd77:676d:6170::/64"), ORIGIN)),
+    st.builds(
+        lambda number, n, p, version: RestoreRows(
+            b"d" * 32, number, b"".join(pack(some_rows(n, p, version), 1 << 16))
+        ),
+        *(st.integers(1, 3), PEERS, SOME_PREFIXES, st.integers(1, 4095)),
+    ),
+    st.builds(lambda n: RestoreEnd(b"d" * 32, n, "", ORIGIN), st.integers(0, 2)),
+    st.builds(
+        lambda n, nonce, p, t, a: register(n, nonce, *p, ttl=t, at=a),
+        *(PEERS, st.integers(0, 5), SOME_PREFIXES, TTLS, ADDRESSES),
+    ),
+    st.builds(lambda peers: Renew(tuple(peers)), st.lists(PEERS)),
+    st.builds(lambda c: Expire(c, (1, 2, 3, 4)), st.floats(0, 1000)),
+    st.builds(Expire, st.floats(0, 1000)),
+    st.builds(lambda n: SetServer(server(n), ORIGIN), PEERS),
+    st.builds(lambda n: RemoveServer(f"ms{n}", ORIGIN), PEERS),
+)
+HISTORIES = st.lists(
+    COMMANDS.map(encode) | st.binary(max_size=20).map(b"\x01".__add__), max_size=30
+)
+
+
+def snapshot(machine: Machine) -> list[bytes]:
+    return list(machine.snapshot())
+
+
+@settings(max_examples=80, deadline=None)
+@given(HISTORIES, st.integers(0, 30))
+def test_same_commands_same_rows_and_snapshot_and_a_restore_anywhere(
+    history: list[bytes], cut: int
+) -> None:
+    whole, other = Machine(), Machine()
+    for index, command in enumerate(history, 1):
+        result = whole.apply(index, command)
+        assert other.apply(index, command) == result
+        if index == cut:
+            restored = Machine()
+            restored.restore(iter(snapshot(other)))
+            other = restored
+    assert other.copies() == whole.copies()
+    assert snapshot(other) == snapshot(whole)
+    assert other.index == whole.index
+
+
+@settings(max_examples=60, deadline=None)
+@given(HISTORIES)
+def test_a_copy_kept_from_changes_equals_the_tables(history: list[bytes]) -> None:
+    driver, copy = Driver(founded=False), State()
+    for command in history:
+        driver.apply_bytes(command)
+        for row in driver.changed():
+            copy.put(row)
+    assert copy.tables == driver.machine.state.tables
+
+
+@given(COMMANDS)
+def test_commands_survive_their_bytes(command: Command) -> None:
+    assert decode(encode(command)) == command
+
+
+@settings(max_examples=200, deadline=None)
+@given(COMMANDS.map(encode), st.data())
+def test_damaged_commands_change_nothing_or_are_commands(data: bytes, draw: st.DataObject) -> None:
+    position = draw.draw(st.integers(0, len(data) - 1))
+    value = draw.draw(st.integers(0, 255))
+    driver = Driver()
+    before = driver.machine.copies()
+    damaged = data[:position] + bytes([value]) + data[position + 1 :]
+    try:
+        result = driver.apply_bytes(damaged)
+    except CannotApplyError:  # it may be one of a later version
+        assert damaged[0] > VERSION
+        refused = True
+    else:
+        refused = isinstance(result, Refused)
+    if refused:
+        assert driver.machine.copies() == before
+
+
+def raw(number: int, *fields: object) -> bytes:
+    """Write what should be a command of version 1."""
+    return b"\x01" + msgspec.msgpack.encode([number, *fields])
+
+
+A4 = b"\x0a\0\0\1"
+HOST = b"\x20" + A4
+
+
+@pytest.mark.parametrize(
+    ("data", "what"),
+    [
+        (b"", "truncated"),
+        (b"\x01\x93\x05", "at least length"),
+        (b"\x01" + msgspec.msgpack.encode({"a": 1}), "Expected `array`"),
+        (raw(99), "Invalid value 99"),
+        (raw(7), "at least length"),
+        (raw(7, float("nan")), "Expected `float` >= 0"),
+        (raw(7, -1.0), ">= 0"),
+        (raw(7, 10.0) + b"\x00", "trailing"),
+        (raw(6, ["x"]), "Expected `int`"),
+        (raw(6, [1] * 3000), "length <= 2048"),
+        (raw(5, A4, 1, 0, b"", [[HOST, [[b"\0", 1, 1, 1]], 1]]), "not an address"),
+        (raw(5, A4, 1, 0, b"short", []), "not a key"),
+        (raw(5, A4, 2**63, 1 << 32, b"", []), "Expected `int`"),
+        (raw(5, A4, 1, 0, b"", [[b"\x21" + b"\0" * 4, [], 1]]), "not a prefix"),
+        (raw(9, "../etc", ["ms1", "root", "now"]), "matching regex"),
+    ],
+)
+def test_bad_commands_are_named(data: bytes, what: str) -> None:
+    with pytest.raises(CommandError, match=what):
+        decode(data)
+
+
+def test_a_command_too_large_is_not_written() -> None:
+    with pytest.raises(CommandError, match="too many"):
+        encode(Enrol(tuple(new(f"{n:063d}", 1, "fd66::/64") for n in range(400)), ORIGIN))
+
+
+def test_the_largest_register_fits_a_command() -> None:
+    rows = (replace(locator("2001:db8::1"), private_address=b"\x0a" * 16),) * 8
+    command = replace(register(1, 2**64 - 1), instance=2**32 - 1)
+    addresses = [f"2001:db8::{n:x}/128" for n in range(1, 65)]
+    offers = tuple(commands.Offer(prefix(each), rows, 2**31) for each in addresses)
+    assert len(encode(replace(command, offers=offers))) <= MAX_COMMAND_BYTES
+
+
+def test_snapshot_pieces_are_bounded_and_a_picture_of_the_moment() -> None:
+    driver = Driver()
+    for number in range(2000):
+        address = struct.pack(">I", 0x0A000000 + number)
+        client = commands.NewPeer(f"p{number}", 0, (), control_address=address)
+        driver.done(Enrol((client,), ORIGIN))
+    pieces = driver.machine.snapshot()
+    before = driver.machine.copies()
+    driver.done(Expire(5.0))
+    drawn = list(pieces)
+    assert len(drawn) >= 5
+    assert max(map(len, drawn)) <= PIECE_BYTES + 5
+    restored = Machine()
+    restored.restore(iter(drawn))
+    assert restored.copies() == before
+
+
+HEAD = msgspec.msgpack.encode((2, 0))
+
+
+@pytest.mark.parametrize(
+    "pieces",
+    [
+        [],
+        [b"\xc1"],
+        [msgspec.msgpack.encode((99, 0))],
+        [HEAD, b"\x93\x00"],
+        [HEAD, msgspec.msgpack.encode([[77, "x", 1]])],
+        [HEAD, msgspec.msgpack.encode([[2, "x", [1, 2]]])],
+        [HEAD, msgspec.msgpack.encode([[0, "x"]])],
+    ],
+)
+def test_a_bad_snapshot_is_refused_and_changes_nothing(pieces: list[bytes]) -> None:
+    driver = Driver()
+    before = driver.machine.copies()
+    with pytest.raises(SnapshotError):
+        driver.machine.restore(iter(pieces))
+    assert driver.machine.copies() == before
+
+
+def test_rows_larger_than_a_piece_travel_alone() -> None:
+    rows = [VersionFloor(0, prefix(f"10.{n}.0.0/16"), 1) for n in range(3)]
+    pieces = list(pack(rows, 10))
+    assert len(pieces) == 3
+    assert [row for piece in pieces for row in unpack(piece)] == rows
+
+
+@given(st.integers(1, 4095), st.integers(1, 4095))
+def test_version_order_is_total_and_circular(one: int, other: int) -> None:
+    assert is_newer(one, other) + is_newer(other, one) == (one != other)
+    assert is_newer(next_version(one), one)
+    assert 1 <= next_version(one) <= 4095
+    assert is_newer(one, 0)
+    assert not is_newer(0, one)
+
+
+@dataclass
+class ModelPeer:
+    number: int
+    prefixes: frozenset[str]
+    nonce: int | None = None
+    content: Any = None
+    revoked: bool = False
+
+
+def inside(one: str, wide: str) -> bool:
+    first, second = ipaddress.ip_network(one), ipaddress.ip_network(wide)
+    return first.version == second.version and first.subnet_of(second)  # type: ignore[arg-type]
+
+
+class Registry(RuleBasedStateMachine):
+    """Enrolment, registration and revocation compared with a model of the rules of WIRE.md."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.driver = Driver()
+        self.peers: dict[str, ModelPeer] = {}
+        self.mappings: dict[str, tuple[str, str]] = {}  # prefix -> peer, locator
+        self.served: dict[str, int] = {}  # the last version ever served of a prefix
+
+    def owner(self, each: str) -> str | None:
+        found = [
+            (ipaddress.ip_network(wide).prefixlen, name)
+            for name, peer in self.peers.items()
+            for wide in peer.prefixes
+            if not peer.revoked and inside(each, wide)
+        ]
+        return max(found)[1] if found else None
+
+    def forget_lost(self) -> None:
+        self.mappings = {p: m for p, m in self.mappings.items() if self.owner(p) == m[0]}
+
+    @rule(number=PEERS, prefixes=SOME_PREFIXES)
+    def enrol(self, number: int, prefixes: list[str]) -> None:
+        name = f"p{number}"
+        result = self.driver.apply(enrol(name, number, *prefixes))
+        taken = {p for peer in self.peers.values() if not peer.revoked for p in peer.prefixes}
+        known = self.peers.get(name)
+        if known is not None:
+            same = not known.revoked and known.prefixes == frozenset(prefixes)
+            assert isinstance(result, Done) == same
+        elif taken & set(prefixes):
+            assert isinstance(result, Refused)
+        else:
+            assert isinstance(result, Done)
+            self.peers[name] = ModelPeer(number, frozenset(prefixes))
+            self.forget_lost()
+
+    @rule(number=PEERS, prefixes=SOME_PREFIXES)
+    def change(self, number: int, prefixes: list[str]) -> None:
+        peer, own = self.peers.get(f"p{number}"), tuple(map(prefix, prefixes))
+        result = self.driver.apply(SetPeer(f"p{number}", ORIGIN, prefixes=own))
+        others = (one for one in self.peers.values() if one is not peer and not one.revoked)
+        taken = {p for one in others for p in one.prefixes}
+        is_free = peer is not None and not peer.revoked and not taken & set(prefixes)
+        assert isinstance(result, Done) == is_free
+        if peer is not None and is_free:
+            peer.prefixes = frozenset(prefixes)
+            self.forget_lost()
+
+    @rule(number=PEERS)
+    def revoke(self, number: int) -> None:
+        result = self.driver.apply(Revoke(f"p{number}", ORIGIN))
+        peer = self.peers.get(f"p{number}")
+        assert isinstance(result, Done) == (peer is not None)
+        if peer is not None:
+            peer.revoked = True
+            self.mappings = {p: m for p, m in self.mappings.items() if m[0] != f"p{number}"}
+
+    @rule(number=PEERS, nonce=st.integers(0, 6), prefixes=SOME_PREFIXES, at=ADDRESSES)
+    def register(self, number: int, nonce: int, prefixes: list[str], at: str) -> None:
+        name = f"p{number}"
+        result = self.driver.apply(register(number, nonce, *prefixes, ttl=1, at=at))
+        peer = self.peers.get(name)
+        allowed = all(self.owner(p) == name for p in prefixes)
+        if peer is None or peer.revoked or not allowed:
+            assert isinstance(result, Refused)
+            return
+        assert isinstance(result, Done)
+        is_older = not result.count
+        content = (frozenset(prefixes), at if prefixes else "")
+        if peer.nonce is not None and (nonce, content) != (peer.nonce, peer.content):
+            assert is_older == (nonce <= peer.nonce)
+        if not is_older:
+            peer.nonce, peer.content = nonce, content
+            self.mappings = {p: m for p, m in self.mappings.items() if m[0] != name}
+            self.mappings |= dict.fromkeys(prefixes, (name, at))
+        state = self.driver.machine.state
+        assert state.registrations[state.names[name]].nonce == peer.nonce
+
+    @precondition(lambda self: self.mappings)
+    @rule(late=st.booleans())
+    def expire(self, late: bool) -> None:
+        clock = self.driver.machine.state.cluster.clock + (180.0 if late else 10.0)
+        state = self.driver.machine.state
+        last = list(state.registrations.values())
+        self.driver.done(Expire(clock, (1, 2, 3, 4)))
+        left = {state.peers[row.peer].name for row in last if row.seen + 180.0 > clock}
+        self.mappings = {p: m for p, m in self.mappings.items() if m[0] in left}
+
+    @invariant()
+    def tables_agree_with_the_model(self) -> None:
+        actual = {}
+        state = self.driver.machine.state
+        for row in state.mappings.values():
+            address = ipaddress.ip_address(row.locators[0].address)
+            actual[text(row.prefix)] = (state.peers[row.peer].name, str(address))
+        assert actual == self.mappings
+
+    @invariant()
+    def versions_never_go_back(self) -> None:
+        for row in self.driver.machine.state.mappings.values():
+            name = text(row.prefix)
+            last = self.served.get(name, 0)
+            assert row.version == last or is_newer(row.version, last)
+            self.served[name] = row.version
+
+    @invariant()
+    def indexes_follow_from_the_tables(self) -> None:
+        state = self.driver.machine.state
+        held = [mapping for number in state.peers for mapping in standing(state, number)]
+        assert sorted(one.key for one in held) == sorted(state.mappings)
+        for number, peer in state.peers.items():
+            assert state.addresses[peer.control_address] == state.names[peer.name] == number
+        registered = state.registrations.items()
+        assert state.data_keys == {last.data_key: number for number, last in registered}
+
+
+def _cases() -> Iterator[Any]:
+    case = Registry.TestCase
+    case.settings = settings(max_examples=40, stateful_step_count=25, deadline=None)
+    yield case
+
+
+(TestRegistry,) = _cases()

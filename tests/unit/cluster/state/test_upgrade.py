@@ -1,0 +1,149 @@
+"""Servers of two versions in one cluster: an old one stops at a new command, and says so."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import ClassVar
+
+import pytest
+
+from support.builders.state_machine import ORIGIN, bootstrap
+from wgmap.errors import UnavailableError
+from wgmap_cluster.admin import backup
+from wgmap_cluster.log.interface import CannotApplyError, Member, MemberStatus
+from wgmap_cluster.state import commands, rows
+from wgmap_cluster.state.commands import encode
+from wgmap_cluster.state.machine import Machine, SnapshotError
+from wgmap_cluster.stream.proposer import ServerNote, require_all_read
+
+_TOO_NEW = f"version {commands.VERSION + 1}; this server reads up to {commands.VERSION}: start the"
+NEW = bytes((commands.VERSION + 1,)) + b"what a later version means by it"
+PREFIX = bytes((32, 10, 66, 0, 1))
+PRIVATE = bytes((192, 168, 0, 1))
+
+
+def test_a_command_of_a_later_version_is_not_passed_by() -> None:
+    machine = Machine()
+    machine.apply(1, encode(bootstrap(3)))
+    before = machine.index, machine.copies()
+    with pytest.raises(CannotApplyError, match=_TOO_NEW):
+        machine.apply(2, NEW)
+    assert (machine.index, machine.copies()) == before
+
+
+class Later(commands.Command, frozen=True, tag=4):
+    """``Revoke`` as a later version has it."""
+
+    ADDED: ClassVar = {"why": commands.VERSION + 1}
+    name: str
+    origin: commands.Origin
+    if_match: int | None = None
+    why: str = ""
+
+
+def test_a_field_that_came_later_stops_old_servers_only_where_it_is_given() -> None:
+    plain = encode(Later("a1", ORIGIN, 7))
+    assert commands.decode(plain) == commands.Revoke("a1", ORIGIN, 7)
+    with pytest.raises(commands.NewerCommandError):
+        commands.decode(encode(Later("a1", ORIGIN, 7, "stolen")))
+
+
+def test_a_command_that_came_later_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert encode(commands.Expire(1.0))[0] == 1
+    monkeypatch.setattr(commands.Expire, "SINCE", 2)
+    assert encode(commands.Expire(1.0))[0] == 2
+
+
+@contextmanager
+def later_release(struct: type, field: str) -> Iterator[None]:
+    """Act as the next version, in which an existing field with a default counts as new."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(commands, "VERSION", commands.VERSION + 1)
+        patch.setattr(struct, "ADDED", {field: commands.VERSION}, raising=False)
+        yield
+
+
+def enrol(limit: int) -> commands.Command:
+    peers = commands.NewPeer("a1", 0, ()), commands.NewPeer("a2", 0, (), limit=limit)
+    return commands.Enrol(peers, ORIGIN)
+
+
+def locators(private_address: bytes) -> tuple[rows.Locator, ...]:
+    return (rows.Locator(bytes(4), 51820, 1, 100, private_address),)
+
+
+def register(private_address: bytes) -> commands.Command:
+    offer = commands.Offer(PREFIX, locators(private_address), 10)
+    return commands.Register(bytes(16), 1, 0, bytes(32), (offer,))
+
+
+def mapping(private_address: bytes) -> rows.Mapping:
+    return rows.Mapping(0, PREFIX, 1, bytes(32), locators(private_address), 10, 1)
+
+
+def restore_rows(private_address: bytes) -> commands.Command:
+    [piece] = rows.pack([mapping(private_address)], 1000)
+    return commands.RestoreRows(bytes(32), 1, piece)
+
+
+@pytest.mark.parametrize(
+    ("struct", "field", "unused", "used"),
+    [
+        (commands.NewPeer, "limit", enrol(0), enrol(5)),
+        (rows.Locator, "private_address", register(b""), register(PRIVATE)),
+        (rows.Locator, "private_address", restore_rows(b""), restore_rows(PRIVATE)),
+    ],
+    ids=["Enrol", "Register", "RestoreRows"],
+)
+def test_a_later_field_of_a_nested_struct_stops_old_servers_only_where_it_is_given(
+    struct: type, field: str, unused: commands.Command, used: commands.Command
+) -> None:
+    with later_release(struct, field):
+        readable = encode(unused)
+        unreadable = encode(used)
+    assert commands.decode(readable) == unused
+    with pytest.raises(commands.NewerCommandError):
+        commands.decode(unreadable)
+
+
+def machine_with(row: rows.Row) -> Machine:
+    machine = Machine()
+    machine.apply(1, encode(bootstrap(3)))
+    machine.state.put(row)
+    return machine
+
+
+def test_an_old_server_refuses_a_snapshot_only_if_it_would_lose_a_field() -> None:
+    with later_release(rows.Locator, "private_address"):
+        readable = list(machine_with(mapping(b"")).snapshot())
+        unreadable = list(machine_with(mapping(PRIVATE)).snapshot())
+        Machine().restore(iter(unreadable))
+    old = Machine()
+    old.restore(iter(readable))
+    with pytest.raises(SnapshotError, match=_TOO_NEW):
+        old.restore(iter(unreadable))
+    assert old.copies() == machine_with(mapping(b"")).copies()
+
+
+def test_an_old_server_refuses_a_backup_only_if_it_would_lose_a_field() -> None:
+    with later_release(rows.Locator, "private_address"):
+        readable = list(backup.write(machine_with(mapping(b"")).state, 1, "", "ms1", None))
+        unreadable = list(backup.write(machine_with(mapping(PRIVATE)).state, 1, "", "ms1", None))
+        assert list(backup.read(unreadable))
+    assert list(backup.read(readable))
+    with pytest.raises(backup.BackupError, match=_TOO_NEW):
+        next(backup.read(unreadable))
+
+
+def _status(name: str, reads: int | None) -> MemberStatus:
+    note = b"" if reads is None else ServerNote(1, True, None, reads=reads).encode()
+    return MemberStatus(name, connected=True, note=note)
+
+
+@pytest.mark.parametrize("reads", [1, None])
+def test_a_new_command_waits_for_the_last_server(reads: int | None) -> None:
+    members = [Member(name, "[fd00::1]:1") for name in ("ms1", "ms2", "ms3")]
+    others = {"ms2": _status("ms2", 2), "ms3": _status("ms3", reads)}
+    with pytest.raises(UnavailableError, match="upgrade ms3"):
+        require_all_read(2, "ms1", members, others)
+    require_all_read(2, "ms1", members, {**others, "ms3": _status("ms3", 2)})
+    require_all_read(2, "ms1", members[:2], others)

@@ -1,0 +1,43 @@
+"""Parts of a replica read every change, and are notified when to look at everything."""
+
+import asyncio
+
+from support.builders.state_machine import Driver, enrol
+from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.stream.watch import follow
+
+
+async def test_everything_first_then_each_command_then_what_replaces_the_state() -> None:
+    driver = Driver()
+    changes = follow(driver.machine)
+    assert await anext(changes) is None
+    waiting = asyncio.ensure_future(anext(changes))
+    await asyncio.sleep(0)
+    driver.done(enrol("a1", 1, "10.66.1.0/24"))
+    driver.done(enrol("a2", 2, "10.66.2.0/24"))
+    names = []
+    for change in (await waiting, await anext(changes)):
+        assert change is not None
+        names += [row.name for row in change.rows if isinstance(row, Peer)]
+    assert names == ["a1", "a2"]
+    waiting = asyncio.ensure_future(anext(changes))
+    await asyncio.sleep(0)
+    driver.machine.restore(iter(list(driver.machine.snapshot())))  # of the index that it had
+    assert await waiting is None
+
+
+async def test_from_a_known_index_nothing_is_left_out() -> None:
+    driver = Driver()
+    driver.done(enrol("a1", 1, "10.66.1.0/24"))
+    change = await anext(follow(driver.machine, index=1))
+    assert change is not None
+    assert change.index == 2
+
+
+async def test_a_reader_of_one_table_gets_its_rows_alone_and_together() -> None:
+    driver = Driver()
+    driver.done(enrol("a1", 1, "10.66.1.0/24"))
+    driver.done(enrol("a2", 2, "10.66.2.0/24"))
+    change = await anext(follow(driver.machine, Peer, index=0))
+    assert change is not None
+    assert change.rows == list(driver.machine.state.peers.values())

@@ -1,0 +1,184 @@
+"""Children that hang, and a configuration that is taken over by a running server."""
+
+import asyncio
+import contextlib
+import errno
+import os
+import shutil
+import signal
+from asyncio.subprocess import Process
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.eventually import eventually
+from support.netns import alive
+from support.processes.supervisor import ROLES, Server, wait_for
+from wgmap.errors import ConfigError, WgmapError
+from wgmap_cluster.main import main
+from wgmap_cluster.supervisor import children
+from wgmap_cluster.supervisor.children import Child
+from wgmap_cluster.supervisor.supervisor import reload
+
+TESTS = str(Path(__file__).parents[3])
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Server]:
+    server = Server(tmp_path)
+    yield server
+    server.close()
+
+
+@pytest.mark.parametrize("beats_s", ["0", "1.5"])
+async def test_a_process_that_hangs_is_killed_and_started_again(
+    beats_s: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", TESTS, prepend=os.pathsep)
+    monkeypatch.setattr(children, "START_S", 3.0)
+    monkeypatch.setattr(children, "SILENT_S", 2.0)
+    pids: list[int] = []
+    child = Child("it", "support.fakes.silent_child", beats_s)
+
+    def started() -> None:
+        assert child.process
+        pids.append(child.process.pid)
+
+    keeping = asyncio.create_task(child.keep(started))
+    await eventually(lambda: len(pids) == 2)
+    keeping.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await keeping
+    assert pids[0] != pids[1]
+    assert not any(map(alive, pids))
+
+
+async def test_one_that_served_is_started_again_where_it_refuses_its_configuration(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A certificate that is gone must not end those that serve agents."""
+    monkeypatch.setenv("PYTHONPATH", TESTS, prepend=os.pathsep)
+    starts: list[int] = []
+    child = Child("it", "support.fakes.refusing_child")
+    keeping = asyncio.create_task(child.keep(lambda: starts.append(1)))
+    await eventually(lambda: len(starts) == 2 or keeping.done())
+    assert not keeping.done()
+    keeping.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await keeping
+
+
+@pytest.mark.slow
+async def test_one_that_served_is_started_again_when_the_machine_has_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It was ended for want of memory, say, and so there is none yet for another one."""
+    start, failures = asyncio.create_subprocess_exec, [errno.ENOMEM]
+
+    async def start_if_there_is_room(*command: str, **options: Any) -> Process:
+        if failures:
+            raise OSError(failures.pop(), "no memory")
+        return await start(*command, **options)
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", start_if_there_is_room)
+    child = Child("it", "support.fakes.silent_child", "1")
+    child._has_served = True
+    keeping = asyncio.create_task(child.keep(lambda: None))
+    await eventually(lambda: child.process is not None or keeping.done())
+    assert not keeping.done()
+    keeping.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await keeping
+
+
+async def test_a_child_that_lives_is_left_alone(server: Server) -> None:
+    """The real responder beats: a timeout that is shorter than its life does not kill it."""
+    server.ready()
+    responder = Path(f"/proc/{server.pids()['responder']}")
+    environment = (responder / "environ").read_bytes().split(b"\0")
+    [number] = [one.split(b"=")[1] for one in environment if one.startswith(b"WGMAP_LIFE_FD=")]
+    written = responder / "fdinfo" / number.decode()
+    assert written.exists()
+    reads = _writes(responder)
+    await asyncio.to_thread(wait_for, lambda: _writes(responder) > reads + 1, "signs of life")
+
+
+def _writes(process: Path) -> int:
+    lines = (process / "io").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("syscw"))
+
+
+def test_a_reload_restarts_the_children_and_answers_meanwhile(server: Server) -> None:
+    server.ready()
+    before = server.pids()
+    server.config.write_text(
+        server.config.read_text().replace("[server]", "[server]\nstaleness_s = 2.0")
+    )
+    assert main(["reload", "--config", str(server.config)]) == 0
+    after = server.pids()
+    assert after["supervisor"] == before["supervisor"]
+    assert all(after[role] != before[role] for role in ROLES if role != "supervisor")
+    assert server.answers()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "what"),
+    [
+        ("[server]", "[server]\nwrong = 1", "server.wrong"),
+        ("insecure_listen", 'interface = "wgm-x"\ninsecure_listen', "control: changed"),
+    ],
+)
+def test_a_reload_of_what_cannot_be_taken_over_changes_nothing(
+    server: Server, old: str, new: str, what: str
+) -> None:
+    server.ready()
+    before = server.pids()
+    server.config.write_text(server.config.read_text().replace(old, new))
+    with pytest.raises(ConfigError, match=what):
+        reload(server.config)
+    assert server.pids() == before
+    assert server.answers()
+
+
+@pytest.mark.slow
+def test_a_signal_with_a_broken_file_changes_nothing(server: Server) -> None:
+    server.ready()
+    before = server.pids()
+    server.config.write_text("no TOML")
+    os.kill(before["supervisor"], signal.SIGHUP)
+    wait_for(lambda: "reload failed" in server.output(), "the refusal")
+    assert server.pids() == before
+
+
+@pytest.mark.slow
+def test_a_reload_without_a_server_says_so(server: Server) -> None:
+    server.ready()
+    server.process.send_signal(signal.SIGTERM)
+    server.wait()
+    with pytest.raises(WgmapError, match="no server runs"):
+        reload(server.config)
+
+
+@pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
+def test_a_server_starts_where_its_unit_forbids_privileged_calls(tmp_path: Path) -> None:
+    """SystemCallFilter answers so (deploy/ansible/roles/common/templates/hardening.conf.j2)."""
+    calls = "capset,setpriority,setrlimit,sched_setscheduler,chown,setuid,mount"
+    forbidden = (
+        "strace",
+        "-D",
+        "-f",
+        "-qq",
+        "-o",
+        "/dev/null",
+        "-e",
+        f"inject={calls}:error=EPERM",
+    )
+    server = Server(tmp_path, prefix=forbidden)
+    try:
+        server.ready()
+        wait_for((tmp_path / "admin.sock").exists, "the admin process serves")
+    finally:
+        server.close()
