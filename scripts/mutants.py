@@ -114,7 +114,7 @@ def by_log(mutant: Mutant) -> str | None:
 def _log_fault(mutant: Mutant) -> str | None:
     with mutated(mutant) as (_, env):
         if mutant.test:
-            test = f"tests/unit/cluster/raft/{mutant.test}"
+            test = f"tests/unit/cluster/log/raft/{mutant.test}"
             done = execute(PYTHON, "-m", "pytest", "-qx", test, env=env, timeout_s=LOG_S)
             return mutant.test if done.returncode else None
         sizes = ("--seed", "1", "--seeds", str(LOG_SEEDS), "--servers", str(mutant.servers))

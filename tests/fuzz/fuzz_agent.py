@@ -1,6 +1,7 @@
 """Coverage-guided fuzzing of the agent's whole core: ``make fuzz``.
 
-Finds are kept under .fuzz/; a crash gets a test in tests/unit/agent/core/test_any_event.py with its fix.
+Finds are kept under .fuzz/; a crash gets a test in tests/unit/agent/core/test_any_event.py with its
+fix.
 """
 
 import sys

@@ -84,7 +84,8 @@ def test_who_asks_once_does_not_wait_for_a_flood_of_another(
 def test_lookups_come_before_new_registers(server: Server, sources: Sources) -> None:
     """A refresh has a lookup's place once its barrier came, which may be at once.
 
-    The order of all classes is shown where it is made, in tests/unit/cluster/responder/test_backlog.py.
+    The order of all classes is shown where it is made, in
+    tests/unit/cluster/responder/test_backlog.py.
     """
     # Those of the first turns are served before anything better is there.
     with paused(server.pids()["responder"]):

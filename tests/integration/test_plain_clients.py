@@ -1,4 +1,4 @@
-"""Plain LISP clients at a real server: an Open Overlay Router xTR as ``support.fakes.xtr`` plays it."""
+"""Plain LISP clients at a real server: an Open Overlay Router xTR (``support.fakes.xtr``)."""
 
 import ipaddress
 from collections.abc import Iterator

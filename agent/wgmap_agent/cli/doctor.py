@@ -1,7 +1,8 @@
 """``wgmap-agent doctor``: what is wrong with this host, and what to do.
 
-WireGuard is silent about why it is. A probe of a map server's port (``wgmap.protocol.nat_probe``) is not:
-it tells a host whose key is not known from one whose UDP is blocked, and has the server's time.
+WireGuard is silent about why it is. A probe of a map server's port (``wgmap.protocol.nat_probe``)
+is not: it tells a host whose key is not known from one whose UDP is blocked, and has the server's
+time.
 """
 
 import os

@@ -1,7 +1,7 @@
 """Where others see this host: behind a NAT its data port has another address, and maybe port.
 
-A map server says what it saw of a probe (``wgmap.protocol.nat_probe``). Hosts with addresses of their own
-send none. Behind a NAT a few bytes every 25 s keep the way open on which peers answer.
+A map server says what it saw of a probe (``wgmap.protocol.nat_probe``). Hosts with addresses of
+their own send none. Behind a NAT a few bytes every 25 s keep the way open on which peers answer.
 """
 
 from wgmap.protocol import nat_probe

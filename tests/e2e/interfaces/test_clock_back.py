@@ -2,9 +2,9 @@
 
 [s: server's control interface] ---- [a: an agent's device]
 
-The server first takes an initiation from tomorrow (``support.builders.initiation``), so that for it the
-agent's clock has gone back by a day. ``WGMAP_LONG=1`` (``make test-guarantees``) waits for the real
-silence, 180 s and up to a minute until it is looked for; the usual run shortens both.
+The server first takes an initiation from tomorrow (``support.builders.initiation``), so that for it
+the agent's clock has gone back by a day. ``WGMAP_LONG=1`` (``make test-guarantees``) waits for the
+real silence, 180 s and up to a minute until it is looked for; the usual run shortens both.
 """
 
 import asyncio

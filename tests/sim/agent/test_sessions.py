@@ -1,7 +1,7 @@
 """What the agent promises of first packets, known peers, one-way flows and new keys.
 
-``tests/unit/agent/core`` asks the same of hosts with one map server that always answers. Here control
-tunnels have handshakes too, and there are three servers.
+``tests/unit/agent/core`` asks the same of hosts with one map server that always answers. Here
+control tunnels have handshakes too, and there are three servers.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""A child that hangs: ``python -m support.fakes.silent_child [BEATS]`` beats so often, then never."""
+"""A child that hangs: it sends the number of heartbeats that its argument gives, then none."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""``python -m support.processes.ui_server SOCKET PEERS``: a cluster in memory behind a real admin socket.
+"""A cluster in memory behind a real admin socket. Its arguments are SOCKET and PEERS.
 
 Lines on its standard input are commands: ``lose NAME`` and ``hear NAME`` cut a server off and bring
 it back, ``enrol NAME NUMBER`` enrols a peer, ``tell AGENT SUBJECT STATE`` has a server tell one of

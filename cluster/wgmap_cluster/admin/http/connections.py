@@ -124,8 +124,8 @@ class Connections:
     def _limit_garbage(self) -> None:
         """Free the TLS buffers that errors of closed connections hold in reference cycles.
 
-        ``wgmap.daemon.collector`` freezes what is open at one of its looks, and collects that only once an
-        hour. Without a collection by count, strangers could fill gigabytes in that time.
+        ``wgmap.daemon.collector`` freezes what is open at one of its looks, and collects that only
+        once an hour. Without a collection by count, strangers could fill gigabytes in that time.
         """
         self._accepted += 1
         if self._accepted % COLLECT_EVERY == 0:
