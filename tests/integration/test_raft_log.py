@@ -164,13 +164,13 @@ async def test_a_server_with_a_wiped_disk_comes_back_only_as_a_new_one(
 
 async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
     leader, follower = await three.leader(), three.follower()
-    before = leader.figures()
+    before = leader.stats()
     for number in range(10):
         assert (await follower.propose(b"%d" % number)).outcome is Outcome.APPLIED
     assert await leader.read_barrier() is not None
     await three.settled()
-    after = leader.figures()
-    assert (after["is_leader"], follower.figures()["is_leader"]) == (1, 0)
+    after = leader.stats()
+    assert (after["is_leader"], follower.stats()["is_leader"]) == (1, 0)
     assert (
         after["commit_index"]
         == after["applied_index"]
@@ -184,15 +184,15 @@ async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
         2,
     )
     assert after["term"] == leader.status().term
-    assert follower.figures()["proposals.applied"] == 10
+    assert follower.stats()["proposals.applied"] == 10
     assert {name for name in after if name.startswith("follower_lag.")} == {
         f"follower_lag.{name}" for name, log in three.logs.items() if log is not leader
     }
-    await eventually(lambda: not any(v for k, v in leader.figures().items() if "lag" in k))
+    await eventually(lambda: not any(v for k, v in leader.stats().items() if "lag" in k))
     leader.take_snapshot()
-    await eventually(lambda: leader.figures()["snapshot_index"] == after["applied_index"])
+    await eventually(lambda: leader.stats()["snapshot_index"] == after["applied_index"])
     await leader.stop()
-    assert leader.figures() == {}
+    assert leader.stats() == {}
 
 
 async def test_a_frame_that_makes_no_sense_costs_its_connection_and_nothing_else(
@@ -205,8 +205,8 @@ async def test_a_frame_that_makes_no_sense_costs_its_connection_and_nothing_else
     connection = follower._transport._connections[name]
     connection.send(b"\xc1 no message")
     connection.flush()
-    await eventually(lambda: leader.figures().get("malformed_frames") == 1)
-    await eventually(lambda: leader.figures()["connected_servers"] == 2)
+    await eventually(lambda: leader.stats().get("malformed_frames") == 1)
+    await eventually(lambda: leader.stats()["connected_servers"] == 2)
     assert (await follower.propose(b"x", 10.0)).outcome is Outcome.APPLIED
     assert three.failures == {}
 

@@ -110,7 +110,7 @@ async def _logs_begin_behind(cluster: ProcessCluster, down: ServerProcess) -> No
     has = max(state.last_index, state.snapshot_index)
     async with asyncio.timeout(TIMEOUT_S):
         for server in cluster.servers:
-            while server is not down and (await server.call("figures"))["first_index"] <= has:
+            while server is not down and (await server.call("stats"))["first_index"] <= has:
                 await more(cluster, 20)
 
 
@@ -128,7 +128,7 @@ async def _kill_while_writing(victim: ServerProcess, helper: Path, figure: str) 
 
 
 async def _rises(server: ServerProcess, figure: str) -> None:
-    while not (await server.call("figures")).get(figure):  # noqa: ASYNC110  # another process
+    while not (await server.call("stats")).get(figure):  # noqa: ASYNC110  # another process
         await asyncio.sleep(0.02)
 
 
@@ -141,9 +141,9 @@ async def test_a_stopped_leader_comes_back_without_a_lie(busy: ProcessCluster) -
         leader.signal(signal.SIGSTOP)
         pending = [asyncio.create_task(busy.write(leader)) for _ in range(5)]
         read = asyncio.create_task(leader.call("read"))
-        before = [(await other.call("figures"))["first_index"] for other in others]
+        before = [(await other.call("stats"))["first_index"] for other in others]
         await more(busy, 400)
-        after = [(await other.call("figures"))["first_index"] for other in others]
+        after = [(await other.call("stats"))["first_index"] for other in others]
         assert all(then < now for then, now in zip(before, after, strict=True))  # compacted
         count = len(busy.acknowledged)
         leader.signal(signal.SIGCONT)
@@ -232,7 +232,7 @@ async def test_a_leader_whose_disk_blocks_is_replaced_and_what_it_says_later_is_
                     await asyncio.sleep(0.05)
             await more(cluster, 100)
         await cluster.require_nothing_lost()
-        figures = await victim.call("figures")
+        figures = await victim.call("stats")
     assert figures["fsync.le_us.0"] > 0, "an fsync took longer than the last bucket"
     assert figures["fsync.sum_us"] >= 3_000_000
 

@@ -111,6 +111,6 @@ class Cluster:
             return {log.status().applied for log in self.logs.values()}
 
         def last() -> int:
-            return max(log.figures()["last_index"] for log in self.logs.values())
+            return max(log.stats()["last_index"] for log in self.logs.values())
 
         await eventually(lambda: applied() == {last()})

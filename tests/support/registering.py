@@ -10,7 +10,7 @@ from wgmap.addresses import IPAddress
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapNotify
 from wgmap_cluster.interfaces.endpoints import RECENT_S, ControlTunnels
-from wgmap_cluster.replica.publisher import FED
+from wgmap_cluster.replica.publisher import RESPONDER_TABLES
 from wgmap_cluster.responder.actions import Action, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
@@ -64,7 +64,7 @@ class Registering:
     def copy(self) -> None:
         """Give it all rows as they are now."""
         machine = self.driver.machine
-        rows = tuple(row for piece in machine.state.walk(FED, 1000) for row in piece)
+        rows = tuple(row for piece in machine.state.walk(RESPONDER_TABLES, 1000) for row in piece)
         self.index = machine.index
         self.service.feed(Frame(self.index, rows, begins=True), self.now)
         self.service.feed(Frame(self.index, ends=True), self.now)
@@ -82,7 +82,7 @@ class Registering:
             change = changes.since(self.index)
             assert change is not None
             self.index = change.index
-            rows = tuple(about(change.rows, FED))
+            rows = tuple(about(change.rows, RESPONDER_TABLES))
             sent += self.do(self.service.feed(Frame(self.index, rows), self.now))
         return sent
 

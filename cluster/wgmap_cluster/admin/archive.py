@@ -28,7 +28,7 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Row, pack
 from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
-from wgmap_cluster.stream.proposer import NotReadByAllError
+from wgmap_cluster.stream.proposer import UpgradeRequiredError
 
 MAX_BACKUPS = 2  # at one time: each holds a copy of the tables while its reader is slow
 BARRIER_S = 2.0
@@ -76,7 +76,7 @@ class Archive:
         detail = "without the servers' keys" if encrypt_to is None else keys_of
         try:
             await self._do(Note("backup", self._name, detail, origin))
-        except NotReadByAllError as error:
+        except UpgradeRequiredError as error:
             # While servers are upgraded, or one is down, a backup matters more than its row.
             _LOG.warning(
                 "a backup is not in the audit trail", operator=origin.operator, reason=error

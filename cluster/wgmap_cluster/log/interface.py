@@ -171,7 +171,7 @@ class ReplicatedLog(OperatorsLog, Protocol):
         """Sync and leave; idempotent."""
         ...
 
-    def figures(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         """Return numbers for people and metrics by name; empty while the log does not run.
 
         The present state (``term``, ``is_leader``, ``commit_index``, ``log_bytes``, on the leader

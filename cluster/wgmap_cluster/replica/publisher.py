@@ -49,10 +49,10 @@ from wgmap_cluster.stream.messages import (
     ToFollower,
     ToReplica,
 )
-from wgmap_cluster.stream.proposer import NotReadByAllError, Proposer
+from wgmap_cluster.stream.proposer import Proposer, UpgradeRequiredError
 
 # What a responder answers from.
-FED = tuple(kind for kind in TABLES if kind not in {Audit, VersionFloor})
+RESPONDER_TABLES = tuple(kind for kind in TABLES if kind not in {Audit, VersionFloor})
 FRAME_ROWS = 256  # together: under 2 ms of work for who writes or reads them
 CHANGE_ROWS = 16  # of changes together: agents are notified of each, and lookups wait meanwhile
 MAX_SESSIONS = 16
@@ -139,7 +139,9 @@ class Session:
                 return True
             else:
                 self._index = change.index
-                if rows := tuple(change.rows if self.is_admin else about(change.rows, FED)):
+                if rows := tuple(
+                    change.rows if self.is_admin else about(change.rows, RESPONDER_TABLES)
+                ):
                     self._sent = change.index
                     self._link.send(Frame(change.index, rows))
         return False
@@ -150,7 +152,7 @@ class Session:
         self._index = self._sent = self._machine.index
         self._is_whole = False
         self._link.send(Frame(self._index, begins=True))
-        pieces = self._machine.state.walk(TABLES if self.is_admin else FED, FRAME_ROWS)
+        pieces = self._machine.state.walk(TABLES if self.is_admin else RESPONDER_TABLES, FRAME_ROWS)
         while not self._is_whole:
             if not await self._send_changes():
                 return
@@ -229,11 +231,11 @@ class Session:
             origin = self._feeder.proposer.origin(f"invitation {command.invitation}")
             command = msgspec.structs.replace(command, origin=origin)
         try:
-            proposal = await self._feeder.proposer.insist(command)
+            proposal = await self._feeder.proposer.propose_with_retry(command)
             applied = proposal.outcome is Outcome.APPLIED
             if isinstance(proposal.result, Refused):
                 applied, reason = False, proposal.result.reason
-        except NotReadByAllError as error:
+        except UpgradeRequiredError as error:
             self._feeder.counters["registration.needs_upgrade"] += 1
             _LOG.warning("a command cannot be committed", reason=error)
         self.send(ProposeResult(asked.number, applied, reason))

@@ -24,7 +24,7 @@ from wgmap_cluster.state.commands import Command, Refused, SetServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
-from wgmap_cluster.stream.proposer import NotReadByAllError, Proposer, ServerNote, free_bytes
+from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredError, free_bytes
 
 BOOTSTRAP_RETRY_S = 0.3
 PUBLISH_S = 0.1
@@ -82,7 +82,7 @@ class Replica:
         """Return what operators are shown; responders reported their counters a second ago."""
         counters: CountersView = {
             "replica": dict(self.feeder.counters),
-            "log": self.log.figures(),
+            "log": self.log.stats(),
             "responders": [one.counters for one in self.feeder.responders],
         }
         state = self.log.status(), self.log.members(), self.note().encode()
@@ -202,7 +202,7 @@ class Replica:
     async def _propose(self, command: Command) -> None:
         try:
             proposal = await self._proposer.propose(command)
-        except NotReadByAllError:
+        except UpgradeRequiredError:
             self.feeder.counters["housekeeping.needs_upgrade"] += 1
             return
         if proposal.outcome is not Outcome.APPLIED:

@@ -25,7 +25,7 @@ ATTEMPTS = 3
 RETRY_S = 0.02  # between them
 
 
-class NotReadByAllError(UnavailableError):
+class UpgradeRequiredError(UnavailableError):
     """Some server has to be upgraded before this command may be used."""
 
 
@@ -82,15 +82,17 @@ class Proposer:
     async def propose(self, command: Command, deadline_s: float = 1.5) -> Proposal:
         """Have a command committed and applied here; see OperatorsLog.propose.
 
-        Raises NotReadByAllError, and CommandError for what is larger than the log takes: in both
+        Raises UpgradeRequiredError, and CommandError for what is larger than the log takes: in both
         cases nothing was proposed.
         """
         version = version_of(command)
         if version > 1:
-            require_all_read(version, self.name, self._log.members(), self._log.status().others)
+            require_version_support(
+                version, self.name, self._log.members(), self._log.status().others
+            )
         return await self._log.propose(encode(command), deadline_s)
 
-    async def insist(self, command: Command) -> Proposal:
+    async def propose_with_retry(self, command: Command) -> Proposal:
         """Propose what may be repeated, and again where a leader took it along when it died.
 
         It may have been committed after all, which does no harm. The agent itself would repeat it
@@ -106,13 +108,13 @@ class Proposer:
             await asyncio.sleep(RETRY_S)
 
 
-def require_all_read(
+def require_version_support(
     version: int, own: str, members: Iterable[Member], others: Mapping[str, MemberStatus]
 ) -> None:
-    """See to it that all members read a version of commands; raises NotReadByAllError."""
+    """See to it that all members read a version of commands; raises UpgradeRequiredError."""
     notes = {name: ServerNote.decode(other.note) for name, other in others.items()}
     ready = {own, *(name for name, note in notes.items() if note and note.reads >= version)}
     if behind := sorted({member.name for member in members} - ready):
-        raise NotReadByAllError(
+        raise UpgradeRequiredError(
             f"not every server supports this command; upgrade {', '.join(behind)}"
         )

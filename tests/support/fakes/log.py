@@ -76,7 +76,7 @@ class MemoryLog:
         role = Role.LEADER if self.quorum else Role.CANDIDATE
         return LogStatus(role, self.leads if self.quorum else None, 1, index)
 
-    def figures(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         return {"commit_index": len(self.commands), "term": 1}
 
     def publish(self, note: bytes) -> None:

@@ -71,7 +71,7 @@ class ServerProcess:
     async def tell(self) -> dict[str, Any]:
         """Return its status and figures, or why there are none and its exit code."""
         try:
-            return {**await self.call("status", 1.0), **await self.call("figures", 1.0)}
+            return {**await self.call("status", 1.0), **await self.call("stats", 1.0)}
         except (ConnectionError, TimeoutError) as error:
             code = self._process.returncode if self._process is not None else None
             return {"server": self.name, "failed": repr(error), "exit_code": code}

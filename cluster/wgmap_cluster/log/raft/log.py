@@ -246,9 +246,9 @@ class RaftLog:
         leader = node.leader if is_alive else None
         return LogStatus(node.role, leader, node.term, node.applied, node.others.status())
 
-    def figures(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         """See ReplicatedLog."""
-        return {} if self._node is None else self._node.figures_now()
+        return {} if self._node is None else self._node.stats()
 
     def publish(self, note: bytes) -> None:
         """See ReplicatedLog; over 1 KiB: ValueError."""

@@ -424,7 +424,7 @@ class RaftNode(Library):
             self._set_members()
 
     # Figures.
-    def figures_now(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         """Return counters and indexes; ``follower_lag.NAME``: entries that NAME lacks."""
         wal, meta = self.wal, self.snapshots.meta
         figures = {

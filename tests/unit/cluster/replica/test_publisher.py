@@ -17,7 +17,7 @@ from support.replica import Client
 from wgmap.clock import now
 from wgmap_cluster.log.interface import LogStatus, Member, Role
 from wgmap_cluster.replica import publisher
-from wgmap_cluster.replica.publisher import FED, Publisher
+from wgmap_cluster.replica.publisher import RESPONDER_TABLES, Publisher
 from wgmap_cluster.state import audit, commands
 from wgmap_cluster.state.commands import Command, Reason, Register, Revoke, SetPeer
 from wgmap_cluster.state.machine import Machine
@@ -87,7 +87,7 @@ async def client(bench: Bench) -> AsyncIterator[Client]:
 
 def same_tables(bench: Bench, client: Client) -> bool:
     both = zip(TABLES, bench.machine.state.tables, client.state.tables, strict=True)
-    return all(its == (own if kind in FED else {}) for kind, own, its in both)
+    return all(its == (own if kind in RESPONDER_TABLES else {}) for kind, own, its in both)
 
 
 # What responders propose.

@@ -13,7 +13,7 @@ from wgmap_cluster.log.interface import CannotApplyError, Member, MemberStatus
 from wgmap_cluster.state import commands, rows
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine, SnapshotError
-from wgmap_cluster.stream.proposer import ServerNote, require_all_read
+from wgmap_cluster.stream.proposer import ServerNote, require_version_support
 
 _TOO_NEW = f"version {commands.VERSION + 1}; this server reads up to {commands.VERSION}: start the"
 NEW = bytes((commands.VERSION + 1,)) + b"what a later version means by it"
@@ -144,6 +144,6 @@ def test_a_new_command_waits_for_the_last_server(reads: int | None) -> None:
     members = [Member(name, "[fd00::1]:1") for name in ("ms1", "ms2", "ms3")]
     others = {"ms2": _status("ms2", 2), "ms3": _status("ms3", reads)}
     with pytest.raises(UnavailableError, match="upgrade ms3"):
-        require_all_read(2, "ms1", members, others)
-    require_all_read(2, "ms1", members, {**others, "ms3": _status("ms3", 2)})
-    require_all_read(2, "ms1", members[:2], others)
+        require_version_support(2, "ms1", members, others)
+    require_version_support(2, "ms1", members, {**others, "ms3": _status("ms3", 2)})
+    require_version_support(2, "ms1", members[:2], others)
