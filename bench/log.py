@@ -71,7 +71,7 @@ class Hardened:
     """One server of ours."""
 
     def __init__(self, number: int, addresses: list[str], directory: Path) -> None:
-        from support.raftlog import ListMachine  # noqa: PLC0415  # it replaces parts of stock
+        from support.builders.raft_cluster import ListMachine  # noqa: PLC0415  # it replaces parts of stock
         from wgmap_cluster.log.interface import Member, Outcome  # noqa: PLC0415
         from wgmap_cluster.log.raft.log import RaftLog  # noqa: PLC0415
 
@@ -185,7 +185,7 @@ Rounds = list[dict[Row, dict[str, float]]]
 
 def bench(kind: str, seconds: float, base: Path) -> dict[Row, dict[str, float]]:
     """Start three servers of one kind and measure each case once."""
-    from support.raftlog import free_ports  # noqa: PLC0415
+    from support.builders.raft_cluster import free_ports  # noqa: PLC0415
 
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     processes = [Process(kind, number, addresses, base) for number in range(3)]

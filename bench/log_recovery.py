@@ -41,7 +41,7 @@ class Lag:
 
 async def serve(name: str, members: list[list[str]], directory: Path) -> None:
     """Answer one JSON line with another until killed."""
-    from support.raftlog import ListMachine  # noqa: PLC0415
+    from support.builders.raft_cluster import ListMachine  # noqa: PLC0415
     from wgmap_cluster.log.interface import Member, Outcome  # noqa: PLC0415
     from wgmap_cluster.log.raft.log import RaftLog  # noqa: PLC0415
 
@@ -123,7 +123,7 @@ def failover(processes: list[Process], runs: int) -> list[float]:
 
 def fill(directories: list[Path], members: list[list[str]], entries: int) -> None:
     """Write a state of so many entries, as a snapshot with an empty log behind it."""
-    from support.raftlog import ListMachine  # noqa: PLC0415
+    from support.builders.raft_cluster import ListMachine  # noqa: PLC0415
     from wgmap_cluster.log.interface import Member  # noqa: PLC0415
     from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME  # noqa: PLC0415
     from wgmap_cluster.log.raft.disk import Disk  # noqa: PLC0415
@@ -184,7 +184,7 @@ def main() -> None:
         name, packed, directory = options.serve
         asyncio.run(serve(name, json.loads(packed), Path(directory)))
         return
-    from support.raftlog import loopback_members  # noqa: PLC0415
+    from support.builders.raft_cluster import loopback_members  # noqa: PLC0415
 
     for part in ("failover", "recovery"):
         with tempfile.TemporaryDirectory(prefix="wgmap-bench-") as base:

@@ -22,8 +22,9 @@ from lookups import servers  # noqa: E402
 from registrations import START_S, imported  # noqa: E402
 from usage import Usage  # noqa: E402
 
-from support.processes.supervisor import Server, wait_for  # noqa: E402
-from support.sources import address  # noqa: E402
+from support.fakes.loopback_agents import address  # noqa: E402
+from support.processes.supervisor import Server  # noqa: E402
+from support.waiting import wait_until  # noqa: E402
 from wgmap_chaos.lab.observation import admin_get  # noqa: E402
 from wgmap_cluster.stream.messages import SOCKET_NAME, Attach, Frame, connect  # noqa: E402
 
@@ -73,7 +74,7 @@ async def measure(folder: Path, server: Server, peers: int, seconds: float) -> m
     imported(server, write_peers(folder / "peers", peers))
     note(f"{peers:,} peers")
     agents.Agents.made(folder, server.address, peers, EACH).first(WINDOW)
-    wait_for(has_all, "all mappings are registered")
+    wait_until(has_all, "all mappings are registered")
     note(f"{peers * EACH:,} mappings")
     host, port = server.address
     responder = servers.Running("wgmap", pids["responder"], port, host, address(0))

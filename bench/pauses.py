@@ -37,8 +37,8 @@ from stream import asked  # noqa: E402
 from stream.asked import ASKING, ECHO, FIRST_ASKING, LONG_S, SERVER, Stream  # noqa: E402
 from usage import Groups, Reading  # noqa: E402
 
+from support.fakes.loopback_agents import write_peers  # noqa: E402
 from support.processes.supervisor import Server  # noqa: E402
-from support.sources import write_peers  # noqa: E402
 from wgmap_chaos.lab.observation import admin_get  # noqa: E402
 from wgmap_chaos.priority import favour  # noqa: E402
 from wgmap_cluster.admin import __main__ as admin  # noqa: E402

@@ -29,9 +29,9 @@ sys.path.insert(0, str(ROOT / "tests"))
 from fleet.agents import SOURCES, Agents, Run  # noqa: E402
 from lookups.servers import build  # noqa: E402
 
+from support.fakes.loopback_agents import write_peers  # noqa: E402
 from support.lab import execute, program  # noqa: E402
 from support.processes.supervisor import Server  # noqa: E402
-from support.sources import write_peers  # noqa: E402
 from wgmap_chaos.lab.observation import admin_get  # noqa: E402
 
 START_S = 120.0

@@ -8,8 +8,8 @@ from typing import Any, Self
 
 from lookups import rows
 
-from support.replica import map_register
-from support.sources import address, prefix
+from support.fakes.loopback_agents import address, prefix
+from support.fakes.responder import map_register
 
 SOURCES = Path(__file__).parent
 PORT = 51820  # of every locator

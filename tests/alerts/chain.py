@@ -18,9 +18,10 @@ from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
 from alerts.faults import TIMEOUT_S, stopped
-from support.lab import Lab, wait_until
-from support.monitoring import ALERTMANAGER, play
+from support.lab import Lab
 from support.processes.ansible import PROGRAMS, ControlHost
+from support.processes.monitoring import ALERTMANAGER, play
+from support.waiting import wait_until
 from wgmap_chaos.lab import shell, toml
 
 PROMETHEUS, WEBHOOK = "127.0.0.1:9090", ("127.0.0.1", 9099)

@@ -11,9 +11,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
-from support.lab import Lab, wait_until
-from support.monitoring import VARIABLES
+from support.lab import Lab
 from support.processes.ansible import REPOSITORY
+from support.processes.monitoring import VARIABLES
+from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults import disks, processes, releases, wallclock
 from wgmap_chaos.lab import environment, removal, shell, toml, topology
@@ -140,7 +141,7 @@ def slowed(lab: Lab, role: str, calls: str, delay_ms: int) -> Iterator[None]:
 @contextmanager
 def flooded(lab: Lab) -> Iterator[None]:
     """Let a1 send more lookups than a slow ms3 can answer."""
-    flood = "-m", "support.flood", str(lab.directory / "lab.json"), "a1", "ms3", "lookups"
+    flood = "-m", "support.processes.flood", str(lab.directory / "lab.json"), "a1", "ms3", "lookups"
     with slowed(lab, "responder", "sendto,sendmsg,sendmmsg", 5), _running(sys.executable, *flood):
         yield
 

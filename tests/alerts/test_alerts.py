@@ -12,8 +12,9 @@ import pytest
 from alerts import faults
 from alerts.chain import Chain, query, silence
 from alerts.faults import TIMEOUT_S
-from support.lab import Lab, execute, program, wait_until
-from support.monitoring import ALERTMANAGER, RULES
+from support.lab import Lab, execute, program
+from support.processes.monitoring import ALERTMANAGER, RULES
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 log = logging.getLogger(__name__)

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from support.metric_names import agent_names, server_names
-from support.monitoring import RULES, VARIABLES, needs_root, play
+from support.builders.metric_names import agent_names, server_names
 from support.processes.ansible import REPOSITORY, ControlHost, needs_ansible
+from support.processes.monitoring import RULES, VARIABLES, needs_root, play
 from wgmap_agent.core.settings import Settings as AgentSettings
 from wgmap_cluster.admin import health
 from wgmap_cluster.log.raft import node

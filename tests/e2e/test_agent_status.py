@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from support.lab import Lab, execute, program, wait_until
-from support.probe import Probe
-from support.reconfigure import reconfigured
+from support.lab import Lab, execute, program
+from support.processes.probe import Probe
+from support.processes.reconfigure import reconfigured
+from support.waiting import wait_until
 from wgmap_agent.host.metrics import COUNTERS, RESPONSE_S
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.losses import Loss, losing

@@ -8,7 +8,8 @@ from clients.members import members
 from clients.place import enrol, simulated_clients
 from clients.registrations import Kind
 
-from support.lab import running_lab, wait_until
+from support.lab import running_lab
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
+from support.waiting import wait_until
 from wgmap_agent.host.control_client import request
 from wgmap_chaos.flow import Flow, socket_in
 from wgmap_chaos.lab.errors import LabError

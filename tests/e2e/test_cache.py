@@ -9,7 +9,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from support.lab import Lab, execute, program, running_lab, wait_until
+from support.lab import Lab, execute, program, running_lab
+from support.waiting import wait_until
 from wgmap_agent.host.store import STATE
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry

@@ -5,7 +5,8 @@ from random import Random
 
 import pytest
 
-from support.lab import running_lab, wait_until
+from support.lab import running_lab
+from support.waiting import wait_until
 from wgmap_chaos.checkers import all as checkers
 from wgmap_chaos.faults import membership, networks
 from wgmap_chaos.faults.site import Site

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
 from support.lanes import slow
 from support.netns import paused
+from support.waiting import wait_until
 from wgmap.daemon.metrics.histogram import total
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.observation import admin_get

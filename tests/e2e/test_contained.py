@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from support import contained
-from support.netns import NAMESPACES, alive, wait_until
+from support.netns import NAMESPACES, alive
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.netns
 

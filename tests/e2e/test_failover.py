@@ -2,9 +2,10 @@
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
 from support.lanes import slow
-from support.reconfigure import reconfigured
+from support.processes.reconfigure import reconfigured
+from support.waiting import wait_until
 from wgmap_chaos.failover.faults import FAULTS
 from wgmap_chaos.failover.ground import Ground, Measured, last_response_s
 

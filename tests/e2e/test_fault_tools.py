@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from support.netns import netbed, wait_until
+from support.netns import netbed
+from support.waiting import wait_until
 from wgmap_chaos.faults import cuts, memory, processes
 from wgmap_chaos.faults.descriptors import limited
 from wgmap_chaos.faults.disks import SYNCS, WRITES, injected, traced, unsynced

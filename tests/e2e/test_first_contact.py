@@ -5,7 +5,8 @@ import json
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
+from support.waiting import wait_until
 from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = pytest.mark.netns

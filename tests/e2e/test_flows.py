@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import wait_until
 from support.netns import Namespace, netbed
+from support.waiting import wait_until
 from wgmap_chaos.flow import Flow
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Flow as Recorded

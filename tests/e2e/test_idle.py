@@ -4,8 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.lab import Lab, wait_until
-from support.reconfigure import reconfigured
+from support.lab import Lab
+from support.processes.reconfigure import reconfigured
+from support.waiting import wait_until
 from wgmap_chaos.contacts.faults import DATA_PORT
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.losses import Loss, losing

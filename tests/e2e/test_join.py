@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 import pytest
 
-from support.lab import COMMAND_S, Lab, execute, program, running_lab, wait_until
+from support.lab import COMMAND_S, Lab, execute, program, running_lab
+from support.waiting import wait_until
 from wgmap.protocol import joining
 from wgmap_agent import config
 from wgmap_agent.core.registration import CLONE

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import chaos, leftovers, program, wait_until
+from support.lab import chaos, leftovers, program
+from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from support.fakes import fake_programs
-from support.lab import leftovers, program, wait_until
+from support.lab import leftovers, program
+from support.waiting import wait_until
 from wgmap.errors import ConflictError
 from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.errors import LabError

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import Lab, chaos, execute, leftovers, program, running_lab, wait_until
+from support.lab import Lab, chaos, execute, leftovers, program, running_lab
+from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.lab import bare_underlay, execute, wait_until
+from support.lab import bare_underlay, execute
+from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
 from wgmap_chaos.lab.netem import Quality, RelayControl
 from wgmap_chaos.lab.topology import Topology

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import program, wait_until
+from support.lab import program
+from support.waiting import wait_until
 from wgmap import clock
 from wgmap_chaos.lab import removal
 from wgmap_chaos.logchaos.cluster import cluster

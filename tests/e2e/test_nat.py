@@ -7,8 +7,9 @@ from random import Random
 
 import pytest
 
-from support.lab import Lab, program, running_lab, wait_until
+from support.lab import Lab, program, running_lab
 from support.netns import Namespace
+from support.waiting import wait_until
 from wgmap.addresses import relay_address
 from wgmap.cli.checks import Finding
 from wgmap.wg.keys import PublicKey

@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
-from support.lab import Lab, running_lab, wait_until
-from support.reconfigure import reconfigured
+from support.lab import Lab, running_lab
+from support.processes.reconfigure import reconfigured
+from support.waiting import wait_until
 from wgmap.addresses import host_prefix
 from wgmap.wg import keyfile
 from wgmap_chaos.lab import removal

@@ -13,9 +13,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
 from support.lanes import slow
-from support.reconfigure import restart
+from support.processes.reconfigure import restart
+from support.waiting import wait_until
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap_chaos.contacts.faults import DATA_PORT
 from wgmap_chaos.flow import OneWayFlow

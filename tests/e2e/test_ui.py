@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from support.lab import Lab, chaos, running_lab, wait_until
+from support.lab import Lab, chaos, running_lab
 from support.processes.browser import Browser, browser, needs_browser
 from support.processes.ui_proxy import proxied
+from support.waiting import wait_until
 from wgmap_chaos.lab.inventory import ServerEntry
 from wgmap_chaos.lab.observation import admin_get
 

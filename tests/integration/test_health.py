@@ -10,8 +10,9 @@ import pytest
 
 from support.builders.tables import request
 from support.netns import paused
-from support.probe import Probe
-from support.processes.supervisor import Server, wait_for
+from support.processes.probe import Probe
+from support.processes.supervisor import Server
+from support.waiting import wait_until
 from wgmap_cluster.cli.main import main as wgmap
 
 
@@ -32,16 +33,16 @@ def server(tmp_path: Path) -> Iterator[Server]:
 @pytest.fixture
 def probe(server: Server, tmp_path: Path) -> Probe:
     made = Probe(tmp_path / "metrics.sock")
-    wait_for(made.well, "a server that is ready says so")
+    wait_until(made.well, "a server that is ready says so")
     return made
 
 
 def test_a_stopped_responder_is_not_ready(server: Server, probe: Probe) -> None:
     with paused(server.pids()["responder"]):
-        wait_for(lambda: probe.ready().get("responder") is False, "the responder is missed")
+        wait_until(lambda: probe.ready().get("responder") is False, "the responder is missed")
         assert probe.get("/health/live")[0] == 200
         assert probe.value("wgmap_server_ready") == 0
-    wait_for(probe.well, "ready again")
+    wait_until(probe.well, "ready again")
 
 
 @pytest.mark.slow
@@ -49,8 +50,8 @@ def test_killed_parts_come_back_and_so_does_readiness(server: Server, probe: Pro
     for name in ("responder", "replica"):
         old = server.pids()[name]
         os.kill(old, signal.SIGKILL)
-        wait_for(lambda: server.pids()[name] != old, f"{name} runs again")  # noqa: B023
-        wait_for(probe.well, "ready again")
+        wait_until(lambda: server.pids()[name] != old, f"{name} runs again")  # noqa: B023
+        wait_until(probe.well, "ready again")
 
 
 @pytest.mark.slow
@@ -65,7 +66,7 @@ def test_what_is_done_is_counted(server: Server, probe: Probe, tmp_path: Path) -
             agent.sendto(request("10.66.2.1/32"), server.address)
             assert agent.recv(4096)
     name = "wgmap_server_lookup_seconds_count"
-    wait_for(lambda: probe.value(name) == 5, "lookups are timed")
+    wait_until(lambda: probe.value(name) == 5, "lookups are timed")
     assert probe.value("wgmap_server_responder_lookup_received_total") == 5
     assert probe.value("wgmap_server_peers") == 1
     assert probe.value("wgmap_server_instance_peers", instance_id="0") == 1

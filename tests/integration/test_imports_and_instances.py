@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from support.eventually import TIMEOUT_S
-from support.operators import WGMAP, Ended
+from support.builders.admin_cluster import WGMAP, Ended
+from support.fakes.responder import register
 from support.processes.replica import ReplicaProcess
-from support.replica import register
+from support.waiting import TIMEOUT_S
 from wgmap.errors import ExitCode
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.state_dir import make_keys

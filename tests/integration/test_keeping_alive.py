@@ -12,11 +12,12 @@ from typing import Any
 
 import pytest
 
-from support.lab import execute, program, wait_until
+from support.fakes.loopback_agents import Sources, address, prefix, write_peers
+from support.fakes.responder import map_register
+from support.lab import execute, program
 from support.netns import paused
 from support.processes.supervisor import Server
-from support.replica import map_register
-from support.sources import Sources, address, prefix, write_peers
+from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap_chaos.lab.observation import admin_get
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from support.builders.tables import request
+from support.fakes.loopback_agents import Sources, address, prefix, write_peers
+from support.fakes.responder import map_register
 from support.lab import execute, program
 from support.netns import paused
 from support.processes.supervisor import Server
-from support.replica import map_register
-from support.sources import Sources, address, prefix, write_peers
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapNotify, MapReply
 from wgmap_chaos.lab.observation import admin_get

@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
+from support.builders.raft_cluster import Cluster, ListMachine
 from support.processes.raft import ProcessCluster
-from support.raftlog import Cluster, ListMachine, eventually
+from support.waiting import eventually
 from wgmap_cluster.log.interface import CannotApplyError, Outcome
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.settings import Settings

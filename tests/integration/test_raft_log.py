@@ -9,7 +9,8 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from support.raftlog import Cluster, ListMachine, eventually, free_ports, loopback_members
+from support.builders.raft_cluster import Cluster, ListMachine, free_ports, loopback_members
+from support.waiting import eventually
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, LogError, Member, Outcome, RefusedError
 from wgmap_cluster.log.raft.disk import Disk, OutFile
 from wgmap_cluster.log.raft.log import RaftLog

@@ -13,9 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import TIMEOUT_S
 from support.processes.raft import ProcessCluster, ServerProcess
-from support.raftlog import eventually
+from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.raft.directory import check_state
 
 BUSY = {

@@ -12,9 +12,9 @@ from typing import Any
 import aiohttp
 import pytest
 
-from support.eventually import TIMEOUT_S
+from support.fakes.responder import Client, register
 from support.processes.replica import ReplicaProcess
-from support.replica import Client, register
+from support.waiting import TIMEOUT_S
 from wgmap.addresses import prefix_from_bytes
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import ResponderNote

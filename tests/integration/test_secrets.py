@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from support.operators import WGMAP
+from support.builders.admin_cluster import WGMAP
 from support.processes.api_server import Api, serving
 from wgmap.wg import keyfile
 from wgmap_cluster.main import main as wgmap_server

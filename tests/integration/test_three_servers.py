@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from support.builders import state_machine
-from support.operators import config
-from support.raftlog import eventually, loopback_members
+from support.builders.admin_cluster import config
+from support.builders.raft_cluster import loopback_members
+from support.waiting import eventually
 from wgmap.addresses import prefix_from_bytes
 from wgmap.errors import ChangedError, UnavailableError
 from wgmap.wg.keys import PublicKey

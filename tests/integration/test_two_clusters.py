@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from support.builders.raft_cluster import loopback_members
 from support.builders.state_machine import bootstrap
-from support.raftlog import eventually, loopback_members
+from support.waiting import eventually
 from wgmap_cluster.log.interface import LogError, Member, Outcome
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.replica.identity import FILE, ClusterIdentity

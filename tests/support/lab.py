@@ -11,7 +11,7 @@ back to 0, start what you ended. A test that needs a lab of its own takes ``runn
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,7 +28,6 @@ from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, Inventory, ServerEn
 from wgmap_chaos.lab.locking import locked
 from wgmap_chaos.lab.topology import Topology
 from wgmap_chaos.lab.underlay import Underlay
-from wgmap_chaos.lab.waiting import Deadline
 from wgmap_cluster.cli.client import Client
 
 T = TypeVar("T")
@@ -60,11 +59,6 @@ def chaos(
     """Run ``wgmap-chaos lab`` on a directory."""
     argv = [program("wgmap-chaos"), "lab", *arguments, "--dir", str(directory)]
     return execute(*argv, env=env)
-
-
-def wait_until(condition: Callable[[], T | None], what: str, timeout_s: float = 20.0) -> T:
-    """Return the first true result; raises LabError with ``what`` after the deadline."""
-    return Deadline(timeout_s).wait(condition, lambda: what)
 
 
 def leftovers(directory: Path) -> list[str]:

@@ -17,7 +17,8 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import Self
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
+from support.waiting import wait_until
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.clock import now
 from wgmap.lisp.codec import decode, encode

@@ -17,7 +17,6 @@ import os
 import secrets
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from support.diagnostics import Host, observed
+from support.waiting import wait_until
 
 NAMESPACES = Path("/run/netns")
 WIREGUARD_SOCKETS = Path("/var/run/wireguard")
@@ -184,17 +184,6 @@ def room_for_devices(count: int) -> Iterator[None]:
         yield
     finally:
         limit.write_text(str(before))
-
-
-def wait_until(condition: Callable[[], bool], what: str, deadline_s: float = 10) -> None:
-    """Wait on a condition, looking every 10 ms; AssertionError after the deadline.
-
-    All deadlines here are for a machine; an emulated one sets WGMAP_TIME_SCALE (a factor).
-    """
-    end = time.monotonic() + deadline_s * TIME_SCALE
-    while not condition():
-        assert time.monotonic() < end, f"not within {deadline_s} s: {what}"
-        time.sleep(0.01)
 
 
 def taken(take: Callable[[], T | None], what: str, deadline_s: float = 10) -> T:

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from support.fleet import fleet
 from support.flows import exchange
 from support.netns import TIME_SCALE
+from support.processes.fleet import fleet
 from wgmap.wg import probe
 from wgmap.wg.device import Backend
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
-from support.fleet import Fleet, fleet
 from support.flows import PORT
+from support.processes.fleet import Fleet, fleet
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 # $0 is the LAN's namespace. Its host gets one more address of each family, outside of the overlay.

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import Lab, execute, program, running_lab, wait_until
+from support.lab import Lab, execute, program, running_lab
 from support.lanes import slow
 from support.netns import Namespace
+from support.waiting import wait_until
 from wgmap.cli.checks import Finding
 from wgmap.errors import WgmapError
 from wgmap_agent.cli import doctor

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
-from support.fleet import Fleet, fleet
 from support.flows import exchange
 from support.lanes import slow
 from support.processes.agents import AgentHost
+from support.processes.fleet import Fleet, fleet
+from support.waiting import eventually
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
 from wgmap.net import udp
@@ -127,6 +127,6 @@ async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: st
             os.kill(carrier_of(one, getattr(one, which)), signal.SIGKILL)
         else:
             one.namespace.ip("link", "del", getattr(one, which))
-        await eventually(lambda: bool(re.search(RESTARTED, one.log())), deadline_s=10)
-        await eventually(one.registered, deadline_s=10)
+        await eventually(lambda: bool(re.search(RESTARTED, one.log())))
+        await eventually(one.registered)
         await contact(bed)

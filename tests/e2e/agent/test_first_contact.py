@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from support.fleet import fleet
 from support.flows import Flow, exchange
 from support.lanes import slow
-from support.netns import wait_until
 from support.processes.agents import AgentHost
+from support.processes.fleet import fleet
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from support.builders.forged_packets import udp6_frame
-from support.eventually import eventually
-from support.fleet import Fleet, fleet
 from support.flows import PORT, exchange
 from support.lanes import slow
 from support.netns import Namespace
 from support.processes.agents import AgentHost, Sections
+from support.processes.fleet import Fleet, fleet
+from support.waiting import eventually
 from wgmap.addresses import Endpoint
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.packets import Tun

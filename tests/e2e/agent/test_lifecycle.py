@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
-from support.fleet import Fleet, fleet
 from support.flows import Flow, exchange, flow
 from support.lanes import slow
 from support.netns import WIREGUARD_SOCKETS
 from support.processes.agents import PROGRAM, AgentHost
+from support.processes.fleet import Fleet, fleet
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
@@ -22,9 +22,7 @@ async def contact(bed: Fleet) -> None:
     """Let them meet in both families, and wait until both kernels carry it without the agents."""
     for target in bed.two.eids:
         assert (await exchange(bed.one.namespace, bed.two.namespace, target, 5)).lost == []
-    await eventually(
-        lambda: leads_to(bed.one, bed.two) and leads_to(bed.two, bed.one), deadline_s=10
-    )
+    await eventually(lambda: leads_to(bed.one, bed.two) and leads_to(bed.two, bed.one))
 
 
 def leads_to(agent: AgentHost, other: AgentHost) -> bool:
@@ -55,7 +53,7 @@ async def test_a_killed_agent_takes_no_packet_with_it_and_a_new_one_adopts(
         assert killed.lost == []
         async with flow_to_two(bed, family) as restarted:
             await asyncio.gather(*(asyncio.to_thread(a.start) for a in (bed.one, bed.two)))
-            await eventually(lambda: states(bed.one) == ["up"], deadline_s=10)
+            await eventually(lambda: states(bed.one) == ["up"])
         assert restarted.lost == []
         assert (bed.one.carriers(), bed.two.carriers()) == carriers
         [peer] = bed.one.status()["peers"]
@@ -124,9 +122,7 @@ async def test_a_change_of_address_is_registered_and_the_flow_continues(tmp_path
         async with flow_to_two(bed) as moved:
             one.namespace.ip("addr", "del", f"{one.underlay[0]}/24", "dev", one.port)
             one.namespace.ip("addr", "add", "192.0.2.99/24", "dev", one.port)
-            await eventually(
-                lambda: "192.0.2.99" in bed.server.locators(peer), "registered", deadline_s=10
-            )
+            await eventually(lambda: "192.0.2.99" in bed.server.locators(peer), "registered")
             await asyncio.sleep(1.0)
         assert bed.server.locators(peer) == {"192.0.2.99", one.underlay[1]}
         assert len(moved.lost) < 60  # 100 a second: it was away for less than that
@@ -139,7 +135,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)
         one, two = bed.one, bed.two
-        await eventually(lambda: states(one) == ["up"], deadline_s=10)  # a reading has shown it
+        await eventually(lambda: states(one) == ["up"])  # a reading has shown it
         status = json.loads(one.ask("status", "--json"))
         assert set(status) == {
             *("version", "registered", "servers", "peers", "counters", "problems"),

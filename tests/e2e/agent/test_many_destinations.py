@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from support.fleet import fleet
 from support.netns import TIME_SCALE
 from support.processes.agents import AgentHost
+from support.processes.fleet import fleet
 from wgmap_chaos.contacts.contact import forget
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
 from support.fakes.map_server import MapServer
 from support.flows import transfer
 from support.lanes import slow
 from support.netns import Namespace
 from support.processes.agents import AgentHost, World, make_agent, make_server, world
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
 from support.flows import exchange, flow
 from support.lanes import slow
 from support.netns import TIME_SCALE
@@ -22,6 +21,7 @@ from support.processes.agents import (
     make_server,
     world,
 )
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
@@ -124,7 +124,7 @@ async def test_a_silent_link_is_left_and_taken_again_when_it_returns(
                 await asyncio.sleep(0.05)
         # Not at once: failback is tried now and then, and that moment may be now.
         ways = {"198.51.100.12", "2001:db8:7::c"}
-        await eventually(lambda: bed.endpoint() in ways, one.log(), deadline_s=10)
+        await eventually(lambda: bed.endpoint() in ways, one.log())
         async with flow(one.namespace, two.namespace, two.eids[family], late_s=LATE_S) as back:
             bed.first_link("up")
             await until_endpoint(bed, "192.0.2.12", BACK_S)

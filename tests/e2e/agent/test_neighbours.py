@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import pytest
 
-from support.eventually import eventually
-from support.fleet import fleet
 from support.flows import Flow, flow, transfer
 from support.processes.agents import AgentHost
+from support.processes.fleet import fleet
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
 OTHER_LINK = (

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
-from support.fleet import Fleet, fleet
 from support.flows import exchange, flow
 from support.lanes import slow
 from support.processes.agents import AgentHost
+from support.processes.fleet import Fleet, fleet
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 
@@ -50,8 +50,8 @@ async def test_a_reload_drops_nothing(tmp_path: Path, delay_ms: int, family: int
             unknown = bed.agents[2]
             target = unknown.eids[family]
             answers = await exchange(bed.one.namespace, unknown.namespace, target, 20)
-            await eventually(lambda: reloads(bed.one) == 1, deadline_s=10)
-            await eventually(lambda: bed.one.status()["registered"], deadline_s=10)
+            await eventually(lambda: reloads(bed.one) == 1)
+            await eventually(lambda: bed.one.status()["registered"])
         assert going.lost == []
         assert answers.lost == []
         assert bed.one.process.pid == pid
@@ -72,7 +72,7 @@ async def test_what_cannot_be_taken_over_changes_nothing(
     async with fleet(tmp_path, 0) as bed:
         edit(bed.one, old, new)
         hang_up(bed.one)
-        await eventually(lambda: bool(re.search("reload failed", bed.one.log())), deadline_s=10)
+        await eventually(lambda: bool(re.search("reload failed", bed.one.log())))
         assert what in bed.one.log()
         assert reloads(bed.one) == 0
         await contact(bed, 0)
@@ -86,8 +86,8 @@ async def test_other_prefixes_are_used_after_a_reload(tmp_path: Path) -> None:
         routes = ("-6", "route", "show", "fd99::/16")
         assert bed.one.tun not in bed.one.namespace.ip(*routes)
         hang_up(bed.one)
-        await eventually(lambda: bed.one.tun in bed.one.namespace.ip(*routes), deadline_s=10)
+        await eventually(lambda: bed.one.tun in bed.one.namespace.ip(*routes))
         edit(bed.one, ', "fd99::/16"', "")
         hang_up(bed.one)
-        await eventually(lambda: bed.one.tun not in bed.one.namespace.ip(*routes), deadline_s=10)
+        await eventually(lambda: bed.one.tun not in bed.one.namespace.ip(*routes))
         await contact(bed, 1)

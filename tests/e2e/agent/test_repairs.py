@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
-from support.fleet import Fleet, fleet
 from support.flows import exchange
 from support.lanes import slow
 from support.processes.agents import AgentHost
+from support.processes.fleet import Fleet, fleet
+from support.waiting import eventually
 from wgmap_agent.core.types import Change, Entry, Interface, Kind, State
 from wgmap_agent.host.kernel import Kernel
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from support.fleet import Fleet, fleet
 from support.flows import exchange, flow
 from support.lanes import slow
 from support.netns import TIME_SCALE
 from support.processes.agents import AgentHost
+from support.processes.fleet import Fleet, fleet
 from wgmap_agent.host.store import DATA_KEY
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from support.fleet import Fleet, fleet
 from support.flows import exchange
 from support.lanes import slow
 from support.netns import command
 from support.processes.agents import OVERLAY, PROGRAM, AgentHost, Sections
+from support.processes.fleet import Fleet, fleet
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 

@@ -6,7 +6,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from support.lab import Lab, running_lab, wait_until
+from support.lab import Lab, running_lab
+from support.waiting import wait_until
 from wgmap import clock
 from wgmap_chaos.lab.observation import admin_get
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from support.processes.supervisor import Server, wait_for
+from support.processes.supervisor import Server
+from support.waiting import wait_until
 from wgmap.errors import WgmapError
 from wgmap_cluster.cli.client import Client
 
@@ -50,7 +51,7 @@ def test_it_tries_again_until_there_is_room(server: Server, tmp_path: Path) -> N
     with pytest.raises(OSError, match="No space left"):
         fill(server.state / "filler")
     assert not all(enrols(number) for number in range(1, 200)), "the last page holds some"
-    wait_for(lambda: server.output().count("replica exited") > 1, "it has tried again")
+    wait_until(lambda: server.output().count("replica exited") > 1, "it has tried again")
     assert not enrols(200)
     (server.state / "filler").unlink()
-    wait_for(lambda: enrols(200), "it continues")
+    wait_until(lambda: enrols(200), "it continues")

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 NEW = "192.0.2.99"

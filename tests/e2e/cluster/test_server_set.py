@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
-from support.lab import Lab, execute, program, running_lab, wait_until
+from support.lab import Lab, execute, program, running_lab
 from support.netns import Namespace
+from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli import doctor
 from wgmap_chaos.lab import observation, removal, shell, toml, topology

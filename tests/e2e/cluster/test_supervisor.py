@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from support.builders.tables import key, request
-from support.netns import Namespace, Netbed, alive, netbed, wait_until
-from support.processes.supervisor import DEADLINE_S, Server, wait_for
+from support.netns import Namespace, Netbed, alive, netbed
+from support.processes.supervisor import DEADLINE_S, Server
+from support.waiting import wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
@@ -147,16 +148,16 @@ def site(tmp_path: Path) -> Iterator[Site]:
 def test_the_map_service_is_reached_through_the_tunnel_and_survives_its_interface(
     site: Site,
 ) -> None:
-    wait_for(site.asks, "answers through the tunnel")
+    wait_until(site.asks, "answers through the tunnel")
     before = site.server.pids()
     carrier = site.wireguard(site.server_ns, site.interface)
     os.kill(carrier, signal.SIGKILL)
-    wait_for(lambda: not alive(carrier), "the interface's process ends")
-    wait_for(lambda: site.interface in site.server_ns.ip("-br", "link"), "it is recreated")
-    wait_for(lambda: site.address in site.server_ns.ip("-br", "addr"), "and set up")
-    wait_for(lambda: "UP" in site.server_ns.ip("link", "show", site.interface), "and up")
+    wait_until(lambda: not alive(carrier), "the interface's process ends")
+    wait_until(lambda: site.interface in site.server_ns.ip("-br", "link"), "it is recreated")
+    wait_until(lambda: site.address in site.server_ns.ip("-br", "addr"), "and set up")
+    wait_until(lambda: "UP" in site.server_ns.ip("link", "show", site.interface), "and up")
     site.join()
-    wait_for(site.asks, "answers again")
+    wait_until(site.asks, "answers again")
     assert site.server.pids() == before
 
 
@@ -170,11 +171,11 @@ def test_probes_are_answered_next_to_wireguard(site: Site) -> None:
         assert abs(seen.time - time.clock_gettime(time.CLOCK_REALTIME)) < DEADLINE_S
     with pytest.raises(TimeoutError):
         site.probe("192.0.2.11", "192.0.2.1", site.agent_key.public)
-    wait_for(site.asks, "WireGuard has the port as before")
+    wait_until(site.asks, "WireGuard has the port as before")
 
 
 def test_the_tunnel_outlives_the_server_and_does_not_hold_its_lock(site: Site) -> None:
-    wait_for(site.asks, "answers")
+    wait_until(site.asks, "answers")
     carrier = site.wireguard(site.server_ns, site.interface)
     site.server.process.terminate()
     assert site.server.process.wait(DEADLINE_S) == 0
@@ -182,12 +183,12 @@ def test_the_tunnel_outlives_the_server_and_does_not_hold_its_lock(site: Site) -
     site.server.process = site.server.start()
     site.server.told(b"STOPPING=1")  # of the former
     site.server.ready()
-    wait_for(site.asks, "answers through the existing tunnel")
+    wait_until(site.asks, "answers through the existing tunnel")
     assert site.wireguard(site.server_ns, site.interface) == carrier
 
 
 def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
-    wait_for(site.asks, "answers")
+    wait_until(site.asks, "answers")
     site.agent_ns.ip("link", "set", site.agent_interface, "down")
     underlay = site.bed.name("v")
     site.agent_ns.ip("addr", "add", f"{site.agent_address}/128", "dev", f"{underlay}1", "nodad")

@@ -8,9 +8,10 @@ import signal
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
 from support.lisp_client import KEY, Voice, ports, silenced
 from support.netns import paused
+from support.waiting import wait_until
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.clock import now
 from wgmap.lisp.messages import Locator

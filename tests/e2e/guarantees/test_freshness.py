@@ -15,10 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import Lab, running_lab, wait_until
+from support.lab import Lab, running_lab
 from support.lisp_client import silenced
 from support.netns import paused
-from support.watching import Watching, watching
+from support.processes.freshness import Watching, watching
+from support.waiting import wait_until
 from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.inventory import ServerEntry
 

@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from support.lab import Lab, execute, program, running_lab, wait_until
+from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import KEY, Voice, ports
 from support.netns import Namespace
+from support.waiting import wait_until
 from wgmap.addresses import Endpoint, IPNetwork, control_address, host_prefix
 from wgmap.lisp.messages import Locator
 from wgmap.net import rawport

@@ -21,9 +21,10 @@ from pathlib import Path
 
 import pytest
 
-from support.flood import FLOODS
-from support.lab import Lab, wait_until
+from support.lab import Lab
 from support.lisp_client import Voice, fresh_nonces, ports, silenced
+from support.processes.flood import FLOODS
+from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
@@ -79,7 +80,7 @@ def _scheduled(pid: int | None) -> tuple[float, float]:
 def flooding(lab: Lab, flooder: AgentEntry, server: ServerEntry, kind: str) -> Iterator[None]:
     """Flood a server from one agent."""
     tests = str(Path(__file__).parents[2])
-    argv = [sys.executable, "-m", "support.flood", str(lab.directory / "lab.json")]
+    argv = [sys.executable, "-m", "support.processes.flood", str(lab.directory / "lab.json")]
     with subprocess.Popen(
         [*argv, flooder.name, server.name, kind],
         env=os.environ | {"PYTHONPATH": tests},

@@ -6,8 +6,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
 from support.lisp_client import Voice, ports, silenced
+from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap.lisp.messages import MapNotify
 from wgmap_agent.host.store import STATE

@@ -10,8 +10,9 @@ import signal
 
 import pytest
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
 from support.lisp_client import Voice, ports, silenced
+from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import observation

@@ -10,9 +10,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from support.lab import Lab, execute, program, running_lab, wait_until
+from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import Voice
 from support.netns import WIREGUARD_SOCKETS
+from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap.wg import uapi
 from wgmap.wg.keys import PublicKey

@@ -9,7 +9,8 @@ from contextlib import closing
 
 import pytest
 
-from support.netns import Namespace, Netbed, netbed, wait_until
+from support.netns import Namespace, Netbed, netbed
+from support.waiting import wait_until
 from wgmap.net.routes import MAIN_TABLE, Rule
 from wgmap.net.rtnetlink import PROTOCOL
 from wgmap_agent.core import reconcile

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from support.netns import netbed, wait_until
+from support.netns import netbed
+from support.waiting import wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig

@@ -16,7 +16,8 @@ from ipaddress import IPv6Address
 import pytest
 import pytest_asyncio
 
-from support.netns import Namespace, Netbed, netbed, wait_until
+from support.netns import Namespace, Netbed, netbed
+from support.waiting import wait_until
 from wgmap.addresses import (
     Endpoint,
     IPAddress,

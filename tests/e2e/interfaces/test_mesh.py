@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from support.eventually import eventually
+from support.builders.wire import wire
 from support.netns import TIME_SCALE, Namespace, Netbed, netbed
-from support.wire import wire
+from support.waiting import eventually
 from wgmap.addresses import IPAddress
 from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig
@@ -122,7 +122,7 @@ class Mesh:
 async def within(seconds: float, condition: Callable[[], bool]) -> float:
     loop = asyncio.get_running_loop()
     began = loop.time()
-    await eventually(condition, deadline_s=seconds * TIME_SCALE)
+    await eventually(condition, timeout_s=seconds * TIME_SCALE)
     return loop.time() - began
 
 

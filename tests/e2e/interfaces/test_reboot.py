@@ -17,7 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from support.netns import Namespace, Netbed, netbed, room_for_devices, wait_until
+from support.netns import Namespace, Netbed, netbed, room_for_devices
+from support.waiting import wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.clock import now
 from wgmap.net.iproute import Network

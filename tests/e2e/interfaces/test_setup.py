@@ -13,7 +13,8 @@ from typing import TypeAlias
 import pytest
 import pytest_asyncio
 
-from support.netns import Namespace, Netbed, netbed, wait_until
+from support.netns import Namespace, Netbed, netbed
+from support.waiting import wait_until
 from wgmap.addresses import Endpoint, control_address, host_prefix
 from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig

@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 import pytest
 import pytest_asyncio
 
-from support.netns import Namespace, Netbed, netbed, wait_until
+from support.netns import Namespace, Netbed, netbed
+from support.waiting import wait_until
 from wgmap.addresses import Endpoint
 from wgmap.wg.device import (
     Backend,

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from support.netns import Namespace, Netbed, alive, netbed, paused, wait_until
+from support.netns import Namespace, Netbed, alive, netbed, paused
+from support.waiting import wait_until
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.userspace import OUTPUT_BYTES, UserspaceBackend, UserspaceDevice, exists, socket_path

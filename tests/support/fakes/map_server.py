@@ -14,7 +14,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv6Address
 
-from support.netns import WIREGUARD_SOCKETS, Namespace, Netbed, wait_until
+from support.netns import WIREGUARD_SOCKETS, Namespace, Netbed
+from support.waiting import wait_until
 from wgmap import addresses
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.lisp import codec

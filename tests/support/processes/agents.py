@@ -22,7 +22,8 @@ from typing import Any, TypeAlias
 
 from support.diagnostics import agent_state
 from support.fakes.map_server import CONTROL_PREFIX, MapServer
-from support.netns import Namespace, Netbed, alive, netbed, wait_until
+from support.netns import Namespace, Netbed, alive, netbed
+from support.waiting import wait_until
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey

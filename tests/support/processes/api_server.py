@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from support.builders import tls
-from support.processes.supervisor import Server, wait_for
+from support.processes.supervisor import Server
+from support.waiting import wait_until
 from wgmap_cluster.admin.http import tokens
 from wgmap_cluster.admin.http.tokens import Role
 
@@ -57,7 +58,7 @@ def serving(folder: Path, role: Role = Role.ADMIN) -> Iterator[Api]:
     server = Server(folder, replica="wgmap_cluster.replica", sections=section)
     try:
         server.ready()  # it answers agents; operators a moment earlier or later
-        wait_for(lambda: _listens(port), "the admin API listens")
+        wait_until(lambda: _listens(port), "the admin API listens")
         yield Api(server, f"https://127.0.0.1:{port}", token, files)
     finally:
         server.close()

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any, Self
 
-from support.eventually import TIMEOUT_S
-from support.raftlog import eventually, loopback_members
+from support.builders.raft_cluster import loopback_members
+from support.waiting import TIMEOUT_S
 from wgmap import clock
 
 TESTS = Path(__file__).resolve().parents[2]
@@ -184,6 +184,3 @@ class ProcessCluster:
         missing = set(self.acknowledged) - set(states[0])
         if missing:
             raise AssertionError(f"lost: {sorted(missing)[:5]} of {len(self.acknowledged)}")
-
-
-__all__ = ["ProcessCluster", "ServerProcess", "eventually"]

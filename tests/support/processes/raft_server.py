@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from support.raftlog import ListMachine
+from support.builders.raft_cluster import ListMachine
 from wgmap_cluster.log.interface import LogError, Member
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.settings import Settings

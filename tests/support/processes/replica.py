@@ -7,8 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.eventually import TIMEOUT_S
-from support.replica import Client
+from support.fakes.responder import Client
+from support.waiting import TIMEOUT_S
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
 CONFIG = """

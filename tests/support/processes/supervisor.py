@@ -5,12 +5,12 @@ import os
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from support.builders.tables import key, request
 from support.netns import alive
+from support.waiting import wait_until
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 
@@ -27,13 +27,6 @@ except WgmapError as error:
     print(error, file=sys.stderr)
     sys.exit(int(error.exit_code))
 """
-
-
-def wait_for(condition: Callable[[], object], what: str) -> None:
-    end = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < end, f"not in time: {what}"
-        time.sleep(0.01)
 
 
 class Server:
@@ -113,7 +106,7 @@ class Server:
         self.process.kill()
         self.process.wait()
         for pid in children:
-            wait_for(lambda pid=pid: not alive(pid), f"child {pid} ends")  # type: ignore[misc]
+            wait_until(lambda pid=pid: not alive(pid), f"child {pid} ends")  # type: ignore[misc]
         self.log.close()
         self.notify.close()
 

@@ -11,12 +11,12 @@ from pathlib import Path
 from urllib.parse import urljoin, urlsplit
 from urllib.request import ProxyHandler, Request, build_opener
 
-from support.operators import WGMAP
+from support.builders.admin_cluster import WGMAP
 
 DEADLINE_S = 20
 SERVER = """
 import asyncio, pathlib, sys
-from support.operators import serving
+from support.builders.admin_cluster import serving
 async def run():
     async with serving(pathlib.Path(sys.argv[1])):
         print("serving", flush=True)

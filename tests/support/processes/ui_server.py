@@ -16,8 +16,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from support.builders import state_machine
+from support.builders.admin_cluster import Cluster, serving
 from support.fakes.contacts import Responders
-from support.operators import Cluster, serving
 from wgmap_cluster.admin.metrics import SAMPLE_S, Sample
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Registration

@@ -24,7 +24,7 @@ from support.builders.state_machine import (
 )
 from support.builders.tables import give, request
 from support.properties.agent import Choices
-from support.registering import Registering, Tunnels
+from support.sim.registering import Registering, Tunnels
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply

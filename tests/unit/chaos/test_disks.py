@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
+from support.waiting import eventually
 from wgmap_chaos.faults import disks
 from wgmap_chaos.faults.disks import traced, unsynced
 from wgmap_chaos.lab import removal

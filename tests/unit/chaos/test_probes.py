@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 
-from support.eventually import TIMEOUT_S
+from support.waiting import TIMEOUT_S
 from wgmap.clock import now
 from wgmap_chaos.history.records import Call, Late, Op, Outcome, Record
 from wgmap_chaos.workloads.probes import Metronome, identities

@@ -19,7 +19,7 @@ import pytest
 import pytest_asyncio
 
 from support.core_control import EPOCH, IDENTITY
-from support.eventually import eventually
+from support.waiting import eventually
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError, ExitCode, UnavailableError, WgmapError
 from wgmap.wg.keys import PrivateKey
@@ -386,5 +386,5 @@ async def test_a_service_manager_that_has_too_much_to_read_is_notified_again(
                 return False
             return b"STATUS=not registered" in told
 
-        await eventually(is_notified, "it is notified", 10)
+        await eventually(is_notified, "it is notified")
         keeping.cancel()

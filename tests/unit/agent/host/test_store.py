@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from support.eventually import eventually
+from support.waiting import eventually
 from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError, UnavailableError

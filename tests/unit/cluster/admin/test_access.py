@@ -14,8 +14,8 @@ import pytest
 from aiohttp import ClientSession, TCPConnector, UnixConnector
 
 from support.builders import state_machine
+from support.builders.tls_api import Opened, opening
 from support.processes.ui_proxy import proxied
-from support.tcp_api import Opened, opening
 from wgmap_cluster.admin import api
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.http.server import make_app

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from support.builders import state_machine
-from support.operators import Cluster, serving
+from support.builders.admin_cluster import Cluster, serving
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.browsing import Page
 from wgmap_cluster.state.commands import Revoke

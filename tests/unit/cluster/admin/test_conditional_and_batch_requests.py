@@ -12,8 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.eventually import TIMEOUT_S
-from support.operators import Cluster, serving, until
+from support.builders.admin_cluster import Cluster, serving
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.events import MAX_RECENT
 from wgmap_cluster.admin.operations import MAX_REVOCATIONS
@@ -191,7 +191,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
     cluster: Cluster, http: Http
 ) -> None:
     async with http.get("/v1/events?follow=1") as response:
-        await until(lambda: cluster.operations.events.followers.total() == 1)
+        await eventually(lambda: cluster.operations.events.followers.total() == 1)
         for nonce in range(1, 9 * MAX_RECENT):
             await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
         async with asyncio.timeout(TIMEOUT_S):
@@ -199,7 +199,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
     last = json.loads(lines[-1])
     assert (last["event"], str(MAX_RECENT) in last["detail"]) == ("dropped", True)
     assert 1 < len(lines) < 9 * MAX_RECENT
-    await until(lambda: cluster.operations.events.followers.total() == 0)
+    await eventually(lambda: cluster.operations.events.followers.total() == 0)
 
 
 async def test_a_client_that_reads_nothing_is_cut_off(
@@ -214,8 +214,8 @@ async def test_a_client_that_reads_nothing_is_cut_off(
     tasks = len(asyncio.all_tasks())
     reader, writer = await asyncio.open_unix_connection(cluster.socket, limit=1000)
     writer.write(b"GET /v1/peers HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    await until(lambda: len(asyncio.all_tasks()) > tasks)
-    await until(lambda: len(asyncio.all_tasks()) == tasks)
+    await eventually(lambda: len(asyncio.all_tasks()) > tasks)
+    await eventually(lambda: len(asyncio.all_tasks()) == tasks)
     async with asyncio.timeout(TIMEOUT_S):
         data = await reader.read()
     writer.close()

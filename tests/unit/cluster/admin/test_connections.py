@@ -13,8 +13,8 @@ from weakref import WeakSet
 
 import pytest
 
-from support.eventually import TIMEOUT_S, eventually
-from support.tcp_api import Opened, opening
+from support.builders.tls_api import Opened, opening
+from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.admin import api, operations
 from wgmap_cluster.admin.http import connections
 from wgmap_cluster.admin.http.connections import MAX_ANONYMOUS, MAX_PER_TOKEN, source_of

@@ -10,8 +10,8 @@ import aiohttp
 import pytest
 
 from support.builders import state_machine
-from support.eventually import TIMEOUT_S
-from support.operators import Cluster, serving, until
+from support.builders.admin_cluster import Cluster, serving
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.events import MAX_CLIENTS, MAX_EACH, MAX_RECENT
 from wgmap_cluster.admin.requests import Pieces
@@ -44,7 +44,7 @@ async def test_a_peers_life(cluster: Cluster) -> None:
     await cluster.apply(state_machine.register(1, 3, "10.66.1.1/32", ttl=1))
     await cluster.apply(Expire(999.0, (1,)))
     await cluster.apply(SetPeer("a1", state_machine.ORIGIN, new_name="b1"))
-    await until(lambda: events_of(cluster)[-1][0] == "changed")
+    await eventually(lambda: events_of(cluster)[-1][0] == "changed")
     assert [each for each in events_of(cluster) if "leader" not in each[0]][2:-1] == [
         ("registered", "a1", "10.66.1.1/32"),
         ("withdrawn", "a1", "10.66.1.1/32"),
@@ -54,17 +54,17 @@ async def test_a_peers_life(cluster: Cluster) -> None:
 
 
 async def test_who_leads(cluster: Cluster) -> None:
-    await until(lambda: ("leader elected", "ms1", "") in events_of(cluster))
+    await eventually(lambda: ("leader elected", "ms1", "") in events_of(cluster))
     cluster.log.leader = None
-    await until(lambda: events_of(cluster)[-1] == ("leader lost", "", "after ms1"))
+    await eventually(lambda: events_of(cluster)[-1] == ("leader lost", "", "after ms1"))
     cluster.log.leader = "ms2"
-    await until(lambda: events_of(cluster)[-1] == ("leader elected", "ms2", ""))
+    await eventually(lambda: events_of(cluster)[-1] == ("leader elected", "ms2", ""))
 
 
 async def test_what_is_kept_is_bounded(cluster: Cluster) -> None:
     for nonce in range(1, MAX_RECENT + 10):
         await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
-    await until(lambda: len(cluster.operations.events.recent) == MAX_RECENT)
+    await eventually(lambda: len(cluster.operations.events.recent) == MAX_RECENT)
 
 
 async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluster) -> None:
@@ -73,7 +73,9 @@ async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluste
     assert await anext(slow) == b""
     for nonce in range(1, MAX_RECENT + 50):
         await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
-    await until(lambda: f'"index": {cluster.machine.index}' in json.dumps(list(hub.recent)[-1:]))
+    await eventually(
+        lambda: f'"index": {cluster.machine.index}' in json.dumps(list(hub.recent)[-1:])
+    )
     assert json.loads(await anext(slow))["event"] == "dropped"
     assert [piece async for piece in slow] == []
     assert hub.followers.total() == 0
@@ -100,7 +102,7 @@ async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path:
         session = aiohttp.ClientSession("http://localhost", connector=connector)
         response = await session.get("/v1/events?follow=1")
         assert response.content_type == "application/jsonl"
-        await until(lambda: cluster.operations.events.followers.total() == 1)
+        await eventually(lambda: cluster.operations.events.followers.total() == 1)
         await cluster.apply(state_machine.enrol("a1", 1, "10.66.1.0/24"))
         lines: list[dict[str, str]] = []
         while not any(line.get("event") == "enrolled" for line in lines):
@@ -121,14 +123,16 @@ async def test_restored_rows_are_no_events(cluster: Cluster, tmp_path: Path) -> 
 
     async with serving(tmp_path / "other.sock") as other:
         await other.operations.archive.restore(body(), state_machine.ORIGIN)
-        await until(lambda: events_of(other)[-1][0] == "restored")
+        await eventually(lambda: events_of(other)[-1][0] == "restored")
         told = [event for event, _, _ in events_of(other) if event != "leader elected"]
         assert told == ["cluster created", "restored"]
 
 
 async def test_servers_lost_and_found_are_reported(cluster: Cluster) -> None:
-    await until(lambda: ("leader elected", "ms1", "") in events_of(cluster))  # it was looked at
+    await eventually(
+        lambda: ("leader elected", "ms1", "") in events_of(cluster)
+    )  # it was looked at
     cluster.log.lose("ms3")
-    await until(lambda: events_of(cluster)[-1] == ("unreachable", "ms3", ""))
+    await eventually(lambda: events_of(cluster)[-1] == ("unreachable", "ms3", ""))
     cluster.log.hear("ms3", 1)
-    await until(lambda: events_of(cluster)[-1] == ("reachable", "ms3", ""))
+    await eventually(lambda: events_of(cluster)[-1] == ("reachable", "ms3", ""))

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 from support.builders import state_machine
-from support.operators import Cluster, serving
+from support.builders.admin_cluster import Cluster, serving
 from wgmap_cluster.admin import api
 from wgmap_cluster.admin.http.routing import Route
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from support.operators import found
+from support.builders.admin_cluster import found
 from wgmap_cluster.admin import api, ui_files
 from wgmap_cluster.admin.http.routing import Route
 from wgmap_cluster.admin.http.server import make_app

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from support.builders import state_machine
+from support.builders.admin_cluster import STALENESS_S, Cluster, config, found
 from support.fakes.cluster_log import ClusterLog
-from support.operators import STALENESS_S, Cluster, config, found, until
+from support.waiting import eventually
 from wgmap import __version__
 from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError, WgmapError
 from wgmap.wg.keys import PublicKey
@@ -184,7 +185,7 @@ async def test_revocation_waits_for_a_slow_server(cluster: Cluster) -> None:
     await add(cluster)
     cluster.log.followers.discard("ms3")
     revoking = asyncio.create_task(cluster.operations.revoke_peer("a1", ORIGIN))
-    await until(lambda: bool(cluster.machine.state.revocations))
+    await eventually(lambda: bool(cluster.machine.state.revocations))
     assert not revoking.done()
 
     cluster.log.hear("ms3", cluster.log.index)

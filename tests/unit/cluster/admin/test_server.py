@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.operators import Cluster, found, serving
+from support.builders.admin_cluster import Cluster, found, serving
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.http.routing import ROWS

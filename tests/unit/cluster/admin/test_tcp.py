@@ -11,9 +11,9 @@ import pytest
 from aiohttp import web
 
 from support.builders import state_machine, tls
-from support.eventually import TIMEOUT_S
-from support.operators import found, until
-from support.tcp_api import Opened, opening, section
+from support.builders.admin_cluster import found
+from support.builders.tls_api import Opened, opening, section
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
@@ -166,7 +166,7 @@ async def test_without_the_section_nothing_but_the_socket_listens(tmp_path: Path
     server = AdminServer(cluster.operations, cluster.socket, AdminSection())
     before = _listening()
     await server.start()
-    await until(cluster.socket.exists)
+    await eventually(cluster.socket.exists)
     assert _listening() == before
     await server.stop()
     with pytest.raises(ValueError, match="go together"):

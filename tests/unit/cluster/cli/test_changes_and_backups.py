@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.eventually import TIMEOUT_S
-from support.operators import WGMAP, Cluster, Ended, serving, wgmap
+from support.builders.admin_cluster import WGMAP, Cluster, Ended, serving, wgmap
+from support.waiting import TIMEOUT_S
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.operators import Cluster, serving, wgmap
+from support.builders.admin_cluster import Cluster, serving, wgmap
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.cli.commands import PAGE
 from wgmap_cluster.state.commands import Note, Revoke

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.builders import state_machine
-from support.operators import Cluster, serving, wgmap
+from support.builders.admin_cluster import Cluster, serving, wgmap
 from wgmap.protocol import joining
 from wgmap_cluster.state.commands import Join
 

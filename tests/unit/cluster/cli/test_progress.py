@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.builders import state_machine
-from support.operators import WGMAP, Cluster, serving, wgmap
+from support.builders.admin_cluster import WGMAP, Cluster, serving, wgmap
 from support.processes.terminal import CLEAR, terminal
 from wgmap.cli.progress import QUIET_S
 from wgmap.wg.keys import PublicKey

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from support.operators import WGMAP
+from support.builders.admin_cluster import WGMAP
 from wgmap.cli.completion import SHELLS
 
 # Each prints what the shell offers for a line. zsh completes only on a terminal.

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from support.builders import state_machine
-from support.operators import STALENESS_S, WGMAP, Cluster, serving, wgmap
+from support.builders.admin_cluster import STALENESS_S, WGMAP, Cluster, serving, wgmap
 from wgmap import __version__
 from wgmap.config import parse
 from wgmap.wg.keys import PublicKey

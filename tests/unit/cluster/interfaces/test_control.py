@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from support.eventually import eventually
 from support.fakes.device import MemoryDevice
+from support.waiting import eventually
 from wgmap import clock
 from wgmap.addresses import Endpoint, control_address, host_prefix, relay_address
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig

@@ -6,8 +6,8 @@ import ipaddress
 
 import pytest
 
-from support.eventually import eventually
 from support.fakes.device import MemoryDevice
+from support.waiting import eventually
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PublicKey

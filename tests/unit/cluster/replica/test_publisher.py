@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 from support.builders.state_machine import ORIGIN, bootstrap, enrol, register
-from support.eventually import TIMEOUT_S, eventually
 from support.fakes.log import MemoryLog
-from support.replica import Client
+from support.fakes.responder import Client
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
 from wgmap_cluster.log.interface import LogStatus, Member, Role
 from wgmap_cluster.replica import publisher

@@ -9,12 +9,12 @@ from typing import NoReturn
 import pytest
 from lookups.replica import fill, listening
 
+from support.builders.admin_cluster import config
 from support.builders.state_machine import CONTROL, ORIGIN, bootstrap, enrol, key, prefix, register
-from support.eventually import TIMEOUT_S, eventually
 from support.fakes.device import MemoryDevice
 from support.fakes.log import MemoryLog
-from support.operators import config
-from support.replica import Client
+from support.fakes.responder import Client
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
 from wgmap.config import parse
 from wgmap.errors import UnavailableError

@@ -24,7 +24,7 @@ from support.builders.tables import (
     sent,
     unmapped,
 )
-from support.replica import map_register
+from support.fakes.responder import map_register
 from wgmap.lisp import wire
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REPLY, acknowledgement, encode
 from wgmap.lisp.messages import Eid, Encapsulated, MapRequest, RequestRecord

@@ -18,8 +18,8 @@ from lookups.replica import Responder, fill, listening
 from msgspec.structs import replace
 
 from support.builders.tables import CLUSTER, Network, enrolled, key, mapped, packed, request
-from support.eventually import TIMEOUT_S
-from support.replica import map_register
+from support.fakes.responder import map_register
+from support.waiting import TIMEOUT_S
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck, MapReply
 from wgmap_cluster import watchdog

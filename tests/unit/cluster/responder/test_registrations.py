@@ -8,8 +8,8 @@ import pytest
 from support.builders.state_machine import ORIGIN, enrol, prefix
 from support.builders.state_machine import key as control_key
 from support.builders.state_machine import register as registers
-from support.registering import A1, OUTER, Registering, agent
-from support.replica import map_register
+from support.fakes.responder import map_register
+from support.sim.registering import A1, OUTER, Registering, agent
 from wgmap.lisp.auth import sign, verify
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (

@@ -11,8 +11,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, prefix
-from support.registering import OUTER, Registering, agent
-from support.replica import map_register
+from support.fakes.responder import map_register
+from support.sim.registering import OUTER, Registering, agent
 from wgmap_cluster.responder import registrations
 from wgmap_cluster.responder.registrations import Repetitions
 from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetInstance, SetPeer

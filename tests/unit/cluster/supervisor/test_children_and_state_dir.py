@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
+from support.waiting import eventually
 from wgmap.config import load, parse
 from wgmap.daemon import systemd
 from wgmap.errors import ConfigError, ConflictError, WgmapError

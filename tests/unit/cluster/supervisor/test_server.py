@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from support.builders.tables import key, request
-from support.processes.supervisor import DEADLINE_S, Server, wait_for
+from support.processes.supervisor import DEADLINE_S, Server
+from support.waiting import wait_until
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
     Eid,
@@ -69,7 +70,7 @@ class Peer:
             return False
 
         self.sock.settimeout(1.0)
-        wait_for(is_answered, "a registration is answered")
+        wait_until(is_answered, "a registration is answered")
         self.sock.settimeout(DEADLINE_S)
 
     def ask(self, eid: str, *, refresh: bool = False) -> MapReply:
@@ -99,7 +100,7 @@ def test_a_server_serves_survives_its_parts_and_keeps_what_it_acknowledged(
         for role in ("replica", "responder"):
             before = server.pids()[role]
             os.kill(before, signal.SIGKILL)
-            wait_for(lambda r=role, b=before: server.pids()[r] not in (None, b), role)  # type: ignore[misc]
+            wait_until(lambda r=role, b=before: server.pids()[r] not in (None, b), role)  # type: ignore[misc]
             assert one.ask("10.66.2.1/32").records[0].locators[0].key == key("a2")
         two.register(6, "moved")
         reply = one.ask("10.66.2.1/32", refresh=True)

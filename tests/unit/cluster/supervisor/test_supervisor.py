@@ -10,7 +10,8 @@ import pytest
 
 from support.builders.tables import request
 from support.netns import alive, paused
-from support.processes.supervisor import DEADLINE_S, ROLES, Server, wait_for
+from support.processes.supervisor import DEADLINE_S, ROLES, Server
+from support.waiting import wait_until
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 
@@ -40,10 +41,10 @@ def test_a_child_that_is_killed_is_started_again_and_the_port_stays(
     server.ready()
     before = server.pids()
     os.kill(before[role], signal.SIGKILL)
-    wait_for(lambda: server.pids()[role] not in (None, before[role]), f"a new {role}")
+    wait_until(lambda: server.pids()[role] not in (None, before[role]), f"a new {role}")
     with pytest.raises(OSError, match="in use"), socket.socket(type=socket.SOCK_DGRAM) as other:
         other.bind(server.address)
-    wait_for(server.answers, "answers")
+    wait_until(server.answers, "answers")
     after = server.pids()
     assert {r for r in ROLES if before[r] == after[r]} == set(ROLES) - {role}
 
@@ -68,7 +69,7 @@ def test_no_child_outlives_a_supervisor_that_is_killed(server: Server) -> None:
     server.process.kill()
     server.wait()
     for role in ROLES:
-        wait_for(lambda role=role: not alive(pids[role]), f"the {role} ends")  # type: ignore[misc]
+        wait_until(lambda role=role: not alive(pids[role]), f"the {role} ends")  # type: ignore[misc]
     server.process = server.start()  # the port and the lock are free again
     server.ready()
     assert server.answers()
@@ -90,9 +91,9 @@ def test_a_child_that_does_not_listen_is_killed_in_the_end(server: Server) -> No
     server.ready()
     os.kill(server.pids()["replica"], signal.SIGKILL)
     before = server.pids()
-    wait_for(lambda: server.pids()["replica"] not in (None, before["replica"]), "a deaf one")
-    wait_for((server.state / "stream.sock").exists, "it runs")
-    wait_for(server.answers, "answers")
+    wait_until(lambda: server.pids()["replica"] not in (None, before["replica"]), "a deaf one")
+    wait_until((server.state / "stream.sock").exists, "it runs")
+    wait_until(server.answers, "answers")
     pids = server.pids()
     server.process.terminate()
     assert server.wait() == 0
@@ -119,10 +120,10 @@ def test_a_child_that_keeps_ending_is_started_ever_more_slowly(server: Server) -
     server.ready()
     (server.state / "fail").write_text("1")
     os.kill(server.pids()["replica"], signal.SIGKILL)
-    wait_for(lambda: server.output().count("replica exited") >= 4, "several ends")
+    wait_until(lambda: server.output().count("replica exited") >= 4, "several ends")
     assert server.answers()  # from what the responder has
     (server.state / "fail").unlink()
-    wait_for(lambda: server.output().count("attached") >= 2, "the replica is back")
+    wait_until(lambda: server.output().count("attached") >= 2, "the replica is back")
 
 
 def test_a_second_daemon_is_refused_and_the_first_continues(server: Server) -> None:

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from support.eventually import eventually
 from support.netns import alive
-from support.processes.supervisor import ROLES, Server, wait_for
+from support.processes.supervisor import ROLES, Server
+from support.waiting import eventually, wait_until
 from wgmap.errors import ConfigError, WgmapError
 from wgmap_cluster.main import main
 from wgmap_cluster.supervisor import children
@@ -102,7 +102,7 @@ async def test_a_child_that_lives_is_left_alone(server: Server) -> None:
     written = responder / "fdinfo" / number.decode()
     assert written.exists()
     reads = _writes(responder)
-    await asyncio.to_thread(wait_for, lambda: _writes(responder) > reads + 1, "signs of life")
+    await asyncio.to_thread(wait_until, lambda: _writes(responder) > reads + 1, "signs of life")
 
 
 def _writes(process: Path) -> int:
@@ -149,7 +149,7 @@ def test_a_signal_with_a_broken_file_changes_nothing(server: Server) -> None:
     before = server.pids()
     server.config.write_text("no TOML")
     os.kill(before["supervisor"], signal.SIGHUP)
-    wait_for(lambda: "reload failed" in server.output(), "the refusal")
+    wait_until(lambda: "reload failed" in server.output(), "the refusal")
     assert server.pids() == before
 
 
@@ -179,6 +179,6 @@ def test_a_server_starts_where_its_unit_forbids_privileged_calls(tmp_path: Path)
     server = Server(tmp_path, prefix=forbidden)
     try:
         server.ready()
-        wait_for((tmp_path / "admin.sock").exists, "the admin process serves")
+        wait_until((tmp_path / "admin.sock").exists, "the admin process serves")
     finally:
         server.close()

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from support.eventually import TIMEOUT_S
+from support.waiting import TIMEOUT_S
 from wgmap.net.errors import NetworkError
 from wgmap.net.udp import SocketAddress, UdpEndpoint, open_socket
 

@@ -14,7 +14,7 @@ P11  Entries near the batch size raise an exception.
 P12  The leader goes back only one entry per heartbeat.
 P13  Installing a snapshot a second time rolls the state back.
 
-tests/integration/test_stock_library.py shows that the library alone still has them.
+tests/integration/test_pysyncobj_defects.py shows that the library alone still has them.
 """
 
 from pathlib import Path

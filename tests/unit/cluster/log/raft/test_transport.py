@@ -10,7 +10,8 @@ from typing import NoReturn
 import msgpack
 import pytest
 
-from support.raftlog import ListMachine, eventually, loopback_members
+from support.builders.raft_cluster import ListMachine, loopback_members
+from support.waiting import eventually
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.messages import Note, encode
 from wgmap_cluster.log.raft.transport import MeshTransport

@@ -4,7 +4,7 @@ import asyncio
 import io
 import os
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -56,13 +56,6 @@ class Ended:
     code: int
     out: str
     err: str
-
-
-async def until(condition: Callable[[], bool], deadline_s: float = 5.0) -> None:
-    """Wait for a condition; TimeoutError after the deadline."""
-    async with asyncio.timeout(deadline_s):
-        while not condition():  # noqa: ASYNC110  # what is waited for has no event
-            await asyncio.sleep(0.005)
 
 
 def config(name: str, staleness_s: float, state_dir: Path | None = None) -> ServerConfig:

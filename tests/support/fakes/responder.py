@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from support.builders.state_machine import CLUSTER_ID, key, prefix
-from support.eventually import TIMEOUT_S
+from support.waiting import TIMEOUT_S
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, Locator, MapRegister, Record
 from wgmap_cluster.state.commands import Offer, Register

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-ROLES = Path(__file__).parents[3] / "deploy/ansible/roles"
+ROLES = Path(__file__).parents[2] / "deploy/ansible/roles"
 RULE = """{% for interface in common_open %}
         oifname "{{ interface }}" meta l4proto { tcp, udp } meta skuid != { "root", "{{ common_user }}" } counter drop
 {% endfor %}"""  # noqa: E501

@@ -1,4 +1,4 @@
-"""The library alone still breaks what our layer promises (support/stockproofs.py).
+"""The unmodified PySyncObj still has the defects that our Raft layer works around.
 
 If one of these fails after an upgrade, the library may have fixed that defect: read
 docs/replication.md, "Upgrading the library", before anything is removed from the layer.
@@ -18,7 +18,7 @@ TESTS = Path(__file__).resolve().parent.parent
 @pytest.mark.parametrize("proof", [f"P{number}" for number in range(1, 14)])
 def test_the_stock_library_still_has(proof: str, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(TESTS), "TMPDIR": str(tmp_path)}
-    command = [sys.executable, "-m", "support.stockproofs", proof]
+    command = [sys.executable, "-m", "support.processes.pysyncobj_defects", proof]
     done = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=50, check=False
     )

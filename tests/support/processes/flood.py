@@ -1,4 +1,4 @@
-"""``python -m support.flood LAB.JSON AGENT SERVER KIND``: floods a server from an enrolled agent.
+"""Flood a server from an enrolled agent. The arguments are LAB.JSON AGENT SERVER KIND.
 
 A process of its own, so that what it costs is not taken from whoever measures. It says ``runs``
 once the flood runs, and ends with how many it has sent when its standard input ends.

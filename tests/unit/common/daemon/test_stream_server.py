@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.eventually import eventually
+from support.waiting import eventually
 from wgmap.daemon import stream_server
 from wgmap.daemon.log import Log
 from wgmap.daemon.stream_server import StreamServer
@@ -49,7 +49,7 @@ async def test_a_client_that_does_not_take_its_answer_is_closed(
         client.connect(str(tmp_path / "socket"))
         poll = select.poll()
         poll.register(client, 0)
-        await eventually(lambda: bool(poll.poll(0)), "it is closed", 10)
+        await eventually(lambda: bool(poll.poll(0)), "it is closed")
     await server.close()
 
 

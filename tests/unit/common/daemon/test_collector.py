@@ -6,7 +6,7 @@ import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from support.operators import until
+from support.waiting import eventually
 from wgmap.daemon import collector
 
 
@@ -27,7 +27,7 @@ async def collecting(
     whole_every: int = 0, every_s: float = 0.01, most_new: int | None = None
 ) -> AsyncIterator[None]:
     task = asyncio.create_task(collector.collect(every_s, whole_every, most_new))
-    await until(lambda: not gc.isenabled())
+    await eventually(lambda: not gc.isenabled())
     try:
         yield
     finally:
@@ -41,18 +41,18 @@ async def collecting(
 async def test_a_cycle_that_is_new_is_collected() -> None:
     async with collecting():
         gone = weakref.ref(cycle())
-        await until(lambda: gone() is None)
+        await eventually(lambda: gone() is None)
 
 
 async def test_a_cycle_that_lived_is_collected_when_all_is_looked_at() -> None:
     async with collecting(whole_every=20):
         kept = cycle()
         before = gc.get_freeze_count()
-        await until(lambda: gc.get_freeze_count() > before)
+        await eventually(lambda: gc.get_freeze_count() > before)
         gone = weakref.ref(kept)
         del kept
         assert gone() is not None
-        await until(lambda: gone() is None)
+        await eventually(lambda: gone() is None)
 
 
 async def test_what_is_much_is_collected_before_its_time() -> None:
@@ -60,8 +60,8 @@ async def test_what_is_much_is_collected_before_its_time() -> None:
         gone = weakref.ref(cycle())
         before = gc.get_freeze_count()
         rows = [Node() for _ in range(2000)]
-        await until(lambda: gone() is None)
-        await until(lambda: gc.get_freeze_count() > before + len(rows))
+        await eventually(lambda: gone() is None)
+        await eventually(lambda: gc.get_freeze_count() > before + len(rows))
 
 
 async def test_what_is_little_waits_for_its_time() -> None:
@@ -77,7 +77,7 @@ async def test_what_its_last_reference_frees_is_free_at_once_though_it_lived() -
         row = Node()
         gone = weakref.ref(row)
         before = gc.get_freeze_count()
-        await until(lambda: gc.get_freeze_count() > before)
+        await eventually(lambda: gc.get_freeze_count() > before)
         del row
         assert gone() is None
 
@@ -88,5 +88,5 @@ async def test_a_table_of_plain_values_does_not_become_new_again() -> None:
         table = {(int("1000"), "key"): 1}
         for _ in range(2):
             gone = weakref.ref(cycle())
-            await until(lambda: gone() is None)  # noqa: B023
+            await eventually(lambda: gone() is None)  # noqa: B023
         assert gc.is_tracked(table)

@@ -1,13 +1,12 @@
 """Replicated logs on loopback, in one process."""
 
-import asyncio
 import socket
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import msgpack
 
-from support.eventually import TIMEOUT_S
+from support.waiting import eventually
 from wgmap_cluster.log.interface import LogError, Member, Role
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.settings import Settings
@@ -52,13 +51,6 @@ def loopback_members(count: int) -> tuple[Member, ...]:
     """Return members ms1, ms2, ... on loopback."""
     ports = free_ports(count)
     return tuple(Member(f"ms{i + 1}", f"127.0.0.1:{port}") for i, port in enumerate(ports))
-
-
-async def eventually(condition: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:
-    """Wait until a condition holds; fails after the deadline."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():  # noqa: ASYNC110  # conditions of any kind
-            await asyncio.sleep(0.01)
 
 
 class Cluster:

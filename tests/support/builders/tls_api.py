@@ -11,7 +11,7 @@ from typing import Any
 import aiohttp
 
 from support.builders import tls
-from support.operators import Cluster, found
+from support.builders.admin_cluster import Cluster, found
 from wgmap.addresses import Endpoint
 from wgmap_cluster.admin.http import tokens
 from wgmap_cluster.admin.http.server import AdminServer

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from support.netns import Namespace, Netbed, wait_until
+from support.netns import Namespace, Netbed
+from support.waiting import wait_until
 from wgmap_chaos.lab.netem import Quality, RelayControl
 
 

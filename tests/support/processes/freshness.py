@@ -6,8 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
 from support.lisp_client import Voice, ports
+from support.waiting import wait_until
 from wgmap.clock import now
 from wgmap_chaos.checkers.freshness import Acknowledged, Answered, Cut, History
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.netns import wait_until
+from support.waiting import wait_until
 from wgmap_chaos.faults.descriptors import limited
 
 # Serves a unix socket as asyncio does by itself ("plain"), or as we do; says what it logs.

@@ -4,7 +4,7 @@ import re
 import tomllib
 from pathlib import Path
 
-REPOSITORY = Path(__file__).parents[3]
+REPOSITORY = Path(__file__).parents[2]
 
 
 def test_the_lock_pins_every_dependency_with_hashes() -> None:

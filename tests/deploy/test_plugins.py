@@ -12,7 +12,7 @@ import pytest
 from wgmap.addresses import control_address
 from wgmap.wg.keys import PrivateKey
 
-PLUGINS = Path(__file__).parents[3] / "deploy/ansible/plugins"
+PLUGINS = Path(__file__).parents[2] / "deploy/ansible/plugins"
 
 
 def load(kind: str, name: str) -> ModuleType:

@@ -1,4 +1,4 @@
-"""The library alone, without our layer, still has its defects: python -m support.stockproofs P1.
+"""Demonstrate a defect of the unmodified PySyncObj. The argument is its number, such as P1.
 
 Exit code 0: the defect was shown; 1: it did not appear, so the layer's reason for it is to be
 looked at again. In a process of its own: our layer replaces some of the library's globals.

@@ -10,7 +10,7 @@ from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import TypeAdapter, ValidationError
 
-from support.eventually import TIMEOUT_S
+from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.config import ListenField
 from wgmap.daemon.metrics.families import MetricSpec, counted, gauge, render, unflat

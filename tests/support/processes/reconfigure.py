@@ -7,7 +7,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from support.lab import Lab, wait_until
+from support.lab import Lab
+from support.waiting import wait_until
 from wgmap_chaos.lab import removal, toml
 from wgmap_chaos.lab.inventory import AgentEntry
 
