@@ -33,7 +33,7 @@ from wgmap.clock import now
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.userspace import UserspaceBackend, UserspaceDevice
-from wgmap_cluster.interfaces.control import BATCH
+from wgmap_cluster.interfaces.control import MAX_BATCH_PEERS
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.state.rows import Peer
 
@@ -86,7 +86,7 @@ class Bench(Notes):
         async def one() -> None:
             while (began := now()) < end:
                 peer = random.choice(self.them)  # noqa: S311
-                assert await tunnels.dump(peer, {ELSEWHERE}) != ELSEWHERE
+                assert await tunnels.locate(peer, {ELSEWHERE}) != ELSEWHERE
                 took.append((now() - began) * 1e3)
                 await asyncio.sleep(pause_s)
 
@@ -112,8 +112,8 @@ async def ground(peers: int, seconds: float) -> AsyncIterator[Bench]:
         await device.configure(DeviceConfig(PrivateKey.generate(), 0))
         keys = [PublicKey(secrets.token_bytes(32)) for _ in range(peers)]
         addresses = [control_address(CONTROL, key) for key in keys]
-        for start in range(0, peers, BATCH):
-            chosen = range(start, min(peers, start + BATCH))
+        for start in range(0, peers, MAX_BATCH_PEERS):
+            chosen = range(start, min(peers, start + MAX_BATCH_PEERS))
             batch = tuple(
                 PeerConfig(keys[n], _endpoint(n), (host_prefix(addresses[n]),)) for n in chosen
             )

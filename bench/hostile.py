@@ -40,7 +40,7 @@ from wgmap.protocol import nat_probe
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.responder.__main__ import NICE
-from wgmap_cluster.responder.dns import Names
+from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
@@ -106,7 +106,7 @@ def responder(at: str, folder: Path) -> None:
         own = ipaddress.ip_address(at)
         service = Service(Settings(own), random.SystemRandom(), ControlTunnels(None))
         dns = open_socket(own, PORTS["dns"])
-        Names(dns, service.follower, service.counters, service.budget).start()
+        DnsServer(dns, service.follower, service.counters, service.budget).start()
         if at == ATTACKED:  # a raw socket would get the probes for the other one, too
             port = PORTS["probe"]
             raw = rawport.open_raw(socket.AF_INET, port, (nat_probe.PROBE,), RECEIVE_BUFFER_BYTES)

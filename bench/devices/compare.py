@@ -24,7 +24,7 @@ from wgmap.wg import kernel
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.userspace import UserspaceBackend, UserspaceDevice
-from wgmap_cluster.interfaces.control import BATCH
+from wgmap_cluster.interfaces.control import MAX_BATCH_PEERS
 
 FIRST = ipaddress.IPv6Address("fd77:676d:6170::1:0")
 READINGS = 5
@@ -68,8 +68,8 @@ async def measure(backend: Backend, peers: int) -> dict[str, Any]:
 
 
 async def _add(device: Device, configs: list[PeerConfig]) -> None:
-    for start in range(0, len(configs), BATCH):
-        await device.configure(DeviceConfig(peers=tuple(configs[start : start + BATCH])))
+    for start in range(0, len(configs), MAX_BATCH_PEERS):
+        await device.configure(DeviceConfig(peers=tuple(configs[start : start + MAX_BATCH_PEERS])))
 
 
 async def _timed(device: Device, what: Any) -> tuple[float, float]:

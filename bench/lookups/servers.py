@@ -106,7 +106,7 @@ async def responder(folder: Path, rows: Iterable[Row]) -> AsyncIterator[Running]
     reading, writing = os.pipe()
     command = [sys.executable, "-m", "wgmap_cluster.responder", "--config", str(config)]
     command += ["--socket-fd", str(udp.fileno())]
-    environment = os.environ | {watchdog.ENVIRONMENT: str(writing)}
+    environment = os.environ | {watchdog.PIPE_VARIABLE: str(writing)}
     async with listening(state) as attached:
         process = await asyncio.create_subprocess_exec(
             *command, pass_fds=(udp.fileno(), writing), env=environment

@@ -8,7 +8,7 @@ SWEEP_S = 1.0  # at least between two sweeps: one takes milliseconds, and may fr
 MAX_DEBT_S = 10.0
 
 
-class Limit:
+class RateLimiter:
     """``rate`` events a second for each name, ``burst`` at once.
 
     A name's number is the time at which its bucket is full again (the generic cell rate
@@ -57,7 +57,7 @@ class Limit:
         return name if len(self._full_at) < self._most else None
 
 
-class Unlimited(Limit):
+class Unlimited(RateLimiter):
     """A limit that allows everything and stores nothing."""
 
     def __init__(self) -> None:

@@ -16,15 +16,15 @@ import signal
 import sys
 from typing import NoReturn
 
-ENVIRONMENT = "WGMAP_LIFE_FD"  # the pipe to the supervisor
+PIPE_VARIABLE = "WGMAP_LIFE_FD"  # the pipe to the supervisor
 INTERVAL_S = 1.0
 ALIVE, READY = b"+", b"1"
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
 
-def tell(sign: bytes) -> None:
+def notify(sign: bytes) -> None:
     """Write a sign into the pipe; nothing happens where there is no supervisor."""
-    if (pipe := os.environ.get(ENVIRONMENT)) is None:
+    if (pipe := os.environ.get(PIPE_VARIABLE)) is None:
         return
     try:
         with contextlib.suppress(BlockingIOError):  # it is full: the supervisor hangs
@@ -37,7 +37,7 @@ def tell(sign: bytes) -> None:
 async def heartbeat() -> NoReturn:
     """Give a sign of life every second, from the event loop that is to be watched."""
     while True:
-        tell(ALIVE)
+        notify(ALIVE)
         await asyncio.sleep(INTERVAL_S)
 
 

@@ -15,7 +15,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.flow import socket_in
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 from wgmap_cluster.config import CONTROL_PORT
-from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
+from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 
 pytestmark = [pytest.mark.netns]
 PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
@@ -33,7 +33,7 @@ async def test_a_message_goes_in_and_another_comes_back(backend: Backend) -> Non
         async with contextlib.AsyncExitStack() as stack:
             with server.entered():
                 network = await stack.enter_async_context(Network())
-                device = await ensure(backend, network, spec)
+                device = await ensure_interface(backend, network, spec)
             stack.push_async_callback(device.close)
             peer = PeerConfig(key.public, allowed_ips=(ipaddress.ip_network(address),))
             await device.configure(DeviceConfig(peers=(peer,)))

@@ -64,7 +64,7 @@ async def _run(config: ServerConfig) -> None:
             server = AdminServer(operations, config.server.admin_socket, config.admin)
             await server.start()
             try:
-                watchdog.tell(watchdog.READY)
+                watchdog.notify(watchdog.READY)
                 await asyncio.Event().wait()
             finally:
                 await server.stop()

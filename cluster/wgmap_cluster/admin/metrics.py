@@ -21,7 +21,7 @@ from wgmap.errors import ConflictError
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.admin.requests import Number
 from wgmap_cluster.config import ControlSection
-from wgmap_cluster.interfaces.firewall import FirewallError, relayed
+from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
 from wgmap_cluster.stream.messages import CountersView
 
 PREFIX = "wgmap_server"
@@ -192,7 +192,7 @@ async def serve(
         while True:
             if relay_limit:
                 with suppress(FirewallError):  # the supervisor says so, and sets the rules again
-                    relay = (await relayed())._asdict()
+                    relay = (await read_relay_counters())._asdict()
             await asyncio.sleep(RELAY_S)
     finally:
         await server.stop()

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from wgmap.wg.device import PeerState
 
-SILENT_S = 180.0  # REJECT_AFTER_TIME: whatever session there was has ended
+SESSION_TIMEOUT_S = 180.0  # REJECT_AFTER_TIME: whatever session there was has ended
 
 
 @dataclass(slots=True)

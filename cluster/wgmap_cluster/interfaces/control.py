@@ -20,17 +20,19 @@ from wgmap.addresses import Endpoint, IPNetwork, host_prefix, relay_address
 from wgmap.wg.device import Device, DeviceConfig, DeviceError, DeviceState, Dump, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster import state_dir
-from wgmap_cluster.interfaces.activity import SILENT_S, Activity
-from wgmap_cluster.interfaces.setup import index_of, keep
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity
+from wgmap_cluster.interfaces.setup import interface_index, run_with_device
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Invitation, Peer
 from wgmap_cluster.stream.watch import follow
 
-BATCH = 500  # peers in one request: what one netlink message of the kernel backend carries
+MAX_BATCH_PEERS = (
+    500  # peers in one request: what one netlink message of the kernel backend carries
+)
 RESETS, RESETS_PAUSE_S = 50, 0.05  # resets in one request, and then a pause: a thousand a second
 RESET_KEEPALIVE_S = 25  # from 0 to this sends at once; taken back at the next comparison
 JOINED_S = 2.0  # after a host has joined: by then it has its answer
-COMPARE_S = 60.0  # how often the device itself is compared with the table, ...
+FULL_SYNC_INTERVAL_S = 60.0  # how often the device itself is compared with the table, ...
 CHECK_S = 1.0  # ... and how often only whether it is still the same one
 MAX_SAVED_BYTES = 64 << 20
 
@@ -109,7 +111,7 @@ class ControlPlan:
                 continue
             activity = self._activities[key] = activities.get(key) or Activity(now)
             activity.update(now, peer)
-            if activity.must_reset(now, SILENT_S * 2**activity.resets):
+            if activity.must_reset(now, SESSION_TIMEOUT_S * 2**activity.resets):
                 self._resets[key] = peer.endpoint
 
     def reset_used(self, now: float) -> None:
@@ -123,7 +125,9 @@ class ControlPlan:
 
         What has to go is first: a device may be full.
         """
-        keys = list(islice(self._differing.difference(self._allowed) or self._differing, BATCH))
+        keys = list(
+            islice(self._differing.difference(self._allowed) or self._differing, MAX_BATCH_PEERS)
+        )
         self._differing.difference_update(keys)
         return tuple(
             PeerConfig(key, allowed_ips=self._allowed[key], keepalive_s=0)
@@ -155,7 +159,7 @@ class ControlPlan:
     def count_reachable(self, dump: Dump, wall_now: float) -> int:
         """Count the enrolled peers with a handshake younger than 180 s; raises DeviceError."""
         keys = self._allowed.keys() - self._invited  # in one go: another thread may change them
-        return sum(wall_now - dump.handshake_s(key) < SILENT_S for key in keys)
+        return sum(wall_now - dump.handshake_s(key) < SESSION_TIMEOUT_S for key in keys)
 
 
 def _are_same(one: tuple[IPNetwork, ...], other: tuple[IPNetwork, ...]) -> bool:
@@ -185,9 +189,9 @@ class ControlPeers:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow())
             await self._changed.wait()
-            tasks.create_task(keep(self._open, self._step))
+            tasks.create_task(run_with_device(self._open, self._step))
 
-    async def reachable(self) -> int | None:
+    async def count_reachable(self) -> int | None:
         """Count the agents with a handshake younger than 180 s; None where that is not known."""
         if self._device is None:
             return None
@@ -212,14 +216,14 @@ class ControlPeers:
     async def _step(self, device: Device) -> None:
         """Compare the device with the table, then follow the table for a minute."""
         self._device = device
-        end, index = clock.now() + COMPARE_S, index_of(device.name)
+        end, index = clock.now() + FULL_SYNC_INTERVAL_S, interface_index(device.name)
         state = await device.read()
         await asyncio.sleep(0)  # with 100,000 peers each of these takes a while
         self._plan.compare(state, self._saved)
         await asyncio.sleep(0)
         self._plan.reset_silent(clock.now(), state)
         await asyncio.to_thread(self._save, state)
-        while clock.now() < end and index_of(device.name) == index:
+        while clock.now() < end and interface_index(device.name) == index:
             self._changed.clear()
             self._plan.reset_used(clock.now())
             await self._apply(device)

@@ -10,8 +10,8 @@ from wgmap.wg.device import Device, DeviceError, Dump
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.rows import Peer
 
-RECENT_S = 1.0  # maximum age of a dump that confirms an endpoint
-LAST_S = 60.0  # and one for a peer that repeats what was found right before
+FRESH_DUMP_S = 1.0  # maximum age of a dump that confirms an endpoint
+MAX_DUMP_AGE_S = 60.0  # and one for a peer that repeats what was found right before
 # The pause after a dump lasts as long as the dump, within these bounds: a dump takes time in
 # proportion to the peers, mostly of the process that carries the device.
 MIN_PAUSE_S, MAX_PAUSE_S = 0.01, 5.0
@@ -34,7 +34,7 @@ class ControlTunnels:
         self._last: Dump | None = None
         self._last_began = 0.0
 
-    def outer(self, peer: Peer, max_age_s: float) -> IPAddress | None:
+    def underlay_address(self, peer: Peer, max_age_s: float) -> IPAddress | None:
         """Return where a peer's tunnel was in a dump of at most that age; None: not known.
 
         Raises DeviceError.
@@ -48,7 +48,7 @@ class ControlTunnels:
         found = self._last.peer(PublicKey(peer.control_key))
         return found.endpoint.address if found and found.endpoint else None
 
-    async def dump(self, peer: Peer, asked: Collection[IPAddress]) -> IPAddress | None:
+    async def locate(self, peer: Peer, asked: Collection[IPAddress]) -> IPAddress | None:
         """Return where a peer's tunnel is, which is asked whether it is at one of these addresses.
 
         A tunnel that moved just before it asked is seen where it is now: a no never comes from a
@@ -56,13 +56,13 @@ class ControlTunnels:
         """
         if self._current is not None:  # it may have come to this tunnel after the move
             await asyncio.wait((self._current,))
-        if self._open is not None and self.outer(peer, RECENT_S) not in asked:
+        if self._open is not None and self.underlay_address(peer, FRESH_DUMP_S) not in asked:
             if self._next is None:
                 self._next = asyncio.create_task(self._dump(self._open))
                 # Where all callers were cancelled nobody takes its error.
                 self._next.add_done_callback(lambda task: task.cancelled() or task.exception())
             await asyncio.shield(self._next)
-        return self.outer(peer, LAST_S)
+        return self.underlay_address(peer, MAX_DUMP_AGE_S)
 
     async def _dump(self, open_device: Callable[[], Awaitable[Device]]) -> None:
         async with self._turn:

@@ -40,7 +40,7 @@ class FirewallError(WgmapError):
     """The rules cannot be set."""
 
 
-def rules(control: ControlSection, spec: TunnelSpec) -> str:
+def render_rules(control: ControlSection, spec: TunnelSpec) -> str:
     """Return the rules of a control interface, in the words of nft.
 
     Of datagrams in fragments the first one decides: without it the others are nothing.
@@ -119,7 +119,7 @@ class Firewall:
             await _nft("-f", "-", text=former + self._wanted)
             self._applied = await _listed()
 
-    async def keep(self) -> NoReturn:
+    async def run(self) -> NoReturn:
         """Repair the rules as soon as they change: without them, agents reach every port."""
         while True:
             try:
@@ -150,7 +150,7 @@ def _receive(changes: socket.socket) -> None:
             raise
 
 
-class Relayed(NamedTuple):
+class RelayCounters(NamedTuple):
     """What the relay has done since its rules were set."""
 
     packets: int
@@ -158,12 +158,12 @@ class Relayed(NamedTuple):
     dropped: int  # packets: over a limit, or not of a data tunnel within one instance
 
 
-async def relayed() -> Relayed:
+async def read_relay_counters() -> RelayCounters:
     """Read the relay's counters; raises FirewallError."""
     listed = json.loads(await _nft("-j", "list", "counters", "table", *TABLES[0].split()))
     found = {one["counter"]["name"]: one["counter"] for one in listed["nftables"][1:]}
     passed, dropped = found["relayed"], found["relay_dropped"]
-    return Relayed(passed["packets"], passed["bytes"], dropped["packets"])
+    return RelayCounters(passed["packets"], passed["bytes"], dropped["packets"])
 
 
 async def _listed() -> str:

@@ -24,8 +24,8 @@ from wgmap.net.iproute import Network
 from wgmap.net.routes import Route
 from wgmap.wg.device import Device, DeviceConfig, DeviceState, PeerConfig, PeerState
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.interfaces.activity import SILENT_S, Activity
-from wgmap_cluster.interfaces.setup import TunnelSpec, connect, keep
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity
+from wgmap_cluster.interfaces.setup import TunnelSpec, configure_network, run_with_device
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 from wgmap_cluster.stream.watch import follow
@@ -59,12 +59,12 @@ class MeshPlan:
             return
         self._names = {PublicKey(row.mesh_key): name for name, row in servers.items()}
         self._names.pop(self._own, None)
-        self.peers = {key: peer_of(servers[name]) for key, name in self._names.items()}
+        self.peers = {key: peer_config(servers[name]) for key, name in self._names.items()}
         for key, peer in self.peers.items():
             if before.get(key, peer).endpoint != peer.endpoint:
                 self._moved.add(key)
 
-    def moved(self) -> Iterator[tuple[str, IPAddress]]:
+    def moved_servers(self) -> Iterator[tuple[str, IPAddress]]:
         """Yield the servers that come from another address than the table has, and that address.
 
         A private one for a public one does not count: others reach the server by the latter.
@@ -121,13 +121,15 @@ class MeshPlan:
 
     def _timeout_s(self, activity: Activity, present: PeerState) -> float:
         if present.last_handshake is not None:
-            return SILENT_S
+            return SESSION_TIMEOUT_S
         if self._own < present.key:
             return min(HANDSHAKE_S * 2.0 ** min(activity.resets, 10), MAX_HANDSHAKE_S)
-        return SILENT_S if present.endpoint else HANDSHAKE_S  # the other has come, or we initiated
+        return (
+            SESSION_TIMEOUT_S if present.endpoint else HANDSHAKE_S
+        )  # the other has come, or we initiated
 
 
-def peer_of(server: Server) -> PeerConfig:
+def peer_config(server: Server) -> PeerConfig:
     """Return what another server is on the device."""
     return PeerConfig(
         PublicKey(server.mesh_key),
@@ -158,7 +160,7 @@ class MeshPeers:
         """Keep the mesh until cancelled."""
         with self._changes:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(keep(self._open, self._step))
+                tasks.create_task(run_with_device(self._open, self._step))
                 tasks.create_task(self._follow())
                 async for _ in self._changes:
                     self._has_moved = True
@@ -176,7 +178,7 @@ class MeshPeers:
         has_moved, self._has_moved = self._has_moved, False
         if has_moved:
             await asyncio.sleep(SETTLE_S)
-            await connect(self._network, self._spec)
+            await configure_network(self._network, self._spec)
         # Routes first: what is sent without a peer is dropped, what is sent without a route
         # would leave by another interface.
         name, own = self._spec.interface, self._spec.address

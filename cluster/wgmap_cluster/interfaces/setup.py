@@ -90,7 +90,7 @@ async def open_interface(name: str) -> Device:
     return await (await probe.choose()).open(name)
 
 
-async def ensure(backend: Backend, network: Network, spec: TunnelSpec) -> Device:
+async def ensure_interface(backend: Backend, network: Network, spec: TunnelSpec) -> Device:
     """Adopt or make the interface and apply what differs; raises DeviceError, NetworkError."""
     device = await backend.open(spec.interface)
     try:
@@ -102,14 +102,14 @@ async def ensure(backend: Backend, network: Network, spec: TunnelSpec) -> Device
         )
         if change != DeviceConfig():
             await device.configure(change)
-        await connect(network, spec)
+        await configure_network(network, spec)
     except WgmapError:
         await device.close()
         raise
     return device
 
 
-async def connect(network: Network, spec: TunnelSpec) -> None:
+async def configure_network(network: Network, spec: TunnelSpec) -> None:
     """Have the interface up, with its address and route; raises NetworkError.
 
     Nothing that comes in by it is forwarded, whatever the machine forwards otherwise: an agent
@@ -126,7 +126,7 @@ async def connect(network: Network, spec: TunnelSpec) -> None:
         await network.set_routes(spec.interface, [Route(spec.prefix, spec.interface, spec.address)])
 
 
-def index_of(interface: str) -> int:
+def interface_index(interface: str) -> int:
     """Return an interface's number, which is another one once it was made again; 0: none."""
     try:
         return socket.if_nametoindex(interface)
@@ -134,7 +134,7 @@ def index_of(interface: str) -> int:
         return 0
 
 
-async def keep(
+async def run_with_device(
     open_device: Callable[[], Awaitable[Device]], step: Callable[[Device], Awaitable[None]]
 ) -> NoReturn:
     """Call ``step`` with a device for ever; after an error the device is opened again.

@@ -27,7 +27,7 @@ from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPeers
 from wgmap_cluster.interfaces.setup import (
     TunnelSpec,
-    ensure,
+    ensure_interface,
     mesh_tunnel,
     open_interface,
     relay_key,
@@ -83,7 +83,9 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
             mesh = await _open_mesh(config, spec, network, machine) if spec else None
             identity = ClusterIdentity(machine, directory)
             raft = open_log(config, machine, identity, on_fatal)
-            replica = Replica(config, machine, raft, control, mesh.plan.moved if mesh else tuple)
+            replica = Replica(
+                config, machine, raft, control, mesh.plan.moved_servers if mesh else tuple
+            )
             await replica.run(identity.run, watchdog.heartbeat, *([mesh.run] if mesh else []))
 
 
@@ -93,7 +95,7 @@ async def _open_mesh(
     """Return what keeps the peers of the mesh, once its interface is there; raises WgmapError."""
 
     async def open_device() -> Device:
-        return await ensure(await probe.choose(), network, spec)
+        return await ensure_interface(await probe.choose(), network, spec)
 
     await (await open_device()).close()  # the log binds its port to it
     mesh = MeshPeers(spec, network, open_device, machine)

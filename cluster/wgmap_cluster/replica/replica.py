@@ -162,7 +162,7 @@ class Replica:
         """Keep what the note says of the agents that can be reached."""
         while self._control is not None:
             began = now()
-            self._reachable = await self._control.reachable()
+            self._reachable = await self._control.count_reachable()
             rest = REACHABLE_REST * (now() - began)
             await asyncio.sleep(min(max(REACHABLE_S, rest), REACHABLE_MOST_S))
 

@@ -22,7 +22,7 @@ from wgmap.errors import ExitCode, WgmapError
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.interfaces.setup import control_tunnel, open_interface, relay_key
-from wgmap_cluster.responder.dns import Names
+from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
@@ -85,7 +85,7 @@ async def _run(config: ServerConfig, udp: socket.socket, others: list[socket.soc
         Reflector(probes, control.port, control.key.public, service.counters)
     for one in others:
         if one not in probes:
-            Names(one, service.follower, service.counters, service.budget).start()
+            DnsServer(one, service.follower, service.counters, service.budget).start()
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with ending(task.cancel):

@@ -30,7 +30,7 @@ class Requeue(NamedTuple):
 
     data: bytes
     source: Source
-    until: float
+    deadline: float
 
 
 class AwaitDump(NamedTuple):

@@ -91,7 +91,7 @@ def write(query: Query, rcode: int, values: list[bytes]) -> bytes:
     return b"".join(parts)
 
 
-class Names:
+class DnsServer:
     """Answers on one socket, which belongs to the control interface."""
 
     def __init__(

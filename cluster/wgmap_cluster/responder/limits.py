@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from wgmap.addresses import IPAddress
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.rate_limit import Limit, Unlimited
+from wgmap_cluster.rate_limit import RateLimiter, Unlimited
 
 Rate: TypeAlias = tuple[float, int]  # per second, and burst
 
@@ -66,8 +66,8 @@ class Budget:
         self.fan_out = _account(settings.fan_out)
 
 
-def _account(rate: Rate | None) -> Limit:
-    return Unlimited() if rate is None else Limit(*rate)
+def _account(rate: Rate | None) -> RateLimiter:
+    return Unlimited() if rate is None else RateLimiter(*rate)
 
 
 def notification_price(records: int) -> int:

@@ -19,7 +19,7 @@ from wgmap.addresses import host_prefix, prefix_from_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import NOTHING_HELD
-from wgmap_cluster.rate_limit import Limit
+from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
 from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
@@ -71,15 +71,15 @@ class Notifier:
         self._address = settings.address
         self._rng = rng
         self._counters = counters
-        self._per_pair = Limit(*settings.per_pair)
-        self._to_each = Limit(*settings.to_each)
-        self._changes_of_each = Limit(*settings.changes_of_each)
+        self._per_pair = RateLimiter(*settings.per_pair)
+        self._to_each = RateLimiter(*settings.to_each)
+        self._changes_of_each = RateLimiter(*settings.changes_of_each)
         self._per_turn = settings.notifications_per_turn
         self._budget = budget
         self.outboxes = Outboxes(follower, rng, counters, budget)
         self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20, per_agent=1 << 17)
         self._missed = Subscriptions(most_each=64, most=4096)  # to addresses without a mapping
-        self._missed_by_each = Limit(1.0, 64)
+        self._missed_by_each = RateLimiter(1.0, 64)
         self._changes: dict[int, PendingChange] = {}  # by subject, until its turn comes
         # Those whose turn has come, with the agents that are left.
         self._current: OrderedDict[int, tuple[PendingChange, Iterator[int]]] = OrderedDict()

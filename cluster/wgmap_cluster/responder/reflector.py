@@ -12,10 +12,10 @@ from wgmap.clock import now
 from wgmap.net import rawport
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.rate_limit import Limit
+from wgmap_cluster.rate_limit import RateLimiter
 
-ANSWERS = 50_000  # per second, for all agents together
-PER_SOURCE = 500.0, 2000  # per second, and burst: many agents may be behind one NAT
+MAX_ANSWERS_PER_S = 50_000  # per second, for all agents together
+SOURCE_RATE = 500.0, 2000  # per second, and burst: many agents may be behind one NAT
 MAX_A_TURN = 4  # probes that are read before lookups get their turn
 
 
@@ -27,8 +27,8 @@ class Reflector:
     ) -> None:
         """``key``: of the control interface. Begins at once, on the running loop."""
         self._port, self._key, self._counters = port, nat_probe.mac_key(key), counters
-        self._limit = Limit(ANSWERS, ANSWERS // 10)
-        self._source_limit = Limit(*PER_SOURCE)
+        self._limit = RateLimiter(MAX_ANSWERS_PER_S, MAX_ANSWERS_PER_S // 10)
+        self._source_limit = RateLimiter(*SOURCE_RATE)
         for one in sockets:
             asyncio.get_running_loop().add_reader(one, self._read, one)
 

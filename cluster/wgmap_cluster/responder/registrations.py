@@ -29,8 +29,8 @@ from wgmap.lisp.messages import MAX_TTL_MINUTES, AuthAlgorithm, Eid, Locator, Ma
 from wgmap.lisp.records import encode_record
 from wgmap.lisp.sync_token import CLONED, SyncToken
 from wgmap.wg.device import DeviceError
-from wgmap_cluster.interfaces.endpoints import LAST_S, RECENT_S, ControlTunnels
-from wgmap_cluster.rate_limit import Limit
+from wgmap_cluster.interfaces.endpoints import FRESH_DUMP_S, MAX_DUMP_AGE_S, ControlTunnels
+from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, AwaitDump, RefusedError, Send
 from wgmap_cluster.responder.answers import record_bytes
 from wgmap_cluster.responder.follower import Follower
@@ -225,7 +225,9 @@ class Registrations:
         self._repetitions = Repetitions()
         self._current: dict[Hashable, Admitted] = {}  # by lane, see _lane: being committed
         self._next: dict[Hashable, Admitted] = {}  # that wait for these
-        self._clones = Limit(1 / 60, 2)  # reports of each peer: the audit trail has room for others
+        self._clones = RateLimiter(
+            1 / 60, 2
+        )  # reports of each peer: the audit trail has room for others
         self._number = 0  # of the last proposal
         self._proposed: dict[int, tuple[float, Renew | Hashable]] = {}  # when, and of which lane
         self._seen: dict[int, None] = {}  # peers that repeated their register: proposed together
@@ -243,14 +245,14 @@ class Registrations:
         Raises RefusedError and CodecError.
         """
         state = self._follower.tables
-        outer = self._outer(peer, LAST_S)
+        outer = self._outer(peer, MAX_DUMP_AGE_S)
         known = self._repetitions.find(state, peer, data)
         if known is not None and known.outer == outer:
             yield from self._unchanged(peer, source, known, Taken.UNCHANGED, now)
             return
         message = read(peer, data)
         asked = unproven(peer, message)
-        if asked and not looked and self._outer(peer, RECENT_S) not in asked:
+        if asked and not looked and self._outer(peer, FRESH_DUMP_S) not in asked:
             yield AwaitDump(data, source, peer, asked)
             return
         command, dropped = admit(state, peer, message, outer)
@@ -276,7 +278,7 @@ class Registrations:
 
     def _outer(self, peer: Peer, max_age_s: float) -> IPAddress | None:
         try:
-            return self._tunnels.outer(peer, max_age_s)
+            return self._tunnels.underlay_address(peer, max_age_s)
         except DeviceError as error:
             raise RefusedError("tunnel_unknown", str(error)) from error
 

@@ -13,7 +13,7 @@ from wgmap.daemon.log import Log
 from wgmap.net.udp import SocketAddress, UdpEndpoint
 from wgmap.wg.device import DeviceError
 from wgmap_cluster import watchdog
-from wgmap_cluster.interfaces.endpoints import RECENT_S
+from wgmap_cluster.interfaces.endpoints import FRESH_DUMP_S
 from wgmap_cluster.responder.actions import Action, AwaitDump, Requeue, Send
 from wgmap_cluster.responder.backlog import Backlog, is_lookup
 from wgmap_cluster.responder.service import Service
@@ -68,7 +68,7 @@ class Responder:
         while True:
             self._link = await connect(self._socket)
             _LOG.info("attached", index=self._service.follower.tables.index)
-            self._do(self._service.attached(now()))
+            self._do(self._service.on_replica_attached(now()))
             try:
                 await self._listen(self._link)
             except (EOFError, ConnectionError) as error:
@@ -76,13 +76,13 @@ class Responder:
             finally:
                 await self._link.close()
                 self._link = None
-                self._service.detached()
+                self._service.on_replica_detached()
 
     async def _listen(self, link: Link[ToReplica, ToFollower]) -> NoReturn:
         worked_s = 0.0  # across receptions too: what is buffered comes without a turn of the loop
         while True:
             for message in await link.receive():
-                self._do(self._service.feed(message, began := now()))
+                self._do(self._service.on_replica_message(message, began := now()))
                 if self._service.is_notifying(began):
                     self._wake.set()
                 worked_s += now() - began
@@ -96,7 +96,7 @@ class Responder:
             if not self._is_ready and self._service.follower.is_authoritative(now()):
                 self._is_ready = True
                 self._service.announce()
-                watchdog.tell(watchdog.READY)
+                watchdog.notify(watchdog.READY)
 
     async def _tick(self) -> NoReturn:
         while True:
@@ -113,11 +113,11 @@ class Responder:
     def _datagram(self, data: bytes, source: SocketAddress) -> None:
         where = source[0], source[1]
         at = now()
-        if not self._service.admits(data, where, at):
+        if not self._service.admit(data, where, at):
             return
         if self._is_at_once(data, where[0], at):
             self._do(self._service.serve(data, where, at))
-            self._service.took.observe(now() - at)
+            self._service.lookup_latency.observe(now() - at)
         else:
             self._backlog.add(data, where, at)
 
@@ -157,7 +157,7 @@ class Responder:
                 self._do(self._service.serve(waiting.data, waiting.source, at, waiting.until))
             at = now()  # the end of this one and the beginning of the next: the clock is not free
             if is_lookup(waiting.data):
-                self._service.took.observe(at - waiting.at)
+                self._service.lookup_latency.observe(at - waiting.at)
             if at - began > self._slice_s(waiting.source[0]):
                 break
         if self._backlog.waiting:
@@ -168,7 +168,7 @@ class Responder:
             if isinstance(action, Send):
                 self._udp.send(action.datagram, action.destination)
             elif isinstance(action, Requeue):
-                self._backlog.add(action.data, action.source, now(), action.until)
+                self._backlog.add(action.data, action.source, now(), action.deadline)
                 self._serve_soon()
             elif isinstance(action, AwaitDump):
                 if len(self._dumps) >= MAX_DUMPS:
@@ -182,8 +182,8 @@ class Responder:
 
     async def _dump(self, wanted: AwaitDump) -> None:
         try:
-            await self._service.tunnels.dump(wanted.peer, wanted.asked)
-            self._do([Requeue(wanted.data, wanted.source, now() + RECENT_S)])
+            await self._service.tunnels.locate(wanted.peer, wanted.asked)
+            self._do([Requeue(wanted.data, wanted.source, now() + FRESH_DUMP_S)])
         except DeviceError as error:
             self._service.counters["rejected.tunnel_unknown"] += 1
             _LOG.warning("cannot tell where a control tunnel comes from", reason=error)

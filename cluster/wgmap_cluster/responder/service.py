@@ -21,7 +21,7 @@ from wgmap.lisp.codec import (
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
-from wgmap_cluster.rate_limit import Limit
+from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.joining import Joining
@@ -66,16 +66,16 @@ class Service:
         )
         self._registrations = Registrations(self.follower, tunnels, self.counters, self.budget)
         self._joining = Joining(self.follower, self.counters)
-        self._join_limit = Limit(*settings.joins)
+        self._join_limit = RateLimiter(*settings.joins)
         self._note_at = 0.0
         self._reachable: set[int] = set()  # agents, in this period
         self._formerly_reachable: set[int] = set()  # in the last one, but not in this one
         self._period_ends = 0.0
-        self.took = Histogram(FINE_S)  # from the reading of a lookup to its answer
+        self.lookup_latency = Histogram(FINE_S)  # from the reading of a lookup to its answer
 
     # --------------------------------------------------------------------------- datagrams
 
-    def admits(self, data: bytes, source: Source, now: float) -> bool:
+    def admit(self, data: bytes, source: Source, now: float) -> bool:
         """Say whether to serve a datagram: it is of a peer, or an invitation, within its limits.
 
         Cheap, and asked before anything waits: a flood from one peer leaves room for the others.
@@ -156,7 +156,7 @@ class Service:
 
     # -------------------------------------------------------------------------- the replica
 
-    def attached(self, now: float) -> list[Action]:
+    def on_replica_attached(self, now: float) -> list[Action]:
         """Tell a replica that is there now which tables we have."""
         self.follower.is_attached = True
         self._note_at = now
@@ -167,13 +167,13 @@ class Service:
         """Begin to tell all agents of this responder. Call it once, when it is authoritative."""
         self._notifier.announce()
 
-    def detached(self) -> None:
+    def on_replica_detached(self) -> None:
         """Continue with what we have: the replica is gone."""
         self.follower.detached()
         self._refreshes.detached()
         self._registrations.detached()
 
-    def feed(self, message: ToFollower, now: float) -> list[Action]:
+    def on_replica_message(self, message: ToFollower, now: float) -> list[Action]:
         """Take in a message of the replica."""
         match message:
             case Frame():
@@ -249,7 +249,7 @@ class Service:
             "table.peers": len(tables.peers),
             "table.mappings": len(tables.mappings),
             **self._notifier.gauges(),
-            **self.took.flat("lookup"),
+            **self.lookup_latency.flat("lookup"),
             **self._registrations.took.flat("registration"),
             **self._notifier.outboxes.peer_notifications.flat("peer_notification"),
         }

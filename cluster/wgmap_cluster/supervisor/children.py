@@ -100,7 +100,7 @@ class Child:
                 *self._command,
                 stdin=DEVNULL,
                 pass_fds=(*self._descriptors, pipe),
-                env=os.environ | {watchdog.ENVIRONMENT: str(pipe)},
+                env=os.environ | {watchdog.PIPE_VARIABLE: str(pipe)},
                 # What a terminal sends to the group is the supervisor's to pass on.
                 process_group=0,
             )

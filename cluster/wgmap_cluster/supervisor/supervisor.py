@@ -21,10 +21,15 @@ from wgmap.net.iproute import Network
 from wgmap_cluster import state_dir
 from wgmap_cluster.admin.http.tokens import TokenFile
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.interfaces.firewall import Firewall, rules
+from wgmap_cluster.interfaces.firewall import Firewall, render_rules
 from wgmap_cluster.interfaces.setup import TunnelSpec, control_tunnel, mesh_tunnel
 from wgmap_cluster.supervisor.children import Child
-from wgmap_cluster.supervisor.port import keep_port, open_names, open_port, open_probes
+from wgmap_cluster.supervisor.sockets import (
+    maintain_interface,
+    open_dns_sockets,
+    open_lisp_socket,
+    open_probe_sockets,
+)
 
 PIDS, OUTCOME = "pids.json", "reload.txt"  # in the state directory
 RELOAD_S = 60.0
@@ -51,14 +56,14 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
     assert task is not None, "runs in a task"
     with ending(task.cancel):
         async with Network() as network:
-            with await open_port(config, control, network) as udp:
+            with await open_lisp_socket(config, control, network) as udp:
                 sockets, others = [udp], []
                 if control:
-                    bound = udp, *open_names(control)  # to the control interface
-                    sockets = [*bound, *open_probes(control)]
-                    firewall = Firewall(rules(config.control, control))
+                    bound = udp, *open_dns_sockets(control)  # to the control interface
+                    sockets = [*bound, *open_probe_sockets(control)]
+                    firewall = Firewall(render_rules(config.control, control))
                     await firewall.apply()
-                    others.append(keep_port(bound, control, network, firewall))
+                    others.append(maintain_interface(bound, control, network, firewall))
                 try:
                     await Supervisor(path, config, sockets, replica).run(*others)
                 except ExceptionGroup as group:

@@ -18,7 +18,7 @@ RATE, PROBES = 20, 200
 
 
 async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reflector, "ANSWERS", RATE)
+    monkeypatch.setattr(reflector, "MAX_ANSWERS_PER_S", RATE)
     key, counters = PrivateKey.generate().public, Counter[str]()
     probe = nat_probe.probe(nat_probe.mac_key(key), bytes(nat_probe.NONCE_BYTES))
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
@@ -38,8 +38,8 @@ async def test_one_source_cannot_use_up_the_answers_of_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reflector, "now", lambda: 0.0)
-    monkeypatch.setattr(reflector, "ANSWERS", 1000)  # 100 at once
-    monkeypatch.setattr(reflector, "PER_SOURCE", (1.0, 10), raising=False)
+    monkeypatch.setattr(reflector, "MAX_ANSWERS_PER_S", 1000)  # 100 at once
+    monkeypatch.setattr(reflector, "SOURCE_RATE", (1.0, 10), raising=False)
     key = PrivateKey.generate().public
     counters = Counter[str]()
     probe = nat_probe.probe(nat_probe.mac_key(key), bytes(nat_probe.NONCE_BYTES))

@@ -27,9 +27,9 @@ from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.flow import socket_in
 from wgmap_cluster.interfaces import control
-from wgmap_cluster.interfaces.activity import SILENT_S
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
+from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.rows import Peer
 
@@ -82,7 +82,7 @@ async def server(
     with namespace.entered():
         network = Network()
         await network.__aenter__()
-        device = await ensure(backend, network, spec)
+        device = await ensure_interface(backend, network, spec)
 
     async def opened() -> Device:
         return device
@@ -104,11 +104,13 @@ async def server(
 async def test_an_agent_whose_clock_went_back_is_accepted_again(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    silent_s, check_s = SILENT_S, control.COMPARE_S
+    silent_s, check_s = SESSION_TIMEOUT_S, control.FULL_SYNC_INTERVAL_S
     if not LONG:
         silent_s = check_s = 1.0
-        monkeypatch.setattr(control, "COMPARE_S", check_s)
-        monkeypatch.setattr(control, "SILENT_S", NEVER_S)  # the control: nobody is recreated
+        monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", check_s)
+        monkeypatch.setattr(
+            control, "SESSION_TIMEOUT_S", NEVER_S
+        )  # the control: nobody is recreated
     key, agent = PrivateKey.generate(), PrivateKey.generate()
     with netbed("cb") as bed:
         servers, agents = bed.namespace("s"), bed.namespace("a")
@@ -127,6 +129,6 @@ async def test_an_agent_whose_clock_went_back_is_accepted_again(
             (state,) = (await device.read()).peers.values()
             assert state.tx_bytes >= 2 * INITIATION_BYTES, "it was tried"
             if not LONG:
-                monkeypatch.setattr(control, "SILENT_S", silent_s)
+                monkeypatch.setattr(control, "SESSION_TIMEOUT_S", silent_s)
             within_s = silent_s + check_s + REFUSED_S
             assert await handshake(device, within_s * TIME_SCALE), "it is accepted again"

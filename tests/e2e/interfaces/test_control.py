@@ -19,7 +19,7 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
-from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
+from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.rows import Peer
 
@@ -42,7 +42,7 @@ async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(
         async with contextlib.AsyncExitStack() as stack:
             with server.entered():
                 network = await stack.enter_async_context(Network())
-                device = await ensure(backend, network, spec)
+                device = await ensure_interface(backend, network, spec)
 
             async def opened() -> Device:
                 return device
@@ -68,8 +68,8 @@ async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(
                 return "1 received" in agent.run("ping", "-c1", "-W1", str(OWN), check=False)
 
             wait_until(says_hello, "the tunnel")
-            assert await tunnels.dump(peer, {AWAY}) == HOME
-            assert await peers.reachable() == 1
+            assert await tunnels.locate(peer, {AWAY}) == HOME
+            assert await peers.count_reachable() == 1
 
             agent.ip("addr", "del", f"{HOME}/24", "dev", port)
             agent.ip("addr", "add", f"{AWAY}/24", "dev", port)
@@ -77,7 +77,7 @@ async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(
             restated = PeerConfig(server_key.public, endpoint, update_only=True)
             await tunnel.configure(DeviceConfig(peers=(restated,)))
             wait_until(says_hello, "the tunnel from the new address")
-            assert await tunnels.dump(peer, {AWAY}) == AWAY
+            assert await tunnels.locate(peer, {AWAY}) == AWAY
 
             running.cancel()
             with contextlib.suppress(asyncio.CancelledError):

@@ -30,9 +30,9 @@ from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.config import CONTROL_PORT, ControlSection
-from wgmap_cluster.interfaces.firewall import Firewall, rules
-from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
-from wgmap_cluster.supervisor import port as supervisor_port
+from wgmap_cluster.interfaces.firewall import Firewall, render_rules
+from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
+from wgmap_cluster.supervisor import sockets as supervisor_sockets
 
 pytestmark = pytest.mark.netns
 CONTROL = ControlSection()
@@ -115,7 +115,7 @@ class Site:
     async def firewall(self, control: ControlSection = CONTROL) -> Firewall:
         """Put rules in force."""
         with self.server.entered():  # programs that are started meanwhile stay there
-            firewall = Firewall(rules(control, self.spec))
+            firewall = Firewall(render_rules(control, self.spec))
             await firewall.apply()
         return firewall
 
@@ -132,7 +132,7 @@ async def site(backend: Backend) -> AsyncIterator[Site]:
         site = Site(bed, backend)
         with site.server.entered():
             async with Network() as network:
-                await (await ensure(backend, network, site.spec)).close()
+                await (await ensure_interface(backend, network, site.spec)).close()
         yield site
 
 
@@ -208,14 +208,16 @@ async def test_one_sender_cannot_fill_the_relay(site: Site, limit: str) -> None:
 async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(supervisor_port, "INTERVAL_S", 3600.0)
-    monkeypatch.setattr(supervisor_port, "REST_S", 3600.0)
+    monkeypatch.setattr(supervisor_sockets, "MIN_CHECK_INTERVAL_S", 3600.0)
+    monkeypatch.setattr(supervisor_sockets, "MAX_CHECK_INTERVAL_S", 3600.0)
     firewall = await site.firewall()
     wanted = site.server.run("nft", "-s", "list", "ruleset")
     saved = site.server.run("nft", "list", "ruleset")
     with site.server.entered():
         async with Network() as network, asyncio.TaskGroup() as tasks:
-            keeping = tasks.create_task(supervisor_port.keep_port((), site.spec, network, firewall))
+            keeping = tasks.create_task(
+                supervisor_sockets.maintain_interface((), site.spec, network, firewall)
+            )
             for change in (
                 "flush ruleset",
                 "flush ruleset",

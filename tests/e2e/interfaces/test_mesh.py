@@ -21,8 +21,8 @@ from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.netem import Quality, RelayControl
-from wgmap_cluster.interfaces.mesh import MeshPeers, peer_of
-from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
+from wgmap_cluster.interfaces.mesh import MeshPeers, peer_config
+from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.machine import Copy
 
@@ -61,7 +61,7 @@ class Server:
 
     async def opened(self) -> Device:
         with self.namespace.entered():
-            return await ensure(self.backend, self.network, self.spec)
+            return await ensure_interface(self.backend, self.network, self.spec)
 
     async def start(self, *table: rows.Server) -> None:
         machine = Copy()
@@ -202,7 +202,7 @@ async def test_a_rebooted_server_is_back_promptly(mesh: Mesh, which: str) -> Non
 async def test_crossed_initiations_are_repeated_by_the_lower_key(mesh: Mesh) -> None:
     """Both are made to initiate at once; without a reset this takes 5 s or 10."""
     devices = [await mesh.low.opened(), await mesh.high.opened()]
-    to_low, to_high = peer_of(mesh.low.row), peer_of(mesh.high.row)
+    to_low, to_high = peer_config(mesh.low.row), peer_config(mesh.high.row)
     for device, peer in zip(devices, (to_high, to_low), strict=True):
         await device.configure(DeviceConfig(peers=(peer,)))
     for one in (mesh.low, mesh.high):

@@ -27,7 +27,7 @@ from wgmap.wg.kernel import KernelBackend
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.interfaces import control
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
+from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.rows import Peer
 
@@ -83,7 +83,7 @@ class Machines:
         with self.server.entered():
             network = Network()
             await network.__aenter__()
-            device = await ensure(self.backend, network, self.spec)
+            device = await ensure_interface(self.backend, network, self.spec)
 
         async def opened() -> Device:
             return device
@@ -129,7 +129,7 @@ async def _all_reached(peers: ControlPeers, deadline_s: float) -> float:
     """Wait until all agents are; return how long that took, in seconds."""
     began = now()
     async with asyncio.timeout(deadline_s):
-        while (await peers.reachable() or 0) < AGENTS:  # noqa: ASYNC110  # what is waited for has no event
+        while (await peers.count_reachable() or 0) < AGENTS:  # noqa: ASYNC110  # what is waited for has no event
             await asyncio.sleep(0.05)
     return now() - began
 
@@ -137,7 +137,7 @@ async def _all_reached(peers: ControlPeers, deadline_s: float) -> float:
 async def test_a_rebooted_server_reaches_silent_agents_by_itself(
     backend: Backend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "COMPARE_S", 0.5)  # the endpoints are saved so often
+    monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", 0.5)  # the endpoints are saved so often
     saved = tmp_path / "control-endpoints"
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(room_for_devices(AGENTS))
@@ -172,14 +172,14 @@ async def test_without_its_endpoints_it_is_deaf_to_them(backend: Backend, tmp_pa
         async with machines.running(tmp_path / "another") as peers:
             with pytest.raises(TimeoutError):
                 await _all_reached(peers, REACHED_S)
-            assert await peers.reachable() == 0
+            assert await peers.count_reachable() == 0
 
 
 async def test_a_server_that_moved_reaches_its_agents_by_itself(
     backend: Backend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They keep sending to its old address; no other server is there to announce the new one."""
-    monkeypatch.setattr(control, "COMPARE_S", 0.5)
+    monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", 0.5)
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(room_for_devices(AGENTS))
         bed = stack.enter_context(netbed("rb"))
@@ -188,7 +188,7 @@ async def test_a_server_that_moved_reaches_its_agents_by_itself(
             await machines.start_agents(stack)
             await _all_reached(peers, 60.0)
             machines.move()
-            monkeypatch.setattr(control, "SILENT_S", 1.0)
+            monkeypatch.setattr(control, "SESSION_TIMEOUT_S", 1.0)
             async with asyncio.timeout(60.0):
                 while await machines.asked_at() != {MOVED}:  # noqa: ASYNC110
                     await asyncio.sleep(0.1)

@@ -20,7 +20,7 @@ from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.config import CONTROL_PORT, MESH_PORT
-from wgmap_cluster.interfaces.setup import TunnelSpec, ensure
+from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 
 pytestmark = pytest.mark.netns
 
@@ -58,7 +58,7 @@ def spec(bed: Netbed) -> TunnelSpec:
 def make(server: Namespace, network: Network, backend: Backend) -> Make:
     async def ensured(spec: TunnelSpec) -> Device:
         with server.entered():
-            return await ensure(backend, network, spec)
+            return await ensure_interface(backend, network, spec)
 
     return ensured
 

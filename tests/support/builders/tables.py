@@ -155,7 +155,7 @@ def record(row: Mapping) -> Record:
 
 def give(service: Service, datagram: bytes, source: Source, now: float) -> list[Action]:
     """Have a service take a datagram in, and serve it at once."""
-    is_admitted = service.admits(datagram, source, now)
+    is_admitted = service.admit(datagram, source, now)
     return list(service.serve(datagram, source, now)) if is_admitted else []
 
 
@@ -165,7 +165,7 @@ class Network:
     def __init__(self, *rows: Row, settings: Settings = SETTINGS) -> None:
         self.now = 1000.0
         self.service = Service(settings, random.Random(1), ControlTunnels(None))
-        self.service.attached(self.now)
+        self.service.on_replica_attached(self.now)
         self.copy(1, CLUSTER, *rows)
         self.lease(3600.0)
 
@@ -175,22 +175,22 @@ class Network:
         return self.service.follower.tables.index
 
     def copy(self, index: int, *rows: Row) -> list[Action]:
-        self.service.feed(Frame(index, rows, begins=True), self.now)
-        return self.service.feed(Frame(index, ends=True), self.now)
+        self.service.on_replica_message(Frame(index, rows, begins=True), self.now)
+        return self.service.on_replica_message(Frame(index, ends=True), self.now)
 
     def lease(self, seconds: float) -> None:
-        self.service.feed(Lease(self.now + seconds), self.now)
+        self.service.on_replica_message(Lease(self.now + seconds), self.now)
 
     def change(self, *changes: Row, index: int | None = None) -> list[Action]:
         index = self.index + 1 if index is None else index
-        return self.service.feed(Frame(index, changes), self.now)
+        return self.service.on_replica_message(Frame(index, changes), self.now)
 
     def send(self, name: str, datagram: bytes) -> list[Action]:
         return give(self.service, datagram, (control(name), 4342), self.now)
 
     def barrier(self, number: int, *, ok: bool = True, later: float = 0.0) -> list[Action]:
         """Have a barrier come back, and serve what waited for it (so many seconds later)."""
-        actions = self.service.feed(BarrierDone(number, ok=ok), self.now)
+        actions = self.service.on_replica_message(BarrierDone(number, ok=ok), self.now)
         again = [action for action in actions if isinstance(action, Requeue)]
         rest: list[Action] = [action for action in actions if action not in again]
         self.now += later

@@ -7,6 +7,6 @@ from wgmap.errors import ExitCode
 from wgmap_cluster import watchdog
 
 if __name__ == "__main__":
-    watchdog.tell(watchdog.READY)
+    watchdog.notify(watchdog.READY)
     time.sleep(0.2)  # the supervisor reads that first
     sys.exit(ExitCode.USAGE)

@@ -49,7 +49,7 @@ from wgmap_agent.core.types import (
 from wgmap_chaos.checkers.hostile import MAX_PREFIXES
 from wgmap_chaos.workloads.attacks import DATA_PORT, Attacker, Datagram, Knowledge
 from wgmap_cluster.responder.actions import Action, Requeue, Send
-from wgmap_cluster.responder.dns import Names
+from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import Expire, Invite, Revoke
 from wgmap_cluster.stream.messages import Barrier, BarrierDone
@@ -122,7 +122,9 @@ class MapServer(Registering):
         sent: list[Send] = []
         for action in actions:
             if isinstance(action, Barrier):
-                sent += self.do(self.service.feed(BarrierDone(action.number, ok=True), self.now))
+                sent += self.do(
+                    self.service.on_replica_message(BarrierDone(action.number, ok=True), self.now)
+                )
             elif isinstance(action, Requeue):
                 data, source, until = action
                 sent += self.do(self.service.serve(data, source, self.now, until))
@@ -202,7 +204,7 @@ class Siege:
         self.reached = Counter[str]()  # how far the messages got
         self.server = MapServer()
         service = self.server.service
-        self.names = Names(dns_socket, service.follower, service.counters, service.budget)
+        self.names = DnsServer(dns_socket, service.follower, service.counters, service.budget)
         self.victim = Host(VICTIM, self.now)
         self.honest = Host(HONEST, self.now)
         self.hosts = self.victim, self.honest

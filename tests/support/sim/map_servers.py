@@ -65,7 +65,7 @@ class Cluster:
         frame = Frame(self.driver.machine.index, tuple(self.driver.changed()))
         for responder in self.responders:
             if not responder.is_cut_off:
-                responder.execute(responder.service.feed(frame, self.net.now))
+                responder.execute(responder.service.on_replica_message(frame, self.net.now))
         return result
 
 
@@ -88,14 +88,14 @@ class Responder:
         rows = tuple(row for table in machine.copies() for row in table)
         rng = random.Random(self._net.rng.getrandbits(64))
         self.service = Service(Settings(self._address), rng, ControlTunnels(None))
-        self.service.attached(now)
-        self.service.feed(Frame(machine.index, rows, begins=True), now)
-        self.service.feed(Frame(machine.index, ends=True), now)
+        self.service.on_replica_attached(now)
+        self.service.on_replica_message(Frame(machine.index, rows, begins=True), now)
+        self.service.on_replica_message(Frame(machine.index, ends=True), now)
         self.set_lease(inf)
         self.service.announce()
 
     def set_lease(self, until: float) -> None:
-        self.service.feed(Lease(until), self._net.now)
+        self.service.on_replica_message(Lease(until), self._net.now)
 
     def cut_off(self) -> None:
         """Separate the server from the others. Agents still reach it."""
@@ -105,7 +105,7 @@ class Responder:
     def receive(self, source: IPv6Address, data: bytes) -> None:
         """Receive a datagram through the control tunnel of a peer."""
         sender = str(source), LISP_PORT
-        if self.service.admits(data, sender, self._net.now):
+        if self.service.admit(data, sender, self._net.now):
             self.execute(self.service.serve(data, sender, self._net.now))
 
     def execute(self, actions: Iterable[Action]) -> None:
@@ -114,15 +114,17 @@ class Responder:
             if isinstance(action, Send):
                 self._send(action)
             elif isinstance(action, Requeue):
-                self.execute(self.service.serve(action.data, action.source, now, action.until))
+                self.execute(self.service.serve(action.data, action.source, now, action.deadline))
             elif isinstance(action, AwaitDump):
                 self.execute([Requeue(action.data, action.source, now + 1.0)])
             elif isinstance(action, Barrier):
                 done = BarrierDone(action.number, ok=not self.is_cut_off)
-                self.execute(self.service.feed(done, now))
+                self.execute(self.service.on_replica_message(done, now))
             elif isinstance(action, Propose) and not self.is_cut_off:
                 applied = isinstance(self._cluster.apply(action.command), Done)
-                self.execute(self.service.feed(ProposeResult(action.number, applied), now))
+                self.execute(
+                    self.service.on_replica_message(ProposeResult(action.number, applied), now)
+                )
 
     def _tick(self) -> None:
         self.execute(self.service.tick(self._net.now))

@@ -9,7 +9,7 @@ from support.builders.tables import give
 from wgmap.addresses import IPAddress
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapNotify
-from wgmap_cluster.interfaces.endpoints import RECENT_S, ControlTunnels
+from wgmap_cluster.interfaces.endpoints import FRESH_DUMP_S, ControlTunnels
 from wgmap_cluster.replica.publisher import RESPONDER_TABLES
 from wgmap_cluster.responder.actions import Action, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
@@ -37,11 +37,11 @@ class Tunnels(ControlTunnels):
         self.at: IPAddress = OUTER
         self.seen_at: IPAddress | None = None  # by the last look, where that is older
 
-    def outer(self, peer: Peer, max_age_s: float) -> IPAddress | None:
+    def underlay_address(self, peer: Peer, max_age_s: float) -> IPAddress | None:
         assert peer.number
         if self.seen_at is None:
             return self.at
-        return self.seen_at if max_age_s > RECENT_S else None
+        return self.seen_at if max_age_s > FRESH_DUMP_S else None
 
 
 class Registering:
@@ -52,7 +52,7 @@ class Registering:
         self.tunnels = tunnels or Tunnels()
         self.now = 1000.0
         self.service = Service(SETTINGS, random.Random(1), self.tunnels)
-        self.service.attached(self.now)
+        self.service.on_replica_attached(self.now)
         self.held: list[Propose] | None = None
         self.proposed: list[Propose] = []
         self.cloned: list[Cloned] = []
@@ -66,11 +66,11 @@ class Registering:
         machine = self.driver.machine
         rows = tuple(row for piece in machine.state.walk(RESPONDER_TABLES, 1000) for row in piece)
         self.index = machine.index
-        self.service.feed(Frame(self.index, rows, begins=True), self.now)
-        self.service.feed(Frame(self.index, ends=True), self.now)
+        self.service.on_replica_message(Frame(self.index, rows, begins=True), self.now)
+        self.service.on_replica_message(Frame(self.index, ends=True), self.now)
 
     def lease(self, seconds: float) -> None:
-        self.service.feed(Lease(self.now + seconds), self.now)
+        self.service.on_replica_message(Lease(self.now + seconds), self.now)
 
     def counted(self, name: str) -> int:
         return self.service.counters[name]
@@ -83,7 +83,7 @@ class Registering:
             assert change is not None
             self.index = change.index
             rows = tuple(about(change.rows, RESPONDER_TABLES))
-            sent += self.do(self.service.feed(Frame(self.index, rows), self.now))
+            sent += self.do(self.service.on_replica_message(Frame(self.index, rows), self.now))
         return sent
 
     def apply(self, command: Command) -> None:
@@ -97,7 +97,7 @@ class Registering:
         refused = result.reason if isinstance(result, Refused) else None
         sent = self.follow()
         ended = ProposeResult(asked.number, applied=refused is None, refused=refused)
-        return sent + self.do(self.service.feed(ended, self.now))
+        return sent + self.do(self.service.on_replica_message(ended, self.now))
 
     def do(self, actions: Iterable[Action]) -> list[Send]:
         """Do what the service asks for; return what it sends."""

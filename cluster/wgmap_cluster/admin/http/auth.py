@@ -15,7 +15,7 @@ from wgmap_cluster.admin import ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TOKEN, Connections, source_of
 from wgmap_cluster.admin.http.routing import CALLER, ROLE, problem
 from wgmap_cluster.admin.http.tokens import TokenFile, bearer_token
-from wgmap_cluster.rate_limit import Limit
+from wgmap_cluster.rate_limit import RateLimiter
 
 REQUESTS = (50.0, 200)  # a second and at once, of each token
 FAILURES = (0.5, 10)  # of each source; then its requests without a valid token get 429
@@ -28,8 +28,8 @@ class Guard:
     def __init__(self, tokens: TokenFile, connections: Connections) -> None:
         self._tokens = tokens
         self._connections = connections
-        self._requests = Limit(*REQUESTS)
-        self._failures = Limit(*FAILURES)
+        self._requests = RateLimiter(*REQUESTS)
+        self._failures = RateLimiter(*FAILURES)
 
     @web.middleware
     async def authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:

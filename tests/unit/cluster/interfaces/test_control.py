@@ -21,7 +21,7 @@ from wgmap.addresses import Endpoint, control_address, host_prefix, relay_addres
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces import control, setup
-from wgmap_cluster.interfaces.activity import SILENT_S
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.control import (
     JOINED_S,
     RESET_KEEPALIVE_S,
@@ -192,7 +192,7 @@ def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
 async def test_changes_reach_the_device_in_bounded_requests(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "BATCH", 5)
+    monkeypatch.setattr(control, "MAX_BATCH_PEERS", 5)
     async with rig.running(*range(1, 13)):
         assert [len(request.peers) for request in rig.device.log] == [5, 5, 2]
         rig.put(row(1, revoked=True), row(2, revoked=True))
@@ -222,7 +222,7 @@ async def test_revoked_peers_are_removed_from_a_device_that_takes_no_more(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """wireguard-go has room for 65,536 peers; a request ends with the first one too many."""
-    monkeypatch.setattr(control, "BATCH", 5)
+    monkeypatch.setattr(control, "MAX_BATCH_PEERS", 5)
     apply = rig.device._apply
 
     def apply_if_there_is_room(change: PeerConfig) -> None:
@@ -241,7 +241,7 @@ async def test_an_interface_that_was_made_again_has_its_peers_soon(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     index = 1
-    monkeypatch.setattr(control, "index_of", lambda _: index)
+    monkeypatch.setattr(control, "interface_index", lambda _: index)
     async with rig.running(1, 2):
         rig.device.peers.clear()
         index = 2
@@ -253,46 +253,46 @@ async def test_silent_peers_are_reset_where_they_are_in_small_groups(rig: Rig) -
     async with rig.running(*clients):
         for number in clients:
             rig.seen(number)
-        rig.now += control.COMPARE_S
+        rig.now += control.FULL_SYNC_INTERVAL_S
         await eventually(rig.saved.exists, "the device was compared")
         rig.device.log.clear()
 
         def resets() -> list[int]:
             return [sum(peer.remove for peer in request.peers) for request in rig.device.log]
 
-        rig.now += SILENT_S + 1  # as when the machine was suspended
+        rig.now += SESSION_TIMEOUT_S + 1  # as when the machine was suspended
         await eventually(lambda: sum(resets()) == len(clients))
         assert max(resets()) == control.RESETS
         assert set(called(1)) <= {peer for request in rig.device.log for peer in request.peers}
 
 
 async def test_reachable_is_who_is_enrolled_and_shook_hands(rig: Rig) -> None:
-    assert await rig.peers.reachable() is None, "nobody has looked"
+    assert await rig.peers.count_reachable() is None, "nobody has looked"
     async with rig.running(1, 2):
-        assert await rig.peers.reachable() == 0
+        assert await rig.peers.count_reachable() == 0
         await rig.device.configure(DeviceConfig(peers=(PeerConfig(key(3)),)))
         for number in (2, 3):
             rig.seen(number, handshake=1e12)
-        assert await rig.peers.reachable() == 1
+        assert await rig.peers.count_reachable() == 1
         rig.restore()
-        rig.now += control.COMPARE_S
+        rig.now += control.FULL_SYNC_INTERVAL_S
         await rig.has()
         rig.restore(row(1), row(2))
         await rig.has(1, 2)
-        assert await rig.peers.reachable() == 0, "it lost its session"
+        assert await rig.peers.count_reachable() == 0, "it lost its session"
 
 
 class TestAfterReboot:
     async def test_peers_are_called_where_they_were(self, rig: Rig) -> None:
         async with rig.running(1, 2):
             rig.seen(1)
-            rig.now += control.COMPARE_S
+            rig.now += control.FULL_SYNC_INTERVAL_S
             await eventually(rig.saved.exists)
         again = Rig(rig.saved.parent)
         again.now = rig.now
         async with again.running(1, 2, 3):
             assert again.device.log[-1].peers == called(1)
-            rig.now += control.COMPARE_S
+            rig.now += control.FULL_SYNC_INTERVAL_S
             await eventually(lambda: again.device.peers[key(1)].keepalive_s == 0)
             assert again.device.peers[key(1)].endpoint == HOME
 

@@ -9,12 +9,12 @@ from support.fakes.device import MemoryDevice
 from wgmap.addresses import Endpoint, host_prefix
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.interfaces.activity import SILENT_S
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.mesh import (
     HANDSHAKE_S,
     KEEPALIVE_S,
     MeshPlan,
-    peer_of,
+    peer_config,
 )
 from wgmap_cluster.state.rows import Server
 
@@ -36,7 +36,7 @@ def server(key: PublicKey, underlay: str) -> Server:
 
 
 SERVERS = {"low": server(LOW, "192.0.2.1"), "high": server(HIGH, "192.0.2.9")}
-TO_LOW, TO_HIGH = peer_of(SERVERS["low"]), peer_of(SERVERS["high"])
+TO_LOW, TO_HIGH = peer_config(SERVERS["low"]), peer_config(SERVERS["high"])
 
 
 class Side:
@@ -112,7 +112,7 @@ async def test_an_established_tunnel_is_left_alone_while_packets_come() -> None:
     for second in range(2, 1000):
         side.hears(148 + second, ROAMED)
         assert await side.step(second) == []
-    assert list(side.plan.moved()) == [("high", ROAMED.address)]
+    assert list(side.plan.moved_servers()) == [("high", ROAMED.address)]
 
 
 @pytest.mark.parametrize("own", [LOW, HIGH])
@@ -120,8 +120,8 @@ async def test_both_reset_a_peer_after_180_s_of_silence_where_it_was_last(own: P
     side = await established(own)
     side.hears(149, ROAMED)
     await side.step(2)
-    assert await side.step(SILENT_S + 1) == []
-    removed, added = await side.step(SILENT_S + 2)
+    assert await side.step(SESSION_TIMEOUT_S + 1) == []
+    removed, added = await side.step(SESSION_TIMEOUT_S + 2)
     assert removed == PeerConfig(side.other, remove=True)
     assert (added.endpoint, added.keepalive_s) == (ROAMED, KEEPALIVE_S)
 
@@ -148,7 +148,7 @@ async def test_servers_come_move_and_go() -> None:
     side.plan.update(moved)
     removed, corrected = await side.step(3)
     assert removed == PeerConfig(third, remove=True)
-    assert corrected == PeerConfig(HIGH, peer_of(moved["high"]).endpoint, update_only=True)
+    assert corrected == PeerConfig(HIGH, peer_config(moved["high"]).endpoint, update_only=True)
     assert side.plan.peers.keys() == {HIGH}
 
 

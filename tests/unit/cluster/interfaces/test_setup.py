@@ -26,7 +26,7 @@ async def test_a_server_without_wireguard_for_a_moment_continues(
         kept.set()
         await asyncio.sleep(60)
 
-    keeping = asyncio.create_task(setup.keep(opened, step))
+    keeping = asyncio.create_task(setup.run_with_device(opened, step))
     await asyncio.wait((keeping, asyncio.create_task(kept.wait())), return_when="FIRST_COMPLETED")
     assert not keeping.done()
     keeping.cancel()

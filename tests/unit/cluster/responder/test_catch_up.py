@@ -107,7 +107,7 @@ def test_who_missed_nothing_is_not_notified() -> None:
 def test_another_incarnation_is_sent_whatever_the_message(make: object) -> None:
     assert callable(make)
     network = Network(*ROWS, gone(1))
-    network.service.attached(network.now)
+    network.service.on_replica_attached(network.now)
     token = introduced(network)
     (notify,) = catch_up(network.send("a1", make(token._replace(incarnation=b"another one here"))))
     assert token_of(notify) == token._replace(since=1)

@@ -16,7 +16,9 @@ THREE = (
 
 
 def known(network: Network, peer: int = 0, other: int = 0, most: int = 100) -> list[Contact]:
-    (answer,) = told(network.service.feed(PeerQuery(5, peer, other, most), network.now))
+    (answer,) = told(
+        network.service.on_replica_message(PeerQuery(5, peer, other, most), network.now)
+    )
     assert isinstance(answer, ContactsReply)
     assert answer.number == 5
     return list(answer.contacts)

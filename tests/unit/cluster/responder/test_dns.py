@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from support.builders.tables import SETTINGS, Network, control, enrolled
 from wgmap.protocol.dns import MAX_ADDRESSES, MAX_BYTES, read_query
-from wgmap_cluster.responder.dns import PRICE, Names
+from wgmap_cluster.responder.dns import PRICE, DnsServer
 from wgmap_cluster.state.rows import Peer, Row
 
 A1 = enrolled("a1", "10.66.1.1/32", "fd66::1/128", "10.77.1.0/24")
@@ -26,7 +26,7 @@ class Server:
         self.counters = Counter[str]()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread:
             service = Network(*rows).service
-            self.names = Names(unread, service.follower, self.counters, service.budget)
+            self.names = DnsServer(unread, service.follower, self.counters, service.budget)
 
     def ask(self, name: str, kind: str = "A", who: str = "a1") -> tuple[int, list[str]]:
         query = dns.message.make_query(name, kind).to_wire()

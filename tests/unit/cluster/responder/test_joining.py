@@ -26,7 +26,7 @@ def ask(
     made: Network, name: str = "web1.example.org", host: str = "k", at: str = AT
 ) -> list[Action]:
     data = encode(Request(key(host), name))
-    if not made.service.admits(data, (at, 40000), made.now):
+    if not made.service.admit(data, (at, 40000), made.now):
         return []
     return list(made.service.serve(data, (at, 40000), made.now))
 
@@ -42,7 +42,7 @@ def committed(made: Network, proposed: Propose) -> list[Action]:
     """Have the log take a command, as replica and state machine do."""
     assert isinstance(proposed.command, Join)
     made.change(*joining.join(made.service.follower.tables, proposed.command).rows)
-    return made.service.feed(ProposeResult(proposed.number, applied=True), made.now)
+    return made.service.on_replica_message(ProposeResult(proposed.number, applied=True), made.now)
 
 
 def test_a_host_learns_who_it_is_once_the_log_has_it() -> None:
@@ -69,7 +69,7 @@ def test_without_a_quorum_a_host_is_to_ask_again() -> None:
     made = network()
     (proposed,) = told(ask(made))
     assert isinstance(proposed, Propose)
-    ended = made.service.feed(ProposeResult(proposed.number, applied=False), made.now)
+    ended = made.service.on_replica_message(ProposeResult(proposed.number, applied=False), made.now)
     assert answer(ended).status is Status.UNAVAILABLE
     assert told(ask(made)), "and is proposed again then"
 
@@ -79,10 +79,10 @@ def test_an_invitation_opens_nothing_else() -> None:
     made.change(enrolled("a1"))
     assert not ask(made, at="fd77:676d:6170::def")
     lookup = b"\x10" + bytes(40)
-    assert made.service.admits(lookup, (AT, 4342), made.now)
+    assert made.service.admit(lookup, (AT, 4342), made.now)
     assert not list(made.service.serve(lookup, (AT, 4342), made.now))
     assert made.service.counters["rejected.malformed"] == 1
-    flood = [made.service.admits(MESSAGE, (AT, 1), made.now) for _ in range(99)]
+    flood = [made.service.admit(MESSAGE, (AT, 1), made.now) for _ in range(99)]
     assert sum(flood) < SETTINGS.joins[1]
 
 

@@ -76,7 +76,7 @@ def acknowledge(network: Network, actions: list[Action]) -> list[Action]:
     following: list[Action] = []
     for send in of_type(actions, TYPE_MAP_NOTIFY):
         ack = acknowledgement(send.datagram)
-        if network.service.admits(ack, send.destination, network.now):
+        if network.service.admit(ack, send.destination, network.now):
             following += network.service.serve(ack, send.destination, network.now)
     return following
 
@@ -122,7 +122,7 @@ def test_requests_that_were_admitted_together_are_not_parsed_on_credit(parsed: l
     network = Network(*hosts(1))
     source = control("a1"), 4342
     several = request(*map(address, range(100, 132)))
-    for _ in range(sum(network.service.admits(several, source, network.now) for _ in range(100))):
+    for _ in range(sum(network.service.admit(several, source, network.now) for _ in range(100))):
         list(network.service.serve(several, source, network.now))
     assert 0 < len(parsed) < 5
 
@@ -141,7 +141,7 @@ def test_anything_counts(data: bytes) -> None:
     network = Network(*hosts(1))
     source = control("a1"), 4342
     assert network.send("a1", data) == []
-    assert 0 < sum(network.service.admits(data, source, network.now) for _ in range(7000)) < 7000
+    assert 0 < sum(network.service.admit(data, source, network.now) for _ in range(7000)) < 7000
 
 
 @pytest.mark.parametrize("prefixes", [1, 64])

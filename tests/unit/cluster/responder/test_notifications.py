@@ -616,8 +616,8 @@ def test_a_revocation_in_a_new_copy_is_pushed_where_nobody_asked_for_anything() 
 
 def test_a_new_copy_tells_those_who_hold_what_is_different_in_it() -> None:
     network = settled()
-    network.service.detached()
-    network.service.attached(network.now)
+    network.service.on_replica_detached()
+    network.service.on_replica_attached(network.now)
     without = [row for row in THREE if row != THREE[5]]
     actions = network.copy(50, *without, mapped("a2", "10.66.2.1/32", version=7))
     (push,) = told(actions, "a1")

@@ -103,7 +103,7 @@ class Rig:
         fds = (self.udp.fileno(), self._ready_write)
         command = [sys.executable, "-m", "wgmap_cluster.responder", "--config", str(self.config)]
         command += ["--socket-fd", str(fds[0])]
-        environment = os.environ | {watchdog.ENVIRONMENT: str(fds[1])}
+        environment = os.environ | {watchdog.PIPE_VARIABLE: str(fds[1])}
         return subprocess.Popen(command, pass_fds=fds, env=environment)
 
     async def attached(self) -> Attach:

@@ -90,7 +90,7 @@ def test_what_is_not_committed_is_not_acknowledged(server: Registering) -> None:
     for nonce in (1, 2):
         assert server.send(register(nonce, "10.66.1.0/24")) == []
         end = ProposeResult(server.held[-1].number, applied=False)
-        assert server.do(server.service.feed(end, server.now)) == []
+        assert server.do(server.service.on_replica_message(end, server.now)) == []
     assert server.counted("registration.not_committed") == 2
     # The replica forgets it: it is given up, and the next one has its turn.
     assert server.send(register(3, "10.66.1.0/24")) == []
@@ -103,10 +103,10 @@ def test_what_is_not_committed_is_not_acknowledged(server: Registering) -> None:
 def test_what_a_lost_replica_had_is_forgotten(server: Registering) -> None:
     server.held = []
     server.send(register(1, "10.66.1.0/24"))
-    server.service.detached()
+    server.service.on_replica_detached()
     assert server.send(register(1, "10.66.1.0/24")) == []
     assert server.counted("rejected.registration_no_replica") == 1
-    server.service.attached(server.now)
+    server.service.on_replica_attached(server.now)
     server.send(register(1, "10.66.1.0/24"))
     assert len(server.end(server.held[-1])) == 1
 
@@ -141,11 +141,15 @@ def test_who_was_seen_is_reported_to_the_log_even_if_it_takes_two_tries(
     server.register(register(5, "10.66.1.0/24"))
     server.held = []
     server.tick(SEEN_EVERY_S)
-    server.do(server.service.feed(ProposeResult(server.held[0].number, applied=False), server.now))
+    server.do(
+        server.service.on_replica_message(
+            ProposeResult(server.held[0].number, applied=False), server.now
+        )
+    )
     assert seen(server) == 0.0
     server.tick(SEEN_EVERY_S)
-    server.service.detached()
-    server.service.attached(server.now)
+    server.service.on_replica_detached()
+    server.service.on_replica_attached(server.now)
     server.tick(SEEN_EVERY_S)
     assert [asked.command for asked in server.held] == 3 * [Renew((1,))]
     server.end(server.held[-1])

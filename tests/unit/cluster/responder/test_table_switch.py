@@ -68,11 +68,11 @@ def test_a_copy_takes_the_place_of_the_former_tables_which_go() -> None:
 def test_a_copy_that_is_broken_off_or_begun_again_goes_as_well() -> None:
     there = Network(*network(1))
     before = peers()
-    there.service.feed(Frame(8, (CLUSTER, *network(8)), begins=True), there.now)
-    there.service.feed(Frame(9, (CLUSTER, *network(9)), begins=True), there.now)
+    there.service.on_replica_message(Frame(8, (CLUSTER, *network(8)), begins=True), there.now)
+    there.service.on_replica_message(Frame(9, (CLUSTER, *network(9)), begins=True), there.now)
     assert peers() == before + 2 * COUNT
-    there.service.detached()
-    there.service.attached(there.now)
+    there.service.on_replica_detached()
+    there.service.on_replica_attached(there.now)
     there.tick(1.0)
     assert peers() == before
 

@@ -22,7 +22,7 @@ from support.builders.tables import (
     unmapped,
 )
 from wgmap.addresses import prefix_from_bytes
-from wgmap_cluster.rate_limit import Limit
+from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.lookups import MAX_WAITING
 from wgmap_cluster.responder.subscriptions import Subscriptions
@@ -179,26 +179,28 @@ def newer(version: int) -> Mapping:
 
 def test_the_present_tables_serve_until_all_rows_are_there() -> None:
     network = Network(*TWO)
-    network.service.feed(Frame(8, (CLUSTER, *TWO[:3]), begins=True), network.now)
+    network.service.on_replica_message(Frame(8, (CLUSTER, *TWO[:3]), begins=True), network.now)
     assert version(network) == 1
-    network.service.feed(Frame(9, (newer(9),)), network.now)
+    network.service.on_replica_message(Frame(9, (newer(9),)), network.now)
     assert (version(network), network.index) == (1, 1)
-    network.service.feed(Frame(9, ends=True), network.now)
+    network.service.on_replica_message(Frame(9, ends=True), network.now)
     assert (version(network), network.index) == (9, 9)
 
 
 def test_a_barrier_that_comes_while_rows_do_is_one_of_the_present_tables() -> None:
     network = Network(*TWO)
     number = barrier(network.ask("a1", "10.66.2.1/32", refresh=True))
-    network.service.feed(Frame(8, (CLUSTER, *TWO[:3], newer(8)), begins=True), network.now)
+    network.service.on_replica_message(
+        Frame(8, (CLUSTER, *TWO[:3], newer(8)), begins=True), network.now
+    )
     assert sent(network.barrier(number)) == []
 
 
 def test_rows_that_did_not_all_come_are_forgotten() -> None:
     network = Network(*TWO)
-    network.service.feed(Frame(8, begins=True), network.now)
-    network.service.detached()
-    assert told(network.service.attached(network.now)) == [Attach(1, CLUSTER.id)]
+    network.service.on_replica_message(Frame(8, begins=True), network.now)
+    network.service.on_replica_detached()
+    assert told(network.service.on_replica_attached(network.now)) == [Attach(1, CLUSTER.id)]
     network.change(newer(9), index=9)
     assert version(network) == 9
 
@@ -206,8 +208,8 @@ def test_rows_that_did_not_all_come_are_forgotten() -> None:
 def test_an_older_copy_that_is_caught_up_with_is_the_same_log() -> None:
     network = Network(*TWO)
     network.change(newer(9), index=9)
-    network.service.detached()
-    network.service.attached(network.now)
+    network.service.on_replica_detached()
+    network.service.on_replica_attached(network.now)
     network.copy(5, CLUSTER, *TWO)
     network.change(newer(9), index=9)
     network.change(newer(10), index=10)
@@ -255,7 +257,7 @@ def test_a_refresh_is_not_answered_without_its_barrier() -> None:
     assert sent(network.barrier(number)) == []
     assert network.service.counters["refresh.timed_out"] == 1
     number = barrier(network.ask("a1", "10.66.2.1/32", refresh=True))
-    network.service.detached()
+    network.service.on_replica_detached()
     assert sent(network.barrier(number)) == []
     assert network.service.counters["refresh.lost"] == 1
     assert network.ask("a1", "10.66.2.1/32", refresh=True) == []
@@ -319,7 +321,7 @@ def test_subscriptions_drop_the_oldest_and_count_it() -> None:
 
 
 def test_a_limit_lets_the_burst_through_and_then_the_rate() -> None:
-    limit = Limit(rate=10.0, burst=5, most=3)
+    limit = RateLimiter(rate=10.0, burst=5, most=3)
     assert sum(limit.allows("a", 0.0) for _ in range(9)) == 5
     assert sum(limit.allows("a", 0.35) for _ in range(9)) == 3
     assert limit.allows("b", 0.0)
@@ -330,7 +332,7 @@ def test_a_limit_lets_the_burst_through_and_then_the_rate() -> None:
 
 
 def test_a_full_limit_is_not_swept_for_each_new_name() -> None:
-    limit = Limit(rate=8.0, burst=1, most=2)
+    limit = RateLimiter(rate=8.0, burst=1, most=2)
     assert [limit.allows(name, 0.0) for name in "abcd"] == [True, True, True, False]
     assert [limit.allows(name, 0.5) for name in "ef"] == [True, False]  # a sweep would make room
     assert [limit.allows(name, 1.0) for name in "gh"] == [True, True]

@@ -21,20 +21,26 @@ from wgmap.wg import probe
 from wgmap.wg.device import Device
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.firewall import Firewall
-from wgmap_cluster.interfaces.setup import TunnelSpec, connect, ensure, index_of, keep
+from wgmap_cluster.interfaces.setup import (
+    TunnelSpec,
+    configure_network,
+    ensure_interface,
+    interface_index,
+    run_with_device,
+)
 
-INTERVAL_S = 3.0  # between two comparisons of the interface with what it should be, ...
-REST_S = 60.0  # ... or longer, while the kernel tells of no change: each costs 15 ms
+MIN_CHECK_INTERVAL_S = 3.0  # between two comparisons of the interface with what it should be, ...
+MAX_CHECK_INTERVAL_S = 60.0  # ... or longer, while the kernel tells of no change: each costs 15 ms
 PROBE_BUFFER_BYTES = 1 << 20
 _LOG = Log("supervisor.port")
 
 
-async def open_port(
+async def open_lisp_socket(
     config: ServerConfig, control: TunnelSpec | None, network: Network
 ) -> socket.socket:
     """Set up the control interface, if there is one, and listen there; raises WgmapError."""
     if control is not None:
-        await (await ensure(await probe.choose(), network, control)).close()
+        await (await ensure_interface(await probe.choose(), network, control)).close()
         return open_socket(control.address, LISP_PORT, control.interface)
     listen = config.control.insecure_listen
     assert listen is not None, "the configuration has one of the two"
@@ -46,7 +52,7 @@ async def open_port(
     return open_socket(listen.address, listen.port)
 
 
-def open_names(control: TunnelSpec) -> list[socket.socket]:
+def open_dns_sockets(control: TunnelSpec) -> list[socket.socket]:
     """Listen for DNS queries on the control interface; none: agents ask the other servers."""
     try:
         return [open_socket(control.address, DNS_PORT, control.interface, is_shared=True)]
@@ -55,7 +61,7 @@ def open_names(control: TunnelSpec) -> list[socket.socket]:
         return []
 
 
-def open_probes(control: TunnelSpec) -> list[socket.socket]:
+def open_probe_sockets(control: TunnelSpec) -> list[socket.socket]:
     """Listen to probes (``wgmap.protocol.nat_probe``) on the control port; raises NetworkError.
 
     One socket for IPv4, and one for IPv6 where the host has it.
@@ -70,7 +76,7 @@ def open_probes(control: TunnelSpec) -> list[socket.socket]:
     return found
 
 
-async def keep_port(
+async def maintain_interface(
     sockets: Iterable[socket.socket], control: TunnelSpec, network: Network, firewall: Firewall
 ) -> None:
     """Repair what other programs do to the interface and its rules, until cancelled."""
@@ -78,23 +84,23 @@ async def keep_port(
 
     async def opened() -> Device:
         nonlocal bound
-        device = await ensure(await probe.choose(), network, control)
-        bound = index_of(name)
+        device = await ensure_interface(await probe.choose(), network, control)
+        bound = interface_index(name)
         for one in sockets:
             bind_to_interface(one, name)
         return device
 
     async def compare(_: Device) -> None:
         with ChangeListener(PROTOCOL, GROUPS | RULES) as changes:  # first: it misses nothing
-            if index_of(name) != bound:
+            if interface_index(name) != bound:
                 raise NetworkError(name, errno.ENODEV)
-            await connect(network, control)
+            await configure_network(network, control)
             await firewall.apply()  # an interface that was made again has no rules
             with suppress(TimeoutError):
-                async with asyncio.timeout(REST_S):
+                async with asyncio.timeout(MAX_CHECK_INTERVAL_S):
                     await anext(aiter(changes))
-        await asyncio.sleep(INTERVAL_S)
+        await asyncio.sleep(MIN_CHECK_INTERVAL_S)
 
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(firewall.keep())
-        tasks.create_task(keep(opened, compare))
+        tasks.create_task(firewall.run())
+        tasks.create_task(run_with_device(opened, compare))
