@@ -49,4 +49,4 @@ nav:
       - reference/api.md
       - reference/metrics.md
       - CHANGELOG.md
-  - Contribute: [CONTRIBUTING.md, architecture.md, protocol.md, replication.md, testing.md, SECURITY.md]
+  - Contribute: [CONTRIBUTING.md, architecture.md, protocol.md, replication.md, testing.md, test-results.md, SECURITY.md]

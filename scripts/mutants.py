@@ -31,7 +31,7 @@ PYTHON = ROOT / ".venv/bin/python"
 SLOWNESS = float(os.environ.get("WGMAP_TIME_SCALE", "1"))  # 5 on a busy machine
 LOG_SEEDS, LOG_S = 60, 120 * SLOWNESS
 TEST_S = 300 * SLOWNESS
-CHAOS_RESULTS = ROOT / ".chaos/mutants.jsonl"  # for scripts/chaos_tables.py
+CHAOS_RESULTS = ROOT / ".chaos/mutants.jsonl"
 CHAOS_SEEDS = (1, 2)  # whether a fault hurts is a matter of luck
 CHAOS_S = 900 * SLOWNESS
 # Shorter than usual, and with less load: the mutant shows all the same.

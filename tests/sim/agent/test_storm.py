@@ -1,4 +1,4 @@
-"""A fleet that loses a server and gets it back spreads its messages (make bench-storms: 1,000)."""
+"""A fleet that loses a server and gets it back spreads its messages."""
 
 import pytest
 

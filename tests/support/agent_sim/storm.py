@@ -1,20 +1,8 @@
-"""A fleet that loses a map server and gets it back, in virtual time: how its messages spread.
+"""A fleet that loses a map server and gets it back, in virtual time: how its messages spread."""
 
-``python -m support.agent_sim.storm --agents 1000`` writes ``bench/results/storms.md``.
-"""
-
-import argparse
-import csv
-import statistics
-import sys
-import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
-
-import matplotlib as mpl
-from matplotlib.figure import Figure
 
 from support.agent_sim.host import Host
 from support.agent_sim.lab import Lab, ServerHost
@@ -23,8 +11,6 @@ from wgmap.addresses import Endpoint
 
 DELAY_S = 0.01  # one way
 PEERS = 3  # that each agent has a tunnel to
-BIN_S = 0.1
-MARK = "<!-- measured: everything below is written by make bench-storms -->"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +42,6 @@ class Storm:
         )
         count = int((phase.end - phase.begin) / width_s)
         return [bins[number] / width_s for number in range(count)]
-
-    def mean(self, server: str) -> float:
-        """Return messages per second before anything happened."""
-        return statistics.mean(self.per_s(server, self.phases[0], 1.0))
 
     def peak(self, server: str, phase: Phase) -> float:
         """Return the most messages in any second of a phase."""
@@ -134,75 +116,3 @@ def _reboot(lab: Lab, server: ServerHost) -> None:
 def _hears(host: Host, seconds: float) -> bool:
     ages = [one.last_response_s for one in host.status().servers]
     return all(age is not None and age <= seconds for age in ages)
-
-
-# ------------------------------------------------------------------------------------- report
-
-
-def table(storm: Storm) -> str:
-    """Write the means before and the peaks as a Markdown table."""
-    lines = ["| server | mean before | when | peak of a second | for each agent |"]
-    lines.append("|---|---|---|---|---|")
-    for phase in storm.phases:
-        for server in sorted(storm.arrived):
-            peak, share = storm.peak(server, phase), storm.share(server, phase)
-            cells = (server, f"{storm.mean(server):.0f}/s", phase.title, f"{peak:.0f}/s")
-            lines.append(f"| {' | '.join(cells)} | {share:.2f} |")
-    return "\n".join(lines) + "\n"
-
-
-def draw(storm: Storm, path: Path) -> None:
-    """Write the picture as PNG: what arrives at each server, in bins of a tenth of a second."""
-    mpl.use("Agg")
-    figure = Figure(figsize=(11, 7), layout="constrained")
-    first = storm.phases[0].begin
-    whole = Phase("", first, storm.phases[-1].end)
-    for axes, server in zip(figure.subplots(3, 1, sharex=True), sorted(storm.arrived), strict=True):
-        values = storm.per_s(server, whole, BIN_S)
-        axes.plot([number * BIN_S for number in range(len(values))], values, linewidth=0.8)
-        for phase in storm.phases[1:]:
-            axes.axvline(phase.begin - first, color="tab:red", linewidth=1)
-        axes.set_ylabel(f"{server}: messages/s")
-        axes.set_ylim(bottom=0)
-        axes.grid(visible=True, alpha=0.2)
-    axes.set_xlabel("seconds; red: ms1 is lost, ms1 is back")
-    figure.suptitle(f"{storm.agents} agents lose a server at once, and get it back")
-    path.parent.mkdir(parents=True, exist_ok=True)
-    figure.savefig(path, dpi=100)
-
-
-def write_csv(storm: Storm, path: Path) -> None:
-    """Write one line for each server and bin of a tenth of a second: messages per second."""
-    whole = Phase("", storm.phases[0].begin, storm.phases[-1].end)
-    with path.open("w", newline="") as file:
-        writer = csv.writer(file)
-        writer.writerow(["server", "second", "messages_per_s"])
-        for server in sorted(storm.arrived):
-            for number, value in enumerate(storm.per_s(server, whole, BIN_S)):
-                writer.writerow([server, f"{number * BIN_S:.1f}", f"{value:.0f}"])
-
-
-def main() -> int:
-    """Simulate a fleet and write the report."""
-    parser = argparse.ArgumentParser(prog="python -m support.agent_sim.storm", description=__doc__)
-    parser.add_argument("--agents", type=int, default=1000)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--out", type=Path, default=Path("bench/results"))
-    options = parser.parse_args()
-    began = time.monotonic()
-    storm = simulate(options.agents, seed=options.seed)
-    took = time.monotonic() - began
-    document = options.out / "storms.md"
-    before = document.read_text().partition(MARK)[0] if document.exists() else ""
-    how = f"{options.agents} agents, seed {options.seed}, {took:.0f} s of simulation."
-    text = f"{MARK}\n\n{how}\n\n{table(storm)}\n![arrivals](storms.png)\n\n"
-    text += "All bins: [storms.csv](storms.csv).\n"
-    draw(storm, options.out / "storms.png")
-    write_csv(storm, options.out / "storms.csv")
-    document.write_text(before + text)
-    sys.stdout.write(table(storm))
-    return 0
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())
