@@ -167,7 +167,7 @@ def _metrics(families: Iterable[Metric], *catalogues: Catalogue) -> str:
         source = sources.get(family.documentation)
         suffix = "_total" if family.type == "counter" else ""
         label = f"{{{source.label}}}" if source and source.label else ""
-        counter = f"`{source.name}`" if source else ""
+        counter = f"`{source.key}{'*' if source.label else ''}`" if source else ""
         rows.append((f"`{family.name}{suffix}{label}`", family.type, family.documentation, counter))
     return table(("metric", "type", "meaning", "counter"), rows)
 

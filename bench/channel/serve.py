@@ -14,7 +14,7 @@ import lookup_pb2
 import lookup_pb2_grpc
 from aiohttp import web
 
-from wgmap.daemon.signals import ending
+from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.wg.keys import PublicKey
 
 GRPC_PORT = 14342
@@ -76,7 +76,7 @@ async def main(address: str, mappings: dict[str, Any]) -> None:
     await web.TCPSite(runner, address, HTTP_PORT).start()
     print("ready", flush=True)
     over = asyncio.Event()
-    with ending(over.set):
+    with on_shutdown_signal(over.set):
         await over.wait()
     await runner.cleanup()
     await server.stop(None)

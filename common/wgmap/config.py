@@ -137,11 +137,11 @@ def check(values: dict[str, Any], kind: type[SectionT], name: str) -> SectionT:
     try:
         return kind.model_validate(values)
     except ValidationError as error:
-        msg = f"{name}: {first_fault(error, 'the file')}"
+        msg = f"{name}: {describe_validation_error(error, 'the file')}"
         raise ConfigError(msg) from None
 
 
-def first_fault(error: ValidationError, whole: str) -> str:
+def describe_validation_error(error: ValidationError, whole: str) -> str:
     """Say in one line which key is wrong and why; ``whole`` names all of it together."""
     first = error.errors(include_url=False)[0]
     # A field that may be one of several things has the name of a reader in brackets behind its own.

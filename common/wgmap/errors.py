@@ -59,7 +59,7 @@ class UnavailableError(WgmapError):
     http_status = 503
 
 
-def first_of(group: BaseExceptionGroup[Error]) -> Error:
+def first_error(group: BaseExceptionGroup[Error]) -> Error:
     """Return the first error of a group, however deeply it is nested."""
     error = group.exceptions[0]
-    return first_of(error) if isinstance(error, BaseExceptionGroup) else error
+    return first_error(error) if isinstance(error, BaseExceptionGroup) else error

@@ -202,7 +202,7 @@ def test_metrics_show_a_contact_and_what_status_counts(lab: Lab, measured: Path)
     assert set(page["wgmap_agent_server_preferred"]) == names
     assert sum(page["wgmap_agent_server_preferred"].values()) == 1
     assert set(page["wgmap_agent_server_rtt_seconds"]) <= names
-    known = {one.name for one in COUNTERS}
+    known = {spec.key for spec in COUNTERS}
     for name in known.intersection(lab.agent_status(source)["counters"]):
         shown = "wgmap_agent_" + name.removeprefix("now.").replace(".", "_").lower()
         shown += "" if name.startswith("now.") else "_total"

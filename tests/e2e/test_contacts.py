@@ -59,9 +59,9 @@ def test_every_server_tells_what_all_told(lab: Lab, delay_ms: float) -> None:
 def timed(lab: Lab) -> tuple[int, float]:
     """Return how many peer notifications all servers timed, and their seconds together."""
     views = [admin_get(server.admin_socket, "/v1/counters") for server in lab.file.servers]
-    counted = [each for view in views if view for each in view["responders"]]
-    seconds = sum(each.get("peer_notification.sum_us", 0) for each in counted) / 1e6
-    return sum(total("peer_notification", each) for each in counted), seconds
+    reported = [view["histograms"].get("peer_notification") for view in views if view]
+    histograms = [buckets for buckets in reported if buckets]
+    return sum(map(total, histograms)), sum(buckets["sum_s"] for buckets in histograms)
 
 
 def more(lab: Lab, than: int) -> tuple[int, float] | None:

@@ -166,6 +166,7 @@ async def test_a_server_with_a_wiped_disk_comes_back_only_as_a_new_one(
 async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
     leader, follower = await three.leader(), three.follower()
     before = leader.stats()
+    fsync_s = leader.histograms()["fsync"]["sum_s"]
     for number in range(10):
         assert (await follower.propose(b"%d" % number)).outcome is Outcome.APPLIED
     assert await leader.read_barrier() is not None
@@ -178,7 +179,7 @@ async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
         == after["last_index"]
         == before["last_index"] + 10
     )
-    assert after["fsync.sum_us"] > before["fsync.sum_us"]
+    assert leader.histograms()["fsync"]["sum_s"] > fsync_s
     assert (after["reads.confirmed"], after["elections_won"], after["connected_servers"]) == (
         1,
         1,

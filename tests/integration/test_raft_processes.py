@@ -231,9 +231,9 @@ async def test_a_leader_whose_disk_blocks_is_replaced_and_what_it_says_later_is_
                     await asyncio.sleep(0.05)
             await more(cluster, 100)
         await cluster.require_nothing_lost()
-        figures = await victim.call("stats")
-    assert figures["fsync.le_us.0"] > 0, "an fsync took longer than the last bucket"
-    assert figures["fsync.sum_us"] >= 3_000_000
+        fsyncs = (await victim.call("histograms"))["fsync"]
+    assert fsyncs["counts"][-1] > 0, "an fsync took longer than the last bucket"
+    assert fsyncs["sum_s"] >= 3.0
 
 
 async def _leader_among(servers: list[ServerProcess]) -> str | None:

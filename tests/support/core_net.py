@@ -27,17 +27,17 @@ from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.tunnel import Phase
 from wgmap_agent.core.types import (
-    Change,
     Common,
-    Device,
+    DeviceEntry,
     Identity,
     Interface,
     Kind,
-    Peer,
-    Route,
+    PeerEntry,
+    RouteEntry,
     Saved,
     ServerInfo,
     State,
+    StateChange,
 )
 
 EPOCH, DATA_PORT = 1.7e9, 51820
@@ -181,7 +181,7 @@ class Session:
 class DevicePeer:
     """A peer as WireGuard has it."""
 
-    def __init__(self, spec: Peer, source: Endpoint) -> None:
+    def __init__(self, spec: PeerEntry, source: Endpoint) -> None:
         self.spec, self.endpoint = spec, spec.endpoint
         self.source = source  # where its last packet arrived
         self.staged: deque[bytes] = deque(maxlen=128)
@@ -205,7 +205,7 @@ class WireGuard:
         self.host, self.net, self.key = host, host.net, key
         self.peers: dict[PublicKey, DevicePeer] = {}
 
-    def set(self, key: PublicKey, old: Peer | None, spec: Peer | None) -> None:
+    def set(self, key: PublicKey, old: PeerEntry | None, spec: PeerEntry | None) -> None:
         if spec is None or (old and old.reset != spec.reset):
             self.peers.pop(key, None)
         if spec is None:
@@ -446,7 +446,7 @@ class Host:
             self.net.servers,
             60,
         )
-        base: State = {(Kind.ROUTE, OVERLAY): Route(Interface.TUN, self.eid)}
+        base: State = {(Kind.ROUTE, OVERLAY): RouteEntry(Interface.TUN, self.eid)}
         rng = random.Random(self.net.rng.getrandbits(64))
         common = Common(identity, self.settings, rng, self.epoch, self.saved, self.addresses())
         self.agent = Agent(common, self.secret, base)
@@ -525,20 +525,20 @@ class Host:
     def _polled(self, interface: Interface, asked: float, wg: WireGuard, run: int) -> None:
         if wg is self.wg and run == self.run:
             state = wg.read() if interface is Interface.DATA else self.control_device()
-            self.event("polled", asked, interface, state)
+            self.event("on_device_dump", asked, interface, state)
 
-    def _apply(self, change: Change) -> None:
+    def _apply(self, change: StateChange) -> None:
         kind, name, old, new = change
         if kind is Kind.PEER:
             interface, key = cast("tuple[Interface, PublicKey]", name)
             if interface is Interface.DATA:
-                assert isinstance(old, Peer | None)
-                assert isinstance(new, Peer | None)
+                assert isinstance(old, PeerEntry | None)
+                assert isinstance(new, PeerEntry | None)
                 self.wg.set(key, old, new)
                 self.resets += bool(old and new and old.reset != new.reset)
-            elif isinstance(new, Peer):
+            elif isinstance(new, PeerEntry):
                 self.control_keepalive_s = new.keepalive_s
-        elif isinstance(new, Device):
+        elif isinstance(new, DeviceEntry):
             if new.key != self.wg.key:
                 self.wg.switch(new.key)
         elif new is None:
@@ -570,7 +570,7 @@ class Host:
         routes = [
             (name.prefixlen, value.interface)
             for (_, name), value in self.kernel.items()
-            if isinstance(name, IPv4Network) and isinstance(value, Route)
+            if isinstance(name, IPv4Network) and isinstance(value, RouteEntry)
             if header.destination in name
         ]
         if routes and max(routes)[1] is Interface.DATA:

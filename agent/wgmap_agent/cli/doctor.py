@@ -36,7 +36,7 @@ from wgmap_agent.core.servers import BLOCKED
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.dns import LISTEN
 from wgmap_agent.host.kernel import FAMILIES, Kernel
-from wgmap_agent.host.store import learnt_servers, wall_time
+from wgmap_agent.host.store import learned_servers, wall_time
 
 TRIES, TRY_S = 3, 0.7  # of a probe
 TUNNEL_S = 5.0  # until a map server answers through its tunnel
@@ -64,7 +64,7 @@ def check(path: Path) -> list[Finding]:
     except WgmapError:
         is_connected = False
     # Without a connection the agent also tries the configured servers, which people can correct.
-    if is_connected and (learnt := learnt_servers(config.agent.state_dir)):
+    if is_connected and (learnt := learned_servers(config.agent.state_dir)):
         servers = tuple(ServerEntry.model_construct(**asdict(one)) for one in learnt)
         config = config.model_copy(update={"server": servers})
     found += _servers(config, is_connected=is_connected)

@@ -20,7 +20,7 @@ from wgmap_agent.core import packet as ip
 from wgmap_agent.core.flows import Flows
 from wgmap_agent.core.lookups import CONTACT, DOUBT, REFRESH, Lookup, Lookups, Trace
 from wgmap_agent.core.outside import Outside
-from wgmap_agent.core.reconcile import Kernel
+from wgmap_agent.core.reconcile import Reconciler
 from wgmap_agent.core.records import Reading, Records, is_confirmed
 from wgmap_agent.core.registration import Registration
 from wgmap_agent.core.servers import Server, Servers
@@ -28,7 +28,7 @@ from wgmap_agent.core.tunnel import NEVER, Do, Event, Phase, Tunnel
 from wgmap_agent.core.tunnels import Tunnels
 from wgmap_agent.core.types import (
     Common,
-    Device,
+    DeviceEntry,
     Effects,
     Interface,
     Kind,
@@ -64,8 +64,9 @@ class Agent:
         self._flows = Flows(common, secret, self._tunnels, self._registration)
         self._outside = Outside(common, self._servers, self._registration, self._tunnels)
         self.deadline = common.due.next  # when ``timer`` is to be called; infinite: never
-        self._kernel = Kernel(common.due, common.problems)
-        self.found, self.failed = self._kernel.found, self._kernel.failed
+        self._reconciler = Reconciler(common.due, common.problems)
+        self.on_kernel_state = self._reconciler.on_kernel_state
+        self.failed = self._reconciler.failed
         self._own = State()  # our data device and the control peers, as they were desired last
         self._told = deque[float](maxlen=int(common.settings.budget_per_s))  # when, by ICMP errors
         self._moved_at = -NEVER
@@ -73,8 +74,8 @@ class Agent:
 
     def start(self, now: float, found: State, devices: Dict[Interface, DeviceState]) -> None:
         """Begin with what the kernel and the devices have: the first event of all."""
-        self._kernel.start(found, devices)
-        self._servers.polled(now, devices[Interface.CONTROL], is_first=True)
+        self._reconciler.start(found, devices)
+        self._servers.on_device_dump(now, devices[Interface.CONTROL], is_first=True)
         self._tunnels.adopt(now, devices[Interface.DATA], self._lookups.known(now))
         if self._tunnels.all() and self._common.saved.revocation is None:
             self._common.saved.revocation = 0  # one of them may be revoked: it ended before it knew
@@ -129,13 +130,15 @@ class Agent:
             reading.mappings = list(filter(None, map(self._tunnels.trusted_part, reading.mappings)))
             self._take(now, reading, server, message.nonce, asked=False)
 
-    def polled(self, now: float, asked: float, device: Interface, state: DeviceState) -> None:
+    def on_device_dump(
+        self, now: float, asked: float, device: Interface, state: DeviceState
+    ) -> None:
         """Take in the peers of a device, which was asked for them at ``asked``."""
-        self._kernel.polled(now, asked, device, state)
+        self._reconciler.on_device_dump(now, asked, device, state)
         if device is Interface.CONTROL:
-            self._servers.polled(now, state)
+            self._servers.on_device_dump(now, state)
         elif self._device_key == self._common.identity.data_key:
-            self._tunnels.polled(now, asked, state)
+            self._tunnels.on_device_dump(now, asked, state)
         elif asked >= self._drained_at:  # it gets the new key, which expires all sessions
             self._tunnels.rekeyed(now, state)
             self._device_key, self._drained_at = self._common.identity.data_key, NEVER
@@ -190,8 +193,9 @@ class Agent:
             self._registration.is_registered(now),
             self._servers.status(now),
             tuple(one.status(now) for one in tunnels),
-            {**self._counters, **sizes, **self._common.setups.flat("tunnel_setup")},
+            {**self._counters, **sizes},
             self._common.problems.all(now),
+            {"tunnel_setup": self._common.setups.snapshot()},
         )
 
     def replies(self, now: float) -> Replies:
@@ -208,10 +212,12 @@ class Agent:
             self._common.due.set((self._drained,), self._drained_at)
         before, peers = self._own, self._servers.peers()  # servers that left count
         self._own = {(Kind.PEER, name): peer for name, peer in peers.items()}
-        self._own[Kind.DEVICE, Interface.DATA] = Device(self._device_key, who.data_port, who.fwmark)
+        self._own[Kind.DEVICE, Interface.DATA] = DeviceEntry(
+            self._device_key, who.data_port, who.fwmark
+        )
         touched = self._tunnels.refresh() | before.keys() | self._own.keys()
         desired = ChainMap(self._tunnels.state, self._own, self._base)
-        changes = self._kernel.changes(now, desired, touched)
+        changes = self._reconciler.changes(now, desired, touched)
         effects, self._common.effects = self._common.effects, Effects()
         effects.changes = [one for one in changes if one.kind is not Kind.ROUTE or one.new is None]
         effects.routes = [one for one in changes if one.kind is Kind.ROUTE and one.new is not None]
@@ -325,7 +331,7 @@ class Agent:
             # Answers go through the route to a lost session: it can't wait for the effects.
             is_lost = tunnel.phase is not Phase.UP and any(isinstance(one, Phase) for one in todo)
             for entry in [(Kind.ROUTE, one) for one in tunnel.mapping.prefixes] if is_lost else ():
-                self._common.replies.lost += self._kernel.change(entry, self._base.get(entry))
+                self._common.replies.lost += self._reconciler.change(entry, self._base.get(entry))
             self._reject(now, self._flows.send(now, tunnel), Refusal.UNREACHABLE)
         for prefix in self._tunnels.conflicting:
             self._lookups.ask(now, prefix, self._flows.new_id(now, DOUBT))

@@ -13,7 +13,15 @@ from wgmap.wg.device import DeviceState, PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import Recent, Schedule
-from wgmap_agent.core.types import Change, Device, Entry, Interface, Kind, Peer, State
+from wgmap_agent.core.types import (
+    DeviceEntry,
+    Entry,
+    Interface,
+    Kind,
+    PeerEntry,
+    State,
+    StateChange,
+)
 
 FAILED_S = 0.2  # then a change that failed is tried again
 REPAIRS, QUIET_S, MOST_S = 3, 10.0, 60.0  # repairs at once, then ever longer waits
@@ -32,7 +40,7 @@ LEAVE_IT = "find that program (with `ip monitor` or `nft monitor`) and have it l
 AGAIN = "the agent tries again; remove the cause"
 
 
-class Kernel:
+class Reconciler:
     """What the kernel and the devices have, as far as is known."""
 
     def __init__(self, due: Schedule[tuple[Any, ...]], problems: Problems) -> None:
@@ -51,14 +59,16 @@ class Kernel:
             self._state.update(_entries(interface, device, device.peers.values()))
             self._dumped[interface] = dict.fromkeys(device.peers)
 
-    def found(self, now: float, found: State, kinds: frozenset[Kind]) -> None:
+    def on_kernel_state(self, now: float, found: State, kinds: frozenset[Kind]) -> None:
         """Correct what is believed by what was found, for the kinds that were read."""
         gone = [entry for entry in self._state if entry[0] in kinds and entry not in found]
         for entry in (*gone, *found):
             self._correct(now, entry, found.get(entry))
         self._compared = None
 
-    def polled(self, now: float, asked: float, device: Interface, state: DeviceState) -> None:
+    def on_device_dump(
+        self, now: float, asked: float, device: Interface, state: DeviceState
+    ) -> None:
         """Take in which peers a device has, unless some were changed since it was asked."""
         if asked < self._changed_at:
             return
@@ -67,7 +77,7 @@ class Kernel:
         new = [peer for key, peer in state.peers.items() if former.get(key) is not peer]
         for entry, value in _entries(device, state, new):
             known = self._state.get(entry)
-            if not (isinstance(known, Peer) and isinstance(value, Peer)):
+            if not (isinstance(known, PeerEntry) and isinstance(value, PeerEntry)):
                 self._correct(now, entry, value)
             elif known.prefixes != value.prefixes and {*known.prefixes} != {*value.prefixes}:
                 self._differs(now, entry, known._replace(prefixes=value.prefixes))
@@ -88,7 +98,7 @@ class Kernel:
         if self._state.get(entry) != found:
             self._differs(now, entry, found)
 
-    def failed(self, now: float, change: Change, error: str) -> None:
+    def failed(self, now: float, change: StateChange, error: str) -> None:
         """Take in that a change could not be applied."""
         # A table is replaced in one transaction: the old one has stayed.
         is_there = change.old if change.new is None or change.kind is Kind.FIREWALL else None
@@ -113,7 +123,7 @@ class Kernel:
 
     def changes(
         self, now: float, desired: Dict[Entry, object], touched: Iterable[Entry]
-    ) -> list[Change]:
+    ) -> list[StateChange]:
         """Return what has to go, the last kind first, and what has to come, the first one first."""
         if self._compared is None:  # the host was read
             self._state = {entry: one for entry, one in self._state.items() if one is not None}
@@ -127,13 +137,13 @@ class Kernel:
         ranks = {kind: rank for rank, kind in enumerate(Kind, 1)}
         return sorted(changes, key=lambda one: ranks[one.kind] * (-1 if one.new is None else 1))
 
-    def change(self, entry: Entry, new: object) -> list[Change]:
+    def change(self, entry: Entry, new: object) -> list[StateChange]:
         """Return what it takes to have one entry as desired: one change, or none."""
         old = self._state.get(entry)
         if old == new or (self._compare, entry) in self._due:
             return []
         self._believe(entry, new)
-        return [Change(*entry, old, new)]
+        return [StateChange(*entry, old, new)]
 
     def _compare(self, _: float, entry: Entry) -> None:
         if self._compared is not None:
@@ -144,8 +154,8 @@ def _entries(
     interface: Interface, device: DeviceState, peers: Iterable[PeerState]
 ) -> Iterator[tuple[Entry, object]]:
     """Yield a device and these peers as entries of a state; one without a key counts as missing."""
-    own = device.public_key and Device(device.public_key, device.listen_port, device.fwmark)
+    own = device.public_key and DeviceEntry(device.public_key, device.listen_port, device.fwmark)
     yield (Kind.DEVICE, interface), own
     for peer in peers:
-        value = Peer(peer.endpoint, peer.allowed_ips, peer.keepalive_s)
+        value = PeerEntry(peer.endpoint, peer.allowed_ips, peer.keepalive_s)
         yield (Kind.PEER, (interface, peer.key)), value

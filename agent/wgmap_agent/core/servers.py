@@ -25,7 +25,7 @@ from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_agent.core.records import Records, is_confirmed, is_inside
 from wgmap_agent.core.schedule import NEVER
-from wgmap_agent.core.types import Common, Interface, Mapping, Peer, ServerInfo, ServerStatus
+from wgmap_agent.core.types import Common, Interface, Mapping, PeerEntry, ServerInfo, ServerStatus
 
 MAX_SERVERS = 32
 FAR_S = 0.01  # a server that is so much farther than twice the nearest comes behind the others
@@ -159,7 +159,7 @@ class Servers:
         """Return the servers that owe no answer for long, the preferred one first."""
         return [one for one in self.order(now) if not one.unresponsive]
 
-    def peers(self) -> dict[tuple[Interface, PublicKey], Peer]:
+    def peers(self) -> dict[tuple[Interface, PublicKey], PeerEntry]:
         """Return the control peers as the device should have them."""
         peers = {}
         for one in self.all:
@@ -167,10 +167,10 @@ class Servers:
             relay = relay_prefix(key, self._common.identity.instance)
             prefixes = host_prefix(one.info.control_address), relay
             name = Interface.CONTROL, key
-            peers[name] = Peer(at, prefixes, self._keepalive_s, one.resets)
+            peers[name] = PeerEntry(at, prefixes, self._keepalive_s, one.resets)
         return peers
 
-    def polled(self, now: float, state: DeviceState, *, is_first: bool = False) -> None:
+    def on_device_dump(self, now: float, state: DeviceState, *, is_first: bool = False) -> None:
         """Take in the control device: at rest new handshakes show that servers live."""
         for server in self.all:
             peer = state.peers.get(server.info.control_key)

@@ -17,7 +17,7 @@ from wgmap.addresses import Endpoint
 from wgmap.wg.device import PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.path import Path
-from wgmap_agent.core.types import Common, Mapping, Peer, PeerStatus
+from wgmap_agent.core.types import Common, Mapping, PeerEntry, PeerStatus
 
 NEVER = float("inf")
 KEEPALIVE_BYTES = 32  # nobody answers a keepalive, so it is no data that waits for an answer
@@ -279,7 +279,7 @@ class Tunnel:
         is_hidden = self.common.outside or self.common.identity.control_port
         return bool(is_hidden or self.mapping.has_nat or self.path.is_relayed)
 
-    def polled(self, state: PeerState | None, asked: float, now: float) -> None:
+    def on_device_dump(self, state: PeerState | None, asked: float, now: float) -> None:
         """Take in what the device, asked at ``asked``, says of this peer; None: it has none."""
         if asked < max(self.since, self.begun):
             return  # it says nothing about this phase, or this try
@@ -382,8 +382,8 @@ class Tunnel:
             state="silent" if is_silent else self.phase,
         )
 
-    def peer(self) -> Peer:
+    def peer(self) -> PeerEntry:
         """Return the peer as the device should have it."""
         is_starting = self.phase is Phase.PENDING and self.starts
         keepalive_s = self.common.settings.keepalive_s if is_starting else 0
-        return Peer(self.path.endpoint, tuple(self.mapping.prefixes), keepalive_s, self.reset)
+        return PeerEntry(self.path.endpoint, tuple(self.mapping.prefixes), keepalive_s, self.reset)

@@ -19,7 +19,7 @@ from wgmap_agent.core.prefixes import PrefixTable
 from wgmap_agent.core.records import Withdrawal, overlaps
 from wgmap_agent.core.schedule import Recent
 from wgmap_agent.core.tunnel import Event, Phase, Tunnel
-from wgmap_agent.core.types import Common, Entry, Interface, Kind, Mapping, Route, State
+from wgmap_agent.core.types import Common, Entry, Interface, Kind, Mapping, RouteEntry, State
 
 VERSIONS = 1 << 12
 MAX_REFUTED = 4096  # the oldest makes room
@@ -108,7 +108,7 @@ class Tunnels:
         tunnel.path.left = None
         self._touched[tunnel] = None
 
-    def polled(self, now: float, asked: float, state: DeviceState) -> None:
+    def on_device_dump(self, now: float, asked: float, state: DeviceState) -> None:
         """Take in what the data device, asked at ``asked``, says of all peers."""
         # The longer nothing has begun, the longer it takes until it is asked again.
         age, settings = now - self._began_at, self._settings
@@ -117,7 +117,7 @@ class Tunnels:
         self._due.set((self._poll,), now + max(wait, each * len(state.peers)))
         for tunnel in self.all():
             before, peer = tunnel.path.endpoint, state.peers.get(tunnel.key)
-            tunnel.polled(peer, asked, now)
+            tunnel.on_device_dump(peer, asked, now)
             is_changed = tunnel.todo or tunnel.path.untried or now == tunnel.begun
             is_moved = before != tunnel.path.endpoint or (peer and peer.endpoint != before)
             if is_changed or is_moved:
@@ -351,11 +351,11 @@ class Tunnels:
             entries = State({(Kind.PEER, (Interface.DATA, tunnel.key)): tunnel.peer()})
             for prefix in tunnel.mapping.prefixes if tunnel.phase is Phase.UP else ():
                 mtu = RELAYED_MTU if tunnel.path.is_relayed else 0
-                route = Route(Interface.DATA, self._sources.get(prefix.version), mtu)
+                route = RouteEntry(Interface.DATA, self._sources.get(prefix.version), mtu)
                 entries[Kind.ROUTE, prefix] = route
             if tunnel.path.left:  # from the TUN it is dropped
                 relay = host_prefix(tunnel.path.left.address)
-                entries[Kind.ROUTE, relay] = Route(Interface.TUN, None)
+                entries[Kind.ROUTE, relay] = RouteEntry(Interface.TUN, None)
             self._names[tunnel] = tuple(entries)
             self.state |= entries
             names |= entries.keys()

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.config import Address6Field, AddressField, EndpointField, KeyField, NetworkField
-from wgmap.daemon.metrics.histogram import Histogram
+from wgmap.daemon.metrics.histogram import Buckets, Histogram
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problem, Problems
 from wgmap_agent.core.schedule import Schedule
@@ -93,7 +93,7 @@ class Saved:
     underlay: tuple[AddressField, ...] = ()  # that were registered last
 
 
-class Device(NamedTuple):
+class DeviceEntry(NamedTuple):
     """What a WireGuard device itself is set to; the host part has the private key."""
 
     key: PublicKey
@@ -101,7 +101,7 @@ class Device(NamedTuple):
     fwmark: int = 0
 
 
-class Peer(NamedTuple):
+class PeerEntry(NamedTuple):
     """A WireGuard peer as its device should have it.
 
     Two fields are verbs: a ``keepalive_s`` that was 0 makes WireGuard send at once, which starts a
@@ -115,7 +115,7 @@ class Peer(NamedTuple):
     reset: int = 0
 
 
-class Route(NamedTuple):
+class RouteEntry(NamedTuple):
     """Where a prefix leads, and the source address of what this host itself sends there."""
 
     interface: Interface
@@ -126,20 +126,20 @@ class Route(NamedTuple):
 class Kind(StrEnum):
     """What the agent sets on its host: a thing comes after what it needs, and goes before it."""
 
-    DEVICE = "device"  # Interface (of WireGuard) -> Device
+    DEVICE = "device"  # Interface (of WireGuard) -> DeviceEntry
     LINK = "link"  # Interface -> MTU
     ADDRESS = "address"  # (Interface, IPNetwork of one address) -> True
     RULE = "rule"  # name -> what the host part understands
     FIREWALL = "firewall"  # name of a table of nftables -> its rules
-    PEER = "peer"  # (Interface, PublicKey) -> Peer
-    ROUTE = "route"  # IPNetwork -> Route
+    PEER = "peer"  # (Interface, PublicKey) -> PeerEntry
+    ROUTE = "route"  # IPNetwork -> RouteEntry
 
 
 Entry: TypeAlias = tuple[Kind, Any]  # with its name
 State: TypeAlias = dict[Entry, object]
 
 
-class Change(NamedTuple):
+class StateChange(NamedTuple):
     """One difference between what is there and what should be; None: it is not there."""
 
     kind: Kind
@@ -152,7 +152,9 @@ class Change(NamedTuple):
 class Replies:
     """What somebody waits for. It is sent after each event, in this order, and needs no device."""
 
-    lost: list[Change] = field(default_factory=list)  # routes to lost sessions: answers go there
+    lost: list[StateChange] = field(
+        default_factory=list
+    )  # routes to lost sessions: answers go there
     # To other data ports. Each is sealed when it is sent: what is delivered need not wait for it.
     early: list[tuple[Endpoint, Callable[[], bytes]]] = field(default_factory=list)
     deliver: list[bytes] = field(default_factory=list)  # IP packets for this host: into the TUN
@@ -164,9 +166,9 @@ class Replies:
 class Effects:
     """What the device and the disk get, in this order, when no input is left to read."""
 
-    changes: list[Change] = field(default_factory=list)  # all but new routes
+    changes: list[StateChange] = field(default_factory=list)  # all but new routes
     packets: list[bytes] = field(default_factory=list)  # into the data device, past all routes
-    routes: list[Change] = field(default_factory=list)  # new ones: behind the packets
+    routes: list[StateChange] = field(default_factory=list)  # new ones: behind the packets
     # Have the endpoints of these peers set again, and send keepalives.
     wake: list[tuple[Interface, PublicKey]] = field(default_factory=list)
     save: Saved | None = None
@@ -229,3 +231,4 @@ class Status:
     peers: tuple[PeerStatus, ...]
     counters: dict[str, int]
     problems: tuple[Problem, ...] = ()
+    histograms: dict[str, Buckets] = field(default_factory=dict)

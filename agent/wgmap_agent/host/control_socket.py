@@ -103,7 +103,7 @@ class ControlSocket:
         loop = self._service.running()
         found = loop.agent.peer(now(), eid) is not None
         loop.agent.forget(now(), eid)
-        loop.turned()
+        loop.flush()
         await loop.apply()
         return {"eid": eid, "found": found}
 
@@ -142,7 +142,7 @@ class ControlSocket:
         """Ask all map servers for an address, and wait for their answers, but not for long."""
         loop, end = self._service.running(), now() + TRACE_S
         traces = loop.agent.trace(now(), eid, why)
-        loop.turned()
+        loop.flush()
         while now() < end and not all(one.index is not None for one in traces):
             if why == REFRESH and any(one.authoritative for one in traces):
                 break

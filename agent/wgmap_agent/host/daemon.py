@@ -6,13 +6,13 @@ from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 
 from wgmap.daemon import collector
-from wgmap.daemon.signals import ending
+from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.daemon.systemd import notify
 from wgmap.errors import UnavailableError
 from wgmap.wg import probe
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.types import Change, Kind
+from wgmap_agent.core.types import Kind, StateChange
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.control_socket import ControlSocket
 from wgmap_agent.host.kernel import Kernel
@@ -20,7 +20,7 @@ from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.service import Service
 from wgmap_agent.host.store import Store
 
-WHOLE_EVERY = 360  # collections of garbage, an hour: what became garbage late is rare
+FULL_GC_EVERY = 360  # collections of garbage, an hour: what became garbage late is rare
 
 
 async def run(path: Path) -> None:
@@ -41,9 +41,13 @@ async def run(path: Path) -> None:
             await server.start()
             stack.push_async_callback(server.stop)
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
-        with ending(service.stop):
+        with on_shutdown_signal(service.stop):
             async with asyncio.TaskGroup() as tasks:
-                parts = service.keep(), collector.collect(whole_every=WHOLE_EVERY), collector.trim()
+                parts = (
+                    service.keep(),
+                    collector.collect(full_every=FULL_GC_EVERY),
+                    collector.trim(),
+                )
                 background = [tasks.create_task(part) for part in parts]
                 await service.run()
                 for one in background:
@@ -66,5 +70,5 @@ async def down(path: Path) -> None:
         Tun(config.tun.interface, persistent=False).close()  # it goes with that
         for (kind, name), value in kernel.read().items():
             if kind in {Kind.RULE, Kind.FIREWALL}:  # all else went with the interfaces
-                kernel.apply(Change(kind, name, value, None))
+                kernel.apply(StateChange(kind, name, value, None))
         config.agent.socket.unlink(missing_ok=True)

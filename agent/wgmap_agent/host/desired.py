@@ -28,11 +28,11 @@ from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
-    Device,
+    DeviceEntry,
     Identity,
     Interface,
     Kind,
-    Route,
+    RouteEntry,
     Saved,
     ServerInfo,
     State,
@@ -158,18 +158,18 @@ def look(
     mtu = max(MIN_MTU, min(config.tun.mtu, there.mtu or config.tun.mtu))
     address, control = who.control_address, Interface.CONTROL
     state: State = {(Kind.LINK, one): mtu for one in Interface}
-    state[Kind.DEVICE, control] = Device(control_key, config.control.port, who.fwmark)
+    state[Kind.DEVICE, control] = DeviceEntry(control_key, config.control.port, who.fwmark)
     state[Kind.ADDRESS, (control, host_prefix(address))] = True
-    state[Kind.ROUTE, who.control_prefix] = Route(control, address)
+    state[Kind.ROUTE, who.control_prefix] = RouteEntry(control, address)
     relays = {relay_prefix(one.control_key, who.instance): one.control_key for one in servers}
     for relay, key in relays.items():  # where peers reach us by this server
         at = relay_address(key, address, who.instance)
         state[Kind.ADDRESS, (control, host_prefix(at))] = True
-        state[Kind.ROUTE, relay] = Route(control, at)
+        state[Kind.ROUTE, relay] = RouteEntry(control, at)
     for interface in (Interface.TUN, Interface.DATA):
         state |= {(Kind.ADDRESS, (interface, host)): True for host in hosts}
     for prefix in who.overlay:
-        state[Kind.ROUTE, prefix] = Route(Interface.TUN, preferred.get(prefix.version))
+        state[Kind.ROUTE, prefix] = RouteEntry(Interface.TUN, preferred.get(prefix.version))
     state |= {(Kind.RULE, rule): True for rule in _rules(config, there.networks, relays)}
     bridges = [one.name for one in links.values() if re.fullmatch(config.tun.masquerade, one.name)]
     outputs = config.tun.interface, config.data.interface

@@ -22,7 +22,7 @@ from wgmap.net import routes, sysctl
 from wgmap.net import rtnetlink as rtnl
 from wgmap.net.errors import NetworkError
 from wgmap.net.rtnetlink import ADDRESS, LINK, PROTOCOL, ROUTE, attribute, message, number
-from wgmap_agent.core.types import Change, Interface, Kind, Route, State
+from wgmap_agent.core.types import Interface, Kind, RouteEntry, State, StateChange
 from wgmap_agent.host import firewall
 
 KINDS: Final = frozenset((Kind.LINK, Kind.ADDRESS, Kind.RULE, Kind.FIREWALL, Kind.ROUTE))
@@ -112,8 +112,8 @@ class Kernel:
         state.update(((Kind.ROUTE, name), route) for name, route in self._routes(own))
         return state
 
-    def _routes(self, own: Mapping[int, Interface]) -> Iterator[tuple[object, Route]]:
-        same: dict[Route, Route] = {}  # thousands of prefixes have one of a few
+    def _routes(self, own: Mapping[int, Interface]) -> Iterator[tuple[object, RouteEntry]]:
+        same: dict[RouteEntry, RouteEntry] = {}  # thousands of prefixes have one of a few
         for family in FAMILIES.values():
             wanted = (family, 0, 0, 0, 0, PROTOCOL)
             for header, found in self._reading.dump(rtnl.RTM_GETROUTE, ROUTE, *wanted):
@@ -128,7 +128,7 @@ class Kernel:
                 is_wanted = place == (METRIC, self._table)
                 address = ipaddress.ip_address(source) if source else None
                 mtu = number(rtnl.attributes(found.get(rtnl.RTA_METRICS, b"")).get(rtnl.RTAX_MTU))
-                route = Route(interface, address, mtu)
+                route = RouteEntry(interface, address, mtu)
                 yield prefix if is_wanted else (prefix, *place), same.setdefault(route, route)
 
     def foreign_routes(self) -> set[IPNetwork]:
@@ -199,7 +199,7 @@ class Kernel:
                     is_theirs = is_route and body[5] != PROTOCOL
                     changed = max(changed, Changed.WAY if is_theirs else Changed.STATE)
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: StateChange) -> None:
         """Have the kernel follow one difference; raises NetworkError (ENODEV: no interface)."""
         if change.kind is Kind.FIREWALL:
             self.firewall.write(None if change.new is None else str(change.new))
@@ -213,16 +213,16 @@ class Kernel:
             # While a route goes from one of our interfaces to another, packets come in by both.
             sysctl.write("net", "ipv4", "conf", name, "rp_filter", value=2)
 
-    def _request(self, change: Change) -> Callable[[int], bytes]:
+    def _request(self, change: StateChange) -> Callable[[int], bytes]:
         match change:
-            case Change(Kind.LINK, Interface() as interface, _, int(mtu)):
+            case StateChange(Kind.LINK, Interface() as interface, _, int(mtu)):
                 name = self.names[interface]
                 sysctl.allow_ipv6(name)
                 body = LINK.pack(0, 0, _index(name), UP, UP) + attribute(rtnl.IFLA_MTU, mtu)
                 if interface is Interface.TUN:
                     body += attribute(rtnl.IFLA_TXQLEN, TUN_QUEUE)
                 return partial(message, rtnl.RTM_NEWLINK, 0, body)
-            case Change(Kind.ADDRESS, (Interface() as interface, prefix), _, new):
+            case StateChange(Kind.ADDRESS, (Interface() as interface, prefix), _, new):
                 name, address = self.names[interface], ipaddress.ip_interface(str(prefix))
                 if new:
                     sysctl.allow_ipv6(name)
@@ -232,10 +232,10 @@ class Kernel:
                 body += attribute(_IFA_LOCAL, address.ip.packed)
                 kind = rtnl.RTM_NEWADDR if new else rtnl.RTM_DELADDR
                 return partial(message, kind, rtnl.NEW if new else 0, body)
-            case Change(Kind.RULE, routes.Rule() as rule, _, new):
+            case StateChange(Kind.RULE, routes.Rule() as rule, _, new):
                 kind = rtnl.RTM_NEWRULE if new else rtnl.RTM_DELRULE
                 return partial(message, kind, rtnl.NEW if new else 0, _rule_body(rule))
-            case Change(Kind.ROUTE, entry, old, new):
+            case StateChange(Kind.ROUTE, entry, old, new):
                 route: Any = new or old
                 place: Any = entry if isinstance(entry, tuple) else (entry, METRIC, self._table)
                 name = self.names[route.interface]

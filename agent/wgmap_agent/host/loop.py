@@ -29,7 +29,7 @@ from wgmap.wg.device import DeviceError
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
-from wgmap_agent.core.types import Change, Common, Device, Interface, Kind, Replies
+from wgmap_agent.core.types import Common, DeviceEntry, Interface, Kind, Replies, StateChange
 from wgmap_agent.host import desired
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.dns import Names
@@ -69,7 +69,9 @@ class Loop:
         self._timer: asyncio.TimerHandle | None = None
         self._due = asyncio.Event()  # effects are to be taken
         self._applying = asyncio.Lock()
-        self._routes: dict[object, Change] = {}  # new ones that wait until the devices are changed
+        self._routes: dict[
+            object, StateChange
+        ] = {}  # new ones that wait until the devices are changed
         self._changed, self._looked_at = Changed.NOTHING, 0.0
         self._compare_at = self._read_at = now() + COMPARE_S  # the next look; the next at all of it
 
@@ -126,7 +128,7 @@ class Loop:
         try:
             async with asyncio.TaskGroup() as tasks:
                 worker = tasks.create_task(self._work())
-                self.turned()
+                self.flush()
                 if await self._end is End.RELOADED:
                     await self._hand_over()
                 await self.apply()  # packets too: they may have come out of the TUN a moment ago
@@ -134,7 +136,7 @@ class Loop:
                 worker.cancel()
             return self._end.result()
         finally:
-            loop.set_exception_handler(tcp_listener.tell)
+            loop.set_exception_handler(tcp_listener.on_loop_exception)
             for source in readers:
                 loop.remove_reader(source)
             if self._timer is not None:
@@ -157,7 +159,7 @@ class Loop:
         """End with an exception out of any callback or task, but not for want of descriptors."""
         error = context.get("exception")
         if "accept" in context["message"]:
-            tcp_listener.tell(loop, context)
+            tcp_listener.on_loop_exception(loop, context)
         elif isinstance(error, Exception) and not self._end.done():
             self._end.set_exception(error)
 
@@ -165,7 +167,7 @@ class Loop:
         """Replace the data key by one that is on disk."""
         self._wireguard.keys[secret.public] = secret
         self.agent.rotate(now(), secret)
-        self.turned()
+        self.flush()
 
     def _control_addresses(self) -> list[IPv6Address]:
         return [one.info.control_address for one in self.agent.servers(now())]
@@ -200,7 +202,7 @@ class Loop:
         if port == LISP_PORT:
             self.agent.datagram(at, _address(address), data)
 
-    def turned(self) -> None:
+    def flush(self) -> None:
         """Follow an event: replies leave at once, the rest when they and their answers have."""
         self._wake(LATER_S if self._send(self.agent.replies(now())) else 0.0)
 
@@ -283,12 +285,12 @@ class Loop:
                 log.info("underlay", addresses=",".join(map(str, underlay)) or "none")
                 self._underlay = underlay
                 self.agent.addresses(now(), underlay)
-                self.turned()
+                self.flush()
             if is_whole:
                 # In a thread: a host with thousands of routes has packets that wait.
                 async with self._applying:
                     state = await asyncio.to_thread(self._kernel.read)
-                    self.agent.found(now(), state, KINDS)
+                    self.agent.on_kernel_state(now(), state, KINDS)
         except NetworkError as error:
             log.warning("the kernel's state cannot be read", reason=error)
             self._compare_at = self._read_at = now() + ROUTES_S
@@ -317,10 +319,10 @@ class Loop:
                     await self._wireguard.wake(effects.wake)
                 for interface in effects.poll:
                     state = await self._wireguard.devices[interface].read()
-                    self.agent.polled(now(), asked, interface, state)
-                    self.turned()
+                    self.agent.on_device_dump(now(), asked, interface, state)
+                    self.flush()
 
-    async def _change(self, change: Change) -> None:
+    async def _change(self, change: StateChange) -> None:
         with self._trying(change):
             if change.kind is Kind.FIREWALL:  # it runs a program
                 await asyncio.to_thread(self._kernel.apply, change)
@@ -329,11 +331,11 @@ class Loop:
             else:
                 await self._wireguard.apply(change)
             log.debug("set", kind=change.kind, name=change.name, value=change.new)
-            if isinstance(change.new, Device) and change.name is Interface.DATA:
+            if isinstance(change.new, DeviceEntry) and change.name is Interface.DATA:
                 self._store.use_next_key(change.new.key)
 
     @contextmanager
-    def _trying(self, change: Change | None = None) -> Iterator[None]:
+    def _trying(self, change: StateChange | None = None) -> Iterator[None]:
         """Tell the core of a change that is refused: it is a difference again."""
         try:
             yield

@@ -45,7 +45,7 @@ def make_keys(directory: Path) -> dict[str, str]:
     }
 
 
-def learnt_servers(directory: Path) -> tuple[ServerInfo, ...]:
+def learned_servers(directory: Path) -> tuple[ServerInfo, ...]:
     """Return the map servers that the cluster has named, if they are not the configured ones."""
     with contextlib.suppress(OSError, ValueError):
         return READER.validate_python(json.loads((directory / STATE).read_bytes())).servers

@@ -9,10 +9,9 @@ from contextlib import AsyncExitStack
 from itertools import groupby
 from operator import itemgetter
 
-from wgmap.wg.device import Backend, DeviceConfig, PeerConfig
-from wgmap.wg.device import Device as Connection
+from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.core.types import Change, Device, Interface, Kind, Peer
+from wgmap_agent.core.types import DeviceEntry, Interface, Kind, PeerEntry, StateChange
 
 KEEPALIVE_S = 25  # whatever it is: from 0 to any number WireGuard sends one at once
 
@@ -23,7 +22,7 @@ class WireGuard:
     def __init__(self, keys: Iterable[PrivateKey]) -> None:
         """``keys``: those that a device may be configured with."""
         self.keys = {key.public: key for key in keys}
-        self.devices: dict[Interface, Connection] = {}
+        self.devices: dict[Interface, Device] = {}
 
     async def open(
         self, stack: AsyncExitStack, backend: Backend, names: Mapping[Interface, str]
@@ -34,19 +33,19 @@ class WireGuard:
             stack.push_async_callback(device.close)
             self.devices[interface] = device
 
-    async def apply(self, change: Change) -> None:
+    async def apply(self, change: StateChange) -> None:
         """Have a device follow one difference; raises DeviceError."""
         match change:
-            case Change(Kind.DEVICE, Interface() as interface, old, Device() as new):
+            case StateChange(Kind.DEVICE, Interface() as interface, old, DeviceEntry() as new):
                 # wireguard-go opens its socket again for a port that it has already, and what
                 # arrives meanwhile is lost.
-                before = old if isinstance(old, Device) else None
+                before = old if isinstance(old, DeviceEntry) else None
                 config = DeviceConfig(
                     private_key=None if before and before.key == new.key else self.keys[new.key],
                     listen_port=None if before and before.port == new.port else new.port,
                     fwmark=new.fwmark,
                 )
-            case Change(Kind.PEER, (interface, key), old, new):
+            case StateChange(Kind.PEER, (interface, key), old, new):
                 config = DeviceConfig(peers=tuple(_peer(key, old, new)))
             case _:
                 raise AssertionError(change)
@@ -72,8 +71,8 @@ class WireGuard:
 
 def _peer(key: PublicKey, old: object, new: object) -> Iterable[PeerConfig]:
     """Say what to tell a device; an endpoint only where it is another one than we set last."""
-    before = old if isinstance(old, Peer) else None
-    if not isinstance(new, Peer):
+    before = old if isinstance(old, PeerEntry) else None
+    if not isinstance(new, PeerEntry):
         yield PeerConfig(key, remove=True)
         return
     if before and before.reset != new.reset:

@@ -95,7 +95,8 @@ async def slow_disk(site: Site, rng: Random) -> AsyncIterator[Effect]:
 async def _syncs_us(site: Site, name: str) -> int:
     """Return what a server's syncs took so far; 0 where it does not say."""
     counters = await site.ask(name, "/v1/counters")
-    return int(counters["log"].get("fsync.sum_us", 0)) if counters else 0
+    fsyncs = counters["histograms"].get("fsync") if counters else None
+    return round(fsyncs["sum_s"] * 1e6) if fsyncs else 0
 
 
 async def _break(

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from wgmap.config import load
 from wgmap.daemon import collector, log
-from wgmap.daemon.signals import ending
-from wgmap.errors import ExitCode, WgmapError, first_of
+from wgmap.daemon.signals import on_shutdown_signal
+from wgmap.errors import ExitCode, WgmapError, first_error
 from wgmap_cluster import watchdog
 from wgmap_cluster.admin import metrics
 from wgmap_cluster.admin.http.server import AdminServer
@@ -23,7 +23,7 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
 NICE = 5  # agents and the log come first
-WHOLE_EVERY = 360  # collections, an hour: requests leave more behind than datagrams
+FULL_GC_EVERY = 360  # collections, an hour: requests leave more behind than datagrams
 
 
 def main() -> int:
@@ -39,7 +39,7 @@ def main() -> int:
         with contextlib.suppress(asyncio.CancelledError):
             asyncio.run(_run(load(options.config, ServerConfig)))
     except* WgmapError as group:
-        errors.append(first_of(group))
+        errors.append(first_error(group))
     if not errors:
         return ExitCode.OK
     sys.stderr.write(f"wgmap-admin: {errors[0]}\n")
@@ -49,12 +49,12 @@ def main() -> int:
 async def _run(config: ServerConfig) -> None:
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
-    with ending(task.cancel):
+    with on_shutdown_signal(task.cancel):
         async with asyncio.TaskGroup() as tasks:
             replica = Replica(config.server.state_dir / SOCKET_NAME)
             tasks.create_task(replica.run())
             tasks.create_task(watchdog.heartbeat())
-            tasks.create_task(collector.collect(whole_every=WHOLE_EVERY))
+            tasks.create_task(collector.collect(full_every=FULL_GC_EVERY))
             operations = Operations(
                 config, replica.machine, replica, replica.note, replica.counters
             )

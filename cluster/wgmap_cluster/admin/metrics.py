@@ -14,15 +14,15 @@ from typing_extensions import TypedDict
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.config import Listen
-from wgmap.daemon.metrics.families import MetricSpec, counted, gauge, unflat
-from wgmap.daemon.metrics.histogram import quantile, total
+from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
+from wgmap.daemon.metrics.histogram import increase, quantile, total
 from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap.errors import ConflictError
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.admin.requests import Number
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
-from wgmap_cluster.stream.messages import CountersView
+from wgmap_cluster.stream.messages import CountersView, no_counters
 
 PREFIX = "wgmap_server"
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
@@ -64,7 +64,7 @@ RESPONDER = (
     MetricSpec("join.received", "Requests of hosts that join."),
     MetricSpec("notification.acknowledged", "Notifications that were acknowledged."),
     MetricSpec("notification.timed_out", "Notifications that were never acknowledged."),
-    MetricSpec("notification.rate_limited.*", "Notifications over a rate limit, not sent.", "by"),
+    MetricSpec("notification.rate_limited.", "Notifications over a rate limit, not sent.", "by"),
     MetricSpec("notification.catch_up", "Catch-up notifications: missed revocations or a restart."),
     MetricSpec("notification.coalesced", "Changes merged into a later notification."),
     MetricSpec("notification.retried", "Notifications sent again."),
@@ -76,7 +76,7 @@ RESPONDER = (
     MetricSpec("refresh.lost", "Refreshes lost with the connection to the replica."),
     MetricSpec("refresh.received", "Requests for a linearizable answer."),
     MetricSpec("refresh.rejected", "Refreshes not answered: the log did not confirm a read."),
-    MetricSpec("rejected.*", "Datagrams that were not served.", "reason"),
+    MetricSpec("rejected.", "Datagrams that were not served.", "reason"),
     MetricSpec("registration.coalesced", "Registrations that waited for another of the same peer."),
     MetricSpec("registration.committed", "Registrations that a quorum has on disk."),
     MetricSpec("registration.endpoints_rejected", "Endpoints that their peer may not register."),
@@ -86,18 +86,20 @@ RESPONDER = (
     MetricSpec("registration.unchanged", "Renewals, answered without an entry in the Raft log."),
     MetricSpec("lookup.received", "Map-Requests that were served."),
     MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
-    MetricSpec("shed.*", "Datagrams dropped: more came than could be served.", "class"),
+    MetricSpec("shed.", "Datagrams dropped: more came than could be served.", "class"),
     MetricSpec("subscriptions.evicted", "Subscriptions that made room for newer ones."),
-    MetricSpec("index", "Last index of the log that the tables hold in full.", size=True),
-    MetricSpec("notifications_pending", "Notifications not yet acknowledged.", size=True),
+    MetricSpec("index", "Last index of the log that the tables hold in full.", is_gauge=True),
+    MetricSpec("notifications_pending", "Notifications not yet acknowledged.", is_gauge=True),
     MetricSpec(
-        "reachable_agents", "Agents that sent something in about the last minute.", size=True
+        "reachable_agents", "Agents that sent something in about the last minute.", is_gauge=True
     ),
-    MetricSpec("refresh.waiting", "Refreshes that wait for a read of the log.", size=True),
-    MetricSpec("registration.waiting", "Peers whose registration is being committed.", size=True),
-    MetricSpec("subscriptions", "Subscriptions of agents to changes of mappings.", size=True),
-    MetricSpec("table.mappings", "Mappings in the tables.", size=True),
-    MetricSpec("table.peers", "Peers in the tables.", size=True),
+    MetricSpec("refresh.waiting", "Refreshes that wait for a read of the log.", is_gauge=True),
+    MetricSpec(
+        "registration.waiting", "Peers whose registration is being committed.", is_gauge=True
+    ),
+    MetricSpec("subscriptions", "Subscriptions of agents to changes of mappings.", is_gauge=True),
+    MetricSpec("table.mappings", "Mappings in the tables.", is_gauge=True),
+    MetricSpec("table.peers", "Peers in the tables.", is_gauge=True),
 )
 HISTOGRAMS = {  # of the responder
     "lookup": "Time from reading a Map-Request to answering it.",
@@ -112,16 +114,18 @@ RELAY = (
     MetricSpec("dropped", "Packets not relayed: over a limit, or not of a data tunnel."),
 )
 RAFT = (
-    MetricSpec("term", "Current Raft term.", size=True),
-    MetricSpec("is_leader", "1 if this server is the leader.", size=True),
-    MetricSpec("first_index", "First index in the log's file.", size=True),
-    MetricSpec("last_index", "Last index in the log's file.", size=True),
-    MetricSpec("commit_index", "Last index that a quorum has.", size=True),
-    MetricSpec("applied_index", "Last index that is applied here.", size=True),
-    MetricSpec("log_bytes", "Size of the log's file.", size=True),
-    MetricSpec("snapshot_index", "Index of the last snapshot; 0: none.", size=True),
-    MetricSpec("connected_servers", "Other servers with a connection to this one.", size=True),
-    MetricSpec("follower_lag.*", "On the leader: entries that a follower lacks.", "server", True),
+    MetricSpec("term", "Current Raft term.", is_gauge=True),
+    MetricSpec("is_leader", "1 if this server is the leader.", is_gauge=True),
+    MetricSpec("first_index", "First index in the log's file.", is_gauge=True),
+    MetricSpec("last_index", "Last index in the log's file.", is_gauge=True),
+    MetricSpec("commit_index", "Last index that a quorum has.", is_gauge=True),
+    MetricSpec("applied_index", "Last index that is applied here.", is_gauge=True),
+    MetricSpec("log_bytes", "Size of the log's file.", is_gauge=True),
+    MetricSpec("snapshot_index", "Index of the last snapshot; 0: none.", is_gauge=True),
+    MetricSpec("connected_servers", "Other servers with a connection to this one.", is_gauge=True),
+    MetricSpec(
+        "follower_lag.", "On the leader: entries that a follower lacks.", "server", is_gauge=True
+    ),
     MetricSpec("slow_fsyncs", "Fsyncs that took over 0.1 s."),
     MetricSpec("prevotes", "Pre-vote rounds that this server started."),
     MetricSpec("elections_started", "Elections that this server started."),
@@ -133,8 +137,8 @@ RAFT = (
     MetricSpec("snapshots_written", "Snapshots written."),
     MetricSpec("snapshots_sent", "Snapshots that another server got from here and installed."),
     MetricSpec("snapshots_installed", "Snapshots installed here."),
-    MetricSpec("proposals.*", "Commands of this server: applied, rejected or unknown.", "result"),
-    MetricSpec("reads.*", "Linearizable reads: confirmed by a quorum, or rejected.", "result"),
+    MetricSpec("proposals.", "Commands of this server: applied, rejected or unknown.", "result"),
+    MetricSpec("reads.", "Linearizable reads: confirmed by a quorum, or rejected.", "result"),
     MetricSpec("malformed_frames", "Connections closed because of a malformed frame."),
 )
 
@@ -225,7 +229,7 @@ def families(
     yield gauge(f"{PREFIX}_build_info", "The version of wgmap.", {__version__: 1}, "version")
     authoritative = "1 if the server holds a lease, so that its answers are authoritative."
     for name, text, value in (
-        ("ready", "1 if /health/ready succeeds.", float(health.well)),
+        ("ready", "1 if /health/ready succeeds.", float(health.healthy)),
         ("authoritative", authoritative, float(lease_left_s > 0)),
         ("lease_left_seconds", "Time until the lease expires.", lease_left_s),
         ("has_leader", "1 if the server knows a leader.", float(health.checks["leader"])),
@@ -255,14 +259,14 @@ def families(
         glance.responding if glance else 0,
     )
     for name, text in HISTOGRAMS.items():
-        yield unflat(f"{PREFIX}_{name}_seconds", text, name, responders)
+        yield histogram(f"{PREFIX}_{name}_seconds", text, counters["histograms"].get(name))
     fsyncs = "Duration of fsyncs of the Raft log."
-    yield unflat(f"{PREFIX}_raft_fsync_seconds", fsyncs, "fsync", log)
-    yield from counted(f"{PREFIX}_responder", RESPONDER, responders)
-    yield from counted(f"{PREFIX}_replica", REPLICA, counters["replica"])
-    yield from counted(f"{PREFIX}_relay", RELAY, relay)
+    yield histogram(f"{PREFIX}_raft_fsync_seconds", fsyncs, counters["histograms"].get("fsync"))
+    yield from from_counters(f"{PREFIX}_responder", RESPONDER, responders)
+    yield from from_counters(f"{PREFIX}_replica", REPLICA, counters["replica"])
+    yield from from_counters(f"{PREFIX}_relay", RELAY, relay)
     yield gauge(f"{PREFIX}_relay_limit_bytes_per_second", "`control.relay_total`.", relay_limit)
-    yield from counted(f"{PREFIX}_raft", RAFT, log)
+    yield from from_counters(f"{PREFIX}_raft", RAFT, log)
 
 
 def _sum(counters: Iterable[Mapping[str, int]]) -> Counter[str]:
@@ -297,7 +301,7 @@ class History:
         """``counters``: what the server counted so far."""
         self._counters = counters
         self._samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
-        self._before = Counter[str]()
+        self._before = no_counters()
         self._at = now()
 
     def samples(self, after: Number | None = None) -> list[Sample]:
@@ -312,16 +316,25 @@ class History:
 
     async def run(self) -> NoReturn:
         """Take samples until cancelled."""
-        self._before, self._at = self._flat(), now()
+        self._before = self._counters()
+        self._at = now()
         while True:
             await asyncio.sleep(SAMPLE_S)
             self.take()
 
     def take(self) -> None:
         """Take a sample of the time since the last one."""
-        after, at = self._flat(), now()
-        before, duration_s = self._before, max(at - self._at, 0.001)
-        self._before, self._at = after, at
+        view = self._counters()
+        at = now()
+        duration_s = max(at - self._at, 0.001)
+        before = _sum_of_processes(self._before)
+        after = _sum_of_processes(view)
+        timed = {
+            name: increase(self._before["histograms"].get(name), buckets)
+            for name, buckets in view["histograms"].items()
+        }
+        self._before = view
+        self._at = at
         new = {name: n - before[name] for name, n in after.items()}
         # A process that was restarted counts from 0.
         new = {name: n if n >= 0 else after[name] for name, n in new.items()}
@@ -334,20 +347,20 @@ class History:
                 "number": round(at * 1000),
                 "time": datetime.now(UTC).isoformat(timespec="seconds"),
                 "lookups_per_s": rate(new.get("lookup.received", 0)),
-                "lookup_p50_s": quantile("lookup", new, 0.5),
-                "lookup_p99_s": quantile("lookup", new, 0.99),
-                "peer_notifications_per_s": rate(total("peer_notification", new)),
+                "lookup_p50_s": quantile(timed.get("lookup"), 0.5),
+                "lookup_p99_s": quantile(timed.get("lookup"), 0.99),
+                "peer_notifications_per_s": rate(total(timed.get("peer_notification"))),
                 "peer_notifications_timed_out_per_s": rate(
                     new.get("peer_notification.timed_out", 0)
                 ),
-                "peer_notification_p50_s": quantile("peer_notification", new, 0.5),
-                "peer_notification_p99_s": quantile("peer_notification", new, 0.99),
+                "peer_notification_p50_s": quantile(timed.get("peer_notification"), 0.5),
+                "peer_notification_p99_s": quantile(timed.get("peer_notification"), 0.99),
                 "registrations_per_s": rate(new.get("registration.received", 0)),
-                "fsync_p99_s": quantile("fsync", new, 0.99),
+                "fsync_p99_s": quantile(timed.get("fsync"), 0.99),
                 "shed_per_s": rate(sum(n for name, n in new.items() if name.startswith("shed."))),
             }
         )
 
-    def _flat(self) -> Counter[str]:
-        view = self._counters()
-        return _sum([view["replica"], view["log"], *view["responders"]])
+
+def _sum_of_processes(view: CountersView) -> Counter[str]:
+    return _sum([view["replica"], view["log"], *view["responders"]])

@@ -86,7 +86,10 @@ class Replica:
                 self.glance = message
                 # A responder that has not reported to a new replica yet did not begin again from 0.
                 last = counters if any(counters["responders"]) else self._counters
-                self._counters = counters | {"responders": last["responders"]}
+                self._counters = counters | {
+                    "responders": last["responders"],
+                    "histograms": last["histograms"] | counters["histograms"],
+                }
             case Lease(until):
                 self.lease_until = until
             case Returned(number):

@@ -13,7 +13,7 @@ from wgmap.config import (
     NetworkField,
     Section,
     SectionT,
-    first_fault,
+    describe_validation_error,
 )
 from wgmap.errors import ConfigError
 from wgmap_cluster.admin.views import LISP_AUTH
@@ -166,7 +166,7 @@ def parse(data: bytes, kind: type[SectionT]) -> SectionT:
     try:
         return kind.model_validate_json(data)
     except ValidationError as error:
-        raise ConfigError(first_fault(error, "the body")) from None
+        raise ConfigError(describe_validation_error(error, "the body")) from None
 
 
 def _prefixes(networks: tuple[IPNetwork, ...] | None) -> tuple[bytes, ...] | None:

@@ -10,6 +10,8 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from wgmap.daemon.metrics.histogram import Buckets
+
 MAX_COMMAND_BYTES = 32 * 1024
 
 
@@ -169,6 +171,10 @@ class ReplicatedLog(OperatorsLog, Protocol):
 
     async def stop(self) -> None:
         """Sync and leave; idempotent."""
+        ...
+
+    def histograms(self) -> dict[str, Buckets]:
+        """Return histograms of durations by name (``fsync``); empty while the log does not run."""
         ...
 
     def stats(self) -> dict[str, int]:

@@ -15,8 +15,8 @@ from pathlib import Path
 from wgmap.addresses import Endpoint
 from wgmap.config import load
 from wgmap.daemon import log
-from wgmap.daemon.signals import ending
-from wgmap.errors import ExitCode, WgmapError, first_of
+from wgmap.daemon.signals import on_shutdown_signal
+from wgmap.errors import ExitCode, WgmapError, first_error
 from wgmap.net.iproute import Network
 from wgmap.wg import probe
 from wgmap.wg.device import Device
@@ -53,7 +53,7 @@ def main() -> int:
         with contextlib.suppress(asyncio.CancelledError):
             asyncio.run(_run(load(options.config, ServerConfig), errors))
     except* Expected as group:
-        errors.append(first_of(group))
+        errors.append(first_error(group))
     if not errors:
         return ExitCode.OK
     error = errors[0]
@@ -73,7 +73,7 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
         task.cancel()
 
     machine, directory = Machine(), config.server.state_dir
-    with ending(task.cancel):
+    with on_shutdown_signal(task.cancel):
         spec = mesh_tunnel(config)
         async with Network() as network:
             control = None

@@ -18,6 +18,7 @@ import msgspec
 
 from wgmap.clock import now
 from wgmap.daemon.log import Log
+from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogError, Outcome, RefusedError, ReplicatedLog
@@ -71,6 +72,7 @@ class Session:
     def __init__(self, link: Link[ToFollower, ToReplica], feeder: "Publisher") -> None:
         self.is_admin = False
         self.counters: dict[str, int] = {}  # of a responder, as in its last note
+        self.histograms = dict[str, Buckets]()
         self.noted_at = float("-inf")  # when that came
         self._link, self._feeder, self._machine = link, feeder, feeder.machine
         self._attached = asyncio.Event()
@@ -208,7 +210,8 @@ class Session:
                 request = self._requests.get(number)
                 if request is not None and not request.done():
                     request.set_result(contacts)
-            case ResponderNote(counters):
+            case ResponderNote(counters, histograms):
+                self.histograms = histograms
                 self.counters, self.noted_at = counters, now()
                 self._has = counters.get("index", 0)
 

@@ -29,7 +29,7 @@ from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredE
 BOOTSTRAP_RETRY_S = 0.3
 PUBLISH_S = 0.1
 RENEWALS = 8  # of a lease within its length, and so many under way at most
-WHOLE_EVERY = 360  # collections, an hour: operators' requests leave more behind than datagrams
+FULL_GC_EVERY = 360  # collections, an hour: operators' requests leave more behind than datagrams
 # Between two counts of the agents that can be reached: 60 times what one takes, for that grows
 # with the peers (mostly for the device), within these bounds.
 REACHABLE_S, REACHABLE_MOST_S, REACHABLE_REST = 1.0, 30.0, 60
@@ -80,10 +80,14 @@ class Replica:
 
     def glance(self) -> ReplicaStatus:
         """Return what operators are shown; responders reported their counters a second ago."""
+        histograms = self.log.histograms()
+        for responder in self.feeder.responders:
+            histograms |= responder.histograms
         counters: CountersView = {
             "replica": dict(self.feeder.counters),
             "log": self.log.stats(),
             "responders": [one.counters for one in self.feeder.responders],
+            "histograms": histograms,
         }
         state = self.log.status(), self.log.members(), self.note().encode()
         return ReplicaStatus(*state, self.feeder.responding(), counters)
@@ -91,7 +95,7 @@ class Replica:
     async def run(self, *others: Part) -> None:
         """Open the log and serve, with ``others`` as well; raises LogError, groups."""
         parts: list[Part] = [
-            partial(collector.collect, whole_every=WHOLE_EVERY),
+            partial(collector.collect, full_every=FULL_GC_EVERY),
             partial(self.feeder.serve, self._config.server.state_dir / SOCKET_NAME),
             self._keep_lease,
             self._found,

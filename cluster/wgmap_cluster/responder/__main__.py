@@ -17,7 +17,7 @@ from pathlib import Path
 
 from wgmap.config import load
 from wgmap.daemon import log
-from wgmap.daemon.signals import ending
+from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
@@ -88,7 +88,7 @@ async def _run(config: ServerConfig, udp: socket.socket, others: list[socket.soc
             DnsServer(one, service.follower, service.counters, service.budget).start()
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
-    with ending(task.cancel):
+    with on_shutdown_signal(task.cancel):
         await responder.run()
 
 

@@ -57,7 +57,7 @@ class Responder:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._tick())
-                tasks.create_task(collector.collect(GARBAGE_S, most_new=GARBAGE))
+                tasks.create_task(collector.collect(GARBAGE_S, max_new=GARBAGE))
                 tasks.create_task(self._follow())
                 tasks.create_task(watchdog.heartbeat())
         finally:

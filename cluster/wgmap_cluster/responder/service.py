@@ -249,10 +249,11 @@ class Service:
             "table.peers": len(tables.peers),
             "table.mappings": len(tables.mappings),
             **self._notifier.gauges(),
-            **self.lookup_latency.flat("lookup"),
-            **self._registrations.took.flat("registration"),
-            **self._notifier.outboxes.peer_notifications.flat("peer_notification"),
         }
-        return ResponderNote(
-            {name: value for name, value in self.counters.items() if value} | gauges
-        )
+        histograms = {
+            "lookup": self.lookup_latency.snapshot(),
+            "registration": self._registrations.took.snapshot(),
+            "peer_notification": self._notifier.outboxes.peer_notifications.snapshot(),
+        }
+        counters = {name: value for name, value in self.counters.items() if value}
+        return ResponderNote(counters | gauges, histograms)

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 from typing_extensions import TypedDict
 
+from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogStatus, Member, Proposal
 from wgmap_cluster.state.commands import Join, Reason, Register, Renew
@@ -122,6 +123,7 @@ class ResponderNote(Message, frozen=True, tag=10):
     """Responder: counters for the replica's status and metrics, every second or so."""
 
     counters: dict[str, int]
+    histograms: dict[str, Buckets] = {}
 
 
 class Call(Message, frozen=True, tag=12):
@@ -147,11 +149,12 @@ class CountersView(TypedDict):
     replica: dict[str, int]
     log: dict[str, int]
     responders: list[dict[str, int]]
+    histograms: dict[str, Buckets]  # of the log and the responder
 
 
 def no_counters() -> CountersView:
     """Return the counters of a server that counts nothing."""
-    return {"replica": {}, "log": {}, "responders": []}
+    return {"replica": {}, "log": {}, "responders": [], "histograms": {}}
 
 
 class ReplicaStatus(Message, frozen=True, tag=14):
@@ -263,7 +266,7 @@ async def connect(path: Path) -> Link[ToReplica, ToFollower]:
     pause = FIRST_S
     while True:
         try:
-            with unix.short(path) as name:
+            with unix.short_path(path) as name:
                 reader, writer = await asyncio.open_unix_connection(name, limit=MAX_BUFFERED_BYTES)
             return Link(reader, writer, TO_FOLLOWER)
         except OSError:  # absent, refused, or its queue full: all pass

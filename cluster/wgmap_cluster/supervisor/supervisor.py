@@ -15,8 +15,8 @@ from typing import Any
 from wgmap.config import load
 from wgmap.daemon import log, systemd
 from wgmap.daemon.log import Log
-from wgmap.daemon.signals import ending
-from wgmap.errors import ConfigError, WgmapError, first_of
+from wgmap.daemon.signals import on_shutdown_signal
+from wgmap.errors import ConfigError, WgmapError, first_error
 from wgmap.net.iproute import Network
 from wgmap_cluster import state_dir
 from wgmap_cluster.admin.http.tokens import TokenFile
@@ -54,7 +54,7 @@ def run(path: Path, replica: str = "wgmap_cluster.replica", *, verbose: bool = F
 async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, replica: str) -> None:
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
-    with ending(task.cancel):
+    with on_shutdown_signal(task.cancel):
         async with Network() as network:
             with await open_lisp_socket(config, control, network) as udp:
                 sockets, others = [udp], []
@@ -70,7 +70,7 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
                     # Not except*: Debian 12's Python wraps what is raised there in a new group.
                     if group.split(WgmapError)[1]:
                         raise
-                    raise first_of(group) from None
+                    raise first_error(group) from None
 
 
 class Supervisor:

@@ -20,13 +20,13 @@ LARGE_BYTES = 1 << 20  # larger blocks are returned to the system when they are 
 
 
 async def collect(
-    every_s: float = EVERY_S, whole_every: int = 0, most_new: int | None = None
+    every_s: float = EVERY_S, full_every: int = 0, max_new: int | None = None
 ) -> NoReturn:
     """Collect what is new every so often, in the interpreter's place, until cancelled.
 
-    With ``most_new`` also as soon as so many more objects are there than at the last look: it takes
+    With ``max_new`` also as soon as so many more objects are there than at the last look: it takes
     a microsecond for each that is new, and a table that is filled has them all in one second. Each
-    ``whole_every``-th ``every_s`` (0: never) all is looked at, for cycles that were alive at a look
+    ``full_every``-th ``every_s`` (0: never) all is looked at, for cycles that were alive at a look
     and died later; that is the pause that is saved otherwise.
     """
     gc.collect()
@@ -34,8 +34,8 @@ async def collect(
     gc.disable()
     try:
         for turn in count(1):
-            await _turn(every_s, most_new)
-            if whole_every and turn % whole_every == 0:
+            await _turn(every_s, max_new)
+            if full_every and turn % full_every == 0:
                 gc.unfreeze()
                 gc.collect()
             _look()
@@ -60,14 +60,14 @@ async def trim() -> None:
         libc.malloc_trim(0)
 
 
-async def _turn(every_s: float, most_new: int | None) -> None:
-    if most_new is None:
+async def _turn(every_s: float, max_new: int | None) -> None:
+    if max_new is None:
         await asyncio.sleep(every_s)
         return
     end = now() + every_s
     while (left := end - now()) > 0:
         await asyncio.sleep(min(left, POLL_INTERVAL_S))
-        if gc.get_count()[0] > most_new:
+        if gc.get_count()[0] > max_new:
             _look()
 
 

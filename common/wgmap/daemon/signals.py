@@ -9,7 +9,7 @@ ENDING = (signal.SIGTERM, signal.SIGINT)
 
 
 @contextmanager
-def ending(stop: Callable[[], object]) -> Iterator[None]:
+def on_shutdown_signal(stop: Callable[[], object]) -> Iterator[None]:
     """Have ``stop`` called with the first signal that asks the program to end.
 
     For the last thing that a program does: further signals, and those after this block, are

@@ -40,9 +40,9 @@ class StreamServer:
     async def start(self, listener: socket.socket) -> None:
         """Serve a bound stream socket, of whatever family."""
         self._server = await asyncio.start_server(
-            self._accept, sock=listener, limit=self._limit, backlog=tcp_listener.TURN
+            self._accept, sock=listener, limit=self._limit, backlog=tcp_listener.ACCEPT_BATCH
         )
-        tcp_listener.ready(self._server.sockets)
+        tcp_listener.set_backlog(self._server.sockets)
 
     async def close(self) -> None:
         """Stop serving; the clients that are left are closed."""

@@ -3,7 +3,7 @@
 In one turn asyncio accepts as many clients as its backlog argument says. Where no descriptor
 is left each of these attempts fails, writes an error with a traceback, and sets a timer of its own
 to try again: hundreds of lines a second and a fifth of a processor (Python 3.11). Told that the
-backlog is ``TURN``, it tries once a second. The kernel gets the real one afterwards.
+backlog is ``ACCEPT_BATCH``, it tries once a second. The kernel gets the real one afterwards.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from typing import Any
 from wgmap.addresses import Endpoint
 from wgmap.daemon.log import Log
 
-TURN = 1  # for ``backlog`` of ``create_server`` and its like
+ACCEPT_BATCH = 1  # for ``backlog`` of ``create_server`` and its like
 BACKLOG = 100  # asyncio's own default
 _IP_FREEBIND = 15  # ip(7); of both families
 
@@ -39,18 +39,18 @@ def bind(at: Endpoint, *, is_dual: bool = False) -> socket.socket:
     return listener
 
 
-def ready(listeners: Iterable[socket.socket], backlog: int = BACKLOG) -> None:
-    """Have the kernel keep so many clients waiting for each that asyncio serves with ``TURN``.
+def set_backlog(listeners: Iterable[socket.socket], backlog: int = BACKLOG) -> None:
+    """Set the listen backlog of sockets that asyncio started with ``ACCEPT_BATCH``.
 
     From then on the running loop tells in one line that a client could not be accepted.
     """
     for one in listeners:
         with one.dup() as listener:  # what asyncio shows of its own cannot listen
             listener.listen(backlog)
-    asyncio.get_running_loop().set_exception_handler(tell)
+    asyncio.get_running_loop().set_exception_handler(on_loop_exception)
 
 
-def tell(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def on_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Tell in one line that a client could not be accepted, and of all else as asyncio does."""
     error = context.get("exception")
     if isinstance(error, OSError) and "accept" in context["message"]:

@@ -23,7 +23,7 @@ def listen(path: Path, mode: int = 0o600) -> socket.socket:
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             os.fchmod(listener.fileno(), mode)  # before bind: the file never has another mode
-            with short(path) as name:
+            with short_path(path) as name:
                 listener.bind(name)
             path.chmod(mode)
         except OSError:
@@ -40,7 +40,7 @@ def connect(path: Path, timeout_s: float | None) -> socket.socket:
     client = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         client.settimeout(timeout_s)
-        with short(path) as name:
+        with short_path(path) as name:
             client.connect(name)
     except OSError:
         client.close()
@@ -49,7 +49,7 @@ def connect(path: Path, timeout_s: float | None) -> socket.socket:
 
 
 @contextlib.contextmanager
-def short(path: Path) -> Iterator[str]:
+def short_path(path: Path) -> Iterator[str]:
     """Name a socket file whose path may be longer than a socket address holds; raises OSError."""
     if len(os.fsencode(path)) <= MAX_PATH:
         yield str(path)
@@ -70,7 +70,7 @@ def _remove_dead(path: Path) -> None:
     if not stat.S_ISSOCK(mode):
         msg = f"{path}: not a socket, not touched"
         raise ConfigError(msg)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, short(path) as name:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, short_path(path) as name:
         probe.setblocking(False)
         with contextlib.suppress(BlockingIOError):  # its queue is full: busy, not dead
             try:

@@ -138,7 +138,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
         await eventually(lambda: states(one) == ["up"])  # a reading has shown it
         status = json.loads(one.ask("status", "--json"))
         assert set(status) == {
-            *("version", "registered", "servers", "peers", "counters", "problems"),
+            *("version", "registered", "servers", "peers", "counters", "problems", "histograms"),
         }
         assert [set(server) for server in status["servers"]] == [
             {"name", "control", "rtt_ms", "last_response_s", "preferred"}

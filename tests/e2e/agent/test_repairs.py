@@ -12,7 +12,7 @@ from support.lanes import slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.waiting import eventually
-from wgmap_agent.core.types import Change, Entry, Interface, Kind, State
+from wgmap_agent.core.types import Entry, Interface, Kind, State, StateChange
 from wgmap_agent.host.kernel import Kernel
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
@@ -70,7 +70,7 @@ class Host:
                 run("nft", "flush", "ruleset")
             case _:
                 with self.agent.namespace.entered():
-                    self.kernel.apply(Change(*entry, value, None))
+                    self.kernel.apply(StateChange(*entry, value, None))
 
 
 def chosen(state: State, *, each: bool) -> Iterator[tuple[Entry, object]]:

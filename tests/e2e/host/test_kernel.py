@@ -17,7 +17,7 @@ from wgmap_agent.core import reconcile
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.schedule import Schedule
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Change, Interface, Kind, Route, State
+from wgmap_agent.core.types import Interface, Kind, RouteEntry, State, StateChange
 from wgmap_agent.host import firewall
 from wgmap_agent.host.kernel import DUMMY, Changed, Kernel
 
@@ -59,13 +59,13 @@ def desired() -> State:
     state[Kind.RULE, Rule(family=6, priority=4342, table=254, udp_source_port=51820)] = True
     state[Kind.RULE, Rule(family=4, priority=4342, table=254, destination=OVERLAY4)] = True
     for overlay, peer, eid in ((OVERLAY4, PEER4, EID4), (OVERLAY6, PEER6, EID6)):
-        state[Kind.ROUTE, overlay] = Route(TUN, eid.network_address)
-        state[Kind.ROUTE, peer] = Route(DATA, eid.network_address, 1290)
+        state[Kind.ROUTE, overlay] = RouteEntry(TUN, eid.network_address)
+        state[Kind.ROUTE, peer] = RouteEntry(DATA, eid.network_address, 1290)
     return state
 
 
-def difference(found: State, state: State) -> list[Change]:
-    known = reconcile.Kernel(Schedule(), Problems())
+def difference(found: State, state: State) -> list[StateChange]:
+    known = reconcile.Reconciler(Schedule(), Problems())
     known.start(found, {})
     return known.changes(0.0, state, ())
 
@@ -135,8 +135,8 @@ def test_routes_change_while_the_state_is_read(kernel: Kernel, host: Namespace) 
         reading = pool.submit(read)
         try:
             for _ in range(1000):
-                kernel.apply(Change(*entry, route, None))
-                kernel.apply(Change(*entry, None, route))
+                kernel.apply(StateChange(*entry, route, None))
+                kernel.apply(StateChange(*entry, None, route))
         finally:
             stop.set()
         assert reading.result() > 0
@@ -172,7 +172,7 @@ def test_our_own_changes_are_not_reported(kernel: Kernel, host: Namespace) -> No
     def ours() -> Changed:
         for change in routes:
             kernel.apply(change)
-            kernel.apply(Change(*change[:2], None, change.old))
+            kernel.apply(StateChange(*change[:2], None, change.old))
         return kernel.changed()
 
     def theirs() -> Changed:

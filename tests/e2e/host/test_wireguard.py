@@ -18,7 +18,7 @@ from support.netns import TIME_SCALE, Namespace, Netbed, netbed
 from wgmap.addresses import Endpoint
 from wgmap.wg.device import Backend, DeviceError, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap_agent.core.types import Change, Device, Interface, Kind, Peer
+from wgmap_agent.core.types import DeviceEntry, Interface, Kind, PeerEntry, StateChange
 from wgmap_agent.host.wireguard import WireGuard
 
 pytestmark = pytest.mark.netns
@@ -36,12 +36,12 @@ class End:
     prefix: ipaddress.IPv4Network
     underlay: str
 
-    def peer(self, keepalive_s: int = 0, reset: int = 0) -> Peer:
+    def peer(self, keepalive_s: int = 0, reset: int = 0) -> PeerEntry:
         endpoint = Endpoint(ipaddress.ip_address(self.underlay), PORT)
-        return Peer(endpoint, (self.prefix,), keepalive_s, reset)
+        return PeerEntry(endpoint, (self.prefix,), keepalive_s, reset)
 
-    async def set(self, other: "End", old: Peer | None, new: Peer | None) -> None:
-        await self.devices.apply(Change(Kind.PEER, (DATA, other.key), old, new))
+    async def set(self, other: "End", old: PeerEntry | None, new: PeerEntry | None) -> None:
+        await self.devices.apply(StateChange(Kind.PEER, (DATA, other.key), old, new))
 
     async def sees(self, other: "End") -> PeerState | None:
         return (await self.devices.devices[DATA].read()).peers.get(other.key)
@@ -54,7 +54,7 @@ async def made(bed: Netbed, backend: Backend, stack: AsyncExitStack, number: int
     names = {one: bed.name(f"{one[0]}{number}") for one in Interface}
     with namespace.entered():
         await devices.open(stack, backend, names)
-    await devices.apply(Change(Kind.DEVICE, DATA, None, Device(secret.public, PORT)))
+    await devices.apply(StateChange(Kind.DEVICE, DATA, None, DeviceEntry(secret.public, PORT)))
     namespace.ip("addr", "add", f"10.5.0.{number}/24", "dev", names[DATA])
     namespace.ip("link", "set", names[DATA], "up")
     prefix = ipaddress.IPv4Network(f"10.5.0.{number}/32")
@@ -131,7 +131,9 @@ async def test_a_port_that_another_program_has_is_refused_until_it_is_free(
     with left.namespace.entered():
         other = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     other.bind(("0.0.0.0", PORT + 1))
-    change = Change(Kind.DEVICE, DATA, Device(left.key, PORT), Device(left.key, PORT + 1))
+    change = StateChange(
+        Kind.DEVICE, DATA, DeviceEntry(left.key, PORT), DeviceEntry(left.key, PORT + 1)
+    )
     with pytest.raises(DeviceError) as refused:
         await left.devices.apply(change)
     assert refused.value.errno == errno.EADDRINUSE
@@ -153,7 +155,7 @@ async def test_another_key_leaves_the_socket_open(ends: tuple[End, End]) -> None
 
     before = sockets()
     await left.devices.apply(
-        Change(Kind.DEVICE, DATA, Device(left.key, PORT), Device(new.public, PORT))
+        StateChange(Kind.DEVICE, DATA, DeviceEntry(left.key, PORT), DeviceEntry(new.public, PORT))
     )
     assert (await left.devices.devices[DATA].read()).public_key == new.public
     assert before

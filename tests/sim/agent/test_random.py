@@ -109,7 +109,7 @@ def toggle(server: ServerHost) -> None:
 def flush(host: Host) -> None:
     """Remove routes, addresses and links, as another program does."""
     host.kernel.clear()
-    host.event("found", {}, IN_THE_KERNEL)
+    host.event("on_kernel_state", {}, IN_THE_KERNEL)
 
 
 def withdraw(lab: Lab, other: Host) -> None:

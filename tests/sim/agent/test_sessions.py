@@ -313,7 +313,7 @@ def test_others_change_the_kernel_and_the_device() -> None:
     one.ping(other.eid)
     lab.world.run(2)
     one.kernel.clear()
-    one.event("found", {}, IN_THE_KERNEL)
+    one.event("on_kernel_state", {}, IN_THE_KERNEL)
     assert reply(lab, one, other) <= 0.04 + EXACT, lab.story()
     one.check = lambda _: None  # the device differs from what the agent believes
     one.data.peers.clear()

@@ -13,7 +13,7 @@ from support.agent_sim.world import Datagram, World
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core import packet as ip
-from wgmap_agent.core.types import Identity, Interface, Route, ServerInfo, State, Status
+from wgmap_agent.core.types import Identity, Interface, RouteEntry, ServerInfo, State, Status
 
 if TYPE_CHECKING:
     from support.agent_sim.loop import Loop
@@ -100,7 +100,7 @@ class Host:
         return [
             (name, value.interface)
             for (_, name), value in self.kernel.items()
-            if isinstance(value, Route)
+            if isinstance(value, RouteEntry)
         ]
 
     # ------------------------------------------------------------------------------- the machine

@@ -12,7 +12,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_agent.core import types
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Change, Interface, Kind, Peer, Route, Saved, State
+from wgmap_agent.core.types import Interface, Kind, PeerEntry, RouteEntry, Saved, State, StateChange
 
 MTU = 1420
 
@@ -55,7 +55,7 @@ class Loop:
         host.saved = effects.save or host.saved
         for interface in effects.poll:
             state = _device(host, interface).read()
-            host.event_after(READ_S, "polled", host.world.now, interface, state)
+            host.event_after(READ_S, "on_device_dump", host.world.now, interface, state)
 
     def deadline(self) -> float:
         """Return when the agent's timer is due."""
@@ -68,11 +68,11 @@ class Loop:
 
 def _base(host: Host) -> State:
     """Return what always holds, as the agent's host part has it."""
-    state: State = {(Kind.ROUTE, OVERLAY): Route(Interface.TUN, host.eid)}
+    state: State = {(Kind.ROUTE, OVERLAY): RouteEntry(Interface.TUN, host.eid)}
     for interface in (Interface.TUN, Interface.DATA):
         state[Kind.LINK, interface] = MTU
         state[Kind.ADDRESS, (interface, host_prefix(host.eid))] = True
-    state[Kind.DEVICE, Interface.CONTROL] = types.Device(host.control_key, CONTROL_PORT)
+    state[Kind.DEVICE, Interface.CONTROL] = types.DeviceEntry(host.control_key, CONTROL_PORT)
     return state
 
 
@@ -80,36 +80,38 @@ def _device(host: Host, interface: Interface) -> Device:
     return host.control if interface is Interface.CONTROL else host.data
 
 
-def _apply(host: Host, change: Change) -> None:
+def _apply(host: Host, change: StateChange) -> None:
     host.world.note(f"{host.name} {_described(change)}")
     match change:
-        case Change(Kind.PEER, (interface, key), old, new):
-            assert isinstance(old, Peer | None)
-            assert isinstance(new, Peer | None)
+        case StateChange(Kind.PEER, (interface, key), old, new):
+            assert isinstance(old, PeerEntry | None)
+            assert isinstance(new, PeerEntry | None)
             _device(host, interface).configure(_peer(key, old, new))
-        case Change(Kind.DEVICE, Interface() as interface, _, types.Device(key, port)):
+        case StateChange(Kind.DEVICE, Interface() as interface, _, types.DeviceEntry(key, port)):
             device = _device(host, interface)
             device.port = port
             if key != device.key:
                 device.switch(key)
-        case Change(kind, name, _, None):
+        case StateChange(kind, name, _, None):
             del host.kernel[kind, name]
-        case Change(kind, name, _, value):
+        case StateChange(kind, name, _, value):
             host.kernel[kind, name] = value
 
 
-def _described(change: Change) -> str:
+def _described(change: StateChange) -> str:
     match change:
-        case Change(Kind.PEER, (interface, key), _, Peer(endpoint, _, keepalive_s, reset)):
+        case StateChange(
+            Kind.PEER, (interface, key), _, PeerEntry(endpoint, _, keepalive_s, reset)
+        ):
             what = f"{endpoint} keepalive {keepalive_s} s, reset {reset}"
             return f"{interface} peer {str(key)[:4]}: {what}"
-        case Change(Kind.PEER, (interface, key), _, None):
+        case StateChange(Kind.PEER, (interface, key), _, None):
             return f"{interface} peer {str(key)[:4]}: removed"
         case _:
             return f"{change.kind} {change.name}: {change.new}"
 
 
-def _peer(key: PublicKey, old: Peer | None, new: Peer | None) -> tuple[PeerConfig, ...]:
+def _peer(key: PublicKey, old: PeerEntry | None, new: PeerEntry | None) -> tuple[PeerConfig, ...]:
     """Return the request for a peer; the endpoint only where it is another one than we set last."""
     if new is None:
         return (PeerConfig(key, remove=True),)

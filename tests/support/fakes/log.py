@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from wgmap.daemon.metrics.histogram import Buckets
 from wgmap_cluster.log.interface import (
     MAX_COMMAND_BYTES,
     LogStatus,
@@ -75,6 +76,9 @@ class MemoryLog:
         index = len(self.commands)
         role = Role.LEADER if self.quorum else Role.CANDIDATE
         return LogStatus(role, self.leads if self.quorum else None, 1, index)
+
+    def histograms(self) -> dict[str, Buckets]:
+        return {}
 
     def stats(self) -> dict[str, int]:
         return {"commit_index": len(self.commands), "term": 1}

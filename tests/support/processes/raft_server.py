@@ -40,6 +40,8 @@ async def answer(  # noqa: PLR0911  # one for each request
             return {"at": await log.read_barrier(), "count": len(machine.commands)}
         case "status":
             return _status(log)
+        case "histograms":
+            return dict(log.histograms())
         case "stats":
             return dict(log.stats())
         case "hand_over":

@@ -23,7 +23,16 @@ from wgmap.wg.device import DeviceState, PeerState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Common, Device, Interface, Kind, Mapping, Peer, Saved, State
+from wgmap_agent.core.types import (
+    Common,
+    DeviceEntry,
+    Interface,
+    Kind,
+    Mapping,
+    PeerEntry,
+    Saved,
+    State,
+)
 from wgmap_agent.host import control_client, store
 
 SECRETS = tuple(PrivateKey(bytes([number]) * 32) for number in range(1, 8))
@@ -101,7 +110,7 @@ class Life:
         rng = random.Random(1)
         common = Common(identity, SETTINGS, rng, EPOCH, saved, UNDERLAY)
         self.agent = Agent(common, own, State())
-        self.state[Kind.DEVICE, Interface.DATA] = Device(own.public, identity.data_port)
+        self.state[Kind.DEVICE, Interface.DATA] = DeviceEntry(own.public, identity.data_port)
         devices = {one: self.device(one) for one in (Interface.DATA, Interface.CONTROL)}
         self.agent.start(self.now, {}, devices)
 
@@ -188,14 +197,14 @@ class Life:
     def polled(self) -> None:
         interface = self.choices.one((Interface.DATA, Interface.CONTROL))
         asked = self.now - self.choices.one((0.0, 0.1, 5.0))
-        self.agent.polled(self.now, asked, interface, self.device(interface))
+        self.agent.on_device_dump(self.now, asked, interface, self.device(interface))
 
     def device(self, interface: Interface) -> DeviceState:
         """Tell what a device has: peers that were set, some with sessions, some removed."""
         peers = {}
         for kind, name in self.state:
             peer = self.state[kind, name]
-            if kind is Kind.PEER and name[0] is interface and isinstance(peer, Peer):
+            if kind is Kind.PEER and name[0] is interface and isinstance(peer, PeerEntry):
                 if self.choices.number(8) == 1:
                     continue
                 handshake = self.choices.one((None, EPOCH + self.now, EPOCH))
@@ -203,7 +212,7 @@ class Life:
                 what = peer.endpoint, peer.prefixes, peer.keepalive_s
                 peers[name[1]] = PeerState(name[1], *what, handshake, *amounts)
         device = self.state.get((Kind.DEVICE, interface))
-        key, port = device[:2] if isinstance(device, Device) else (None, 0)
+        key, port = device[:2] if isinstance(device, DeviceEntry) else (None, 0)
         return DeviceState(interface, key, port, peers)
 
     def found(self) -> None:
@@ -212,7 +221,7 @@ class Life:
         if kernel and self.choices.number(2):
             kernel.pop(self.choices.one(tuple(kernel)))
         self.state = {e: its for e, its in self.state.items() if e[0] not in IN_THE_KERNEL} | kernel
-        self.agent.found(self.now, kernel, IN_THE_KERNEL)
+        self.agent.on_kernel_state(self.now, kernel, IN_THE_KERNEL)
 
     def moved(self) -> None:
         addresses: tuple[tuple[IPAddress, ...], ...] = ((), UNDERLAY, HOSTS[:1], HOSTS[3:])

@@ -38,11 +38,11 @@ from wgmap_agent.core.sealing import Secrets, Type, read_head
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
     Common,
-    Device,
+    DeviceEntry,
     Identity,
     Interface,
     Kind,
-    Peer,
+    PeerEntry,
     ServerInfo,
     State,
 )
@@ -156,11 +156,11 @@ class Host:
         devices = {name: self.device(name) for name in (Interface.DATA, Interface.CONTROL)}
         self.agent.start(now, {}, devices)
 
-    def peers(self, interface: Interface = Interface.DATA) -> dict[PublicKey, Peer]:
+    def peers(self, interface: Interface = Interface.DATA) -> dict[PublicKey, PeerEntry]:
         return {
             name[1]: peer
             for (kind, name), peer in self.state.items()
-            if kind is Kind.PEER and name[0] is interface and isinstance(peer, Peer)
+            if kind is Kind.PEER and name[0] is interface and isinstance(peer, PeerEntry)
         }
 
     def device(self, interface: Interface) -> DeviceState:
@@ -171,7 +171,7 @@ class Host:
                 public, peer.endpoint, peer.prefixes, peer.keepalive_s, handshake, 0, 0
             )
         device = self.state.get((Kind.DEVICE, interface))
-        if not isinstance(device, Device):
+        if not isinstance(device, DeviceEntry):
             return DeviceState(interface, None, 0, peers)
         return DeviceState(interface, device.key, device.port, peers)
 
@@ -188,7 +188,7 @@ class Host:
             for change in (*replies.lost, *effects.changes, *effects.routes):
                 self.state[change.kind, change.name] = change.new
             for interface in effects.poll:
-                self.agent.polled(now, now, interface, self.device(interface))
+                self.agent.on_device_dump(now, now, interface, self.device(interface))
             if self.agent.deadline() <= now:
                 self.agent.timer(now)
             elif not effects.poll:
@@ -381,7 +381,7 @@ class Siege:
 
     # ------------------------------------------------------------------------------------ checks
 
-    def hostile_tunnels(self, host: Host) -> list[Peer]:
+    def hostile_tunnels(self, host: Host) -> list[PeerEntry]:
         return [
             peer
             for public, peer in host.peers().items()

@@ -54,9 +54,7 @@ def _counted(tree: ast.Module) -> Iterator[str]:
 
 
 def check(counted: set[str], catalogue: Catalogue) -> None:
-    known = {one.name for one in catalogue}
-    several = tuple(one.stem for one in catalogue if one.stem)
-    missing = {name for name in counted - known if not name.startswith(several or "\0")}
+    missing = {key for key in counted if not any(spec.matches(key) for spec in catalogue)}
     assert not missing, f"counted, but not in the catalogue: {sorted(missing)}"
 
 

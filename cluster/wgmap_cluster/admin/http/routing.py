@@ -30,7 +30,7 @@ from aiohttp.typedefs import Handler
 from pydantic import ValidationError, create_model
 from typing_extensions import TypedDict
 
-from wgmap.config import Section, first_fault
+from wgmap.config import Section, describe_validation_error
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap_cluster.admin.browsing import Page
@@ -123,7 +123,7 @@ class Route:
         try:
             return dict(self.parameters.model_validate(values))
         except ValidationError as error:
-            raise ConfigError(first_fault(error, "the query")) from None
+            raise ConfigError(describe_validation_error(error, "the query")) from None
 
     async def _given(self, request: web.Request) -> dict[str, Any]:
         given: dict[str, Any] = {}

@@ -60,8 +60,8 @@ class AdminServer:
             opening.callback(listener.close)
             runner = await self._run(opening, None)
             opening.callback(self._path.unlink, missing_ok=True)  # while it is nobody else's
-            await web.SockSite(runner, listener, backlog=tcp_listener.TURN).start()
-            tcp_listener.ready([listener])
+            await web.SockSite(runner, listener, backlog=tcp_listener.ACCEPT_BATCH).start()
+            tcp_listener.set_backlog([listener])
             if self._tcp is not None and self._tcp.listen is not None:
                 await self._open_tcp(opening, self._tcp)
             for job in (self._operations.events, self._operations.history, self._operations.health):

@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
+from wgmap.daemon.metrics.histogram import Buckets
 from wgmap_cluster.log.interface import (
     MAX_COMMAND_BYTES,
     LogError,
@@ -245,6 +246,10 @@ class RaftLog:
         is_alive = node.leading or contact_s < node.settings.connection_timeout_s
         leader = node.leader if is_alive else None
         return LogStatus(node.role, leader, node.term, node.applied, node.others.status())
+
+    def histograms(self) -> dict[str, Buckets]:
+        """See ReplicatedLog."""
+        return {} if self._node is None else {"fsync": self._node.fsyncs.snapshot()}
 
     def stats(self) -> dict[str, int]:
         """See ReplicatedLog."""

@@ -84,7 +84,7 @@ class RaftNode(Library):
         self.bridging = Bridging(self, self.elections, self.proposals)
         self.handover = Handover(self, self.proposals, wire.connected)
         self.proposals.translate, self.proposals.appended = self._translate, self._on_appended
-        self._syncs = Histogram(FINE_S)
+        self.fsyncs = Histogram(FINE_S)
         self._inbox: list[tuple[str, bytes]] = []
         self._outbox: list[tuple[str, messages.Message]] = []
         self._ahead: list[tuple[str, messages.Message]] = []
@@ -216,7 +216,7 @@ class RaftNode(Library):
         begun = now()
         if self.wal.sync():
             duration_s = now() - begun
-            self._syncs.observe(duration_s)
+            self.fsyncs.observe(duration_s)
             self.counters["slow_fsyncs"] += duration_s > _SLOW_SYNC_S
 
     def _send(self, queue: list[tuple[str, messages.Message]]) -> None:
@@ -423,13 +423,12 @@ class RaftNode(Library):
         if command[:1] == MEMBERS:
             self._set_members()
 
-    # Figures.
+    # Statistics.
     def stats(self) -> dict[str, int]:
         """Return counters and indexes; ``follower_lag.NAME``: entries that NAME lacks."""
         wal, meta = self.wal, self.snapshots.meta
-        figures = {
+        stats = {
             **self.counters,
-            **self._syncs.flat("fsync"),
             "term": self.term,
             "is_leader": int(self.leading),
             "first_index": wal.first,
@@ -443,7 +442,7 @@ class RaftNode(Library):
             ),
         }
         matches = self.matches() if self.leading else {}
-        return figures | {f"follower_lag.{name}": wal.last - at for name, at in matches.items()}
+        return stats | {f"follower_lag.{name}": wal.last - at for name, at in matches.items()}
 
     def close(self) -> None:
         """Sync, end all proposals and close the files."""

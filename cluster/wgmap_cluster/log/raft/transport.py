@@ -197,11 +197,11 @@ class MeshTransport(Transport):
         self._server = await loop.create_server(
             lambda: _Connection(self, None),
             sock=listener,
-            backlog=tcp_listener.TURN,
+            backlog=tcp_listener.ACCEPT_BATCH,
             start_serving=False,  # so that a stop meanwhile finds it
         )
         await self._server.start_serving()
-        tcp_listener.ready(self._server.sockets)
+        tcp_listener.set_backlog(self._server.sockets)
 
     async def _await_listener(self) -> socket.socket:
         """Wait a moment for the address: after a boot it may come up after this process."""

@@ -1,11 +1,12 @@
-"""What is on a page for Prometheus: families of numbers, each with a name and a meaning.
+"""Convert counters, gauges and histogram snapshots to Prometheus metric families.
 
-Names follow its conventions: ``wgmap_agent_..._total`` counts, base units (seconds, bytes), no
-label that grows with the number of peers. What is counted is counted elsewhere; here it is shown.
+Names follow Prometheus' conventions: counters end in ``_total``, units are seconds and bytes, and
+no label grows with the number of peers. Nothing is counted here.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import accumulate
 from typing import NamedTuple, TypeAlias
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -17,111 +18,93 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from wgmap.daemon.metrics.histogram import SUM, counts_of, is_flat
+from wgmap.daemon.metrics.histogram import Buckets, total
 
 
 class MetricSpec(NamedTuple):
-    """A number that is kept under a name elsewhere, as it is shown.
+    """Description of a metric whose values are keys of a ``counters`` dictionary.
 
-    A name that ends with ``*`` stands for all that begin so: the rest is the value of ``label``.
+    Those keys are public: ``GET /v1/counters`` and ``wgmap-agent status --json`` show them. Without
+    a label, ``key`` is one key. With a label it is a prefix, and the rest of each key is the value
+    of the label: the key ``shed.lookup`` becomes ``shed_total{class="lookup"}``.
     """
 
-    name: str
-    text: str
+    key: str
+    text: str  # Prometheus' help text
     label: str = ""
-    size: bool = False  # it goes up and down
+    is_gauge: bool = False
+    name: str = ""  # of the metric, if it differs from the key
 
-    @property
-    def stem(self) -> str | None:
-        """What the names that are meant begin with; None: one name is meant."""
-        return self.name[:-1] if self.name.endswith("*") else None
+    def matches(self, key: str) -> bool:
+        """Return whether a key of the counters belongs to this metric."""
+        return key.startswith(self.key) if self.label else key == self.key
 
 
 Catalogue: TypeAlias = tuple[MetricSpec, ...]
 
 
-def unflat(name: str, text: str, source: str, values: Mapping[str, int]) -> Metric:
-    """Show what ``Histogram.flat`` wrote under the name ``source``."""
-    counts = counts_of(source, values)
-    above = counts.pop(0, 0)
-    pairs = [(bound / 1e6, n) for bound, n in sorted(counts.items())]
-    return _histogram(name, text, pairs, above, values.get(source + SUM, 0) / 1e6)
+def from_counters(
+    prefix: str, catalogue: Catalogue, counters: Mapping[str, int]
+) -> Iterator[Metric]:
+    """Yield a family for each metric of a catalogue, named ``PREFIX_NAME``.
 
-
-def counted(prefix: str, catalogue: Catalogue, values: Mapping[str, int]) -> Iterable[Metric]:
-    """Show numbers by their names: ``peer.failover`` is PREFIX_peer_failover_total.
-
-    All of the catalogue is shown, 0 where nothing was counted, and what is not in it as well.
+    A missing key has the value 0. Keys that the catalogue does not describe are exported too, as
+    counters, so that a missing description hides nothing.
     """
-    single = {one.name: one for one in catalogue if one.stem is None}
-    several = [one for one in catalogue if one.stem is not None]
-    labelled: dict[str, dict[str, int]] = {one.name: {} for one in several}
-    unknown: dict[str, int] = {}
-    for name, value in values.items():
-        if name in single or is_flat(name):
-            continue
-        entry = next((one for one in several if name.startswith(one.stem or "")), None)
-        if entry is None:
-            unknown[name] = value
-        else:
-            labelled[entry.name][name.removeprefix(entry.stem or "")] = value
-    for one in catalogue:
-        yield _family(prefix, one, labelled.get(one.name) or values.get(one.name, 0))
-    for name, value in unknown.items():
-        yield _family(prefix, MetricSpec(name, f"Not described: {name}."), value)
+    for spec in catalogue:
+        yield _family(prefix, spec, counters)
+    for key in counters:
+        if not any(spec.matches(key) for spec in catalogue):
+            yield _family(prefix, MetricSpec(key, f"Not described: {key}."), counters)
 
 
-def _family(prefix: str, entry: MetricSpec, values: Mapping[str, int] | int) -> Metric:
-    kind = GaugeMetricFamily if entry.size else CounterMetricFamily
-    name = _name(prefix, entry.name.removeprefix("now."))
-    if entry.stem is None:
-        return kind(name, entry.text, value=values if isinstance(values, int) else 0)
-    family: Metric = kind(name, entry.text, labels=[entry.label])
-    for label, value in values.items() if isinstance(values, Mapping) else ():
-        family.add_metric([label], value)  # type: ignore[attr-defined]  # both have it
+def _family(prefix: str, spec: MetricSpec, counters: Mapping[str, int]) -> Metric:
+    suffix = re.sub("[^a-z0-9]+", "_", (spec.name or spec.key).lower()).strip("_")
+    name = f"{prefix}_{suffix}"
+    family_type = GaugeMetricFamily if spec.is_gauge else CounterMetricFamily
+    if not spec.label:
+        return family_type(name, spec.text, value=counters.get(spec.key, 0))
+    family = family_type(name, spec.text, labels=[spec.label])
+    for key, value in counters.items():
+        if spec.matches(key):
+            family.add_metric([key.removeprefix(spec.key)], value)
     return family
 
 
 def gauge(
     name: str, text: str, values: Mapping[str, float | None] | float | None, label: str = ""
 ) -> Metric:
-    """Show one value, or one for each value of a label; unknown ones are left out."""
+    """Return a gauge with one value, or with one for each value of a label. None is left out."""
     if values is None:
         return GaugeMetricFamily(name, text, labels=())
     if not isinstance(values, Mapping):
         return GaugeMetricFamily(name, text, value=values)
     family = GaugeMetricFamily(name, text, labels=[label])
-    for key, value in values.items():
+    for label_value, value in values.items():
         if value is not None:
-            family.add_metric([key], value)
+            family.add_metric([label_value], value)
     return family
 
 
+def histogram(name: str, text: str, buckets: Buckets | None) -> Metric:
+    """Return a histogram. Until its first observation it has only the bucket ``+Inf``."""
+    if buckets is None or not total(buckets):
+        return HistogramMetricFamily(name, text, buckets=[("+Inf", 0)], sum_value=0)
+    bounds = [str(float(bound_s)) for bound_s in buckets["bounds_s"]]
+    cumulative = list(zip([*bounds, "+Inf"], accumulate(buckets["counts"]), strict=True))
+    return HistogramMetricFamily(name, text, buckets=cumulative, sum_value=buckets["sum_s"])
+
+
 def render(families: Iterable[Metric]) -> bytes:
-    """Write a page in Prometheus' text format."""
+    """Return families in Prometheus' text format."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Families(families))
+    registry.register(_StaticCollector(families))
     return generate_latest(registry)
 
 
-class _Families(Collector):
+class _StaticCollector(Collector):
     def __init__(self, families: Iterable[Metric]) -> None:
         self._families = families
 
     def collect(self) -> Iterable[Metric]:
         return self._families
-
-
-def _histogram(
-    name: str, text: str, counts: Iterable[tuple[float, int]], above: int, total_s: float
-) -> Metric:
-    total, buckets = 0, []
-    for bound, count in counts:
-        total += count
-        buckets.append((str(bound), total))
-    buckets.append(("+Inf", total + above))
-    return HistogramMetricFamily(name, text, buckets=buckets, sum_value=total_s)
-
-
-def _name(prefix: str, name: str) -> str:
-    return f"{prefix}_{re.sub('[^a-z0-9]+', '_', name.lower()).strip('_')}"

@@ -1,66 +1,71 @@
-"""Durations, counted in buckets; a process that shows none needs no library for it."""
+"""Histograms of durations, and their snapshots, which are sent between processes.
+
+This module does not import prometheus_client: only the process that serves metrics needs it.
+"""
 
 import bisect
-from collections.abc import Mapping
+
+from typing_extensions import TypedDict
 
 BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 FINE_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
-SUM = ".sum_us"
-_BOUND = ".le_us."
+
+
+class Buckets(TypedDict):
+    """Snapshot of a histogram of durations. Counts are per bucket, not cumulative."""
+
+    bounds_s: list[float]  # inclusive upper bounds, ascending
+    counts: list[int]  # one for each bound, then one for all longer durations
+    sum_s: float
 
 
 class Histogram:
-    """How often something took how long (seconds)."""
+    """Counts durations in buckets with fixed upper bounds, in seconds."""
 
-    def __init__(self, buckets: tuple[float, ...] = BUCKETS_S) -> None:
-        self._bounds = buckets
-        self._counts = [0] * (len(buckets) + 1)
-        self._sum = 0.0
+    def __init__(self, bounds_s: tuple[float, ...] = BUCKETS_S) -> None:
+        self._bounds_s = bounds_s
+        self._counts = [0] * (len(bounds_s) + 1)
+        self._sum_s = 0.0
 
     def observe(self, seconds: float) -> None:
-        """Count one; takes well under a microsecond."""
-        self._counts[bisect.bisect_left(self._bounds, seconds)] += 1
-        self._sum += seconds
+        """Count one duration. This takes well under a microsecond."""
+        self._counts[bisect.bisect_left(self._bounds_s, seconds)] += 1
+        self._sum_s += seconds
 
-    def flat(self, name: str) -> dict[str, int]:
-        """Return it as named whole numbers, for whoever passes on nothing else."""
-        if not any(self._counts):
-            return {}
-        bounds = [*(round(bound * 1e6) for bound in self._bounds), 0]  # 0: above all
-        names = (f"{name}{_BOUND}{bound}" for bound in bounds)
-        return dict(zip(names, self._counts, strict=True)) | {
-            f"{name}{SUM}": round(self._sum * 1e6)
-        }
+    def snapshot(self) -> Buckets:
+        """Return a copy of the current counts."""
+        return Buckets(bounds_s=list(self._bounds_s), counts=self._counts[:], sum_s=self._sum_s)
 
 
-def quantile(source: str, values: Mapping[str, int], share: float) -> float | None:
-    """Return an upper bound (seconds) of that share of what ``flat`` wrote; None: nothing timed.
+def total(buckets: Buckets | None) -> int:
+    """Return the number of observations; 0 for a histogram that was not reported."""
+    return 0 if buckets is None else sum(buckets["counts"])
 
-    What is above the last bound counts as that bound.
+
+def quantile(buckets: Buckets | None, fraction: float) -> float | None:
+    """Return the upper bound of the bucket that holds a quantile, or None without observations.
+
+    Durations above the last bound count as that bound.
     """
-    counts = counts_of(source, values)
-    wanted = share * sum(counts.values())
-    if not wanted:
+    remaining = fraction * total(buckets)
+    if buckets is None or not remaining:
         return None
-    bounds = sorted((bound for bound in counts if bound), key=int)
-    for bound in bounds:
-        wanted -= counts[bound]
-        if wanted <= 0:
-            return bound / 1e6
-    return bounds[-1] / 1e6
+    for bound_s, count in zip(buckets["bounds_s"], buckets["counts"], strict=False):
+        remaining -= count
+        if remaining <= 0:
+            return bound_s
+    return buckets["bounds_s"][-1]
 
 
-def total(source: str, values: Mapping[str, int]) -> int:
-    """Return how many were timed, of what ``flat`` wrote."""
-    return sum(counts_of(source, values).values())
+def increase(before: Buckets | None, after: Buckets) -> Buckets:
+    """Return the observations between two snapshots of one histogram.
 
-
-def counts_of(source: str, values: Mapping[str, int]) -> dict[int, int]:
-    """Return how many took at most so many microseconds, and more than the bound before."""
-    stem = source + _BOUND
-    return {int(key.removeprefix(stem)): n for key, n in values.items() if key.startswith(stem)}
-
-
-def is_flat(name: str) -> bool:
-    """Tell whether a name is a part of what ``flat`` wrote."""
-    return _BOUND in name or name.endswith(SUM)
+    A count that fell shows that the process was restarted, so all of ``after`` is new.
+    """
+    if before is None:
+        return after
+    counts = [new - old for old, new in zip(before["counts"], after["counts"], strict=True)]
+    if min(counts) < 0:
+        return after
+    sum_s = after["sum_s"] - before["sum_s"]
+    return Buckets(bounds_s=after["bounds_s"], counts=counts, sum_s=sum_s)

@@ -39,7 +39,7 @@ class Health(NamedTuple):
     checks: Mapping[str, bool]
 
     @property
-    def well(self) -> bool:
+    def healthy(self) -> bool:
         """Whether all of it is."""
         return all(self.checks.values())
 
@@ -92,8 +92,10 @@ class MetricsServer:
 
 
 def _health(health: Health) -> bytes:
-    status = "200 OK" if health.well else "503 Service Unavailable"
-    body = json.dumps({"status": "ok" if health.well else "failing", "checks": dict(health.checks)})
+    status = "200 OK" if health.healthy else "503 Service Unavailable"
+    body = json.dumps(
+        {"status": "ok" if health.healthy else "failing", "checks": dict(health.checks)}
+    )
     return _response(status, body.encode() + b"\n", "application/json")
 
 

@@ -450,7 +450,7 @@ def test_others_change_the_kernel(delay: float) -> None:
     net, one, other = pair(delay)
     reply(net, one, other, 0)
     one.kernel.clear()
-    one.event("found", {}, ALL)
+    one.event("on_kernel_state", {}, ALL)
     assert reply(net, one, other, 1, 2) <= 2 * delay + 0.001
     one.wg.peers.clear()
     net.run(4)
@@ -716,7 +716,7 @@ def test_random_runs(seed: int) -> None:
                 one.rotate(rng.randrange(100, 1000))
             case 3:
                 one.kernel.clear()
-                one.event("found", {}, ALL)
+                one.event("on_kernel_state", {}, ALL)
             case 4:
                 one.wg.peers.clear()
             case 5 if one.up:

@@ -13,7 +13,7 @@ from wgmap.addresses import Endpoint
 from wgmap.wg.device import DeviceState, PeerState
 from wgmap_agent.core.sealing import Type
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Change, Interface, Kind
+from wgmap_agent.core.types import Interface, Kind, StateChange
 
 FAR = Endpoint(ipaddress.ip_address("192.0.2.77"), DATA_PORT)
 
@@ -133,8 +133,20 @@ def test_whoever_has_early_packets_off_gets_them_through_the_tunnel(on: bool) ->
 
 
 EVENTS = (
-    *("packet", "datagram", "early", "polled", "found", "failed", "addresses", "rotate"),
-    *("timer", "forget", "trace", "start over", "wait", "send"),
+    "packet",
+    "datagram",
+    "early",
+    "on_device_dump",
+    "on_kernel_state",
+    "failed",
+    "addresses",
+    "rotate",
+    "timer",
+    "forget",
+    "trace",
+    "start over",
+    "wait",
+    "send",
 )
 
 
@@ -190,9 +202,9 @@ def happen(
         "packet": (rng.choice((data, ip_packet(one.eid, other.eid, data))),),
         "datagram": (rng.choice((SERVER, other.control)), data),
         "early": (rng.choice((FAR, other.endpoint)), data),
-        "polled": (net.now - rng.random(), rng.choice(list(Interface)[1:]), state),
-        "found": ({}, ALL),
-        "failed": (Change(Kind.ROUTE, other.prefixes[0], None, None), "error"),
+        "on_device_dump": (net.now - rng.random(), rng.choice(list(Interface)[1:]), state),
+        "on_kernel_state": ({}, ALL),
+        "failed": (StateChange(Kind.ROUTE, other.prefixes[0], None, None), "error"),
         "addresses": (rng.choice(((), (FAR.address,), one.addresses())),),
         "rotate": (other.secret if rng.random() < 0.1 else one.secret,),
         **dict.fromkeys(("forget", "trace"), (other.eid,)),

@@ -10,15 +10,23 @@ from wgmap.addresses import Endpoint
 from wgmap.net.routes import Rule
 from wgmap.wg.device import DeviceState, PeerState
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.reconcile import Kernel
+from wgmap_agent.core.reconcile import Reconciler
 from wgmap_agent.core.schedule import Schedule
-from wgmap_agent.core.types import Change, Device, Interface, Kind, Peer, Route, State
+from wgmap_agent.core.types import (
+    DeviceEntry,
+    Interface,
+    Kind,
+    PeerEntry,
+    RouteEntry,
+    State,
+    StateChange,
+)
 
 KEY, OWN = key_of(1).public, key_of(2).public
 HERE = Endpoint(ipaddress.ip_address("192.0.2.1"), 51820)
 PREFIX = ipaddress.ip_network("10.66.2.1/32")
-ROUTE = Route(Interface.DATA, None)
-PEER = Peer(HERE, (PREFIX,))
+ROUTE = RouteEntry(Interface.DATA, None)
+PEER = PeerEntry(HERE, (PREFIX,))
 DESIRED: State = {
     (Kind.ROUTE, PREFIX): ROUTE,
     (Kind.PEER, (Interface.DATA, KEY)): PEER,
@@ -31,20 +39,20 @@ def device(*peers: PeerState) -> DeviceState:
     return DeviceState("data", OWN, 51820, {one.key: one for one in peers})
 
 
-def settled() -> Kernel:
-    kernel = Kernel(Schedule(), Problems())
+def settled() -> Reconciler:
+    kernel = Reconciler(Schedule(), Problems())
     assert len(kernel.changes(0.0, DESIRED, ())) == 3
     assert kernel.changes(0.0, DESIRED, DESIRED) == []
     return kernel
 
 
-def run(kernel: Kernel, now: float) -> None:
+def run(kernel: Reconciler, now: float) -> None:
     for do, *about in kernel._due.take(now):
         do(now, *about)
 
 
 def test_a_thing_comes_after_what_it_needs_and_goes_before_it() -> None:
-    kernel = Kernel(Schedule(), Problems())
+    kernel = Reconciler(Schedule(), Problems())
     kinds = [one.kind for one in kernel.changes(0.0, DESIRED, ())]
     assert kinds == [Kind.LINK, Kind.PEER, Kind.ROUTE]
     gone = kernel.changes(1.0, {}, DESIRED)
@@ -55,7 +63,9 @@ def test_a_thing_comes_after_what_it_needs_and_goes_before_it() -> None:
 def test_only_what_was_touched_is_compared_until_the_host_was_read() -> None:
     kernel, changed = settled(), {**DESIRED, (Kind.LINK, Interface.DATA): 1300}
     assert kernel.changes(1.0, changed, ()) == []
-    kernel.found(2.0, {name: its for name, its in DESIRED.items() if name[0] in KERNEL}, KERNEL)
+    kernel.on_kernel_state(
+        2.0, {name: its for name, its in DESIRED.items() if name[0] in KERNEL}, KERNEL
+    )
     assert len(kernel.changes(2.0, changed, ())) == 1
 
 
@@ -63,22 +73,22 @@ def test_what_others_removed_comes_back_and_what_they_added_goes() -> None:
     kernel = settled()
     other = ipaddress.ip_network("10.66.9.9/32")
     found: State = {(Kind.LINK, Interface.DATA): 1420, (Kind.ROUTE, other): ROUTE}
-    kernel.found(1.0, found, KERNEL)
+    kernel.on_kernel_state(1.0, found, KERNEL)
     changes = kernel.changes(1.0, DESIRED, ())
     assert changes == [
-        Change(Kind.ROUTE, other, ROUTE, None),
-        Change(Kind.ROUTE, PREFIX, None, ROUTE),
+        StateChange(Kind.ROUTE, other, ROUTE, None),
+        StateChange(Kind.ROUTE, PREFIX, None, ROUTE),
     ]
 
 
 def test_a_peer_that_others_removed_comes_back_and_one_that_moved_does_not() -> None:
     kernel, elsewhere = settled(), Endpoint(ipaddress.ip_address("192.0.2.9"), 51820)
     peer = PeerState(KEY, elsewhere, (PREFIX,), 0, None, 0, 0)
-    kernel.polled(1.0, 0.9, Interface.DATA, device(peer))
+    kernel.on_device_dump(1.0, 0.9, Interface.DATA, device(peer))
     moved = {**DESIRED, (Kind.PEER, (Interface.DATA, KEY)): PEER._replace(endpoint=elsewhere)}
-    own: State = {(Kind.DEVICE, Interface.DATA): Device(OWN, 51820)}
+    own: State = {(Kind.DEVICE, Interface.DATA): DeviceEntry(OWN, 51820)}
     assert kernel.changes(1.0, {**moved, **own}, moved) == []
-    kernel.polled(2.0, 1.9, Interface.DATA, device())
+    kernel.on_device_dump(2.0, 1.9, Interface.DATA, device())
     [change] = kernel.changes(2.0, {**moved, **own}, ())
     assert (change.old, change.new) == (None, PEER._replace(endpoint=elsewhere))
 
@@ -86,23 +96,23 @@ def test_a_peer_that_others_removed_comes_back_and_one_that_moved_does_not() -> 
 def test_a_change_that_others_undid_shows_though_the_dump_is_the_same() -> None:
     kernel, same = settled(), device(PeerState(KEY, HERE, (PREFIX,), 0, None, 0, 0))
     entry, new = (Kind.PEER, (Interface.DATA, KEY)), PEER._replace(keepalive_s=25)
-    desired: State = {**DESIRED, entry: new, (Kind.DEVICE, Interface.DATA): Device(OWN, 51820)}
-    kernel.polled(1.0, 0.9, Interface.DATA, same)
-    assert kernel.changes(1.0, desired, [entry]) == [Change(*entry, PEER, new)]
-    kernel.polled(2.0, 1.9, Interface.DATA, same)
-    assert kernel.changes(2.0, desired, ()) == [Change(*entry, PEER, new)]
+    desired: State = {**DESIRED, entry: new, (Kind.DEVICE, Interface.DATA): DeviceEntry(OWN, 51820)}
+    kernel.on_device_dump(1.0, 0.9, Interface.DATA, same)
+    assert kernel.changes(1.0, desired, [entry]) == [StateChange(*entry, PEER, new)]
+    kernel.on_device_dump(2.0, 1.9, Interface.DATA, same)
+    assert kernel.changes(2.0, desired, ()) == [StateChange(*entry, PEER, new)]
 
 
 def test_a_dump_from_before_a_change_says_nothing() -> None:
     kernel = settled()
     kernel.changes(5.0, {**DESIRED, (Kind.LINK, Interface.TUN): 1420}, [(Kind.LINK, Interface.TUN)])
-    kernel.polled(5.1, 4.9, Interface.DATA, device())
+    kernel.on_device_dump(5.1, 4.9, Interface.DATA, device())
     assert kernel.changes(5.1, DESIRED, DESIRED) == []
 
 
 def test_what_failed_is_tried_again_and_more_and_more_rarely() -> None:
     kernel, now, tries = settled(), 1.0, list[float]()
-    kernel.failed(now, Change(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
+    kernel.failed(now, StateChange(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
     while now < 200:
         now = max(now, kernel._due.next())
         run(kernel, now)
@@ -120,7 +130,7 @@ def test_what_failed_is_tried_again_and_more_and_more_rarely() -> None:
 def test_what_fails_for_weeks_is_still_tried_every_minute() -> None:
     kernel, now = settled(), 1.0
     for _ in range(2000):
-        kernel.failed(now, Change(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
+        kernel.failed(now, StateChange(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
         now = kernel._due.next()
     assert now > 60 * 1980
 
@@ -138,11 +148,11 @@ NAMES = {
 
 @pytest.mark.parametrize("kind", Kind)
 def test_who_changes_a_thing_again_and_again_is_named(kind: Kind) -> None:
-    kernel, (name, text) = Kernel(Schedule(), Problems()), NAMES[kind]
+    kernel, (name, text) = Reconciler(Schedule(), Problems()), NAMES[kind]
     for at in range(3):
         assert kernel._problems.all(at) == ()
         kernel.changes(at, {(kind, name): 1}, {(kind, name)})
-        kernel.found(at, {}, frozenset((kind,)))
+        kernel.on_kernel_state(at, {}, frozenset((kind,)))
     [problem] = kernel._problems.all(3.0)
     assert problem.what == f"{text}: another program changes it again and again"
     assert problem.since_s == 1.0  # it came back twice before
@@ -161,9 +171,9 @@ def test_a_removal_that_failed_is_tried_again() -> None:
 
 
 def test_the_first_comparison_takes_over_what_is_there() -> None:
-    kernel = Kernel(Schedule(), Problems())
+    kernel = Reconciler(Schedule(), Problems())
     there = PeerState(KEY, HERE, (PREFIX,), 0, None, 0, 0)
     found: State = {(Kind.LINK, Interface.DATA): 1420, (Kind.ROUTE, PREFIX): ROUTE}
     kernel.start(found, {Interface.DATA: device(there)})
-    own: State = {(Kind.DEVICE, Interface.DATA): Device(OWN, 51820)}
+    own: State = {(Kind.DEVICE, Interface.DATA): DeviceEntry(OWN, 51820)}
     assert kernel.changes(0.0, {**DESIRED, **own}, ()) == []

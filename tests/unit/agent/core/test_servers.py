@@ -177,10 +177,10 @@ def test_handshakes_show_at_rest_which_servers_live() -> None:
     control = quiet()
     control.measured()
     for at in range(0, 600, 30):
-        control.servers.polled(at, handshakes(at // 120 * 120, *SERVERS[:2]))
+        control.servers.on_device_dump(at, handshakes(at // 120 * 120, *SERVERS[:2]))
         control.timer(at)
     assert [control.server(one.name).unresponsive for one in SERVERS] == [False, False, True]
-    control.servers.polled(600.0, handshakes(600.0, *SERVERS))
+    control.servers.on_device_dump(600.0, handshakes(600.0, *SERVERS))
     assert len(control.servers.responsive(600.0)) == 3
 
 
@@ -189,7 +189,7 @@ def test_a_tunnel_at_rest_is_left_alone_until_its_next_handshake() -> None:
     control = quiet()
     control.measured()
     for at in range(0, 1000, 5):
-        control.servers.polled(at, handshakes(at // 205 * 205, *SERVERS))
+        control.servers.on_device_dump(at, handshakes(at // 205 * 205, *SERVERS))
         control.timer(at)
     assert set(resets(control).values()) == {0}
 
@@ -437,8 +437,8 @@ def test_a_handshake_of_a_former_run_shows_no_server() -> None:
     def heard() -> set[float | None]:
         return {one.last_response_s for one in servers.status(2.0)}
 
-    servers.polled(0.0, handshakes(0.0, *SERVERS), is_first=True)
-    servers.polled(1.0, handshakes(0.0, *SERVERS))
+    servers.on_device_dump(0.0, handshakes(0.0, *SERVERS), is_first=True)
+    servers.on_device_dump(1.0, handshakes(0.0, *SERVERS))
     assert heard() == {None}
-    servers.polled(2.0, handshakes(2.0, *SERVERS))
+    servers.on_device_dump(2.0, handshakes(2.0, *SERVERS))
     assert heard() == {0.0}

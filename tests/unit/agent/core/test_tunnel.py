@@ -53,21 +53,21 @@ def test_the_lower_key_starts_and_the_other_one_after_its_deadline(
 ) -> None:
     one = tunnel(own=own)
     one.on(Event.CONTACT, 0.0)
-    one.polled(dump(), 0.001, 0.002)
+    one.on_device_dump(dump(), 0.001, 0.002)
     assert not one.peer().keepalive_s, "the peer's device may not know us yet"
-    one.polled(dump(), 0.011, 0.012)
+    one.on_device_dump(dump(), 0.011, 0.012)
     assert bool(one.peer().keepalive_s) is starts
     first = one.deadline
     assert first == pytest.approx(0.412 if starts else 0.8)
-    one.polled(dump(), first + 0.01, first + 0.02)
+    one.on_device_dump(dump(), first + 0.01, first + 0.02)
     assert one.peer().keepalive_s
     assert one.peer().reset == 1
 
 
 def test_a_handshake_in_progress_is_not_reset() -> None:
     one = tunnel(Phase.PENDING)
-    one.polled(dump(), 0.01, 0.01)
-    one.polled(dump(rx=92), 0.42, 0.42)
+    one.on_device_dump(dump(), 0.01, 0.01)
+    one.on_device_dump(dump(rx=92), 0.42, 0.42)
     assert one.peer().reset == 0
     assert one.deadline == pytest.approx(0.82)
 
@@ -75,7 +75,7 @@ def test_a_handshake_in_progress_is_not_reset() -> None:
 def test_a_handshake_that_was_not_started_has_not_failed() -> None:
     """A device with thousands of peers is read seldom: the first dump may follow the deadline."""
     one = tunnel(Phase.PENDING)
-    one.polled(dump(), 1.0, 1.1)
+    one.on_device_dump(dump(), 1.0, 1.1)
     assert one.peer().keepalive_s
     assert (one.peer().reset, one.take_todo()) == (0, set())
 
@@ -86,13 +86,13 @@ def test_an_old_key_stays_while_it_is_used_but_not_for_ever(sends_s: int, ends_s
     one.advertised(replace(MAPPING, key=HIGH), now)
     while one.phase is Phase.UP:
         now += 0.25
-        one.polled(dump(rx=int(1000 * min(now, sends_s))), now, now)
+        one.on_device_dump(dump(rx=int(1000 * min(now, sends_s))), now, now)
     assert now == ends_s
 
 
 def test_a_dump_from_before_says_nothing() -> None:
     one = tunnel(Phase.PENDING, now=5.0)
-    one.polled(dump(handshake=EPOCH), 4.9, 5.1)
+    one.on_device_dump(dump(handshake=EPOCH), 4.9, 5.1)
     assert one.phase is Phase.PENDING
 
 
@@ -108,10 +108,10 @@ def test_a_late_contact_is_about_the_session_that_there_is() -> None:
 def test_data_without_an_answer_is_doubted_then_lost_and_keepalives_are_no_data() -> None:
     one, events = tunnel(Phase.UP), list[tuple[float, str]]()
     for second in range(1, 60):
-        one.polled(dump(tx=32 * second), second, second)  # an idle peer
+        one.on_device_dump(dump(tx=32 * second), second, second)  # an idle peer
     assert one.take_todo() == set()
     for second in range(60, 76):
-        one.polled(dump(tx=2000 + 100 * second), second, second)
+        one.on_device_dump(dump(tx=2000 + 100 * second), second, second)
         if todo := one.take_todo():
             events.append((second, str(one.phase)))
             assert todo == (
@@ -124,21 +124,21 @@ def test_data_without_an_answer_is_doubted_then_lost_and_keepalives_are_no_data(
 def test_the_age_of_a_handshake_does_not_follow_the_wall_clock(step_s: float) -> None:
     """It is set soon after the boot of many machines, and the agent runs by then."""
     one = tunnel(Phase.UP)
-    one.polled(dump(handshake=EPOCH + step_s + 100.0), 100.0, 100.0)
+    one.on_device_dump(dump(handshake=EPOCH + step_s + 100.0), 100.0, 100.0)
     assert one.status(160.0).last_handshake_s == 60.0
 
 
 def test_a_flow_in_one_direction_is_use() -> None:
     one = tunnel(Phase.UP)
     for second in range(1, 170):  # WireGuard answers with a keepalive every 10 s
-        one.polled(dump(rx=32 * (second // 10), tx=1000 * second), second, second)
+        one.on_device_dump(dump(rx=32 * (second // 10), tx=1000 * second), second, second)
     one.on(Event.EXPIRED, 170.0)
     assert one.deadline == 169.0 + Settings().idle_timeout_s
 
 
 def test_another_key_is_used_for_the_next_session_only() -> None:
     one = tunnel(Phase.UP)
-    one.polled(dump(rx=10, handshake=EPOCH), 10.0, 10.0)
+    one.on_device_dump(dump(rx=10, handshake=EPOCH), 10.0, 10.0)
     one.advertised(replace(MAPPING, key=HIGH), 20.0)
     assert one.key == KEY
     one.on(Event.TIMEOUT, one.deadline)
@@ -152,7 +152,7 @@ def test_a_peer_that_never_answers_is_given_up() -> None:
     one, now = tunnel(Phase.PENDING), 0.0
     while one.phase is Phase.PENDING:
         now = max(now, one.deadline)
-        one.polled(dump(), now, now)
+        one.on_device_dump(dump(), now, now)
     assert 90 < now < 100
     assert one.reset < 25
 
@@ -162,17 +162,17 @@ def test_a_peer_may_be_given_up_as_late_as_is_configured() -> None:
     one.common.settings = replace(one.common.settings, handshake_timeout_s=86_400.0)
     while one.phase is Phase.PENDING:
         now = max(now, one.deadline)
-        one.polled(dump(), now, now)
+        one.on_device_dump(dump(), now, now)
     assert 86_400 < now < 86_411
 
 
 def test_a_peer_that_moves_is_followed() -> None:
     one = tunnel(Phase.UP)
-    one.polled(replace(dump(), endpoint=THERE), 5.0, 5.0)
+    one.on_device_dump(replace(dump(), endpoint=THERE), 5.0, 5.0)
     assert one.peer().endpoint == THERE
     one.advertised(replace(MAPPING, endpoints=(THERE, HERE)), 6.0)
     assert one.take_todo() == {Do.WAKE}
-    one.polled(dump(), 5.9, 6.1)  # it was asked before
+    one.on_device_dump(dump(), 5.9, 6.1)  # it was asked before
     assert one.peer().endpoint == THERE
 
 

@@ -12,7 +12,7 @@ from pyroute2.netlink import NLM_F_DUMP_INTR, NLMSG_DONE, rtnl
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.rtnetlink import HEADER, LINK, Netlink
-from wgmap_agent.core.types import Change, Interface, Kind
+from wgmap_agent.core.types import Interface, Kind, StateChange
 from wgmap_agent.host.kernel import UP, Kernel
 
 
@@ -40,7 +40,7 @@ def test_a_reverse_path_filter_is_set_where_it_is_strict(
         folder = tmp_path / "net" / "ipv4" / "conf" / name
         folder.mkdir(parents=True)
         (folder / "rp_filter").write_text(f"{mode}\n")
-    change = Change(Kind.LINK, Interface.TUN, None, 1420)
+    change = StateChange(Kind.LINK, Interface.TUN, None, 1420)
     if is_well:
         kernel.apply(change)
     else:

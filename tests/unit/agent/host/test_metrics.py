@@ -1,12 +1,11 @@
 """What the agent counts is described, and shown by Prometheus' rules."""
 
 import re
-from fnmatch import fnmatch
 from pathlib import Path
 
 import wgmap_agent
 from wgmap.daemon.metrics.families import render
-from wgmap.daemon.metrics.histogram import is_flat
+from wgmap.daemon.metrics.histogram import Histogram
 from wgmap_agent.core.types import PeerStatus, ServerStatus, Status
 from wgmap_agent.host import metrics
 
@@ -19,16 +18,16 @@ PEER = PeerStatus("key", ("10.66.2.1/32",), None, "direct", None, None, None, "u
 def test_every_counter_is_described() -> None:
     files = [*(PACKAGE / "core").glob("*.py"), *(PACKAGE / "host").glob("*.py")]
     names = {name for file in files for name in COUNTED.findall(file.read_text())}
-    known = [one.name for one in metrics.COUNTERS]
     assert len(names) > 20
-    names = {name for name in names if not is_flat(name)}  # parts of a histogram
-    assert not [one for one in names if not any(fnmatch(one, f"{name}*") for name in known)]
+    assert not [key for key in names if not any(spec.matches(key) for spec in metrics.COUNTERS)]
 
 
 def test_the_metrics_are_complete() -> None:
     counters = {"lookup_sent": 3, "packet_dropped_malformed": 1, "now.lookups_pending": 2}
-    counters |= {"tunnel_setup.le_us.5000": 1, "tunnel_setup.sum_us": 3000}
-    page = render(metrics.page(Status(True, (SERVER,), (PEER,), counters))).decode()
+    setups = Histogram()
+    setups.observe(0.003)
+    status = Status(True, (SERVER,), (PEER,), counters, (), {"tunnel_setup": setups.snapshot()})
+    page = render(metrics.page(status)).decode()
     for line in (
         "wgmap_agent_lookup_sent_total 3.0",
         'wgmap_agent_packet_dropped_total{reason="malformed"} 1.0',
@@ -39,4 +38,4 @@ def test_the_metrics_are_complete() -> None:
     ):
         assert line in page
     assert "server_last_response_seconds{" not in page
-    assert not metrics.ready(Status(True, (SERVER,), (), {})).well
+    assert not metrics.ready(Status(True, (SERVER,), (), {})).healthy

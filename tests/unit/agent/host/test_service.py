@@ -26,15 +26,15 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
-    Change,
     Common,
     Effects,
     Interface,
     Kind,
     Replies,
-    Route,
+    RouteEntry,
     Saved,
     State,
+    StateChange,
 )
 from wgmap_agent.host import control_socket, desired, service, store
 from wgmap_agent.host.control_client import Json, request
@@ -292,16 +292,16 @@ async def test_a_route_that_waits_for_the_device_is_not_set_once_its_session_is_
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would lead to a device that drops the packets, and the core would not know of it."""
-    route, applied = Route(Interface.DATA, None), list[Change]()
-    lost, kept = (Change(Kind.ROUTE, ip_network(f"10.66.{n}.1"), None, route) for n in (2, 3))
+    route, applied = RouteEntry(Interface.DATA, None), list[StateChange]()
+    lost, kept = (StateChange(Kind.ROUTE, ip_network(f"10.66.{n}.1"), None, route) for n in (2, 3))
     removal = lost._replace(old=route, new=None)
-    effects = Effects([Change(Kind.PEER, "another peer", None, None)], routes=[lost, kept])
+    effects = Effects([StateChange(Kind.PEER, "another peer", None, None)], routes=[lost, kept])
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
         loop = NoDevices(waiting.config, waiting.store, tun)
         await loop.open(stack)
 
-        async def meanwhile(_: Change) -> None:
+        async def meanwhile(_: StateChange) -> None:
             loop._send(Replies(lost=[removal]))
 
         loop._servers = ()
@@ -317,9 +317,9 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
 ) -> None:
     """A reset that is decided meanwhile is not on the device: its old session would count."""
     times = dict[str, float]()
-    effects = Effects([Change(Kind.PEER, "a peer", None, None)], poll={Interface.DATA: None})
+    effects = Effects([StateChange(Kind.PEER, "a peer", None, None)], poll={Interface.DATA: None})
 
-    async def meanwhile(_: Change) -> None:
+    async def meanwhile(_: StateChange) -> None:
         times["decided"] = now()
 
     async with AsyncExitStack() as stack:
@@ -329,9 +329,9 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
         loop._servers, devices = (), {Interface.DATA: SimpleNamespace(read=AsyncMock())}
         wireguard = SimpleNamespace(apply=meanwhile, devices=devices)
         monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)
-        monkeypatch.setattr(loop, "turned", lambda: None)
+        monkeypatch.setattr(loop, "flush", lambda: None)
         monkeypatch.setattr(loop.agent, "effects", lambda _: effects)
-        monkeypatch.setattr(loop.agent, "polled", lambda _, at, *__: times.update(asked=at))
+        monkeypatch.setattr(loop.agent, "on_device_dump", lambda _, at, *__: times.update(asked=at))
         await Loop.apply(loop)
     assert times["asked"] < times["decided"]
 

@@ -27,7 +27,8 @@ class Counting:
 
     def __call__(self) -> CountersView:
         return no_counters() | {
-            "responders": [{**self.values, **self.took.flat("peer_notification")}]
+            "responders": [dict(self.values)],
+            "histograms": {"peer_notification": self.took.snapshot()},
         }
 
 

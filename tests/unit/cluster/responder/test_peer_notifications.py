@@ -14,7 +14,7 @@ from support.builders.tables import (
     sent,
     told,
 )
-from wgmap.daemon.metrics.families import unflat
+from wgmap.daemon.metrics.histogram import total
 from wgmap.lisp.codec import acknowledgement, encode
 from wgmap.lisp.messages import MapNotify, MapNotifyAck
 from wgmap_cluster.responder import outbox
@@ -31,17 +31,20 @@ THREE = (
 GIVEN_UP_S = 10.0  # by then no peer notification is out any more
 
 
-def noted(network: Network) -> dict[str, int]:
+def next_note(network: Network) -> ResponderNote:
     """Return what the responder tells its replica next."""
     notes = [one for one in told(network.tick(1.0)) if isinstance(one, ResponderNote)]
-    return notes[-1].counters
+    return notes[-1]
+
+
+def noted(network: Network) -> dict[str, int]:
+    return next_note(network).counters
 
 
 def measured(network: Network) -> tuple[int, float]:
     """Return how many peer notifications were timed, and their seconds together."""
-    family = unflat("seconds", "", "peer_notification", noted(network))
-    values = {sample.name: sample.value for sample in family.samples if "le" not in sample.labels}
-    return int(values["seconds_count"]), round(values["seconds_sum"], 6)
+    buckets = next_note(network).histograms["peer_notification"]
+    return total(buckets), round(buckets["sum_s"], 6)
 
 
 def acknowledge(network: Network, push: MapNotify, name: str = "a2") -> None:

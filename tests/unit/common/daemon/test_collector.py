@@ -24,9 +24,9 @@ def cycle() -> Node:
 
 @asynccontextmanager
 async def collecting(
-    whole_every: int = 0, every_s: float = 0.01, most_new: int | None = None
+    full_every: int = 0, every_s: float = 0.01, max_new: int | None = None
 ) -> AsyncIterator[None]:
-    task = asyncio.create_task(collector.collect(every_s, whole_every, most_new))
+    task = asyncio.create_task(collector.collect(every_s, full_every, max_new))
     await eventually(lambda: not gc.isenabled())
     try:
         yield
@@ -45,7 +45,7 @@ async def test_a_cycle_that_is_new_is_collected() -> None:
 
 
 async def test_a_cycle_that_lived_is_collected_when_all_is_looked_at() -> None:
-    async with collecting(whole_every=20):
+    async with collecting(full_every=20):
         kept = cycle()
         before = gc.get_freeze_count()
         await eventually(lambda: gc.get_freeze_count() > before)
@@ -56,7 +56,7 @@ async def test_a_cycle_that_lived_is_collected_when_all_is_looked_at() -> None:
 
 
 async def test_what_is_much_is_collected_before_its_time() -> None:
-    async with collecting(every_s=3600.0, most_new=1000):
+    async with collecting(every_s=3600.0, max_new=1000):
         gone = weakref.ref(cycle())
         before = gc.get_freeze_count()
         rows = [Node() for _ in range(2000)]
@@ -65,7 +65,7 @@ async def test_what_is_much_is_collected_before_its_time() -> None:
 
 
 async def test_what_is_little_waits_for_its_time() -> None:
-    async with collecting(every_s=3600.0, most_new=1_000_000):
+    async with collecting(every_s=3600.0, max_new=1_000_000):
         gone = weakref.ref(cycle())
         for _ in range(5):
             await asyncio.sleep(collector.POLL_INTERVAL_S)

@@ -13,8 +13,8 @@ from pydantic import TypeAdapter, ValidationError
 from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap.config import ListenField
-from wgmap.daemon.metrics.families import MetricSpec, counted, gauge, render, unflat
-from wgmap.daemon.metrics.histogram import FINE_S, Histogram
+from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram, render
+from wgmap.daemon.metrics.histogram import FINE_S, Histogram, increase, quantile
 from wgmap.daemon.metrics.listener import MAX_HEAD, Health, MetricsServer
 from wgmap.errors import ConfigError, ConflictError
 
@@ -22,8 +22,8 @@ COUNTERS = {"peer.failover": 3, "now.tunnel_setups": 2, "run.inject.EINVAL": 1, 
 CATALOGUE = (
     MetricSpec("peer.failover", "Failovers."),
     MetricSpec("never.counted", "Never."),
-    MetricSpec("now.tunnel_setups", "Flows.", size=True),
-    MetricSpec("run.inject.*", "Not injected.", "error"),
+    MetricSpec("now.tunnel_setups", "Flows.", is_gauge=True, name="tunnel_setups"),
+    MetricSpec("run.inject.", "Not injected.", "error"),
 )
 WELL = Health({"registered": True})
 
@@ -33,7 +33,7 @@ def parsed(page: bytes) -> dict[str, Metric]:
 
 
 def test_names_and_kinds_follow_the_conventions() -> None:
-    families = parsed(render(counted("wgmap_agent", CATALOGUE, COUNTERS)))
+    families = parsed(render(from_counters("wgmap_agent", CATALOGUE, COUNTERS)))
     kinds = {name: family.type for name, family in families.items()}
     assert kinds == {
         "wgmap_agent_peer_failover": "counter",
@@ -58,10 +58,10 @@ def test_labels_and_unknown_values() -> None:
 
 
 def test_a_histogram_adds_up() -> None:
-    histogram = Histogram((0.1, 1.0))
+    durations = Histogram((0.1, 1.0))
     for value in (0.05, 0.1, 0.5, 7.0):
-        histogram.observe(value)
-    family = unflat("wgmap_took_seconds", "It took.", "took", histogram.flat("took"))
+        durations.observe(value)
+    family = histogram("wgmap_took_seconds", "It took.", durations.snapshot())
     samples = parsed(render([family]))["wgmap_took_seconds"].samples
     buckets = {s.labels["le"]: s.value for s in samples if s.name.endswith("_bucket")}
     assert buckets == {"0.1": 2, "1.0": 3, "+Inf": 4}
@@ -70,18 +70,26 @@ def test_a_histogram_adds_up() -> None:
     assert values["wgmap_took_seconds_sum"] == pytest.approx(7.65)
 
 
-def test_a_histogram_travels_as_numbers() -> None:
-    histogram = Histogram(FINE_S)
-    assert histogram.flat("sync") == {}
-    for value in (0.00005, 0.003, 0.003, 4.0):
-        histogram.observe(value)
-    flat = {"syncs": 4, **histogram.flat("sync")}
-    there = unflat("wgmap_sync_seconds", "Sync.", "sync", flat)
-    assert [one.value for one in there.samples[-2:]] == [4, pytest.approx(4.00605)]  # count, sum
-    assert unflat("wgmap_none_seconds", "None.", "none", flat).samples[-1].value == 0
-    assert [family.name for family in counted("x", (MetricSpec("syncs", "S."),), flat)] == [
-        "x_syncs"
-    ]
+def test_a_histogram_without_observations_has_a_count_of_zero() -> None:
+    for buckets in (None, Histogram(FINE_S).snapshot()):
+        family = histogram("wgmap_sync_seconds", "Sync.", buckets)
+        assert [sample.value for sample in family.samples] == [0, 0, 0]  # +Inf, count, sum
+        assert quantile(buckets, 0.5) is None
+
+
+def test_quantiles_between_two_snapshots() -> None:
+    durations = Histogram((0.1, 1.0))
+    empty = durations.snapshot()
+    for seconds in (0.05, 0.05, 0.05):
+        durations.observe(seconds)
+    before = durations.snapshot()
+    for seconds in (0.05, 0.5, 7.0):
+        durations.observe(seconds)
+    new = increase(before, durations.snapshot())
+    assert new["counts"] == [1, 1, 1]
+    assert new["sum_s"] == pytest.approx(7.55)
+    assert [quantile(new, fraction) for fraction in (0.3, 0.5, 0.99)] == [0.1, 1.0, 1.0]
+    assert increase(before, empty) == empty, "a restarted process counts from zero"
 
 
 def test_where_to_listen() -> None:
@@ -94,7 +102,7 @@ def test_where_to_listen() -> None:
 
 
 def page() -> Iterable[Metric]:
-    return counted("wgmap_agent", CATALOGUE, COUNTERS)
+    return from_counters("wgmap_agent", CATALOGUE, COUNTERS)
 
 
 async def ask(path: Path, request: bytes) -> bytes:

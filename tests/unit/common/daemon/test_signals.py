@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
     import asyncio, os, signal, subprocess, sys
-    from wgmap.daemon.signals import ending
+    from wgmap.daemon.signals import on_shutdown_signal
 
     class Loop(asyncio.SelectorEventLoop):
         def _close_self_pipe(self):
@@ -18,7 +18,7 @@ PROGRAM = """
 
     async def main():
         stop = asyncio.Event()
-        with ending(stop.set):
+        with on_shutdown_signal(stop.set):
             os.kill(os.getpid(), getattr(signal, sys.argv[1]))
             await stop.wait()
             if "cleaning" in sys.argv:
@@ -48,10 +48,10 @@ def test_the_first_signal_ends_it_and_no_other_disturbs(first: str, again: str) 
 def test_asyncio_alone_complains_when_a_signal_finds_its_pipe_closed() -> None:
     """What ``ending`` is for; once asyncio takes its handlers away first, it can be simpler."""
     program = dedent(PROGRAM).replace(
-        "from wgmap.daemon.signals import ending",
+        "from wgmap.daemon.signals import on_shutdown_signal",
         "from contextlib import contextmanager\n"
         "@contextmanager\n"
-        "def ending(stop):\n"
+        "def on_shutdown_signal(stop):\n"
         "    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop)\n"
         "    yield\n",
     )

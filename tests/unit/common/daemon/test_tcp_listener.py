@@ -16,7 +16,7 @@ from wgmap_chaos.faults.descriptors import limited
 SERVER = """
 import asyncio, socket, sys
 from pathlib import Path
-from wgmap import log
+from wgmap.daemon import log
 from wgmap.daemon.stream_server import StreamServer
 
 async def serve(reader, writer):
