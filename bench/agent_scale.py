@@ -36,8 +36,8 @@ from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory
 from wgmap_chaos.lab.netem import Quality
+from wgmap_chaos.lab.priority import favour, of_lab
 from wgmap_chaos.lab.waiting import Deadline
-from wgmap_chaos.priority import favour, of_lab
 
 PERIOD_S = 10.0  # of the exchange with each peer
 SETTLE_S = 120.0  # at most: until two subscriptions for each peer

@@ -29,7 +29,7 @@ from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.inventory import Inventory, ServerEntry
 from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.observation import admin_get
-from wgmap_chaos.priority import favour, of_lab
+from wgmap_chaos.lab.priority import favour, of_lab
 
 KINDS = (Kind.COMMITTED, Kind.NEW_PORT, Kind.REPEATED)
 ROLES = ("leader", "follower")

@@ -17,11 +17,11 @@ from pathlib import Path
 
 import results
 from matplotlib.figure import Figure
+from programs import ask, run
 from results import quantile
 
 from wgmap_chaos.lab import inventory
 from wgmap_chaos.lab.inventory import Inventory
-from wgmap_chaos.programs import ask, run
 
 BENCH = Path(__file__).resolve().parent
 WAYS = ("lisp", "grpc", "http", "grpc, new", "http, new")

@@ -21,13 +21,13 @@ import results
 from contact.baseline import Baseline
 from contact.probe import Prober, prober
 from matplotlib.figure import Figure
+from programs import run
 from results import quantile
 from usage import Usage
 
 from wgmap.addresses import IPAddress
 from wgmap_chaos.lab import inventory
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory
-from wgmap_chaos.programs import run
 
 HAND, DEMAND = "made by hand", "on demand"
 PORT = 5201  # iperf3's own

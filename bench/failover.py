@@ -14,14 +14,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import results
+from failover_trials import FAULTS, Alone, Ground, Measured
 from matplotlib.figure import Figure
 
 from wgmap.errors import ExitCode, WgmapError
-from wgmap_chaos.failover.faults import FAULTS
-from wgmap_chaos.failover.ground import Alone, Ground, Measured
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.netem import Quality
-from wgmap_chaos.priority import favour, of_lab
+from wgmap_chaos.lab.priority import favour, of_lab
 
 # A detour needs the relay: without one at 0 ms, the way itself would be another one afterwards.
 RELAYED_MS = 0.01

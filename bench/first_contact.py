@@ -24,17 +24,17 @@ from contact.capture import Capture
 from contact.nebula import Nebula, is_there
 from contact.probe import Prober, Reply, prober
 from contact.report import BY_HAND, KNOWN, NEBULA, OURS, RESTARTED, Row
+from programs import run
 
 from wgmap.addresses import IPAddress
 from wgmap.errors import UnavailableError
 from wgmap_agent.host.control_client import request
-from wgmap_chaos.contacts.contact import forget
 from wgmap_chaos.lab import inventory
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory
+from wgmap_chaos.lab.lab import forget
 from wgmap_chaos.lab.observation import agent_pid
+from wgmap_chaos.lab.priority import of_lab, run_first
 from wgmap_chaos.lab.waiting import Deadline
-from wgmap_chaos.priority import of_lab, run_first
-from wgmap_chaos.programs import run
 
 DATA_PORT = 51820
 SETTLE_S = 0.05  # in addition to four delays: what a reset leads to is over

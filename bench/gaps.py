@@ -22,16 +22,15 @@ import results
 from agents.caller import Caller, Contacts
 from clients.members import members
 from clients.place import SimulatedClients, enrol, simulated_clients
+from failover_trials import Ground, all_killed
 from matplotlib.figure import Figure
 from results import quantile
 
 from wgmap.clock import now
-from wgmap_chaos.failover.faults import all_killed
-from wgmap_chaos.failover.ground import Ground
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.inventory import ServerEntry
 from wgmap_chaos.lab.netem import Quality
-from wgmap_chaos.priority import favour, of_lab
+from wgmap_chaos.lab.priority import favour, of_lab
 
 CASES = ("nobody", "the preferred one", "the leader", "a majority")
 KINDS = {"lookups": "lookups", "sure": "authoritative lookups", "registers": "registers"}

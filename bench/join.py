@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import results
+from programs import BIN, run
 from pyroute2 import netns
 from usage import Usage, running
 
@@ -36,14 +37,13 @@ from wgmap.protocol.joining import Invitation, Request, Status
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent import config
 from wgmap_agent.cli import join_client
-from wgmap_chaos.demo.ping import first_reply_ms
-from wgmap_chaos.flow import socket_in
 from wgmap_chaos.lab import inventory, shell
 from wgmap_chaos.lab.inventory import BareHost
+from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.lab.ping import first_reply_ms
+from wgmap_chaos.lab.priority import favour, of_lab
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY
 from wgmap_chaos.lab.waiting import Deadline
-from wgmap_chaos.priority import favour, of_lab
-from wgmap_chaos.programs import BIN, run
 from wgmap_chaos.workloads import place
 from wgmap_chaos.workloads.client import Identity
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel

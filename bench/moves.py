@@ -17,12 +17,12 @@ from pathlib import Path
 
 import results
 from matplotlib.figure import Figure
+from moves_plain import PlainTunnel
+from moves_trials import SCENARIOS, Ground, Measured, Scenario
 
 from wgmap.errors import ExitCode
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.netem import Quality
-from wgmap_chaos.moves.plain import PlainTunnel
-from wgmap_chaos.moves.scenarios import SCENARIOS, Ground, Measured, Scenario
 
 MEDIAN_LIMIT_S = 0.3
 WINDOW_S = 3.0  # after a move, and the most that a flow can be seen to be silent

@@ -19,20 +19,20 @@ from typing import NamedTuple, TypeVar
 
 import results
 from data_plane import listening, throughput
+from programs import run
 from pyroute2 import netns as namespaces
 from pyroute2.conntrack import Conntrack
 
 from wgmap.addresses import Endpoint
-from wgmap_chaos.contacts.contact import forget
 from wgmap_chaos.faults import nats
-from wgmap_chaos.faults.site import Site
+from wgmap_chaos.faults.reconfigure import reconfigure
 from wgmap_chaos.lab import commands, shell
 from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.lab.lab import Lab, forget
+from wgmap_chaos.lab.priority import favour, of_lab, run_first
 from wgmap_chaos.lab.topology import Nat
 from wgmap_chaos.lab.waiting import Deadline
-from wgmap_chaos.moves import natted
-from wgmap_chaos.priority import favour, of_lab, run_first
-from wgmap_chaos.programs import run
+from wgmap_chaos.workloads import nat_paths
 from wgmap_cluster.config import CONTROL_PORT
 
 KINDS = (None, *Nat)
@@ -74,25 +74,25 @@ class Bench:
     """A lab with two agents of each kind."""
 
     def __init__(self, directory: Path) -> None:
-        self._site = Site(directory)
-        self._plan = commands.planned(directory, self._site.lab)
-        agents = self._site.lab.agents
+        self._site = Lab(directory)
+        self._plan = commands.planned(directory, self._site.file)
+        agents = self._site.file.agents
         self._left = {one.nat: one for one in agents[: len(KINDS)]}
         self._right = {one.nat: one for one in agents[len(KINDS) :]}
 
     def prioritize(self, how: Callable[[list[int]], None]) -> None:
         """Raise the lab and this process over other work."""
-        how([os.getpid(), *of_lab(self._site.lab)])
+        how([os.getpid(), *of_lab(self._site.file)])
 
     async def throughput(self) -> dict[str, list[float]]:
         """Return Mbit/s of one TCP stream on each path, measured in turns."""
         limits = {"relay_rate": UNLIMITED, "relay_total": UNLIMITED}
-        await natted.reconfigure(self._site, self._site.servers, control=limits)
+        await reconfigure(self._site, self._site.server_names, control=limits)
         self.prioritize(favour)
         source, found = self._left[Nat.KEEP], dict[str, list[float]]()
         for target in (self._right[Nat.KEEP], self._right[Nat.SYMMETRIC]) * TURNS:
-            async with natted.flowing(source, target):
-                path = natted.tunnel(source, target)["path"]
+            async with nat_paths.flowing(source, target):
+                path = nat_paths.tunnel(source, target)["path"]
             with listening(target):
                 found.setdefault(path, []).append(throughput(source, target.eids[0], TURN_S)[0])
         return found
@@ -109,7 +109,7 @@ class Bench:
         """Measure the hosts without NAT, which register only IPv6 addresses from now on."""
         left, right = ([side[kind] for kind in WITHOUT_NAT] for side in (self._left, self._right))
         no_ipv4 = {"locator": [{"prefix": "0.0.0.0/0", "priority": 255}]}
-        await natted.reconfigure(self._site, [one.name for one in left + right], underlay=no_ipv4)
+        await reconfigure(self._site, [one.name for one in left + right], underlay=no_ipv4)
         for source, target in itertools.product(left, right):
             yield await asyncio.to_thread(self._pair, source, target, setups)
 
@@ -123,7 +123,7 @@ class Bench:
             firsts.append(float(replies.get("1", "inf")))
             lost += PINGS - len(replies)
             time.sleep(SETTLE_S)
-            tunnel = Deadline(20).wait(lambda: natted.tunnel(source, target), lambda: "a tunnel")
+            tunnel = Deadline(20).wait(lambda: nat_paths.tunnel(source, target), lambda: "a tunnel")
             paths.add(tunnel["path"])
         forget(source, target, SETTLE_S)
         is_direct = tunnel["path"] == "direct"  # the lab's control tunnels use IPv4
@@ -150,10 +150,10 @@ class Bench:
     ) -> float | None:
         if behind.nat in WITHOUT_NAT:
             return None
-        async with natted.flowing(source, target) as record:
+        async with nat_paths.flowing(source, target) as record:
             await asyncio.sleep(QUIET_S)
             await nats.reboot(nats.outermost(self._site, behind.name))
-            await natted.steady(record)
+            await nat_paths.steady(record)
         forget(source, target, SETTLE_S)
         return record.longest_gap_s
 
@@ -172,14 +172,14 @@ class Bench:
                 changes["both hosts move at once"] = nats.visiting(site, both)
             for name, change in changes.items():
                 forget(peer, host, SETTLE_S)
-                async with natted.flowing(peer, host) as record:
-                    before = natted.handshake(peer, host)
+                async with nat_paths.flowing(peer, host) as record:
+                    before = nat_paths.handshake(peer, host)
                     await asyncio.sleep(QUIET_S)
                     async with change:
-                        await natted.steady(record)
-                    await natted.steady(record)
-                    await natted.wait_for_path(peer, host, natted.best_path(kind, host.nat))
-                    is_new = natted.handshake(peer, host) != before
+                        await nat_paths.steady(record)
+                    await nat_paths.steady(record)
+                    await nat_paths.wait_for_path(peer, host, nat_paths.best_path(kind, host.nat))
+                    is_new = nat_paths.handshake(peer, host) != before
                 yield Change(name, kind or "none", record.longest_gap_s, is_new)
             forget(peer, host, SETTLE_S)
 

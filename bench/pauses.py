@@ -40,7 +40,7 @@ from usage import Groups, Reading  # noqa: E402
 from support.fakes.loopback_agents import write_peers  # noqa: E402
 from support.processes.supervisor import Server  # noqa: E402
 from wgmap_chaos.lab.observation import admin_get  # noqa: E402
-from wgmap_chaos.priority import favour  # noqa: E402
+from wgmap_chaos.lab.priority import favour  # noqa: E402
 from wgmap_cluster.admin import __main__ as admin  # noqa: E402
 from wgmap_cluster.responder import __main__ as responder  # noqa: E402
 

@@ -35,9 +35,9 @@ from wgmap.clock import now
 from wgmap_chaos.lab import commands, inventory
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory, ServerEntry
 from wgmap_chaos.lab.netem import Quality
+from wgmap_chaos.lab.priority import favour, of_lab
 from wgmap_chaos.lab.removal import UAPI_ROOT, alive
 from wgmap_chaos.lab.waiting import Deadline
-from wgmap_chaos.priority import favour, of_lab
 
 ROOT = Path(__file__).resolve().parent.parent
 WARM_S = 20.0

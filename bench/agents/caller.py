@@ -13,7 +13,7 @@ from results import quantile
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
-from wgmap_chaos.flow import socket_in
+from wgmap_chaos.lab.namespace import socket_in
 
 PORT = 9000
 LOST_S = 10.0  # a first packet without an answer for this time

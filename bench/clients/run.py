@@ -33,8 +33,8 @@ from clients.members import PLACES, PORT, Member, members
 from clients.registrations import Kind, Registrations
 from clients.watch import Watch
 from wgmap.clock import now
-from wgmap_chaos.flow import socket_in
 from wgmap_chaos.lab.inventory import Inventory
+from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.workloads import place
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 

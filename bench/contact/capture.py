@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from wgmap.clock import now
-from wgmap_chaos.flow import socket_in
+from wgmap_chaos.lab.namespace import socket_in
 
 LISP_PORT = 4342
 OUTGOING = 4  # sll_pkttype (packet(7))

@@ -15,7 +15,7 @@ from contact.probe import Prober
 from wgmap.addresses import IPAddress
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, ServerEntry
-from wgmap_chaos.priority import favour
+from wgmap_chaos.lab.priority import favour
 
 PORT = 51997
 END_S = 5.0

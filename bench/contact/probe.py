@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
-from wgmap_chaos.flow import socket_in
+from wgmap_chaos.lab.namespace import socket_in
 
 WAIT_S = 5.0
 _HEADER = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence (RFC 792, RFC 4443)

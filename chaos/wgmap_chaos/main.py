@@ -18,10 +18,8 @@ def parser(*, only_lab: bool = False) -> argparse.ArgumentParser:
     groups = whole.add_subparsers(required=True, metavar="GROUP")
     lab.add_commands(groups)
     if not only_lab:
-        from wgmap_chaos.logchaos import cli as log  # noqa: PLC0415
         from wgmap_chaos.run import cli as whole_product  # noqa: PLC0415
 
-        log.add_commands(groups)
         whole_product.add_commands(groups)
     return whole
 

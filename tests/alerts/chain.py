@@ -17,12 +17,14 @@ from typing import Any
 from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
+import tomli_w
+
 from alerts.faults import TIMEOUT_S, stopped
 from support.lab import Lab
 from support.processes.ansible import PROGRAMS, ControlHost
 from support.processes.monitoring import ALERTMANAGER, play
 from support.waiting import wait_until
-from wgmap_chaos.lab import shell, toml
+from wgmap_chaos.lab import shell
 
 PROMETHEUS, WEBHOOK = "127.0.0.1:9090", ("127.0.0.1", 9099)
 # Debian's Alertmanager reads its templates from /usr/share, where they are not installed.
@@ -127,7 +129,7 @@ def _export_metrics(lab: Lab, addresses: dict[str, str]) -> None:
             config["metrics"] = {"listen": addresses[host.name]}
             if "mesh" in config:
                 config["control"]["relay_total"] = 1  # MB/s, which any machine can send
-            host.config.write_text(toml.dumps(config))
+            host.config.write_text(tomli_w.dumps(config))
 
 
 def _join_underlay(lab: Lab) -> None:

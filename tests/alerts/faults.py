@@ -11,13 +11,15 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
+import tomli_w
+
 from support.lab import Lab
 from support.processes.ansible import REPOSITORY
 from support.processes.monitoring import VARIABLES
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults import disks, processes, releases, wallclock
-from wgmap_chaos.lab import environment, removal, shell, toml, topology
+from wgmap_chaos.lab import environment, removal, shell, topology
 from wgmap_cluster.cli.client import Client
 
 TIMEOUT_S = 120.0
@@ -223,7 +225,7 @@ def cloned(lab: Lab) -> Iterator[None]:
     config["agent"].update(state_dir=str(state), socket=str(a2.socket))
     with stopped(lab, "a2"):
         shutil.copytree(a1.state_dir, state)
-        a2.config.write_text(toml.dumps(config))
+        a2.config.write_text(tomli_w.dumps(config))
     try:
         yield
     finally:

@@ -15,8 +15,8 @@ from support.processes.probe import Probe
 from support.processes.reconfigure import reconfigured
 from support.waiting import wait_until
 from wgmap_agent.host.metrics import COUNTERS, RESPONSE_S
+from wgmap_chaos.faults.packet_loss import Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
-from wgmap_chaos.losses import Loss, losing
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 

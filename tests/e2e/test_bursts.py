@@ -12,9 +12,10 @@ import pytest
 from support.lab import Lab
 from support.waiting import wait_until
 from wgmap_agent.host.control_client import request
-from wgmap_chaos.flow import Flow, socket_in
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.workloads.flow import Flow
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -101,7 +102,7 @@ async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
         contact = await asyncio.to_thread(lab.ping, third, fourth)
         await scanning
         await asyncio.to_thread(wait_until, partial(is_at_rest, scanner), "the scan is over", 60)
-    assert flow.record.lost == 0
+    assert flow.record.lost == []
     assert contact is not None
     assert contact < 1000
     for pid, was in zip(pids, before, strict=True):

@@ -1,7 +1,6 @@
 """Chaos over the whole product, short and seeded; ``make chaos`` runs it for long."""
 
 from pathlib import Path
-from random import Random
 
 import pytest
 
@@ -9,7 +8,6 @@ from support.lab import running_lab
 from support.waiting import wait_until
 from wgmap_chaos.checkers import all as checkers
 from wgmap_chaos.faults import membership, networks
-from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history import file
 from wgmap_chaos.run import runner
 from wgmap_chaos.run.cli import text
@@ -46,16 +44,16 @@ def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
 async def test_an_agent_that_is_cut_from_a_server_finds_its_replacement(tmp_path: Path) -> None:
     """Two faults may be drawn for the same server; that must not end a run."""
     with running_lab(tmp_path, "--servers", "3", "--agents", "1") as lab:
-        site, [agent] = Site(tmp_path), lab.file.agents
-        lost = Random(1).choice(site.servers)
+        [agent] = lab.file.agents
+        lost = "ms1"
         async with (
-            networks.cut(site, {(agent.name, lost), (lost, agent.name)}),
-            membership.replace_server(site, Random(1)) as replacement,
+            networks.cut(lab, {(agent.name, lost), (lost, agent.name)}),
+            membership.replaced(lab, lost) as replacement,
         ):
             assert replacement.targets == (lost,)
 
         def has_session() -> bool:
             table = lab.run(agent.netns, "wg", "show", agent.control_interface, "latest-handshakes")
-            return dict(map(str.split, table.splitlines())).get(site.new_keys[lost], "0") != "0"
+            return dict(map(str.split, table.splitlines())).get(lab.new_keys[lost], "0") != "0"
 
         wait_until(has_session, "the agent has a session with the new server", 60)

@@ -1,4 +1,6 @@
-"""A short share of the failover measurements (make bench-failover: all of them, with figures)."""
+"""Tunnels come up while servers fail. The failover benchmark measures how fast."""
+
+import asyncio
 
 import pytest
 
@@ -6,13 +8,14 @@ from support.lab import Lab
 from support.lanes import slow
 from support.processes.reconfigure import reconfigured
 from support.waiting import wait_until
-from wgmap_chaos.failover.faults import FAULTS
-from wgmap_chaos.failover.ground import Ground, Measured, last_response_s
+from wgmap_chaos.faults import networks, servers
+from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.workloads import first_packet
+from wgmap_chaos.workloads.flow import Flow
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 CONTACTS = 4
-FIRST_CONTACT_MS = 1000.0
 UNANSWERED_S = 3.0
 CASES = [
     ("killed", 20),
@@ -20,62 +23,75 @@ CASES = [
 ]
 
 
-@pytest.fixture
-def ground(lab: Lab) -> Ground:
-    return Ground(lab.directory)
+FAULTS = {
+    "killed": servers.one_killed,
+    "black-holed": networks.black_holed,
+    "stopped": servers.paused,
+    "slow": networks.slowed,
+}
 
 
-def check(measured: Measured) -> None:
-    assert measured.lost == 0, measured
-    assert max(one for one in measured.after if one is not None) < FIRST_CONTACT_MS, measured
+def response_age_s(lab: Lab, agent: AgentEntry, server: str) -> float:
+    """Return how long ago the agent last heard from a server, according to its status."""
+    ages = {row["name"]: row["last_response_s"] for row in lab.agent_status(agent)["servers"]}
+    return float(ages[server] or 0)
 
 
 @pytest.mark.parametrize(("fault", "delay_ms"), CASES)
-def test_no_contact_is_lost_with_the_preferred_server(
-    lab: Lab, ground: Ground, fault: str, delay_ms: int
+async def test_no_contact_is_lost_with_the_preferred_server(
+    lab: Lab, fault: str, delay_ms: int
 ) -> None:
+    source, target = lab.file.agents[:2]
     with lab.underlay(delay_ms=delay_ms):
-        measured = ground.measure(fault, delay_ms, CONTACTS)
-    check(measured)
-    if measured.response_age_s is not None:
-        first, later = measured.response_age_s
-        assert later >= first + 0.9  # the dead one is not reported as responding
+        lab.wait_until_healthy()
+        assert None not in first_packet.cold_pings_ms(source, target, CONTACTS)
+        server = lab.preferred_server(source).name
+        async with FAULTS[fault](lab, server):
+            assert None not in first_packet.cold_pings_ms(source, target, CONTACTS)
+            if fault != "slow":
+                wait_until(lambda: response_age_s(lab, source, server) > 1, "silence is reported")
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
-def test_one_server_of_three_is_enough_for_contacts(
-    lab: Lab, ground: Ground, delay_ms: int
-) -> None:
+async def test_one_server_of_three_is_enough_for_contacts(lab: Lab, delay_ms: int) -> None:
+    source, target = lab.file.agents[:2]
     with lab.underlay(delay_ms=delay_ms):
-        check(ground.measure_two(delay_ms, CONTACTS))
+        lab.wait_until_healthy()
+        assert None not in first_packet.cold_pings_ms(source, target, CONTACTS)
+        preferred = lab.preferred_server(source).name
+        other = next(name for name in lab.server_names if name != preferred)
+        async with servers.killed(lab, [preferred, other]):
+            assert None not in first_packet.cold_pings_ms(source, target, CONTACTS)
 
 
 @pytest.mark.slow
-def test_the_status_prefers_no_server_on_hope(lab: Lab, ground: Ground) -> None:
-    """A server that says nothing loses its place, and is not called heard until it is."""
-    ground.settle()
-    agent = lab.file.agents[0]
-    server = ground.preferred(agent)
-    with FAULTS["stopped"](lab.directory, lab.file, server):
-        other = lab.file.agents[1]
+async def test_the_status_prefers_no_server_on_hope(lab: Lab) -> None:
+    """A silent server is no longer preferred, and is reported as silent until it responds."""
+    lab.wait_until_healthy()
+    agent, other = lab.file.agents[:2]
+    server = lab.preferred_server(agent).name
+    async with servers.paused(lab, server):
         lab.forget(agent, other)
         assert lab.ping(agent, other) is not None
-        wait_until(
-            lambda: ground.preferred(agent).name != server.name,
-            "another one is preferred",
-        )
-        wait_until(lambda: last_response_s(agent, server) > 2, "its silence is reported")
-    wait_until(lambda: last_response_s(agent, server) < 2, "it responds again", 30.0)
+        wait_until(lambda: lab.preferred_server(agent).name != server, "another is preferred")
+        wait_until(lambda: response_age_s(lab, agent, server) > 2, "its silence is reported")
+    wait_until(lambda: response_age_s(lab, agent, server) < 2, "it responds again", 60.0)
 
 
 @pytest.mark.parametrize("family", [0, *slow(1)], ids=["ipv4", "ipv6"])
 async def test_without_any_server_tunnels_continue_and_new_destinations_are_refused(
-    lab: Lab, ground: Ground, family: int
+    lab: Lab, family: int
 ) -> None:
-    """The refusal comes after the configured time and not before: until then it is held."""
-    agents = lab.file.agents[:1]
-    with reconfigured(lab, agents, agent={"lookup_timeout_s": UNANSWERED_S}):
-        alone = await ground.without_any(family, UNANSWERED_S + 1, UNANSWERED_S)
-        assert alone.flow_lost == 0, alone
-        assert alone.refused_after_s is not None
-        assert UNANSWERED_S * 0.9 < alone.refused_after_s < UNANSWERED_S + 5
+    """The packet to a new destination is held for the configured time, and only then refused."""
+    source, target = lab.file.agents[:2]
+    unknown = first_packet.UNKNOWN_EIDS[family]
+    with reconfigured(lab, [source], agent={"lookup_timeout_s": UNANSWERED_S}):
+        lab.wait_until_healthy()
+        assert lab.ping(source, target, target.eids[family]) is not None
+        flow = Flow(source.netns, target.netns, target.eids[family], linger_s=8.0)
+        async with servers.killed(lab, lab.server_names), flow:
+            held_s = await asyncio.to_thread(first_packet.unreachable_after_s, source, unknown, 20)
+    assert flow.record.sent
+    assert flow.record.lost == []
+    assert held_s is not None
+    assert held_s > UNANSWERED_S * 0.9

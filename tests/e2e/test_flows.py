@@ -11,13 +11,13 @@ import pytest
 
 from support.netns import Namespace, netbed
 from support.waiting import wait_until
-from wgmap_chaos.flow import Flow
+from wgmap_chaos.faults.packet_loss import Loss, losing
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Flow as Recorded
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.losses import Loss, losing
-from wgmap_chaos.workloads import flows
-from wgmap_chaos.workloads.part import Part
+from wgmap_chaos.workloads import flow_process
+from wgmap_chaos.workloads.flow import FLOW_PORT, Flow
+from wgmap_chaos.workloads.worker import Worker
 
 pytestmark = pytest.mark.netns
 
@@ -44,7 +44,7 @@ async def test_whoever_was_late_makes_up_for_nothing_at_once(
     after = [at for at in flow.record.sent if at >= stalled]
     soon = [at for at in after if at < stalled + LATE_S + 3 / RATE]
     assert len(soon) <= 5, "not the fifty that were due"
-    assert flow.record.lost == 0
+    assert flow.record.lost == []
     assert flow.record.longest_gap_s >= LATE_S - 0.1
     assert all(a <= b for a, b in itertools.pairwise(flow.record.sent))
 
@@ -59,12 +59,12 @@ async def test_the_program_tells_what_was_lost(
     ends: tuple[Namespace, Namespace], tmp_path: Path
 ) -> None:
     left, right = ends
-    pair = flows.Pair("a1", "a2", 0)
-    course = flows.Course(pair, (left.name, right.name), "192.0.2.2", flows.FLOW_PORT)
+    pair = flow_process.Pair("a1", "a2", 0)
+    course = flow_process.Course(pair, (left.name, right.name), "192.0.2.2", FLOW_PORT)
     out = tmp_path / "flows.jsonl"
-    part, count = await Part.start(flows.__name__, [str(out), RATE, [course]])
+    part, count = await Worker.start(flow_process.__name__, [str(out), RATE, [course]])
     assert count == 1
-    with losing(Loss(right.name, port(right), f"udp dport {flows.FLOW_PORT}", 10)) as losses:
+    with losing(Loss(right.name, port(right), f"udp dport {FLOW_PORT}", 10)) as losses:
         await asyncio.to_thread(wait_until, losses.complete, "ten are lost")
     await part.end()
     (told,) = file.records(out)
@@ -80,6 +80,6 @@ def port(namespace: Namespace) -> str:
 
 async def test_a_program_that_does_not_start_is_an_error(tmp_path: Path) -> None:
     out = tmp_path / "flows.jsonl"
-    course = flows.Course(flows.Pair("a1", "a2", 0), ("", ""), "no address", 1)
+    course = flow_process.Course(flow_process.Pair("a1", "a2", 0), ("", ""), "no address", 1)
     with pytest.raises(LabError, match="does not start"):
-        await Part.start(flows.__name__, [str(out), RATE, [course]])
+        await Worker.start(flow_process.__name__, [str(out), RATE, [course]])

@@ -7,9 +7,9 @@ import pytest
 from support.lab import Lab
 from support.processes.reconfigure import reconfigured
 from support.waiting import wait_until
-from wgmap_chaos.contacts.faults import DATA_PORT
+from wgmap_chaos.faults.packet_loss import Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
-from wgmap_chaos.losses import Loss, losing
+from wgmap_chaos.lab.topology import DATA_PORT
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(400)]
 

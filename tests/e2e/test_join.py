@@ -20,9 +20,9 @@ from support.waiting import wait_until
 from wgmap.protocol import joining
 from wgmap_agent import config
 from wgmap_agent.core.registration import CLONE
-from wgmap_chaos.demo.ping import first_reply_ms
 from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.observation import agent_status
+from wgmap_chaos.lab.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 CLONE_FOUND_S = 15.0  # guaranteed

@@ -15,6 +15,13 @@ from wgmap_chaos.lab import removal, topology
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 
 
+def run_command(lab: Lab, *arguments: str) -> str:
+    """Run ``wgmap-chaos lab`` on this lab; it must succeed."""
+    done = chaos(lab.directory, *arguments)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
 def pids_of(lab: Lab) -> list[tuple[str, int]]:
     """(namespace, pid) of every process in lab.json; fails where one is null."""
     found = []
@@ -80,7 +87,7 @@ def test_the_underlay_changes_while_the_lab_runs(lab: Lab) -> None:
         best = float(lab.run(source.netns, *ping).split("mdev = ")[1].split("/")[0])
         assert 39.9 < best < 43
         # Only one of the two is changed; the other stays.
-        kept = json.loads(lab.chaos("set", "--loss", "1", "--json"))
+        kept = json.loads(run_command(lab, "set", "--loss", "1", "--json"))
         others = {"jitter_ms": 0.0, "duplicate_percent": 0.0}
         assert kept == {"delay_ms": 20.0, "loss_percent": 1.0} | others
     best = float(lab.run(source.netns, *ping).split("mdev = ")[1].split("/")[0])
@@ -99,7 +106,7 @@ def test_up_refuses_a_lab_that_runs(lab: Lab) -> None:
 @pytest.mark.parametrize("command", ["start-servers", "start-agents"])
 def test_starting_what_runs_changes_nothing(lab: Lab, command: str) -> None:
     before = lab.file
-    lab.chaos(command)
+    run_command(lab, command)
     assert lab.file == before
 
 
@@ -113,7 +120,7 @@ def test_unknown_names_are_refused(lab: Lab) -> None:
 def test_a_dead_server_is_started_again_with_its_interfaces(lab: Lab) -> None:
     before = lab.file.servers[1]
     kill(*before.pids.values())
-    lab.chaos("start-servers", before.name)
+    run_command(lab, "start-servers", before.name)
     after = lab.file.server(before.name)
     assert after.wireguard == before.wireguard
     assert None not in after.pids.values()
@@ -126,7 +133,7 @@ def test_a_dead_server_is_started_again_with_its_interfaces(lab: Lab) -> None:
 def test_a_dead_agent_is_started_again_with_its_interfaces(lab: Lab) -> None:
     before = lab.file.agents[3]
     kill(before.pids["agent"])
-    lab.chaos("start-agents", before.name)
+    run_command(lab, "start-agents", before.name)
     after = lab.file.agent(before.name)
     assert after.wireguard == before.wireguard
     assert after.pids["agent"] not in (None, before.pids["agent"])

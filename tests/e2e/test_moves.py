@@ -1,24 +1,47 @@
-"""A short share of the moves; all of them, compared with WireGuard alone: ``make bench-moves``."""
+"""A flow survives a change of underlay addresses. The roaming benchmark measures the gaps."""
+
+import asyncio
 
 import pytest
 
 from support.lab import Lab
-from wgmap_chaos.moves.scenarios import SCENARIOS, Ground
+from wgmap_chaos.lab.waiting import until, until_true
+from wgmap_chaos.workloads.flow import Flow, OneWayFlow
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 
-LIMIT_S = 2.0  # of one trial on a busy machine; the targets are the benchmark's
+PACKETS = 20
+# WireGuard alone never recovers from these moves, or only after its 15 s timeout.
+MAX_LOST = 500  # at 100 packets per second
 
 
-@pytest.mark.parametrize("number", [1, 2], ids=lambda n: SCENARIOS[n].title)
-async def test_a_flow_continues_after_a_move(lab: Lab, number: int) -> None:
-    ground = Ground(lab.directory, window_s=LIMIT_S + 0.5)
+async def wait_for_new_packets(flow: Flow) -> None:
+    arrived = flow.record.echoed if isinstance(flow, OneWayFlow) else flow.record.returned
+    first = len(flow.record.sent)
+    await until_true(lambda: sum(number >= first for number in arrived) >= PACKETS, "packets", 60)
+
+
+@pytest.mark.parametrize(
+    ("moving", "kind"),
+    [(["a2"], OneWayFlow), (["a1", "a2"], Flow)],
+    ids=["a silent receiver moves", "both move at once"],
+)
+async def test_a_flow_continues_after_a_move(lab: Lab, moving: list[str], kind: type[Flow]) -> None:
+    source, target = lab.file.agents[:2]
+
+    async def is_home() -> bool:
+        problems = [await lab.mapping_problem(name) for name in moving]
+        return not any(problems) and lab.ping(source, target, wait_s=1.0) is not None
+
     try:
         with lab.underlay(delay_ms=20):
-            for family in (0, 1):
-                measured = await ground.trial(SCENARIOS[number], family)
-                assert measured.wgmap_s < LIMIT_S, f"IPv{(4, 6)[family]}"
+            for eid in target.eids:
+                async with kind(source.netns, target.netns, eid, linger_s=0.2) as flow:
+                    await wait_for_new_packets(flow)
+                    await asyncio.gather(*(lab.movers[name].move() for name in moving))
+                    await wait_for_new_packets(flow)
+                assert len(flow.record.sent) - len(flow.record.echoed) < MAX_LOST, eid
     finally:
-        await ground.one.home()
-        await ground.two.home()
-        await ground.ready()
+        for name in moving:
+            await lab.movers[name].home()
+        await until(is_home, "the agents are back at their addresses")

@@ -14,12 +14,12 @@ from wgmap.addresses import relay_address
 from wgmap.cli.checks import Finding
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.cli import doctor
-from wgmap_chaos.demo.ping import first_reply_ms
 from wgmap_chaos.faults import nats
 from wgmap_chaos.faults.fault import Effect
-from wgmap_chaos.faults.site import Site
+from wgmap_chaos.faults.reconfigure import reconfigure
 from wgmap_chaos.lab.inventory import AgentEntry
-from wgmap_chaos.moves import natted
+from wgmap_chaos.lab.ping import first_reply_ms
+from wgmap_chaos.workloads import nat_paths
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 OPTIONS = ("--servers", "1", "--agents", "4", "--nat", "a1=keep", "--nat", "a2,a3=cgnat")
@@ -72,28 +72,27 @@ def endpoint(lab: Lab, agent: AgentEntry) -> str:
 
 @pytest.mark.slow
 async def test_nats_restart_and_hosts_move_between_them(lab: Lab) -> None:
-    site, outside = Site(lab.directory), {"a1": 11, "a2": 12, "a3": 12}
+    outside = {"a1": 11, "a2": 12, "a3": 12}
 
     def seen(effect: Effect, last: int) -> None:
         agent = lab.file.agent(effect.targets[0])
         wait_until(lambda: endpoint(lab, agent) == f"192.0.2.{last}", f"{agent.name} at {last}")
 
-    async with nats.restart(site, Random(1)) as effect:
+    async with nats.restart(lab, Random(1)) as effect:
         seen(effect, outside[effect.targets[0]])
-    async with nats.renumber(site, Random(1)) as effect:
+    async with nats.renumber(lab, Random(1)) as effect:
         seen(effect, outside[effect.targets[0]] + nats.STEP)
     seen(effect, outside[effect.targets[0]])
-    async with nats.move(site, Random(1)) as effect:
+    async with nats.move(lab, Random(1)) as effect:
         seen(effect, 11 + 12 - outside[effect.targets[0]])
     seen(effect, outside[effect.targets[0]])
 
 
 @pytest.fixture(scope="module")
-def site(lab: Lab) -> Site:
-    """The lab, with a server that answers on port 443 too and relays a second data port."""
-    site, control = Site(lab.directory), {"also_port": 443, "relay_ports": [51820, 4500]}
-    asyncio.run(natted.reconfigure(site, site.servers, control=control))
-    return site
+def second_ports(lab: Lab) -> None:
+    """Let the server answer on port 443 too, and relay a second data port."""
+    control = {"also_port": 443, "relay_ports": [51820, 4500]}
+    asyncio.run(reconfigure(lab, lab.server_names, control=control))
 
 
 def findings(agent: AgentEntry) -> dict[str, Finding]:
@@ -102,23 +101,24 @@ def findings(agent: AgentEntry) -> dict[str, Finding]:
 
 
 @pytest.mark.slow
-def test_one_open_port_is_enough_and_doctor_says_which(lab: Lab, site: Site) -> None:
+@pytest.mark.usefixtures("second_ports")
+def test_one_open_port_is_enough_and_doctor_says_which(lab: Lab) -> None:
     """The host has an unusual data port as well."""
     host, *peers = (lab.file.agent(name) for name in ("a1", "a2", "a4"))
     with lab.only_port(host.netns, 443):
         assert "set control_port = 443" in str(findings(host)["map servers"].advice)
         settings = {"agent": {"control_port": 443}, "data": {"port": 4500}}
-        asyncio.run(natted.reconfigure(site, [host.name], **settings))
+        asyncio.run(reconfigure(lab, [host.name], **settings))
         for source, target in ((peers[0], host), (host, peers[1])):
             assert lab.ping(source, target) is not None
-            asyncio.run(natted.wait_for_path(source, target, "relay"))
+            asyncio.run(nat_paths.wait_for_path(source, target, "relay"))
         found = findings(host)
     assert "192.0.2.1:443" in found["ms1"].detail
     assert "forward UDP port 4500" in str(found["relay"].advice)
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("site")
+@pytest.mark.usefixtures("second_ports")
 def test_a_host_with_a_public_address_joins_through_one_open_port(lab: Lab) -> None:
     host, peer = lab.file.hosts[0], lab.file.agent("a4")
     join = program("wgmap-agent"), "join", f"--state-dir={host.state_dir}", "--control-port=443"

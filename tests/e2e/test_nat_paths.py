@@ -14,11 +14,11 @@ from support.lanes import slow
 from wgmap.addresses import Endpoint, relay_prefix
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.faults import nats
-from wgmap_chaos.faults.site import Site
-from wgmap_chaos.flow import socket_in
+from wgmap_chaos.faults.reconfigure import reconfigure
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
-from wgmap_chaos.moves import natted
-from wgmap_chaos.moves.natted import flowing, handshake, steady, tunnel, wait_for_path
+from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.workloads import nat_paths
+from wgmap_chaos.workloads.nat_paths import flowing, handshake, steady, tunnel, wait_for_path
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 NATS = ("a2=keep", "a3=change", "a4=symmetric", "a5=cgnat", "a6=firewall", "a7,a8=keep")
@@ -86,7 +86,7 @@ MOVE_S, SILENCE_S = 2.0, 8.0
 async def test_a_nat_that_changes_costs_seconds(lab: Lab, source: int, target: int) -> None:
     """Also if the host behind it only answers, and so has no unanswered packets."""
     one, other = lab.file.agents[source], lab.file.agents[target]
-    router = nats.outermost(Site(lab.directory), lab.file.agents[KEEP].name)
+    router = nats.outermost(lab, lab.file.agents[KEEP].name)
     lab.forget(one, other)
     with lab.underlay(delay_ms=20):
         async with flowing(one, other) as record:
@@ -115,7 +115,7 @@ async def test_hosts_move_to_other_nats_and_back(
     with lab.underlay(delay_ms=delay_ms):
         async with flowing(one, other) as record:
             before = handshake(one, other)
-            async with nats.visiting(Site(lab.directory), visits):
+            async with nats.visiting(lab, visits):
                 await steady(record)
                 await wait_for_path(one, other, away)
             await steady(record)
@@ -190,9 +190,9 @@ async def test_a_relayed_flow_survives_its_agent_and_its_server(lab: Lab) -> Non
         return address in relay_prefix(PublicKey.parse(key.strip()))
 
     async with flowing(one, other) as record:
-        await natted.reconfigure(Site(lab.directory), [one.name])
+        await reconfigure(lab, [one.name])
         await steady(record)
-        assert set(range(max(record.returned) - natted.STEADY)) <= record.returned.keys()
+        assert set(range(max(record.returned) - nat_paths.STEADY)) <= record.returned.keys()
         [server] = filter(relays, lab.file.servers)
         with lab.only_port(server.netns, 51821):  # the mesh
             await steady(record)

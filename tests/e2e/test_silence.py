@@ -18,12 +18,12 @@ from support.lanes import slow
 from support.processes.reconfigure import restart
 from support.waiting import wait_until
 from wgmap.addresses import Endpoint, IPAddress
-from wgmap_chaos.contacts.faults import DATA_PORT
-from wgmap_chaos.flow import OneWayFlow
+from wgmap_chaos.faults.packet_loss import Loss, losing
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
-from wgmap_chaos.losses import Loss, losing
-from wgmap_chaos.moves.mover import Mover
+from wgmap_chaos.lab.mover import Mover
+from wgmap_chaos.lab.topology import DATA_PORT
+from wgmap_chaos.workloads.flow import OneWayFlow
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 

@@ -27,8 +27,8 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.wg.keys import PublicKey
-from wgmap_chaos.flow import socket_in
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
+from wgmap_chaos.lab.namespace import socket_in
 
 pytestmark = pytest.mark.netns
 

@@ -9,7 +9,7 @@ import pytest
 
 from rollout.fleet import AGENTS, PROGRAMS, Fleet, eid
 from wgmap.protocol.joining import START
-from wgmap_chaos.demo.ping import first_reply_ms
+from wgmap_chaos.lab.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 REPLY_S = 5.0

@@ -9,7 +9,7 @@ import pytest
 
 from rollout.fleet import Fleet, eid
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.demo.ping import first_reply_ms
+from wgmap_chaos.lab.ping import first_reply_ms
 
 LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]

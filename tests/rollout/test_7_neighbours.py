@@ -6,7 +6,7 @@ import pytest
 
 from rollout.fleet import Fleet, eid
 from wgmap_agent.host.control_client import request
-from wgmap_chaos.demo.ping import first_reply_ms
+from wgmap_chaos.lab.ping import first_reply_ms
 
 LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]

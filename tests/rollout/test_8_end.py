@@ -3,7 +3,7 @@
 import pytest
 
 from rollout.fleet import AGENTS, Fleet, eid
-from wgmap_chaos.demo.ping import first_reply_ms
+from wgmap_chaos.lab.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 

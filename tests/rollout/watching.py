@@ -20,8 +20,8 @@ from typing import TypeAlias
 from wgmap.clock import now
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_agent.host.control_client import request
-from wgmap_chaos.flow import Flow
-from wgmap_chaos.priority import favour
+from wgmap_chaos.lab.priority import favour
+from wgmap_chaos.workloads.flow import Flow
 
 END_S = 30.0
 LOOKUP_PAUSE_S = 0.02
@@ -89,7 +89,7 @@ async def _watch(source: str, target: str, eid: str, socket: Path) -> Watched:
         with suppress(asyncio.CancelledError):
             await lookups
     record = flow.record
-    watched.sent, watched.lost = len(record.sent), record.lost
+    watched.sent, watched.lost = len(record.sent), len(record.lost)
     watched.longest_gap_s = record.longest_gap_s
     return watched
 

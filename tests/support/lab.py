@@ -10,33 +10,26 @@ back to 0, start what you ended. A test that needs a lab of its own takes ``runn
 
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
+import psutil
 import pytest
 
 from support.diagnostics import agent_state, observed
-from wgmap.addresses import IPAddress
-from wgmap_chaos.contacts.contact import forget
-from wgmap_chaos.demo.ping import first_reply_ms
-from wgmap_chaos.lab import commands, inventory, observation, removal, topology
-from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, Inventory, ServerEntry
+from wgmap_chaos.lab import observation, removal, topology
+from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, ServerEntry
+from wgmap_chaos.lab.lab import Lab as Lab  # noqa: PLC0414  # re-exported with its fixture
 from wgmap_chaos.lab.locking import locked
+from wgmap_chaos.lab.shell import program as program  # noqa: PLC0414  # re-exported
 from wgmap_chaos.lab.topology import Topology
 from wgmap_chaos.lab.underlay import Underlay
-from wgmap_cluster.cli.client import Client
 
 T = TypeVar("T")
 COMMAND_S = 120.0
-
-
-def program(name: str) -> str:
-    """Path of one of wgmap's programs."""
-    return str(Path(sys.executable).parent / name)
 
 
 def execute(
@@ -75,110 +68,12 @@ def leftovers(directory: Path) -> list[str]:
 def _processes_of(lab: str, directory: Path) -> list[str]:
     """Living processes whose command line names the lab: its interfaces or its files."""
     marks = (topology.interface_prefix(lab), topology.netns_prefix(lab), f"{directory}/")
-    found = []
-    for entry in Path("/proc").glob("[0-9]*"):
-        try:
-            line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-        except OSError:
-            continue
-        if any(mark in line for mark in marks) and removal.alive(int(entry.name)):
-            found.append(f"{entry.name}: {line}")
-    return found
-
-
-@dataclass(frozen=True)
-class Lab:
-    """A lab that runs."""
-
-    directory: Path
-
-    @property
-    def file(self) -> Inventory:
-        """``lab.json`` as it is now."""
-        return inventory.read(topology.paths(self.directory).inventory)
-
-    def chaos(self, *arguments: str) -> str:
-        """Run ``wgmap-chaos lab`` on this lab; it must succeed."""
-        done = chaos(self.directory, *arguments)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    @contextmanager
-    def underlay(self, *, delay_ms: float = 0.0, loss_percent: float = 0.0) -> Iterator[None]:
-        """Give the underlay one-way delay and loss for a while."""
-        try:
-            commands.set_quality(self.directory, delay_ms, loss_percent)
-            yield
-        finally:
-            commands.set_quality(self.directory, 0, 0)
-
-    @contextmanager
-    def only_port(self, netns: str, port: int) -> Iterator[None]:
-        """Have a host allow outgoing UDP on the underlay to one port only."""
-        rule = f"meta oiftype ether udp dport != {port} drop"
-        chain = f"chain out {{ type filter hook postrouting priority 0; {rule}; }}"
-        self.run(netns, "nft", f"table inet only {{ {chain}; }}")
-        try:
-            yield
-        finally:
-            self.run(netns, "nft", "delete table inet only")
-
-    def divert(self, source: str, target: str, extra_ms: float) -> None:
-        """Let what one host sends to another take longer; 0: not any more."""
-        commands.divert(self.directory, source, target, extra_ms)
-
-    def start_servers(self, *names: str) -> None:
-        """Start servers again that have died (all, or those named)."""
-        commands.start_servers(self.directory, names)
-
-    def start_agents(self, *names: str) -> None:
-        """Start agents again that have died (all, or those named)."""
-        commands.start_agents(self.directory, names)
-
-    def run(self, netns: str, *argv: str, timeout_s: float = 30.0, check: bool = True) -> str:
-        """Run a program in a namespace and return its output."""
-        done = execute("ip", "netns", "exec", netns, *argv, timeout_s=timeout_s)
-        if check:
-            assert done.returncode == 0, f"{argv}: {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout
-
-    def ping(
-        self,
-        source: AgentEntry,
-        target: AgentEntry,
-        eid: IPAddress | None = None,
-        wait_s: float = 5.0,
-    ) -> float | None:
-        """Send one packet to an EID of the target; return its round trip in ms, None if lost."""
-        return first_reply_ms(source.netns, str(eid or target.eids[0]), wait_s)
-
-    def forget(self, one: AgentEntry, other: AgentEntry) -> None:
-        """Make two agents forget each other: neither has a tunnel to the other then."""
-        forget(one, other)
-
-    def wgmap(self, *arguments: str, server: ServerEntry | None = None, check: bool = True) -> str:
-        """Run the operator's program on one server (the first) and return its output."""
-        socket = (server or self.file.servers[0]).admin_socket
-        done = execute(program("wgmap"), "--socket", str(socket), *arguments)
-        if check:
-            assert done.returncode == 0, f"{arguments}: {done.returncode}\n{done.stderr}"
-        return done.stdout
-
-    def status(self, server: ServerEntry | None = None) -> Any:
-        """Return what ``wgmap status --json`` says of one server (the first); raises WgmapError."""
-        return self._client(server).get("/v1/status")
-
-    def resolve(self, eid: IPAddress, server: ServerEntry | None = None) -> Any:
-        """Return what ``wgmap resolve --json`` says of one server (the first), found or not."""
-        return self._client(server).get(f"/v1/resolve?eid={eid}")
-
-    def _client(self, server: ServerEntry | None) -> Client:
-        # Asked on the socket: starting the program takes longer than what is measured.
-        return Client((server or self.file.servers[0]).admin_socket)
-
-    def agent_status(self, agent: AgentEntry) -> Any:
-        """Return ``wgmap-agent status --json``; None when the agent does not answer."""
-        return observation.agent_status(agent.socket)
+    lines = []
+    for process in psutil.process_iter(["cmdline"]):
+        line = " ".join(process.info["cmdline"] or ())
+        if any(mark in line for mark in marks) and removal.alive(process.pid):
+            lines.append(f"{process.pid}: {line}")
+    return lines
 
 
 @dataclass(frozen=True)

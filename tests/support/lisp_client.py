@@ -21,25 +21,20 @@ from support.lab import Lab
 from support.waiting import wait_until
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.clock import now
-from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
     LISP_PORT,
     NOTIFIES,
-    Eid,
     Locator,
     MapNotify,
-    MapNotifyAck,
-    MapRegister,
     MapReply,
-    MapRequest,
-    Record,
-    RequestRecord,
 )
-from wgmap_chaos.flow import socket_in
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
+from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.workloads.lisp import NONCE, LispClient, Notification
 
 KEY = bytes(range(64, 96))
+MAX_REGISTER_NONCE = (1 << 48) - 1
 _nonces = itertools.count(NOTIFIES)
 
 
@@ -76,6 +71,7 @@ class Voice:
 
     def __init__(self, agent: AgentEntry) -> None:
         self._agent = agent
+        self._lisp = LispClient(agent.control, _nonces, MAX_REGISTER_NONCE)
         self.key = agent.control.packed + KEY[16:]  # a data key belongs to one peer
         self._socket = socket_in(agent.netns, socket.AF_INET6)
         interface = agent.control_interface.encode()
@@ -106,9 +102,7 @@ class Voice:
         """Make a registration; without locators at the agent's own underlay address."""
         at = locators or (Locator(self._agent.underlay[0], port, self.key),)
         where = tuple(prefixes) or own(self._agent)
-        return encode(
-            MapRegister(nonce, tuple(Record(Eid(one, instance), at, 60) for one in where))
-        )
+        return self._lisp.register(nonce, where, at, instance)
 
     def send(self, server: ServerEntry, datagram: bytes) -> None:
         """Send once, whatever becomes of it."""
@@ -119,7 +113,7 @@ class Voice:
         self, server: ServerEntry, datagram: bytes, wait_s: float = 5.0
     ) -> MapNotify | None:
         """Send a registration until this server answers it, or reports a newer one."""
-        nonce = int.from_bytes(datagram[4:12])
+        nonce = int.from_bytes(datagram[NONCE])
         end = now() + wait_s
         while now() < end:
             self.send(server, datagram)
@@ -140,14 +134,8 @@ class Voice:
         instance: int = 0,
     ) -> MapReply | None:
         """Ask one server once; None where it does not answer in time."""
-        nonce = next(_nonces)
-        request = MapRequest(
-            nonce,
-            (self._agent.control,),
-            (RequestRecord(Eid(host_prefix(eid), instance)),),
-            smr_invoked=refresh,
-        )
-        self.send(server, encode(request))
+        nonce, request = self._lisp.lookup(eid, refresh=refresh, instance=instance)
+        self.send(server, request)
         for _, message in self.heard(now() + wait_s, server):
             if isinstance(message, MapReply) and message.nonce == nonce:
                 return message
@@ -161,19 +149,14 @@ class Voice:
             if not select.select([self._socket], [], [], left)[0]:
                 return
             data, (address, *_) = self._socket.recvfrom(65535)
-            message = decode(data)
-            if isinstance(message, MapNotify) and not self._is_answer(message):
-                ack = encode(MapNotifyAck(message.nonce, message.records))
-                self._socket.sendto(ack, (address, LISP_PORT))
+            message = self._lisp.receive(data)
+            if isinstance(message, Notification):
+                self._socket.sendto(message.ack, (address, LISP_PORT))
                 continue
             if server is not None and address != str(server.control):
                 continue
             assert isinstance(message, MapReply | MapNotify)
             yield address, message
-
-    def _is_answer(self, notify: MapNotify) -> bool:
-        """Tell the answer to a registration from a push: those have great nonces."""
-        return notify.nonce < 1 << 48
 
 
 def ports(message: MapReply | MapNotify | None) -> set[int]:

@@ -12,78 +12,26 @@ machine: name WireGuard interfaces with ``bed.name``.
 """
 
 import contextlib
-import ctypes
 import os
 import secrets
 import signal
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+import psutil
+
 from support.diagnostics import Host, observed
 from support.waiting import wait_until
+from wgmap_chaos.lab.namespace import Namespace as Namespace  # noqa: PLC0414  # re-exported
 
 NAMESPACES = Path("/run/netns")
 WIREGUARD_SOCKETS = Path("/var/run/wireguard")
-CLONE_NEWNET = 0x40000000
 TIME_SCALE = float(os.environ.get("WGMAP_TIME_SCALE", "1"))
 NAME_BYTES = 15  # IFNAMSIZ - 1
 T = TypeVar("T")
-_libc = ctypes.CDLL(None, use_errno=True)
-
-
-@dataclass(frozen=True)
-class Namespace:
-    """A network namespace that exists."""
-
-    name: str
-
-    def run(self, *argv: str, timeout_s: float = 10, check: bool = True) -> str:
-        """Run a command inside and return its output; CalledProcessError where it fails."""
-        done = subprocess.run(
-            ["ip", "netns", "exec", self.name, *argv],
-            capture_output=True,
-            text=True,
-            timeout=timeout_s * TIME_SCALE,
-            check=False,
-        )
-        if check and done.returncode:
-            msg = f"{self.name}: {' '.join(argv)}: exit {done.returncode}: {done.stderr.strip()}"
-            raise AssertionError(msg)
-        return done.stdout
-
-    def ip(self, *argv: str) -> str:
-        """Run ``ip`` on this namespace (faster than running it inside)."""
-        return command("ip", "-n", self.name, *argv)
-
-    @contextmanager
-    def entered(self) -> Iterator[None]:
-        """Put the calling thread inside; sockets opened meanwhile stay there afterwards.
-
-        Other threads stay where they are (a thread started meanwhile is born inside), so let no
-        other task of the loop run in between that means to be elsewhere.
-        """
-        own = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            there = os.open(NAMESPACES / self.name, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                _setns(there)
-            finally:
-                os.close(there)
-            try:
-                yield
-            finally:
-                _setns(own)
-        finally:
-            os.close(own)
-
-    def pids(self) -> set[int]:
-        """Return the processes inside, zombies left out."""
-        text = command("ip", "netns", "pids", self.name)
-        return {int(pid) for pid in text.split() if alive(int(pid))}
 
 
 class Netbed:
@@ -204,12 +152,12 @@ def taken(take: Callable[[], T | None], what: str, deadline_s: float = 10) -> T:
 def alive(pid: int) -> bool:
     """Tell whether a process runs; a zombie does not (orphans stay zombies for seconds here)."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+        process = psutil.Process(pid)
+        # A killed process is a zombie already while its other threads still hold its sockets.
+        is_zombie = process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+        return not is_zombie or process.num_threads() > 1
+    except psutil.Error:
         return False
-    state, *rest = stat.rpartition(")")[2].split()
-    threads = int(rest[16])  # num_threads of proc(5): a killed leader waits for its threads
-    return state not in {"Z", "X"} or threads > 1
 
 
 @contextlib.contextmanager
@@ -269,12 +217,6 @@ def _end(process: subprocess.Popen[str]) -> None:
 def _check_leaks(bed: Netbed) -> None:
     leaks = bed.leaks()
     assert not leaks, f"left behind: {leaks}"
-
-
-def _setns(descriptor: int) -> None:
-    if _libc.setns(descriptor, CLONE_NEWNET):
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), "setns")
 
 
 def _ready(namespace: Namespace, end: str) -> bool:

@@ -1,192 +1,159 @@
-"""The steps of the demo; each says what it measured and whether it held."""
+"""The steps of the demo. Each prints its measurements and whether they are within the limits."""
 
 import asyncio
-import os
-import signal
-import subprocess
+import json
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
-from wgmap_chaos.demo.ping import first_reply_ms
+from wgmap.errors import WgmapError
 from wgmap_chaos.demo.timeline import FirstContact, Timeline
-from wgmap_chaos.flow import Flow
-from wgmap_chaos.lab import inventory
+from wgmap_chaos.faults import servers
 from wgmap_chaos.lab.inventory import AgentEntry
-from wgmap_chaos.moves.mover import replace
-from wgmap_chaos.programs import ProgramError, ask, run
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.waiting import until, until_true
+from wgmap_chaos.workloads.flow import Flow, FlowRecord
 
-LAB_FILE = "lab.json"
 CONTACT_LIMIT_MS = 1000.0
 MOVE_LIMIT_S = 2.0
 ELECTION_LIMIT_S = 10.0
+RECOVERY_TIMEOUT_S = 20.0
+QUIET_S = 1.0  # undisturbed traffic around each fault, so that the picture shows the contrast
 
 
 class Demo:
-    """A lab, what was measured in it, and which steps did not hold."""
+    """Runs the steps in a lab with three servers and four agents.
 
-    def __init__(self, directory: Path, say: Callable[[str], None]) -> None:
-        self._directory = directory
-        self._say = say
-        self.lab = inventory.read(directory / LAB_FILE)
-        self.timeline = Timeline(now())
+    One flow from a1 to a2 runs from their first contact to the end. It shares the event loop with
+    the steps, so no step may block: the picture would show that as an outage.
+    """
+
+    def __init__(self, lab: Lab, report: Callable[[str], None]) -> None:
+        """``report`` prints one line."""
+        self._lab = lab
+        self._report = report
+        self._agents = lab.file.agents
+        a1, a2 = self._agents[:2]
+        self._flow = Flow(a1.netns, a2.netns, a2.eids[0])
+        self.timeline = Timeline(now(), self._flow.record)
         self.failures: list[str] = []
 
     async def run(self) -> None:
-        """Run every step; a step that breaks off counts as one that did not hold."""
-        steps: list[tuple[str, Callable[[], Awaitable[None]]]] = [
-            ("First contacts of a1, one packet each", self.first_contacts),
-            ("A mapping, asked from every server", self.resolve_everywhere),
-            ("The leader is killed (SIGKILL) under a flow and first contacts", self.leader_killed),
-            ("Both ends of a tunnel move at the same moment", self.both_move),
-        ]
-        for title, step in steps:
-            self._say(f"\n{title}")
-            try:
-                await step()
-            except (ProgramError, subprocess.SubprocessError, OSError) as error:
-                self.check(f"{title}: {error}", held=False)
+        """Run every step; one that raises an error counts as failed."""
+        a1, a2 = self._agents[:2]
+        self._report("\nFirst contacts of a1, one packet each")
+        await self._meet(a1, a2, family=0)
+        async with self._flow:
+            await self._meet(a1, self._agents[2], family=1)
+            await self._meet(a1, self._agents[3], family=0)
+            await self._step("A mapping, asked from every server", self._resolve_everywhere)
+            await self._step(
+                "The leader is killed (SIGKILL) under a flow and first contacts", self._kill_leader
+            )
+            await self._step("Both ends of a tunnel move at the same moment", self._move_both)
 
     def check(self, text: str, *, held: bool) -> None:
-        """Print one measured line; what did not hold is kept."""
-        self._say(f"  {'ok  ' if held else 'FAIL'} {text}")
+        """Print one measurement with its verdict, and remember a failure."""
+        self._report(f"  {'ok  ' if held else 'FAIL'} {text}")
         if not held:
             self.failures.append(text)
 
-    # ------------------------------------------------------------------------------ steps
+    async def _step(self, title: str, step: Callable[[], Awaitable[None]]) -> None:
+        self._report(f"\n{title}")
+        try:
+            await step()
+        except (WgmapError, OSError) as error:
+            self.check(f"{title}: {error}", held=False)
 
-    async def first_contacts(self) -> None:
-        """a1 pings everyone in both families; which family comes first alternates."""
-        first, *others = self.lab.agents
-        for turn, other in enumerate(others):
-            eids = other.eids if turn % 2 == 0 else list(reversed(other.eids))
-            await self._contact(first, other, eids[0], "no tunnel yet", first=True)
-            await self._contact(first, other, eids[1], "other family, same tunnel", first=False)
+    async def _meet(self, source: AgentEntry, target: AgentEntry, family: int) -> None:
+        """Ping an unknown peer in one address family (0: IPv4), then in the other."""
+        await self._ping(source, target, target.eids[family], "no tunnel yet", first=True)
+        other = target.eids[1 - family]
+        await self._ping(source, target, other, "other family, same tunnel", first=False)
 
-    async def resolve_everywhere(self) -> None:
-        """Every server knows a2's mapping, and says the same."""
-        eid = str(self.lab.agents[1].eids[0])
-        answers = []
-        for server in self.lab.servers:
-            told = ask("wgmap", "--socket", str(server.admin_socket), "resolve", eid)
-            answers.append((told["key"], told["version"]))
-            where = ", ".join(f"{loc['address']}:{loc['port']}" for loc in told["endpoints"])
-            self.check(
-                f"{server.name}: {eid} -> {told['key']} at {where} (version {told['version']}, "
-                f"fresh {told['authoritative']})",
-                held=bool(told["found"] and told["authoritative"]),
-            )
-        self.check("all servers say the same", held=len(set(answers)) == 1)
-
-    async def leader_killed(self) -> None:
-        """Lose nothing of an established flow; let new pairs meet while there is no leader."""
-        leader = self._leader()
-        a1, a2, a3, a4 = self.lab.agents[:4]
-        async with self._flow("a1-a2, leader killed", a1, a2) as flow:
-            await asyncio.sleep(0.5)  # the flow before the fault, for the picture
-            killed = now()
-            for pid in self.lab.server(leader).pids.values():
-                if pid is not None:
-                    os.kill(pid, signal.SIGKILL)
-            self.timeline.events.append((killed, f"leader {leader} killed"))
-            pairs = ((a2, a3), (a3, a4), (a4, a2))
-            await asyncio.gather(
-                *(
-                    self._contact(one, two, two.eids[turn % 2], "leader just killed", first=True)
-                    for turn, (one, two) in enumerate(pairs)
-                )
-            )
-            new, took = await self._wait_for_leader(leader, killed)
-            self.timeline.events.append((now(), f"{new} leads"))
-        self.check(
-            f"{new} leads {took:.2f} s after {leader} was killed", held=took < ELECTION_LIMIT_S
-        )
-        record = flow.record
-        self.check(
-            f"established flow a1-a2 over {len(record.sent)} packets: {record.lost} lost",
-            held=record.lost == 0,
-        )
-        run("wgmap-chaos", "lab", "start-servers", "--dir", str(self._directory), timeout_s=90)
-        self.lab = inventory.read(self._directory / LAB_FILE)
-        self.timeline.events.append((now(), f"{leader} started again"))
-        state = self._states().get(leader)
-        self.check(f"{leader} is back as {state}", held=state in ("leader", "follower"))
-
-    async def both_move(self) -> None:
-        """Both underlay addresses change at once; the flow continues by itself."""
-        a1, a2 = self.lab.agents[:2]
-        async with self._flow("a1-a2, both move", a1, a2) as flow:
-            await asyncio.sleep(0.5)  # the flow before the fault, for the picture
-            moved = now()
-            self.timeline.events.append((moved, "a1 and a2 move"))
-            await asyncio.gather(_move(a1, 100), _move(a2, 100))
-            await self._wait(lambda: any(at > now() - 0.1 and at > moved + 0.2
-                                         for at in flow.record.returned.values()), 20)  # fmt: skip
-            await asyncio.sleep(1.0)  # the flow after it, for the picture
-        gap = flow.record.longest_gap_s
-        self.check(
-            f"both endpoints changed: the flow was silent for {gap * 1e3:.0f} ms "
-            f"({flow.record.lost} of {len(flow.record.sent)} packets lost)",
-            held=gap < MOVE_LIMIT_S,
-        )
-
-    # ------------------------------------------------------------------------------ parts
-
-    async def _contact(
-        self, source: AgentEntry, target: AgentEntry, eid: IPAddress, what: str, *, first: bool
+    async def _ping(
+        self, source: AgentEntry, target: AgentEntry, eid: IPAddress, remark: str, *, first: bool
     ) -> None:
-        at = now()
-        reply = await asyncio.to_thread(first_reply_ms, source.netns, str(eid))
-        pair = f"{source.name} -> {target.name}"
+        sent = now()
+        reply_ms = await asyncio.to_thread(self._lab.ping, source, target, eid)
         if first:
-            self.timeline.contacts.append(FirstContact(at, pair, reply))
-        shown = "no reply" if reply is None else f"{reply:.1f} ms"
+            self.timeline.contacts.append(FirstContact(sent, reply_ms))
+        result = "no reply" if reply_ms is None else f"{reply_ms:.1f} ms"
         self.check(
-            f"{pair} {eid}: {shown} ({what})",
-            held=reply is not None and reply < CONTACT_LIMIT_MS,
+            f"{source.name} -> {target.name} {eid}: {result} ({remark})",
+            held=reply_ms is not None and reply_ms < CONTACT_LIMIT_MS,
         )
 
-    def _flow(self, name: str, source: AgentEntry, target: AgentEntry) -> Flow:
-        flow = Flow(source.netns, target.netns, target.eids[0])
-        self.timeline.flows.append((name, flow.record))
-        return flow
+    async def _resolve_everywhere(self) -> None:
+        eid = str(self._agents[1].eids[0])
+        answers = set()
+        for server in self._lab.file.servers:
+            text = await asyncio.to_thread(self._lab.wgmap, "resolve", eid, "--json", server=server)
+            mapping = json.loads(text)
+            answers.add((mapping["key"], mapping["version"]))
+            endpoints = ", ".join(
+                f"{endpoint['address']}:{endpoint['port']}" for endpoint in mapping["endpoints"]
+            )
+            self.check(
+                f"{server.name}: {eid} -> {mapping['key']} at {endpoints}"
+                f" (version {mapping['version']}, fresh {mapping['authoritative']})",
+                held=bool(mapping["found"] and mapping["authoritative"]),
+            )
+        self.check("all servers say the same", held=len(answers) == 1)
 
-    def _states(self) -> dict[str, str]:
-        """Return server name -> state as the first server that answers sees it."""
-        for server in self.lab.servers:
-            try:
-                told = ask("wgmap", "--socket", str(server.admin_socket), "status")
-            except ProgramError:
-                continue
-            return {entry["name"]: entry["state"] for entry in told["servers"]}
-        return {}
+    async def _kill_leader(self) -> None:
+        """Check that the flow loses nothing, and that new pairs meet even during the election."""
+        lab = self._lab
+        record = self._flow.record
+        old_leader = await lab.wait_for_leader()
+        a2, a3, a4 = self._agents[1:4]
 
-    def _leader(self) -> str:
-        for name, state in self._states().items():
-            if state == "leader":
-                return name
-        msg = "no server leads"
-        raise ProgramError(msg)
+        async def elected_leader() -> str | None:
+            leader = await lab.wait_for_leader()
+            return None if leader == old_leader else leader
 
-    async def _wait_for_leader(self, old: str, since: float) -> tuple[str, float]:
-        found: list[str] = []
+        await asyncio.sleep(QUIET_S)
+        killed_at = self.timeline.mark(f"leader {old_leader} killed")
+        async with servers.killed(lab, [old_leader]):
+            pings = (
+                self._ping(source, target, target.eids[turn % 2], "leader just killed", first=True)
+                for turn, (source, target) in enumerate(((a2, a3), (a3, a4), (a4, a2)))
+            )
+            await asyncio.gather(*pings)
+            leader = await until(elected_leader, "a new leader", ELECTION_LIMIT_S)
+            election_s = self.timeline.mark(f"{leader} leads") - killed_at
+            self.check(
+                f"{leader} leads {election_s:.2f} s after {old_leader} was killed",
+                held=election_s < ELECTION_LIMIT_S,
+            )
+        self.timeline.mark(f"{old_leader} started again")
+        status = await asyncio.to_thread(lab.status, lab.server(old_leader))
+        state = next(row["state"] for row in status["servers"] if row["name"] == old_leader)
+        self.check(f"{old_leader} is back as {state}", held=state in ("leader", "follower"))
+        sent = len(record.sent)
+        await asyncio.sleep(QUIET_S)  # the last of those packets are still in transit
+        lost = sum(number < sent for number in record.lost)
+        self.check(f"established flow a1-a2 over {sent} packets: {lost} lost", held=lost == 0)
 
-        def leads() -> bool:
-            found[:] = [n for n, s in self._states().items() if s == "leader" and n != old]
-            return bool(found)
-
-        await self._wait(leads, ELECTION_LIMIT_S)
-        return (found[0] if found else "nobody"), now() - since
-
-    async def _wait(self, condition: Callable[[], bool], limit_s: float) -> None:
-        deadline = now() + limit_s
-        while now() < deadline:
-            if await asyncio.to_thread(condition):
-                return
-            await asyncio.sleep(0.05)
-
-
-async def _move(agent: AgentEntry, offset: int) -> None:
-    """Give every underlay address of an agent up for another one."""
-    await replace(agent, agent.underlay, [address + offset for address in agent.underlay])
+    async def _move_both(self) -> None:
+        """Change all underlay addresses of both ends; the flow must resume by itself."""
+        record = self._flow.record
+        first = len(record.sent)
+        self.timeline.mark("a1 and a2 move")
+        await asyncio.gather(*(self._lab.movers[agent.name].move() for agent in self._agents[:2]))
+        first_after = len(record.sent)
+        await until_true(
+            lambda: max(record.returned, default=0) >= first_after,
+            "the flow resumes",
+            RECOVERY_TIMEOUT_S,
+        )
+        end = len(record.sent)
+        await asyncio.sleep(QUIET_S)
+        lost = sum(first <= number < end for number in record.lost)
+        arrivals = {number: at for number, at in record.returned.items() if number >= first}
+        gap_s = FlowRecord(record.interval_s, record.sent[first:], returned=arrivals).longest_gap_s
+        self.check(
+            f"both endpoints changed: the flow was silent for {gap_s * 1e3:.0f} ms"
+            f" ({lost} packets lost)",
+            held=gap_s < MOVE_LIMIT_S,
+        )

@@ -9,9 +9,9 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from random import Random
 
-from wgmap_chaos.faults.effect import until
 from wgmap_chaos.faults.fault import Effect, FaultType
-from wgmap_chaos.faults.site import Site
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.waiting import until
 
 SPARE = 2  # so many more may be opened
 KNOCK_S = 0.5
@@ -19,14 +19,14 @@ _LOWEST_FREE = 1  # a limit is one more than the highest number
 
 
 @asynccontextmanager
-async def few_descriptors(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def few_descriptors(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Let a server's processes open next to nothing more, and take what is left of it.
 
     It is in force when a connection to the admin socket is not served while those before it stay.
     """
-    name = rng.choice(site.servers)
-    path = site.server(name).admin_socket
-    pids = site.pids(name, ("replica", "responder", "admin"))
+    name = rng.choice(lab.server_names)
+    path = lab.server(name).admin_socket
+    pids = lab.pids(name, ("replica", "responder", "admin"))
     with ExitStack() as taken:
         with limited(pids, SPARE):
 
@@ -36,7 +36,7 @@ async def few_descriptors(site: Site, rng: Random) -> AsyncIterator[Effect]:
             await until(refuses, f"{name} has no descriptors left")
             yield Effect((name,))
         taken.close()
-        await until(lambda: _answers(site, name), f"{name} has descriptors again")
+        await until(lambda: _answers(lab, name), f"{name} has descriptors again")
 
 
 @contextmanager
@@ -67,8 +67,8 @@ def _served(path: Path, taken: ExitStack) -> bool:
         return False
 
 
-async def _answers(site: Site, name: str) -> bool:
-    return await site.status(name) is not None
+async def _answers(lab: Lab, name: str) -> bool:
+    return await lab.get(name, "/v1/status") is not None
 
 
 KINDS = (FaultType("few descriptors", "servers", few_descriptors, servers=1),)

@@ -10,10 +10,11 @@ from pathlib import Path
 from random import Random
 
 from wgmap_chaos.faults import processes
-from wgmap_chaos.faults.effect import until, until_true
 from wgmap_chaos.faults.fault import Effect, FaultType
-from wgmap_chaos.faults.site import SERVER_ROLES, Site, replaced
 from wgmap_chaos.lab import removal
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.observation import SERVER_ROLES
+from wgmap_chaos.lab.waiting import until, until_true
 from wgmap_cluster.log.raft.directory import WAL_NAME
 
 SLOW_MS = (50, 400)
@@ -69,74 +70,74 @@ def _has_tracer(pid: int) -> bool:
     return False
 
 
-def _victim(site: Site, rng: Random) -> tuple[str, int]:
-    name = rng.choice(site.servers)
-    pid = site.role_pid(name, "replica")
+def _victim(lab: Lab, rng: Random) -> tuple[str, int]:
+    name = rng.choice(lab.server_names)
+    pid = lab.role_pid(name, "replica")
     assert pid is not None, "the replica runs"
     return name, pid
 
 
 @asynccontextmanager
-async def slow_disk(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def slow_disk(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Let every sync of a server take longer."""
-    name, pid = _victim(site, rng)
+    name, pid = _victim(lab, rng)
     delay = rng.randint(*SLOW_MS) * 1000
-    before = await _syncs_us(site, name)
+    before = await _syncs_us(lab, name)
     inject = f"inject={SYNCS}:delay_enter={delay}"
     async with injected(pid, "-e", f"trace={SYNCS}", "-e", inject):
 
         async def look() -> bool:
-            return await _syncs_us(site, name) >= before + delay
+            return await _syncs_us(lab, name) >= before + delay
 
         await until(look, "a slow sync")
         yield Effect((name,))
 
 
-async def _syncs_us(site: Site, name: str) -> int:
+async def _syncs_us(lab: Lab, name: str) -> int:
     """Return what a server's syncs took so far; 0 where it does not say."""
-    counters = await site.ask(name, "/v1/counters")
+    counters = await lab.get(name, "/v1/counters")
     fsyncs = counters["histograms"].get("fsync") if counters else None
     return round(fsyncs["sum_s"] * 1e6) if fsyncs else 0
 
 
 async def _break(
-    site: Site, rng: Random, calls: str, error: str, *, log_only: bool = False
+    lab: Lab, rng: Random, calls: str, error: str, *, log_only: bool = False
 ) -> tuple[str, int]:
     """Let system calls fail until a replica has given up; return its server and its pid."""
-    name, pid = _victim(site, rng)
-    only = ("-P", str(_log(site, name))) if log_only else ()
+    name, pid = _victim(lab, rng)
+    only = ("-P", str(_log(lab, name))) if log_only else ()
     async with injected(pid, *only, "-e", f"trace={calls}", "-e", f"inject={calls}:error={error}"):
         await until_true(lambda: not removal.alive(pid), f"{name} ends where its disk fails")
     return name, pid
 
 
 @asynccontextmanager
-async def failing_disk(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def failing_disk(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Let a server's syncs fail: it must end, for nobody knows what is on the disk."""
-    name, _ = await _break(site, rng, SYNCS, "EIO")
-    await until_true(lambda: not site.pids(name), f"all of {name} ends with its log")
+    name, _ = await _break(lab, rng, SYNCS, "EIO")
+    await until_true(lambda: not lab.pids(name), f"all of {name} ends with its log")
     try:
         yield Effect((name,), SERVER_ROLES)
     finally:
-        await site.start_servers([name])
+        await asyncio.to_thread(lab.start_servers, name)
 
 
 @asynccontextmanager
-async def full_disk(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def full_disk(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Let a server's writes to its log fail for want of space; its next replica finds some."""
-    name, pid = await _break(site, rng, WRITES, "ENOSPC", log_only=True)
+    name, pid = await _break(lab, rng, WRITES, "ENOSPC", log_only=True)
     try:
         yield Effect((name,), ("replica",))
     finally:
-        await replaced(site, name, "replica", pid)
+        await lab.wait_for_restart(name, "replica", pid)
 
 
 @asynccontextmanager
-async def torn_tail(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def torn_tail(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Kill a server in the middle of a write: a part of a batch is at the end of its log."""
-    name = rng.choice(site.servers)
-    await processes.kill(site.pids(name))
-    log = _log(site, name)
+    name = rng.choice(lab.server_names)
+    await processes.kill(lab.pids(name))
+    log = _log(lab, name)
     size = log.stat().st_size
     with log.open("ab") as file:
         file.write(_BATCH + rng.randbytes(rng.randint(1, 400)))
@@ -144,33 +145,33 @@ async def torn_tail(site: Site, rng: Random) -> AsyncIterator[Effect]:
     try:
         yield Effect((name,), SERVER_ROLES)
     finally:
-        await site.start_servers([name])
+        await asyncio.to_thread(lab.start_servers, name)
 
 
 @asynccontextmanager
-async def power_loss(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def power_loss(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Kill every server, and take from each log what was written and not synced.
 
     A killed process loses nothing that it has written; a machine without power does. strace tells
     what each write to the log was and which sync came after it.
     """
-    names = list(site.servers)
-    traces = {name: site.directory / f"{name}.trace" for name in names}
-    pids = {name: site.role_pid(name, "replica") for name in names}
+    names = list(lab.server_names)
+    traces = {name: lab.directory / f"{name}.trace" for name in names}
+    pids = {name: lab.role_pid(name, "replica") for name in names}
     async with AsyncExitStack() as stack:
         for name, pid in pids.items():
             assert pid is not None, "the replica runs"
-            only = ("-P", str(_log(site, name)), "-e", f"trace={WRITES},{SYNCS}")
+            only = ("-P", str(_log(lab, name)), "-e", f"trace={WRITES},{SYNCS}")
             await stack.enter_async_context(traced(pid, traces[name], *only))
         await asyncio.sleep(rng.uniform(*TRACED_S))
-        await processes.kill([pid for name in names for pid in site.pids(name)])
+        await processes.kill([pid for name in names for pid in lab.pids(name)])
     for name in names:
-        log, lost = _log(site, name), unsynced(traces[name].read_text())
+        log, lost = _log(lab, name), unsynced(traces[name].read_text())
         os.truncate(log, log.stat().st_size - lost)
     try:
         yield Effect(tuple(names), SERVER_ROLES)
     finally:
-        await site.start_servers(names)
+        await asyncio.to_thread(lab.start_servers, *names)
 
 
 def unsynced(trace: str) -> int:
@@ -187,9 +188,9 @@ def unsynced(trace: str) -> int:
     return written
 
 
-def _log(site: Site, name: str) -> Path:
+def _log(lab: Lab, name: str) -> Path:
     """Return the file of a server's log."""
-    return site.server(name).state_dir / WAL_NAME
+    return lab.server(name).state_dir / WAL_NAME
 
 
 KINDS = (

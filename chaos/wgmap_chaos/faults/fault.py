@@ -1,41 +1,65 @@
-"""What all kinds of faults have in common."""
+"""The common shape of all faults.
 
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+A fault has two parts. Its *action* is an async context manager that takes a lab and a victim:
+entering it injects the fault, leaving it heals the fault, and both steps verify their effect,
+because a fault without effect proves nothing. Tests and benchmarks call actions directly. A chaos
+run combines the action with a random *choice of victim* from ``victims``.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from random import Random
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
-from wgmap_chaos.faults.site import Site
+from wgmap_chaos.lab.lab import Lab
+
+VictimT = TypeVar("VictimT")
+WIREGUARD = "wireguard"  # the role of a host's wireguard-go processes
 
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """A fault that has been seen to be in force."""
+    """The scope of an active fault; checkers excuse only the damage that it declares."""
 
-    targets: tuple[str, ...]  # hosts
-    roles: tuple[str, ...] = ()  # processes of theirs that it ends
+    targets: tuple[str, ...]  # host names
+    roles: tuple[str, ...] = ()  # the processes of those hosts that it may end
     data: bool = False  # whether it disturbs tunnels between agents
+    rekeys_server: bool = False  # whether a server has new keys once it is healed
 
 
-# Entered, the fault is in force; left, it is healed, and both were seen to be so.
-Inject: TypeAlias = Callable[[Site, Random], AbstractAsyncContextManager[Effect]]
+Inject: TypeAlias = Callable[[Lab, Random], AbstractAsyncContextManager[Effect]]
 
 
 @dataclass(frozen=True, slots=True)
 class FaultType:
-    """A kind of fault; ``area``: those of one area do not happen at once."""
+    """An entry of the catalogue. Two faults of the same ``area`` never run at the same time."""
 
     name: str
     area: str
     inject: Inject
-    servers: int = 3  # at least
+    servers: int = 3  # the smallest lab that it needs: servers, agents and NATs
     agents: int = 0
     nats: int = 0
     also: str = ""  # a second area
-    hold_s: float = 0.0  # at least, whatever the scenario says
-    missing: Callable[[], str] = str  # says what the machine lacks; "" for nothing
+    hold_s: float = 0.0  # its minimum duration, whatever the scenario says
+    missing: Callable[[], str] = str  # names a feature that the machine lacks, or returns ""
 
     def excludes(self, other: "FaultType") -> bool:
-        """Say whether the two may not happen at once."""
-        return bool(({self.area, self.also} - {""}) & {other.area, other.also})
+        """Return whether the two faults share an area."""
+        areas = {self.area, self.also} - {""}
+        return bool(areas & {other.area, other.also})
+
+
+def against(
+    choose: Callable[[Lab, Random], Awaitable[VictimT]],
+    action: Callable[[Lab, VictimT], AbstractAsyncContextManager[Effect]],
+) -> Inject:
+    """Combine a choice of victim with an action."""
+
+    @asynccontextmanager
+    async def inject(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
+        async with action(lab, await choose(lab, rng)) as effect:
+            yield effect
+
+    return inject

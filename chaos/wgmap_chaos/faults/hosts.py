@@ -13,12 +13,12 @@ from wgmap.net.rtnetlink import PROTOCOL
 from wgmap_agent.host.desired import RULES
 from wgmap_agent.host.firewall import table_name
 from wgmap_chaos.faults import processes
-from wgmap_chaos.faults.effect import until
 from wgmap_chaos.faults.fault import Effect, FaultType
-from wgmap_chaos.faults.site import Site
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import UNDERLAY4
+from wgmap_chaos.lab.waiting import until
 from wgmap_cluster.interfaces.firewall import TABLES
 
 ELSEWHERE = UNDERLAY4[254]  # where a server moves to: no other host ever has it
@@ -50,12 +50,12 @@ _SHOWN = (
 
 
 @asynccontextmanager
-async def meddled(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def meddled(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Undo several things at once on an agent's host.
 
     The agent is stopped meanwhile, for it sets them again faster than one can look.
     """
-    agent = site.agent(rng.choice(site.agents))
+    agent = lab.agent(rng.choice(lab.agent_names))
     before = await _sh(agent, _SHOWN)
     pid = observation.agent_pid(agent.netns, agent.config)
     assert pid is not None, f"{agent.name} runs"
@@ -75,9 +75,9 @@ async def meddled(site: Site, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def remove_rules(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def remove_rules(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Reconfigure an agent so that it needs policy rules, and remove them."""
-    agent = site.agent(rng.choice(site.agents))
+    agent = lab.agent(rng.choice(lab.agent_names))
     pid = observation.agent_pid(agent.netns, agent.config)
     assert pid is not None, f"{agent.name} runs"
 
@@ -102,9 +102,9 @@ async def remove_rules(site: Site, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def foreign_routes(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def foreign_routes(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Have a routing daemon fill an agent's table, and empty it again."""
-    agent = site.agent(rng.choice(site.agents))
+    agent = lab.agent(rng.choice(lab.agent_names))
     lines = f"seq 0 {ROUTES - 1} | awk '{{ print int($1 / 256) \".\" $1 % 256 }}'"
     await _sh(agent, f"{lines} | sed 's/.*/route add blackhole 172.20.& proto bgp/' | ip -batch -")
     assert len(await _sh(agent, "ip route show proto bgp")) == ROUTES, "they are there"
@@ -113,9 +113,9 @@ async def foreign_routes(site: Site, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def containers(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def containers(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Give an agent's host Docker's bridge, and reload its firewall; other faults' rules stay."""
-    agent = site.agent(rng.choice(site.agents))
+    agent = lab.agent(rng.choice(lab.agent_names))
     table = f"table inet {table_name(agent.tun)}"
 
     async def has_chain() -> bool:
@@ -131,9 +131,9 @@ async def containers(site: Site, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def strict_firewall(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def strict_firewall(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Have an agent's host drop all UDP on the underlay that it did not ask for."""
-    agent = site.agent(rng.choice(site.agents))
+    agent = lab.agent(rng.choice(lab.agent_names))
     udp = f'iifname "{agent.underlay_port}" meta l4proto udp'
     rules = f"{udp} ct state established counter accept; {udp} drop"
     hook = "type filter hook input priority 100"  # after the cuts, which count what they drop
@@ -150,9 +150,9 @@ async def strict_firewall(site: Site, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def unplugged(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def unplugged(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Take an agent's only link down."""
-    agent = site.agent(rng.choice(site.agents))
+    agent = lab.agent(rng.choice(lab.agent_names))
     link, defaults = agent.underlay_port, await _sh(agent, "ip route show default")  # behind a NAT
     await _sh(
         agent, f"sysctl -qw net.ipv6.conf.{link}.keep_addr_on_down=1; ip link set {link} down"
@@ -176,15 +176,15 @@ async def _sh(agent: AgentEntry, script: str) -> list[str]:
 
 
 @asynccontextmanager
-async def flush_firewall(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def flush_firewall(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Remove a server's firewall rules; those of other faults stay."""
-    server = site.server(rng.choice(site.servers))
+    server = lab.server(rng.choice(lab.server_names))
 
     async def has_rules() -> bool:
         tables = await _run(server, "nft", "list", "tables")
         return all(table in tables for table in TABLES)
 
-    supervisor = site.pids(server.name, ("supervisor",))
+    supervisor = lab.pids(server.name, ("supervisor",))
     await until(has_rules, f"{server.name} has firewall rules")
     await processes.stop(supervisor)
     try:
@@ -197,22 +197,22 @@ async def flush_firewall(site: Site, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def move_server(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def move_server(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Give a server another underlay address, and then its own again."""
-    server = site.server(rng.choice(site.servers))
-    await _move(site, server, server.underlay, ELSEWHERE)
+    server = lab.server(rng.choice(lab.server_names))
+    await _move(lab, server, server.underlay, ELSEWHERE)
     yield Effect((server.name,))
-    await _move(site, server, ELSEWHERE, server.underlay)
+    await _move(lab, server, ELSEWHERE, server.underlay)
 
 
-async def _move(site: Site, server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
+async def _move(lab: Lab, server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
     """Change a server's address, and see the cluster learn of it; raises LabError."""
     for verb, address in (("add", new), ("del", old)):
         interface = f"{address}/{UNDERLAY4.prefixlen}"
         await _run(server, "ip", "address", verb, interface, "dev", server.underlay_port)
 
     async def is_known() -> bool:
-        found = await site.ask(server.name, "/v1/servers") or {"servers": ()}
+        found = await lab.get(server.name, "/v1/servers") or {"servers": ()}
         return any(one["endpoint"].startswith(f"{new}:") for one in found["servers"])
 
     await until(is_known, f"the cluster knows {server.name} at {new}")

@@ -6,35 +6,38 @@ import shutil
 import tomllib
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from random import Random
 
-from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, FaultType
-from wgmap_chaos.faults.servers import WIREGUARD, lose
-from wgmap_chaos.faults.site import SERVER_ROLES, Site
-from wgmap_chaos.lab import daemons, shell, toml, topology
+import tomli_w
+
+from wgmap_chaos.faults import victims
+from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against
+from wgmap_chaos.faults.servers import power_off
+from wgmap_chaos.lab import daemons, shell
 from wgmap_chaos.lab.inventory import ServerEntry
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.observation import SERVER_ROLES
+from wgmap_chaos.lab.waiting import until
 from wgmap_cluster.admin.views import ServerSetView
 
 
 @asynccontextmanager
-async def replace_server(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def replaced(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Remove a server, throw its machine away, and add one with the same name and new keys."""
-    name = rng.choice(site.servers)
-    server = site.server(name)
-    left: ServerSetView = await site.change("DELETE", f"/v1/servers/{name}", but=name)
-    await lose(site, name)
-    site.replaced.append(name)
+    server = lab.server(name)
+    left: ServerSetView = await lab.change("DELETE", f"/v1/servers/{name}", skip=name)
+    await power_off(lab, name)
+    lab.replaced.append(name)
     try:
-        yield Effect((name,), (*SERVER_ROLES, WIREGUARD))
+        yield Effect((name,), (*SERVER_ROLES, WIREGUARD), rekeys_server=True)
     finally:
         keys = await asyncio.to_thread(_wipe, server, left)
-        site.new_keys[name] = keys["control_key"]
-        daemons.start(topology.paths(site.directory), name, server.netns, "wgmap-server")
-        await until(lambda: _answers(site, name), f"the new {name} answers")
-        await site.change("POST", "/v1/servers", _body(server, keys), but=name)
-        await site.start_servers([name])  # it runs: this waits until it knows a leader
-        site.servers_changed()
+        lab.new_keys[name] = keys["control_key"]
+        daemons.start(lab.paths, name, server.netns, "wgmap-server")
+        await until(lambda: _answers(lab, name), f"the new {name} answers")
+        await lab.change("POST", "/v1/servers", _body(server, keys), skip=name)
+        await asyncio.to_thread(
+            lab.start_servers, name
+        )  # it runs: this waits until it knows a leader
 
 
 def _wipe(server: ServerEntry, others: ServerSetView) -> dict[str, str]:
@@ -51,12 +54,12 @@ def _wipe(server: ServerEntry, others: ServerSetView) -> dict[str, str]:
     for each in document["bootstrap"]["server"]:
         present = keys if each["name"] == server.name else known[each["name"]]
         each.update(mesh_key=present["mesh_key"], control_key=present["control_key"])
-    server.config.write_text(toml.dumps(document))
+    server.config.write_text(tomli_w.dumps(document))
     return keys
 
 
-async def _answers(site: Site, name: str) -> bool:
-    return await site.status(name) is not None
+async def _answers(lab: Lab, name: str) -> bool:
+    return await lab.get(name, "/v1/status") is not None
 
 
 def _body(server: ServerEntry, keys: Mapping[str, str]) -> dict[str, str]:
@@ -70,4 +73,4 @@ def _body(server: ServerEntry, keys: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-KINDS = (FaultType("replace a server", "servers", replace_server),)
+KINDS = (FaultType("replace a server", "servers", against(victims.any_server, replaced)),)

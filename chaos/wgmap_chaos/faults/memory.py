@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
 
-from wgmap_chaos.faults.effect import until
 from wgmap_chaos.faults.fault import Effect, FaultType
-from wgmap_chaos.faults.site import Site, replaced
 from wgmap_chaos.lab import removal, topology
 from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.waiting import until
 
 ROOT = Path("/sys/fs/cgroup/memory")  # cgroup v1
 NO_LIMIT = "-1"
@@ -59,15 +59,15 @@ class Group:
 
 
 @asynccontextmanager
-async def runs_out(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def runs_out(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Let one process of a server get no more memory; the kernel may kill it for that."""
-    name, role = rng.choice(site.servers), rng.choice(ROLES)
-    pid = site.role_pid(name, role)
+    name, role = rng.choice(lab.server_names), rng.choice(ROLES)
+    pid = lab.role_pid(name, role)
     assert pid is not None, f"{role} runs"
-    group = Group(ROOT / f"wgmap-{topology.lab_id(site.directory)}-{site.table()}")
+    group = Group(ROOT / f"wgmap-{topology.lab_id(lab.directory)}-{lab.unique_name()}")
 
     async def look() -> bool:
-        await asyncio.gather(*(site.ask(name, "/v1/peers") for _ in range(4)))  # needs memory
+        await asyncio.gather(*(lab.get(name, "/v1/peers") for _ in range(4)))  # needs memory
         return group.refused() > 0
 
     try:
@@ -77,7 +77,7 @@ async def runs_out(site: Site, rng: Random) -> AsyncIterator[Effect]:
     finally:
         await group.end()
         if not removal.alive(pid):
-            await replaced(site, name, role, pid)
+            await lab.wait_for_restart(name, role, pid)
 
 
 def missing() -> str:

@@ -6,30 +6,30 @@ from contextlib import asynccontextmanager
 from ipaddress import IPv4Interface
 from random import Random
 
-from wgmap_chaos.faults.effect import until_true
 from wgmap_chaos.faults.fault import Effect, FaultType
-from wgmap_chaos.faults.site import Site
-from wgmap_chaos.lab import commands, shell
+from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.topology import Agent, Router
+from wgmap_chaos.lab.waiting import until_true
 
 STEP = 200  # to addresses that nobody has: agents have .11 and up, and take three steps of 50
 
 
 @asynccontextmanager
-async def restart(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def restart(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Have a NAT forget all connections: it may give them other ports from now on."""
-    router = rng.choice(_routers(site))
+    router = rng.choice(_routers(lab))
     await reboot(router)
-    yield _effect(site, router)
+    yield _effect(lab, router)
 
 
 @asynccontextmanager
-async def renumber(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def renumber(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Give a NAT another public address for a while."""
-    router = rng.choice([one for one in _routers(site) if one.router is None])
+    router = rng.choice([one for one in _routers(lab) if one.router is None])
     async with renumbered(router):
-        yield _effect(site, router)
+        yield _effect(lab, router)
 
 
 @asynccontextmanager
@@ -45,9 +45,9 @@ async def renumbered(router: Router) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def move(site: Site, rng: Random) -> AsyncIterator[Effect]:
+async def move(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     """Connect a host to another home network for a while; it has the same address there."""
-    plan = commands.planned(site.directory, site.lab)
+    plan = lab.plan
     homes = [one for one in plan.routers if plan.behind(one)[0] in plan.agents]
     old, new = rng.sample(homes, 2)
     agent = rng.choice(plan.behind(old))
@@ -59,12 +59,12 @@ async def move(site: Site, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def visiting(site: Site, visits: Mapping[str, str]) -> AsyncIterator[None]:
+async def visiting(lab: Lab, visits: Mapping[str, str]) -> AsyncIterator[None]:
     """Move agents, all at once, to the networks of other agents, where they get new addresses.
 
     ``visits``: visitor and visited agent by name, both behind NATs. Raises LabError.
     """
-    agents = {one.name: one for one in commands.planned(site.directory, site.lab).agents}
+    agents = {one.name: one for one in lab.plan.agents}
     pairs = [(agents[visitor], agents[visited]) for visitor, visited in visits.items()]
     await asyncio.gather(*(_carry(one, one.router, to.router, STEP) for one, to in pairs))
     try:
@@ -86,18 +86,18 @@ async def _carry(agent: Agent, old: Router | None, new: Router | None, step: int
     await _ip(agent.netns, address, f"route add default via {new.gateway.ip}")
 
 
-def outermost(site: Site, agent: str) -> Router:
+def outermost(lab: Lab, agent: str) -> Router:
     """Return the NAT that has an agent's public address."""
-    public = (one for one in _routers(site) if one.router is None)
-    return next(one for one in public if agent in _effect(site, one).targets)
+    public = (one for one in _routers(lab) if one.router is None)
+    return next(one for one in public if agent in _effect(lab, one).targets)
 
 
-def _routers(site: Site) -> tuple[Router, ...]:
-    return commands.planned(site.directory, site.lab).routers
+def _routers(lab: Lab) -> tuple[Router, ...]:
+    return lab.plan.routers
 
 
-def _effect(site: Site, router: Router) -> Effect:
-    agents = commands.planned(site.directory, site.lab).agents
+def _effect(lab: Lab, router: Router) -> Effect:
+    agents = lab.plan.agents
     return Effect(tuple(one.name for one in agents if _is_behind(one, router)), data=True)
 
 

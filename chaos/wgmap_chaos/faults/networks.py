@@ -1,206 +1,203 @@
-"""Networks that are cut: between servers, between agents and servers, between agents."""
+"""Faults of the underlay: partitions between hosts, delay, loss, duplication and reordering."""
 
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import asdict
 from random import Random
 
-from wgmap_chaos.faults import cuts, shapes
-from wgmap_chaos.faults.effect import until
-from wgmap_chaos.faults.fault import Effect, FaultType
-from wgmap_chaos.faults.site import Site
+from wgmap_chaos.faults import cuts, shapes, victims
+from wgmap_chaos.faults.fault import Effect, FaultType, against
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.netem import Counters, Quality
+from wgmap_chaos.lab.waiting import until
 
-LOSS_PERCENT = 3.0
-DELAY_MS = 20.0
-DUPLICATE_PERCENT = 20.0
-JITTER_MS = 10.0
+MAX_LOSS_PERCENT = 3.0
+MAX_DELAY_MS = 20.0
+MAX_DUPLICATE_PERCENT = 20.0
+MAX_JITTER_MS = 10.0
+SLOW_MS = 150.0  # extra delay each way: several times the delay to the other servers
 
 
 @asynccontextmanager
-async def cut(site: Site, wanted: shapes.Cuts[str], *, data: bool = False) -> AsyncIterator[Effect]:
-    """Cut these while the block runs; each pair must have missed something. Raises LabError.
+async def cut(lab: Lab, links: shapes.Cuts, *, data: bool = False) -> AsyncIterator[Effect]:
+    """Drop the packets of these (sender, receiver) pairs during the block; raises LabError.
 
-    A server that is replaced meanwhile is left out: who is cut off does not learn of the new one.
+    Before healing, it waits until each pair has lost a packet. A pair is exempt if its server was
+    replaced meanwhile, because a host that is cut off never learns of the new server.
     """
-    table, replaced = site.table(), len(site.replaced)
-    blocked: dict[str, list[str]] = defaultdict(list)
-    for sender, receiver in wanted:
-        blocked[receiver].append(sender)
+    table = lab.unique_name()
+    replaced_before = len(lab.replaced)
+    senders_by_receiver: dict[str, list[str]] = defaultdict(list)
+    for sender, receiver in links:
+        senders_by_receiver[receiver].append(sender)
     try:
-        for receiver, senders in blocked.items():
-            addresses = {sender: site.addresses(sender) for sender in senders}
-            await cuts.deafen(site.netns(receiver), table, addresses)
-        yield Effect(tuple(sorted({name for pair in wanted for name in pair})), data=data)
-        await asyncio.gather(*(_effective(site, table, pair, replaced) for pair in _pairs(wanted)))
+        for receiver, senders in senders_by_receiver.items():
+            addresses = {sender: lab.addresses(sender) for sender in senders}
+            await cuts.deafen(lab.netns(receiver), table, addresses)
+        yield Effect(tuple(sorted({name for link in links for name in link})), data=data)
+        pairs = {frozenset(link) for link in links}
+        await asyncio.gather(*(_wait_for_drop(lab, table, pair, replaced_before) for pair in pairs))
     finally:
-        for receiver in blocked:
-            await cuts.deafen(site.netns(receiver), table, {})
-    for receiver in blocked:
-        if await cuts.dropped(site.netns(receiver), table):
+        for receiver in senders_by_receiver:
+            await cuts.deafen(lab.netns(receiver), table, {})
+    for receiver in senders_by_receiver:
+        if await cuts.dropped(lab.netns(receiver), table):
             raise LabError(f"the cut at {receiver} is not healed")
 
 
-def _pairs(wanted: shapes.Cuts[str]) -> set[frozenset[str]]:
-    return {frozenset(each) for each in wanted}
+async def _wait_for_drop(lab: Lab, table: str, pair: frozenset[str], replaced_before: int) -> None:
+    first, second = sorted(pair)
 
-
-async def _effective(site: Site, table: str, pair: frozenset[str], replaced: int) -> None:
-    """Wait until something between two hosts was dropped, at either end, or one was replaced.
-
-    ``replaced``: so many servers were before.
-    """
-    one, other = sorted(pair)
-
-    async def look() -> bool:
-        if pair & set(site.replaced[replaced:]):
+    async def has_dropped() -> bool:
+        if pair & set(lab.replaced[replaced_before:]):
             return True
-        mine = (await cuts.dropped(site.netns(one), table)).get(other, 0)
-        return mine + (await cuts.dropped(site.netns(other), table)).get(one, 0) > 0
+        at_first = await cuts.dropped(lab.netns(first), table)
+        at_second = await cuts.dropped(lab.netns(second), table)
+        return at_first.get(second, 0) + at_second.get(first, 0) > 0
 
-    await until(look, f"the cut between {one} and {other}")
-
-
-@asynccontextmanager
-async def cut_leader(site: Site, _rng: Random) -> AsyncIterator[Effect]:
-    """Cut the leader off from all other servers."""
-    async with cut(site, shapes.around(await site.leader(), site.servers)) as effect:
-        yield effect
+    await until(has_dropped, f"a dropped packet between {first} and {second}")
 
 
-@asynccontextmanager
-async def cut_one(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Cut one server off from all others."""
-    async with cut(site, shapes.around(rng.choice(site.servers), site.servers)) as effect:
-        yield effect
+def isolated(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
+    """Cut a server off from the other servers in both directions."""
+    return cut(lab, shapes.around(name, lab.server_names))
 
 
-@asynccontextmanager
-async def deaf_leader(site: Site, _rng: Random) -> AsyncIterator[Effect]:
-    """Let the leader send, but receive nothing."""
-    async with cut(site, shapes.deaf(await site.leader(), site.servers)) as effect:
-        yield effect
+def deaf(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
+    """Drop the packets from the other servers to this one."""
+    return cut(lab, shapes.deaf(name, lab.server_names))
 
 
-@asynccontextmanager
-async def mute_leader(site: Site, _rng: Random) -> AsyncIterator[Effect]:
-    """Let the leader hear all, and nobody hear it."""
-    async with cut(site, shapes.mute(await site.leader(), site.servers)) as effect:
-        yield effect
+def mute(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
+    """Drop the packets from this server to the others."""
+    return cut(lab, shapes.mute(name, lab.server_names))
 
 
-@asynccontextmanager
-async def ring(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Let servers hear only their neighbours."""
-    async with cut(site, shapes.ring(_shuffled(site, rng))) as effect:
-        yield effect
+def ring(lab: Lab, order: Sequence[str]) -> AbstractAsyncContextManager[Effect]:
+    """Let each server reach only its neighbours in ``order``."""
+    return cut(lab, shapes.ring(order))
 
 
-@asynccontextmanager
-async def halves(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Leave the leader in the smaller half."""
-    leader = await site.leader()
-    others = [name for name in site.servers if name != leader]
-    part = {leader, *rng.sample(others, (len(site.servers) - 1) // 2 - 1)}
-    async with cut(site, shapes.halves(part, site.servers)) as effect:
-        yield effect
+def bridged(lab: Lab, order: Sequence[str]) -> AbstractAsyncContextManager[Effect]:
+    """Split the servers into two halves that only the first of ``order`` can both reach."""
+    return cut(lab, shapes.bridge(order))
+
+
+def split(lab: Lab, side: Sequence[str]) -> AbstractAsyncContextManager[Effect]:
+    """Cut these servers off from the remaining ones."""
+    return cut(lab, shapes.halves(side, lab.server_names))
+
+
+def deaf_agent(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
+    """Drop the packets from all servers to an agent."""
+    return cut(lab, {(server, name) for server in lab.server_names})
 
 
 @asynccontextmanager
-async def bridge(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Let two halves meet in one server only."""
-    async with cut(site, shapes.bridge(_shuffled(site, rng))) as effect:
-        yield effect
-
-
-def _shuffled(site: Site, rng: Random) -> list[str]:
-    return rng.sample(site.servers, len(site.servers))
-
-
-@asynccontextmanager
-async def agent_from_servers(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Cut an agent off from some servers, or from all, both ways."""
-    agent = rng.choice(site.agents)
-    some = rng.sample(site.servers, rng.randint(1, len(site.servers)))
-    async with cut(site, _between([agent], some)) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def deaf_agent(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Let an agent hear no server; they hear it."""
-    agent = rng.choice(site.agents)
-    one_way = {(server, agent) for server in site.servers}
-    async with cut(site, one_way) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def agents_apart(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Cut the way between the agents of the first flow; servers reach both."""
-    one, other = site.agents[:2]
-    wanted = _between([one], [other])
-    if rng.random() < 0.5:
-        wanted = {(one, other)}
-    async with cut(site, wanted, data=True) as effect:
-        yield effect
-
-
-def _between(some: Sequence[str], others: Sequence[str]) -> shapes.Cuts[str]:
-    return {pair for a in some for b in others for pair in ((a, b), (b, a))}
-
-
-@asynccontextmanager
-async def bad_underlay(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Make the whole underlay slow and let it lose packets."""
-    quality = Quality(rng.uniform(2.0, DELAY_MS), rng.uniform(0.5, LOSS_PERCENT))
-    async with _underlay(site, quality, lambda counted: counted.lost > 0) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def twice_and_in_disorder(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Let packets come twice, and overtake each other."""
-    quality = Quality(
-        duplicate_percent=rng.uniform(2.0, DUPLICATE_PERCENT), jitter_ms=rng.uniform(1.0, JITTER_MS)
+async def black_holed(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Silently drop every frame that a server sends or receives on the underlay."""
+    server = lab.server(name)
+    table = f"table netdev {lab.unique_name()}"
+    device = f'device "{server.underlay_port}"'
+    chains = "".join(
+        f"chain {hook} {{ type filter hook {hook} {device} priority 0; drop; }}\n"
+        for hook in ("ingress", "egress")
     )
-    seen: Callable[[Counters], bool] = lambda c: c.duplicated > 0 and c.overtaken > 0  # noqa: E731
-    async with _underlay(site, quality, seen) as effect:
-        yield effect
+    try:
+        await cuts.nft(server.netns, "-f", "-", text=f"{table} {{\n{chains}}}\n")
+        yield Effect((name,))
+    finally:
+        await cuts.nft(server.netns, "-f", "-", text=f"add {table}\ndelete {table}\n")
 
 
 @asynccontextmanager
-async def _underlay(
-    site: Site, quality: Quality, seen: Callable[[Counters], bool]
-) -> AsyncIterator[Effect]:
-    """Change the whole underlay; ``seen`` tells by the relay's counters that it has an effect."""
+async def slowed(lab: Lab, name: str, extra_ms: float = SLOW_MS) -> AsyncIterator[Effect]:
+    """Add one-way delay to every path from and to a host."""
+    others = [host.name for host in lab.file.members if host.name != name]
 
-    async def look() -> bool:
-        return seen(await asyncio.to_thread(commands.relayed, site.directory))
+    def set_delay(delay_ms: float) -> None:
+        for source, target in shapes.between([name], others):
+            lab.divert(source, target, delay_ms)
 
     try:
-        await asyncio.to_thread(commands.set_quality, site.directory, **asdict(quality))
-        await until(look, f"{quality} does something")
-        yield Effect((*site.servers, *site.agents), data=True)  # the change itself loses packets
+        await asyncio.to_thread(set_delay, extra_ms)
+        yield Effect((name,))
     finally:
-        await asyncio.to_thread(commands.set_quality, site.directory, **asdict(Quality()))
+        await asyncio.to_thread(set_delay, 0)
+
+
+@asynccontextmanager
+async def degraded(
+    lab: Lab, quality: Quality, took_effect: Callable[[Counters], bool]
+) -> AsyncIterator[Effect]:
+    """Degrade the whole underlay; ``took_effect`` judges that by the relay's counters."""
+
+    async def is_degraded() -> bool:
+        return took_effect(await asyncio.to_thread(commands.relayed, lab.directory))
+
+    try:
+        await asyncio.to_thread(commands.set_quality, lab.directory, **asdict(quality))
+        await until(is_degraded, f"an effect of {quality}")
+        # Switching the relay in and out loses packets, whatever the quality is.
+        yield Effect((*lab.server_names, *lab.agent_names), data=True)
+    finally:
+        await asyncio.to_thread(commands.set_quality, lab.directory, **asdict(Quality()))
+
+
+async def _minority_with_leader(lab: Lab, rng: Random) -> list[str]:
+    leader = await lab.wait_for_leader()
+    followers = [name for name in lab.server_names if name != leader]
+    return [leader, *rng.sample(followers, len(followers) // 2 - 1)]
+
+
+def _cut_agent_from_servers(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+    agent = rng.choice(lab.agent_names)
+    servers = rng.sample(lab.server_names, rng.randint(1, len(lab.server_names)))
+    return cut(lab, shapes.between([agent], servers))
+
+
+def _cut_first_flow(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+    source, target = lab.agent_names[:2]
+    is_one_way = rng.random() < 0.5
+    links = {(source, target)} if is_one_way else shapes.between([source], [target])
+    return cut(lab, links, data=True)
+
+
+def _delay_and_lose(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+    quality = Quality(rng.uniform(2.0, MAX_DELAY_MS), rng.uniform(0.5, MAX_LOSS_PERCENT))
+    return degraded(lab, quality, lambda frames: frames.lost > 0)
+
+
+def _duplicate_and_reorder(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+    quality = Quality(
+        duplicate_percent=rng.uniform(2.0, MAX_DUPLICATE_PERCENT),
+        jitter_ms=rng.uniform(1.0, MAX_JITTER_MS),
+    )
+    return degraded(lab, quality, lambda frames: frames.duplicated > 0 and frames.overtaken > 0)
 
 
 KINDS = (
-    FaultType("cut the leader off", "mesh", cut_leader),
-    FaultType("cut a server off", "mesh", cut_one),
-    FaultType("the leader is deaf", "mesh", deaf_leader),
-    FaultType("the leader is mute", "mesh", mute_leader),
-    FaultType("ring of servers", "mesh", ring),
-    FaultType("halves of servers", "mesh", halves),
-    FaultType("bridge of servers", "mesh", bridge, servers=5),
-    FaultType("an agent without servers", "agents", agent_from_servers, servers=1, agents=1),
-    FaultType("an agent that hears no server", "agents", deaf_agent, servers=1, agents=1),
-    FaultType("agents apart", "underlay", agents_apart, servers=1, agents=2),
-    FaultType("loss and delay", "underlay", bad_underlay, servers=1),
-    FaultType("twice and in disorder", "underlay", twice_and_in_disorder, servers=1),
+    FaultType("cut the leader off", "mesh", against(victims.leader, isolated)),
+    FaultType("cut a server off", "mesh", against(victims.any_server, isolated)),
+    FaultType("the leader is deaf", "mesh", against(victims.leader, deaf)),
+    FaultType("the leader is mute", "mesh", against(victims.leader, mute)),
+    FaultType("a server is deaf", "mesh", against(victims.any_server, deaf)),
+    FaultType("ring of servers", "mesh", against(victims.shuffled_servers, ring)),
+    FaultType("halves of servers", "mesh", against(_minority_with_leader, split)),
+    FaultType("bridge of servers", "mesh", against(victims.shuffled_servers, bridged), servers=5),
+    FaultType("an agent without servers", "agents", _cut_agent_from_servers, servers=1, agents=1),
+    FaultType(
+        "an agent that hears no server",
+        "agents",
+        against(victims.any_agent, deaf_agent),
+        servers=1,
+        agents=1,
+    ),
+    FaultType("agents apart", "underlay", _cut_first_flow, servers=1, agents=2),
+    FaultType("loss and delay", "underlay", _delay_and_lose, servers=1),
+    FaultType("twice and in disorder", "underlay", _duplicate_and_reorder, servers=1),
 )

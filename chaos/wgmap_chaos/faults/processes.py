@@ -4,10 +4,11 @@ import os
 import signal
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from pathlib import Path
 
-from wgmap_chaos.faults.effect import until_true
+import psutil
+
 from wgmap_chaos.lab import removal
+from wgmap_chaos.lab.waiting import until_true
 
 
 def send(pids: Iterable[int | None], number: signal.Signals) -> None:
@@ -20,8 +21,8 @@ def send(pids: Iterable[int | None], number: signal.Signals) -> None:
 
 def standing_still(pid: int | None) -> bool:
     """Tell whether SIGSTOP holds a process."""
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+    with suppress(psutil.Error):
+        return pid is not None and psutil.Process(pid).status() == psutil.STATUS_STOPPED
     return False
 
 

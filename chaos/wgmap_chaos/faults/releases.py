@@ -12,6 +12,7 @@ from wgmap.errors import ConfigError
 
 PACKAGES = ("common", "cluster", "agent", "chaos")
 OTHER = f"{__version__}+other"  # what servers of the other release say that they are
+DIRECTORY = "other"  # where the other release lies, inside the lab's directory
 _ROOT = Path(__file__).parents[3]
 _VERSION = re.compile(r'^__version__ = ".*"$', re.MULTILINE)
 

@@ -1,237 +1,174 @@
-"""Map servers whose processes die, stand still, or lose their machine."""
+"""Faults of a map server's processes and machine: crashes, pauses, reboots and restarts."""
 
 import asyncio
 import shutil
 import signal
 import tempfile
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from random import Random
 
-from wgmap_chaos.faults import processes
-from wgmap_chaos.faults.effect import until, until_true
-from wgmap_chaos.faults.fault import Effect, FaultType
-from wgmap_chaos.faults.site import SERVER_ROLES, Site, replaced, wireguard_pids
+from wgmap_chaos.faults import processes, victims
+from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.observation import SERVER_ROLES, wireguard_pids
+from wgmap_chaos.lab.waiting import until, until_true
 
-WIREGUARD = "wireguard"
-LATER = 20  # entries; more than a log has beyond what is applied
+UNAPPLIED_MARGIN = 20  # more entries than a log holds beyond its applied index
 
 
 @asynccontextmanager
-async def _killed(site: Site, names: Sequence[str]) -> AsyncIterator[Effect]:
-    await processes.kill([pid for name in names for pid in site.pids(name)])
+async def killed(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
+    """Kill all processes of these servers at once with SIGKILL, and start them again afterwards."""
+    await processes.kill([pid for name in names for pid in lab.pids(name)])
     try:
         yield Effect(tuple(names), SERVER_ROLES)
     finally:
-        await site.start_servers(names)
+        await asyncio.to_thread(lab.start_servers, *names)
+
+
+def one_killed(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
+    """Like ``killed``, for one server."""
+    return killed(lab, [name])
 
 
 @asynccontextmanager
-async def kill_one(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Kill every process of a server that does not lead."""
-    leader = await site.leader()
-    victim = rng.choice([name for name in site.servers if name != leader])
-    async with _killed(site, [victim]) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def kill_leader(site: Site, _rng: Random) -> AsyncIterator[Effect]:
-    """Kill every process of the leader."""
-    async with _killed(site, [await site.leader()]) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def kill_majority(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Kill more than half of the servers."""
-    victims = rng.sample(site.servers, len(site.servers) // 2 + 1)
-    async with _killed(site, victims) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def kill_all(site: Site, _rng: Random) -> AsyncIterator[Effect]:
-    """Kill every server at once."""
-    async with _killed(site, site.servers) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def _process_killed(site: Site, rng: Random, role: str) -> AsyncIterator[Effect]:
-    victim = rng.choice(site.servers)
-    pid = site.role_pid(victim, role)
-    assert pid is not None, f"{role} runs"
+async def process_killed(lab: Lab, name: str, role: str) -> AsyncIterator[Effect]:
+    """Kill one process of a server; its supervisor must start a new one."""
+    pid = lab.role_pid(name, role)
+    assert pid is not None, f"the {role} is running"
     await processes.kill([pid])
     try:
-        yield Effect((victim,), (role,))
+        yield Effect((name,), (role,))
     finally:
-        await replaced(site, victim, role, pid)
+        await lab.wait_for_restart(name, role, pid)
 
 
 @asynccontextmanager
-async def kill_responder(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Kill a responder alone; its supervisor starts another one."""
-    async with _process_killed(site, rng, "responder") as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def kill_replica(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Kill a replica alone; its supervisor starts another one."""
-    async with _process_killed(site, rng, "replica") as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def kill_admin(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Kill the process that serves operators; its supervisor starts another one."""
-    async with _process_killed(site, rng, "admin") as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def _stopped(site: Site, name: str, roles: Sequence[str]) -> AsyncIterator[Effect]:
-    pids = site.pids(name, roles)
+async def paused(lab: Lab, name: str, roles: Sequence[str] = SERVER_ROLES) -> AsyncIterator[Effect]:
+    """Pause a server's processes with SIGSTOP: their sockets stay open, but are not read."""
+    pids = lab.pids(name, roles)
     await processes.stop(pids)
     try:
-        # A supervisor ends a child that does not answer, and starts another one.
+        # A running supervisor replaces a child that stops sending heartbeats.
         yield Effect((name,), () if "supervisor" in roles else tuple(roles))
     finally:
         await processes.resume(pids)
 
 
 @asynccontextmanager
-async def stop_one(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Have all processes of a server stand still."""
-    async with _stopped(site, rng.choice(site.servers), SERVER_ROLES) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def stop_leader(site: Site, _rng: Random) -> AsyncIterator[Effect]:
-    """Have all processes of the leader stand still."""
-    async with _stopped(site, await site.leader(), SERVER_ROLES) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def stop_responder(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Have a responder stand still."""
-    async with _stopped(site, rng.choice(site.servers), ("responder",)) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def stop_replica(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Have a replica stand still."""
-    async with _stopped(site, rng.choice(site.servers), ("replica",)) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def stop_any(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Have a whole server stand still, or one of its processes."""
-    roles = rng.choice([SERVER_ROLES, ("replica",), ("responder",), ("admin",)])
-    async with _stopped(site, rng.choice(site.servers), roles) as effect:
-        yield effect
-
-
-@asynccontextmanager
-async def reboot_one(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Lose a server's machine: processes and interfaces."""
-    name = rng.choice(site.servers)
-    await lose(site, name)
+async def rebooted(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Switch a server's machine off, and boot it again afterwards."""
+    await power_off(lab, name)
     try:
         yield Effect((name,), (*SERVER_ROLES, WIREGUARD))
     finally:
-        await site.start_servers([name])
+        await asyncio.to_thread(lab.start_servers, name)
 
 
 @asynccontextmanager
-async def restore(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Put a server's machine back to a snapshot: its log ends before entries that it confirmed.
+async def rolled_back(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Restore a server's disk from a snapshot, so that its log lacks entries that it confirmed.
 
-    It boots when the others have a leader without it, as docs/servers.md asks of operators.
+    It boots only when the others have a leader without it, as docs/servers.md tells operators.
     """
-    name = rng.choice(site.servers)
-    directory = site.server(name).state_dir
+    directory = lab.server(name).state_dir
     with tempfile.TemporaryDirectory(prefix="wgmap-snapshot-") as snapshot:
-        async with _stopped(site, name, SERVER_ROLES):
+        async with paused(lab, name):
             sockets = shutil.ignore_patterns("*.sock")
             shutil.copytree(directory, snapshot, ignore=sockets, dirs_exist_ok=True)
-        await _applies_more(site, name)
-        await lose(site, name)
+        await _wait_for_new_entries(lab, name)
+        await power_off(lab, name)
         shutil.rmtree(directory)
         shutil.copytree(snapshot, directory)
 
     async def has_other_leader() -> bool:
-        return await site.leader() != name
+        return await lab.wait_for_leader() != name
 
-    await until(has_other_leader, f"a leader that is not {name}")
-    await site.start_servers([name])
+    await until(has_other_leader, f"a leader other than {name}")
+    await asyncio.to_thread(lab.start_servers, name)
     yield Effect((name,), (*SERVER_ROLES, WIREGUARD))
-    await _applies_more(site, name)
-
-
-async def _applies_more(site: Site, name: str) -> None:
-    """Wait until a server has applied entries that no server has applied now; raises LabError."""
-
-    async def applied(server: str) -> int:
-        view = await site.ask(server, "/v1/digest")
-        return view["applied_index"] if view else 0
-
-    wanted = max(await asyncio.gather(*map(applied, site.servers))) + LATER
-
-    async def look() -> bool:
-        return await applied(name) >= wanted
-
-    await until(look, f"{name} applies entry {wanted}")
-
-
-async def lose(site: Site, name: str) -> None:
-    """End a server's processes and interfaces, as a loss of its machine does; raises LabError."""
-    server = site.server(name)
-    interfaces = (server.control_interface, server.mesh_interface)
-    await processes.kill([*site.pids(name), *wireguard_pids(interfaces)])
-    await site.gone(server.netns, interfaces)
+    await _wait_for_new_entries(lab, name)
 
 
 @asynccontextmanager
-async def rolling_restart(site: Site, rng: Random) -> AsyncIterator[Effect]:
-    """Ask one server after the other to end, and start it again."""
-    order = rng.sample(site.servers, len(site.servers))
-    for name in order[:-1]:
-        await end(site, name)
-        await site.start_servers([name])
-    await end(site, order[-1])
+async def restarted_in_turn(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
+    """Restart servers gracefully one after another; the last stays down during the block."""
+    *others, last = names
+    for name in others:
+        await terminate(lab, name)
+        await asyncio.to_thread(lab.start_servers, name)
+    await terminate(lab, last)
     try:
-        yield Effect(tuple(order), SERVER_ROLES)
+        yield Effect(tuple(names), SERVER_ROLES)
     finally:
-        await site.start_servers(order[-1:])
+        await asyncio.to_thread(lab.start_servers, last)
 
 
-async def end(site: Site, name: str) -> None:
-    """Ask a server to end, and see it gone; raises LabError."""
-    pid = site.role_pid(name, "supervisor")
-    processes.send([pid], signal.SIGTERM)
-    await until_true(lambda: not site.pids(name), f"{name} ends when it is asked to")
+async def power_off(lab: Lab, name: str) -> None:
+    """Kill a server's processes and its WireGuard interfaces; raises LabError."""
+    server = lab.server(name)
+    interfaces = (server.control_interface, server.mesh_interface)
+    await processes.kill([*lab.pids(name), *wireguard_pids(interfaces)])
+    await lab.wait_until_deleted(server.netns, interfaces)
+
+
+async def terminate(lab: Lab, name: str) -> None:
+    """Send SIGTERM to a server's supervisor and wait until all its processes have exited."""
+    processes.send([lab.role_pid(name, "supervisor")], signal.SIGTERM)
+    await until_true(lambda: not lab.pids(name), f"{name} exits on SIGTERM")
+
+
+async def _wait_for_new_entries(lab: Lab, name: str) -> None:
+    """Wait until a server has applied entries that no log holds yet."""
+
+    async def applied_index(server: str) -> int:
+        view = await lab.get(server, "/v1/digest")
+        return view["applied_index"] if view else 0
+
+    target = max(await asyncio.gather(*map(applied_index, lab.server_names))) + UNAPPLIED_MARGIN
+
+    async def has_applied() -> bool:
+        return await applied_index(name) >= target
+
+    await until(has_applied, f"{name} applies entry {target}")
+
+
+def _pause_anything(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+    roles = rng.choice([SERVER_ROLES, ("replica",), ("responder",), ("admin",)])
+    return paused(lab, rng.choice(lab.server_names), roles)
+
+
+def _kill_process(name: str, role: str) -> FaultType:
+    inject = against(victims.any_server, partial(process_killed, role=role))
+    return FaultType(name, "servers", inject, servers=1)
+
+
+def _pause_process(name: str, role: str) -> FaultType:
+    inject = against(victims.any_server, partial(paused, roles=(role,)))
+    return FaultType(name, "servers", inject, servers=1)
 
 
 KINDS = (
-    FaultType("kill a follower", "servers", kill_one),
-    FaultType("kill the leader", "servers", kill_leader),
-    FaultType("kill a majority", "servers", kill_majority),
-    FaultType("kill all servers", "servers", kill_all),
-    FaultType("kill a responder", "servers", kill_responder, servers=1),
-    FaultType("kill a replica", "servers", kill_replica, servers=1),
-    FaultType("kill an admin process", "servers", kill_admin, servers=1),
-    FaultType("stop a server", "servers", stop_one),
-    FaultType("stop the leader", "servers", stop_leader),
-    FaultType("stop a responder", "servers", stop_responder, servers=1),
-    FaultType("stop a replica", "servers", stop_replica, servers=1),
-    FaultType("stop a process for a minute", "servers", stop_any, hold_s=60.0),
-    FaultType("reboot a server", "servers", reboot_one),
-    FaultType("a server is put back to a snapshot", "servers", restore, also="mesh"),
-    FaultType("rolling restart", "servers", rolling_restart),
+    FaultType("kill a follower", "servers", against(victims.follower, one_killed)),
+    FaultType("kill the leader", "servers", against(victims.leader, one_killed)),
+    FaultType("kill a majority", "servers", against(victims.majority, killed)),
+    FaultType("kill all servers", "servers", against(victims.all_servers, killed)),
+    _kill_process("kill a responder", "responder"),
+    _kill_process("kill a replica", "replica"),
+    _kill_process("kill an admin process", "admin"),
+    FaultType("stop a server", "servers", against(victims.any_server, paused)),
+    FaultType("stop the leader", "servers", against(victims.leader, paused)),
+    _pause_process("stop a responder", "responder"),
+    _pause_process("stop a replica", "replica"),
+    FaultType("stop a process for a minute", "servers", _pause_anything, hold_s=60.0),
+    FaultType("reboot a server", "servers", against(victims.any_server, rebooted)),
+    FaultType(
+        "a server is put back to a snapshot",
+        "servers",
+        against(victims.any_server, rolled_back),
+        also="mesh",
+    ),
+    FaultType("rolling restart", "servers", against(victims.shuffled_servers, restarted_in_turn)),
 )

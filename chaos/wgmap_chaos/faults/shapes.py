@@ -1,49 +1,56 @@
-"""Shapes of network partitions between servers. Pure."""
+"""Shapes of network partitions, as sets of blocked links. No I/O."""
 
 from collections.abc import Collection, Sequence
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
-NodeT = TypeVar("NodeT", int, str)
-Cuts: TypeAlias = set[tuple[NodeT, NodeT]]  # what the first one sends does not reach the second
-
-
-def pairs(nodes: Collection[NodeT]) -> Cuts[NodeT]:
-    """Return all of them: nobody hears anybody."""
-    return {(a, b) for a in nodes for b in nodes if a != b}
+Cuts: TypeAlias = set[tuple[str, str]]  # (sender, receiver): packets are dropped in this direction
 
 
-def around(node: NodeT, nodes: Collection[NodeT]) -> Cuts[NodeT]:
-    """Cut one off from all others, both ways."""
-    return {cut for cut in pairs(nodes) if node in cut}
+def pairs(nodes: Collection[str]) -> Cuts:
+    """Block every link."""
+    return {(sender, receiver) for sender in nodes for receiver in nodes if sender != receiver}
 
 
-def deaf(node: NodeT, nodes: Collection[NodeT]) -> Cuts[NodeT]:
-    """Let one server send, but receive nothing."""
-    return {cut for cut in pairs(nodes) if cut[1] == node}
+def between(left: Collection[str], right: Collection[str]) -> Cuts:
+    """Block the links between two groups, in both directions."""
+    forward = {(sender, receiver) for sender in left for receiver in right}
+    return forward | {(receiver, sender) for sender, receiver in forward}
 
 
-def mute(node: NodeT, nodes: Collection[NodeT]) -> Cuts[NodeT]:
-    """Let nobody hear one, which hears all."""
-    return {cut for cut in pairs(nodes) if cut[0] == node}
+def around(node: str, nodes: Collection[str]) -> Cuts:
+    """Block every link from and to one node."""
+    return {link for link in pairs(nodes) if node in link}
 
 
-def ring(order: Sequence[NodeT]) -> Cuts[NodeT]:
-    """Let everybody hear only its two neighbours; with three: two do not hear each other.
+def deaf(node: str, nodes: Collection[str]) -> Cuts:
+    """Block every link to one node."""
+    return {(sender, node) for sender in nodes if sender != node}
 
-    So no server sees what all see, and majorities overlap only in part.
+
+def mute(node: str, nodes: Collection[str]) -> Cuts:
+    """Block every link from one node."""
+    return {(node, receiver) for receiver in nodes if receiver != node}
+
+
+def ring(order: Sequence[str]) -> Cuts:
+    """Leave only the links between neighbours, so that each node sees a different majority.
+
+    A ring of three would block nothing, so it is opened into a line.
     """
     size = len(order)
-    near = {(order[i], order[(i + 1) % size]) for i in range(size - (size == 3))}
-    near |= {(b, a) for a, b in near}
-    return pairs(order) - near
+    edges = 2 if size == 3 else size
+    blocked = pairs(order)
+    for index in range(edges):
+        blocked -= between([order[index]], [order[(index + 1) % size]])
+    return blocked
 
 
-def halves(part: Collection[NodeT], nodes: Collection[NodeT]) -> Cuts[NodeT]:
-    """Cut a part off from the rest, both ways."""
-    return {(a, b) for a, b in pairs(nodes) if (a in part) != (b in part)}
+def halves(side: Collection[str], nodes: Collection[str]) -> Cuts:
+    """Block the links between ``side`` and the remaining nodes."""
+    return between(side, [node for node in nodes if node not in side])
 
 
-def bridge(order: Sequence[NodeT]) -> Cuts[NodeT]:
-    """Cut two halves off from each other but for the first one, which hears both."""
-    middle, others = order[0], order[1:]
-    return halves(others[: len(others) // 2], [node for node in order if node != middle])
+def bridge(order: Sequence[str]) -> Cuts:
+    """Split all nodes but the first into two halves; the first still reaches both."""
+    others = order[1:]
+    return halves(others[: len(others) // 2], others)

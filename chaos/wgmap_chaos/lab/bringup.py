@@ -8,9 +8,11 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Any, TypeVar
 
+import tomli_w
+
 from wgmap.addresses import control_address
 from wgmap.wg.keys import PublicKey
-from wgmap_chaos.lab import shell, toml
+from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.daemons import Daemons
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.settings import Keys, agent_settings, server_settings
@@ -107,4 +109,4 @@ def _enrol(agent: Agent, control_key: str, topology: Topology) -> None:
 
 
 def _write(path: Path, settings: Mapping[str, Any]) -> None:
-    path.write_text(toml.dumps(settings))
+    path.write_text(tomli_w.dumps(settings))

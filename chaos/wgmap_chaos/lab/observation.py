@@ -4,11 +4,14 @@ import http.client
 import json
 import socket
 import struct
+from collections.abc import Iterable
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
+
+import psutil
 
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_agent.host.control_client import request
@@ -22,6 +25,7 @@ from wgmap_chaos.lab.removal import (
 
 ASK_S = 5.0
 SERVER_ROLES = ("supervisor", "replica", "responder", "admin")
+AGENT_ROLES = ("agent",)
 
 
 class _UnixConnection(http.client.HTTPConnection):
@@ -77,6 +81,11 @@ def wireguard_pid(interface: str) -> int | None:
     return None
 
 
+def wireguard_pids(interfaces: Iterable[str]) -> list[int]:
+    """Return the processes behind those of these userspace interfaces that exist."""
+    return [pid for pid in map(wireguard_pid, interfaces) if pid is not None]
+
+
 def server_pids(netns: str, state_dir: Path) -> dict[str, int | None]:
     """Pids of a server's processes, as its supervisor wrote them; null for those that are gone."""
     written: Any = {}
@@ -94,9 +103,9 @@ def agent_pid(netns: str, config: Path) -> int | None:
     except FileNotFoundError:
         return None
     for pid in sorted(inside):
-        with suppress(OSError):
-            arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-            if b"run" in arguments and str(config).encode() in arguments:
+        with suppress(psutil.Error):
+            arguments = psutil.Process(pid).cmdline()
+            if "run" in arguments and str(config) in arguments:
                 return pid
     return None
 

@@ -12,6 +12,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.topology import Paths, interface_prefix, netns_prefix
@@ -83,23 +85,24 @@ def netns_id(netns: str) -> NamespaceId:
 
 def processes(ids: set[NamespaceId]) -> list[int]:
     """Pids of the living processes in these namespaces, other than our own; zombies are dead."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        if not entry.name.isdigit() or int(entry.name) == os.getpid():
-            continue
-        with suppress(OSError):
-            if namespace_id(entry / "ns/net") in ids and alive(int(entry.name)):
-                found.append(int(entry.name))
-    return found
+    pids = []
+    for pid in psutil.pids():
+        with suppress(OSError):  # it has exited meanwhile
+            if (
+                pid != os.getpid()
+                and namespace_id(Path(f"/proc/{pid}/ns/net")) in ids
+                and alive(pid)
+            ):
+                pids.append(pid)
+    return pids
 
 
 def alive(pid: int) -> bool:
     """Whether a process runs; a zombie does not."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
+        return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    except psutil.Error:
         return False
-    return stat.rpartition(")")[2].split()[0] not in {"Z", "X"}
 
 
 def end_processes(ids: set[NamespaceId]) -> None:

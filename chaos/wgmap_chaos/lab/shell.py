@@ -27,7 +27,12 @@ def inside(netns: str, argv: Sequence[str]) -> list[str]:
 
 
 def run(
-    argv: Sequence[str], *, text: str = "", timeout_s: float = 30.0, keep: tuple[int, ...] = ()
+    argv: Sequence[str],
+    *,
+    text: str = "",
+    timeout_s: float = 30.0,
+    keep: tuple[int, ...] = (),
+    check: bool = True,
 ) -> str:
     """Run a program with ``text`` as its input; return its output.
 
@@ -50,7 +55,7 @@ def run(
         raise LabError(f"{command}: {error.strerror}") from error
     except subprocess.TimeoutExpired as error:
         raise LabError(f"{command}: no end after {error.timeout:.0f} s") from error
-    if done.returncode:
+    if check and done.returncode:
         output = (done.stderr.strip() or done.stdout.strip())[-_TAIL_BYTES:]
         raise LabError(f"{command}: exit code {done.returncode}\n{output}")
     return done.stdout

@@ -46,6 +46,7 @@ CONTROL_PREFIX = IPv6Network("fd77:676d:6170::/64")
 OVERLAY: tuple[IPNetwork, ...] = (IPv4Network("10.66.0.0/16"), IPv6Network("fd66::/64"))
 HOME = IPv4Network("192.168.1.0/24")  # behind every home router, as in life
 CARRIER = IPv4Network("100.64.0.0/24")  # RFC 6598
+DATA_PORT = 51820  # of every agent's data interface
 RUN_ROOT = Path("/run")
 
 _ID_LENGTH = 6  # base32: 30 bits, and room for "-a244-ctl" in the 15 characters of a name

@@ -1,20 +1,24 @@
-"""Waiting for conditions, with a deadline."""
+"""Poll for a condition until a deadline, in blocking or in asynchronous code."""
 
+import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from wgmap import clock
 from wgmap_chaos.lab.errors import LabError
 
 T = TypeVar("T")
-SCALE_VARIABLE = "WGMAP_TIME_SCALE"  # 10 in an emulator: every deadline ten times as long
+SCALE_VARIABLE = "WGMAP_TIME_SCALE"  # multiplies every deadline; 10 suits an emulator
 POLL_S = 0.05
+ASYNC_POLL_S = 0.02
+# On a busy machine a server was seen to take 14 s to start, and 61 s including its catch-up.
+ASYNC_TIMEOUT_S = 180.0
 
 
 def time_scale() -> float:
-    """Return how much slower than usual this machine is declared to be; raises LabError."""
+    """Return the factor in WGMAP_TIME_SCALE (default 1); raises LabError if it is invalid."""
     text = os.environ.get(SCALE_VARIABLE, "1")
     try:
         scale = float(text)
@@ -26,13 +30,13 @@ def time_scale() -> float:
 
 
 class Deadline:
-    """A point in time by which a whole sequence of waits must be over."""
+    """A point in time by which a whole sequence of waits must have finished."""
 
     def __init__(self, seconds: float, *, may_shrink: bool = True) -> None:
-        """Start now; ``seconds`` are multiplied by the time scale.
+        """Start now; ``seconds`` is multiplied by the time scale.
 
-        ``may_shrink``: by a scale below 1 too, with which tests provoke that time runs out. What
-        takes things away must not run out of it.
+        Tests provoke timeouts with a scale below 1. Cleanup passes ``may_shrink=False`` so that it
+        still gets its full time then.
         """
         scale = time_scale()
         self._limit = seconds * (scale if may_shrink else max(1.0, scale))
@@ -44,18 +48,41 @@ class Deadline:
         return max(0.0, self._end - clock.now())
 
     def expire(self) -> None:
-        """End all waits, those of other threads too."""
+        """End all waits, including those in other threads."""
         self._end = clock.now()
 
     def wait(
-        self, condition: Callable[[], T | None], what: Callable[[], str], poll_s: float = POLL_S
+        self, condition: Callable[[], T | None], describe: Callable[[], str], poll_s: float = POLL_S
     ) -> T:
-        """Return the first true result of ``condition``, which is asked every ``poll_s``.
+        """Call ``condition`` every ``poll_s`` and return its first true result.
 
-        Raises LabError with ``what()``, which says what did not happen.
+        At the deadline, raises LabError with ``describe()``, which names the awaited event.
         """
         while not (result := condition()):
             if not self.remaining:
-                raise LabError(f"not within {self._limit:.0f} s: {what()}")
+                raise LabError(f"not within {self._limit:.0f} s: {describe()}")
             time.sleep(poll_s)
         return result
+
+
+async def until(
+    condition: Callable[[], Awaitable[T | None]], event: str, timeout_s: float = ASYNC_TIMEOUT_S
+) -> T:
+    """Return the first true result of ``condition``; on timeout raise LabError naming ``event``."""
+    deadline = Deadline(timeout_s)
+    while not (result := await condition()):
+        if not deadline.remaining:
+            raise LabError(f"not within {timeout_s:.0f} s: {event}")
+        await asyncio.sleep(ASYNC_POLL_S)
+    return result
+
+
+async def until_true(
+    condition: Callable[[], bool], event: str, timeout_s: float = ASYNC_TIMEOUT_S
+) -> None:
+    """Like ``until``, for a plain function that is cheap enough to call on the event loop."""
+
+    async def evaluate() -> bool:
+        return condition()
+
+    await until(evaluate, event, timeout_s)

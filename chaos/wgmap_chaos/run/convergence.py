@@ -7,10 +7,10 @@ from functools import partial
 
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
-from wgmap_chaos.demo.ping import first_reply_ms
-from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history.records import Call, Final, Op, Record, Settled
 from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.workloads.client import SimulatedClient
 
 WAIT = 2  # times what is promised: then it is known by how much it was missed
@@ -22,7 +22,7 @@ SURE_S = 30.0  # for a server to be sure of all EIDs: one that never is would ta
 
 
 async def settle(
-    site: Site, healed: float, promised_s: float, record: Callable[[Record], None]
+    lab: Lab, healed: float, promised_s: float, record: Callable[[Record], None]
 ) -> None:
     """Wait for every single thing, and record when it came, counted from ``healed``."""
 
@@ -36,21 +36,21 @@ async def settle(
             await asyncio.sleep(POLL_S)
         record(Settled(what=what, duration_s=None, detail=missing[:500]))
 
-    await asyncio.gather(*(wait(what, look) for what, look in _wanted(site)))
+    await asyncio.gather(*(wait(what, look) for what, look in _wanted(lab)))
 
 
-def _wanted(site: Site) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
+def _wanted(lab: Lab) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
     """Yield what must become true; each says what is missing, or nothing."""
-    yield "the servers are authoritative and hold the same", lambda: _same(site)
-    for name in site.agents:
-        yield f"{name} is known where it is", partial(site.misplaced, name)
-    for source, target in itertools.permutations(site.agents, 2):
-        yield f"{source} reaches {target}", partial(_reaches, site, source, target)
+    yield "the servers are authoritative and hold the same", lambda: _same(lab)
+    for name in lab.agent_names:
+        yield f"{name} is known where it is", partial(lab.mapping_problem, name)
+    for source, target in itertools.permutations(lab.agent_names, 2):
+        yield f"{source} reaches {target}", partial(_reaches, lab, source, target)
 
 
-async def _same(site: Site) -> str:
-    views = await asyncio.gather(*(site.ask(name, "/v1/digest") for name in site.servers))
-    status = await asyncio.gather(*map(site.status, site.servers))
+async def _same(lab: Lab) -> str:
+    views = await asyncio.gather(*(lab.get(name, "/v1/digest") for name in lab.server_names))
+    status = await asyncio.gather(*(lab.get(name, "/v1/status") for name in lab.server_names))
     if None in views or None in status:
         return "a server does not answer"
     if not all(one["authoritative"] for one in status[0]["servers"]):
@@ -59,8 +59,8 @@ async def _same(site: Site) -> str:
     return "" if len(states) == 1 else f"states {states}"
 
 
-async def _reaches(site: Site, source: str, target: str) -> str:
-    netns, eids = site.agent(source).netns, site.agent(target).eids
+async def _reaches(lab: Lab, source: str, target: str) -> str:
+    netns, eids = lab.agent(source).netns, lab.agent(target).eids
     for eid in eids:
         if await asyncio.to_thread(first_reply_ms, netns, str(eid), PING_S) is None:
             return f"no reply from {eid}"
@@ -68,21 +68,21 @@ async def _reaches(site: Site, source: str, target: str) -> str:
 
 
 async def finals(
-    site: Site, client: SimulatedClient, eids: Sequence[IPAddress], record: Callable[[Record], None]
+    lab: Lab, client: SimulatedClient, eids: Sequence[IPAddress], record: Callable[[Record], None]
 ) -> None:
     """Record what each server holds, and what its responder says of each EID.
 
     Raises LabError where servers do not answer.
     """
     answers, peers = {}, {}
-    for name in site.servers:
+    for name in lab.server_names:
         answers[name] = await _numbers(name, client, eids, record)
-        peers[name] = await site.ask(name, "/v1/peers")
+        peers[name] = await lab.get(name, "/v1/peers")
         if peers[name] is None:
             raise LabError(f"{name} does not say who its peers are")
     # At one moment, and after all that was asked: an agent that is seen again is an entry.
-    view = await _agreed(site)
-    for name in site.servers:
+    view = await _agreed(lab)
+    for name in lab.server_names:
         record(
             Final(
                 server=name,
@@ -94,16 +94,16 @@ async def finals(
         )
 
 
-async def _agreed(site: Site) -> dict[str, tuple[int, str]]:
+async def _agreed(lab: Lab) -> dict[str, tuple[int, str]]:
     """Return each server's state, at one index if they come to one; housekeeping continues."""
     found: dict[str, tuple[int, str]] = {}
     for _ in range(TRIES):
-        views = await asyncio.gather(*(site.ask(name, "/v1/digest") for name in site.servers))
+        views = await asyncio.gather(*(lab.get(name, "/v1/digest") for name in lab.server_names))
         if None in views:
             continue
         found = {
             name: (view["applied_index"], view["digest"])
-            for name, view in zip(site.servers, views, strict=True)
+            for name, view in zip(lab.server_names, views, strict=True)
         }
         if len({applied for applied, _ in found.values()}) == 1:
             return found

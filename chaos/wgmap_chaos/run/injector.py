@@ -7,8 +7,8 @@ from random import Random
 from wgmap.clock import now
 from wgmap_chaos.faults import catalogue
 from wgmap_chaos.faults.fault import FaultType
-from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history.records import Fault
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.run.scenario import FaultsSection
 
 
@@ -17,13 +17,15 @@ class Injector:
 
     def __init__(
         self,
-        site: Site,
+        lab: Lab,
         kinds: Sequence[FaultType],
         section: FaultsSection,
         rng: Random,
         record: Callable[[Fault], None],
+        on_rekey: Callable[[], None],
     ) -> None:
-        self._site, self._kinds, self._section = site, kinds, section
+        self._on_rekey = on_rekey
+        self._lab, self._kinds, self._section = lab, kinds, section
         self._rng, self._record = rng, record
 
     async def run(self, seconds: float) -> None:
@@ -41,10 +43,12 @@ class Injector:
 
     async def _inject(self, kind: FaultType, hold_s: float, rng: Random) -> None:
         begun = now()
-        async with kind.inject(self._site, rng) as effect:
+        async with kind.inject(self._lab, rng) as effect:
             effective = now()
             await asyncio.sleep(max(hold_s, kind.hold_s))
             healing = now()
+        if effect.rekeys_server:
+            self._on_rekey()
         fault = Fault(
             name=kind.name, targets=effect.targets, roles=effect.roles, data=effect.data,
             begun=begun, effective=effective, healing=healing, healed=now(),

@@ -14,26 +14,25 @@ from wgmap.clock import now
 from wgmap.errors import WgmapError
 from wgmap_chaos.faults import catalogue, releases, wallclock
 from wgmap_chaos.faults.fault import FaultType
-from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Run
 from wgmap_chaos.lab import commands, interruption, topology
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.interruption import interruptible
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.topology import Nat
 from wgmap_chaos.run import convergence
 from wgmap_chaos.run.injector import Injector
 from wgmap_chaos.run.scenario import Scenario
 from wgmap_chaos.run.watch import Watch, logged
-from wgmap_chaos.workloads import agents, flows, place, probes
+from wgmap_chaos.workloads import agents, flow_process, place, probes
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
 from wgmap_chaos.workloads.hostile import HostilePeers
 from wgmap_chaos.workloads.operators import Operators
 
 STALENESS_S = 1.0  # the servers' default
-OTHER_RELEASE = "other"  # next to the lab's own files
 THREADS = 48  # most of them wait for somebody
 
 
@@ -84,7 +83,7 @@ def _lab(out: Path, scenario: Scenario) -> Iterator[Path]:
     sizes = scenario.run
     with tempfile.TemporaryDirectory(prefix="wgmap-chaos-") as name:
         directory = Path(name)
-        releases.make_other(directory / OTHER_RELEASE, sizes.upgrade_from)
+        releases.make_other(directory / releases.DIRECTORY, sizes.upgrade_from)
         environments = wallclock.environments(wallclock.build(directory))
         try:
             quality = Quality()
@@ -103,15 +102,13 @@ class _Chaos:
     ) -> None:
         self._scenario, self._netns = scenario, netns
         self._recorder, self._record = recorder, recorder.add
-        self._site = Site(directory)
-        self._site.other_release = directory / OTHER_RELEASE
-        self._places = place.servers(self._site.lab)
+        self._lab = Lab(directory)
+        self._places = place.servers(self._lab.file)
         load = scenario.load
         rates = Rates(load.registers, load.lookups, load.refreshes, load.askers)
         self._fleet = Fleet(rates, self._rng("fleet"), self._record)
         seed = scenario.run.seed
-        self._hostile = HostilePeers(self._site, netns, self._places, seed, self._record)
-        self._site.servers_changed = self._notify_clients
+        self._hostile = HostilePeers(self._lab, netns, self._places, seed, self._record)
         self._probes: probes.Probes | None = None
 
     def _rng(self, what: str) -> Random:
@@ -121,19 +118,19 @@ class _Chaos:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(ThreadPoolExecutor(THREADS))
         self._record(self._header(command))
-        watch = asyncio.create_task(Watch(self._site, self._record).run())
+        watch = asyncio.create_task(Watch(self._lab, self._record).run())
         try:
             await self._enrol()
             path = self._recorder.path.with_name("flows.jsonl")
             rate = self._scenario.load.flow
-            async with flows.flows(self._site, rate, path, self._record):
+            async with flow_process.flows(self._lab, rate, path, self._record):
                 async with self._probing(), self._load():
                     await asyncio.sleep(self._scenario.run.warm_s)
                     await self._injector().run(self._scenario.run.minutes * 60)
                     healed = now()
                 promised_s = self._scenario.bounds.converge_s
                 await asyncio.gather(
-                    convergence.settle(self._site, healed, promised_s, self._record),
+                    convergence.settle(self._lab, healed, promised_s, self._record),
                     self._hostile.settle(promised_s),
                 )
         finally:
@@ -142,8 +139,8 @@ class _Chaos:
         eids = [client.identity.eid for client in clients]
         if self._probes is not None:
             eids += [one.eid for one in probes.identities()]
-        await convergence.finals(self._site, self._fleet.clients[0], eids, self._record)
-        for one in logged(self._site):
+        await convergence.finals(self._lab, self._fleet.clients[0], eids, self._record)
+        for one in logged(self._lab):
             self._record(one)
         for client in clients:
             client.close()
@@ -167,14 +164,16 @@ class _Chaos:
 
     def _injector(self) -> Injector:
         kinds, section = _kinds(self._scenario), self._scenario.faults
-        return Injector(self._site, kinds, section, self._rng("faults"), self._record)
+        return Injector(
+            self._lab, kinds, section, self._rng("faults"), self._record, self._notify_clients
+        )
 
     def _client(self, number: int) -> SimulatedClient:
         rng = self._rng(f"light {number}")
         return SimulatedClient(identity(number), self._netns, self._places, rng, self._record)
 
     def _notify_clients(self) -> None:
-        self._places = place.servers(self._site.lab)
+        self._places = place.servers(self._lab.file)
         for client in (*self._fleet.clients, *self._fleet.retired):
             client.know(self._places)
         self._hostile.know(self._places)
@@ -185,7 +184,7 @@ class _Chaos:
         clients = [self._client(number) for number in range(self._scenario.load.clients)]
         identities = [client.identity for client in clients]
         peers = [place.enrolment(one) for one in identities]
-        await asyncio.to_thread(place.enrol, self._site.lab.servers[0], peers)
+        await asyncio.to_thread(place.enrol, self._lab.file.servers[0], peers)
         for client in clients:
             self._fleet.add(client)
 
@@ -200,7 +199,7 @@ class _Chaos:
         plan = probes.Plan(self._netns, str(path), load.probes, self._scenario.run.seed)
         self._probes, peers = await probes.Probes.start(plan)
         try:
-            await asyncio.to_thread(place.enrol, self._site.lab.servers[0], peers)
+            await asyncio.to_thread(place.enrol, self._lab.file.servers[0], peers)
             self._probes.know(self._places)
             yield
         finally:
@@ -213,9 +212,9 @@ class _Chaos:
         """Let everybody work meanwhile; at the end whatever is out comes to its end."""
         load = self._scenario.load
         rng = self._rng("operators")
-        operators = Operators(self._site, self._fleet, self._client, rng, self._record)
-        contacts = agents.Contacts(self._site, self._rng("contacts"), self._record)
-        rotations = agents.Rotations(self._site, self._rng("rotations"), self._record)
+        operators = Operators(self._lab, self._fleet, self._client, rng, self._record)
+        contacts = agents.Contacts(self._lab, self._rng("contacts"), self._record)
+        rotations = agents.Rotations(self._lab, self._rng("rotations"), self._record)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._fleet.run())
             tasks.create_task(operators.run(load.operators))

@@ -1,20 +1,19 @@
 """Watches every process of a lab: what it uses, and whether it is still the same one."""
 
 import asyncio
-import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
+
+import psutil
 
 from wgmap.clock import now
-from wgmap_chaos.faults.servers import WIREGUARD
-from wgmap_chaos.faults.site import Site
+from wgmap_chaos.faults.fault import WIREGUARD
 from wgmap_chaos.history.records import Logged, Record, Sample, Vanished
-from wgmap_chaos.lab import observation, removal, topology
+from wgmap_chaos.lab import observation, removal
+from wgmap_chaos.lab.lab import Lab
 
 POLL_INTERVAL_S = 1.0
 SAMPLE_EACH = 5  # looks
-_PAGE = os.sysconf("SC_PAGE_SIZE")
 _BAD = ("Traceback (most recent call last)", "was never retrieved", "ResourceWarning")
 _MAX_LOGGED = 20  # of one log
 
@@ -22,8 +21,8 @@ _MAX_LOGGED = 20  # of one log
 class Watch:
     """Looks again and again until it is cancelled."""
 
-    def __init__(self, site: Site, record: Callable[[Record], None]) -> None:
-        self._site, self._record = site, record
+    def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:
+        self._lab, self._record = lab, record
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}  # process -> pid, last seen
 
     async def run(self) -> None:
@@ -38,11 +37,11 @@ class Watch:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _processes(self) -> Iterator[tuple[tuple[str, str], int]]:
-        for server in self._site.lab.servers:
+        for server in self._lab.file.servers:
             for role, pid in observation.server_pids(server.netns, server.state_dir).items():
                 if pid is not None:
                     yield (server.name, role), pid
-        for agent in self._site.lab.agents:
+        for agent in self._lab.file.agents:
             pid = agent.pids["agent"]
             if pid is not None and removal.alive(pid):
                 yield (agent.name, "agent"), pid
@@ -52,9 +51,9 @@ class Watch:
                     yield (name, f"{WIREGUARD} {interface.rpartition('-')[2]}"), pid
 
     def _interfaces(self) -> Iterator[tuple[str, tuple[str, ...]]]:
-        for server in self._site.lab.servers:
+        for server in self._lab.file.servers:
             yield server.name, (server.control_interface, server.mesh_interface)
-        for agent in self._site.lab.agents:
+        for agent in self._lab.file.agents:
             yield agent.name, agent.interfaces
 
     def _compare(self, found: dict[tuple[str, str], int]) -> None:
@@ -69,16 +68,16 @@ class Watch:
     def _sample(self, found: dict[tuple[str, str], int]) -> None:
         time = now()
         for (host, role), pid in found.items():
-            with suppress(OSError):
-                pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-                fds = len(os.listdir(f"/proc/{pid}/fd"))  # noqa: PTH208  # no objects wanted
-                mb = pages * _PAGE / 1e6
+            with suppress(psutil.Error):
+                process = psutil.Process(pid)
+                mb = process.memory_info().rss / 1e6
+                fds = process.num_fds()
                 self._record(Sample(at=time, host=host, role=role, pid=pid, rss_mb=mb, fds=fds))
 
 
-def logged(site: Site) -> Iterator[Logged]:
+def logged(lab: Lab) -> Iterator[Logged]:
     """Yield every traceback in the daemons' logs, with its last line."""
-    logs = topology.paths(site.directory).logs
+    logs = lab.paths.logs
     for path in sorted(logs.glob("*.log")):
         lines = path.read_text(errors="replace").splitlines()
         for number in [n for n, line in enumerate(lines) if _is_bad(line)][:_MAX_LOGGED]:

@@ -11,10 +11,10 @@ from wgmap.clock import now
 from wgmap.errors import ConflictError, WgmapError
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import NEXT_KEY
-from wgmap_chaos.contacts.contact import first_answer_ms, forget
-from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history import records
-from wgmap_chaos.workloads.flows import pairs
+from wgmap_chaos.lab.lab import Lab, forget
+from wgmap_chaos.workloads import first_packet
+from wgmap_chaos.workloads.flow_process import pairs
 
 ROTATION_S = 60.0  # a key is not used before it is registered, which needs a quorum
 POLL_S = 0.1
@@ -23,8 +23,8 @@ POLL_S = 0.1
 class Rotations:
     """Replaces the data key of one agent after the other."""
 
-    def __init__(self, site: Site, rng: Random, record: Callable[[records.Record], None]) -> None:
-        self._site, self._rng, self._record = site, rng, record
+    def __init__(self, lab: Lab, rng: Random, record: Callable[[records.Record], None]) -> None:
+        self._lab, self._rng, self._record = lab, rng, record
         self._stopped = asyncio.Event()
 
     async def run(self, rate: float) -> None:
@@ -34,14 +34,14 @@ class Rotations:
                 async with asyncio.timeout(self._rng.expovariate(rate)):
                     await self._stopped.wait()
                     return
-            self._record(await self._rotate(self._rng.choice(self._site.agents)))
+            self._record(await self._rotate(self._rng.choice(self._lab.agent_names)))
 
     def stop(self) -> None:
         """Begin nothing more."""
         self._stopped.set()
 
     async def _rotate(self, name: str) -> records.Call:
-        agent, begun = self._site.agent(name), now()
+        agent, begun = self._lab.agent(name), now()
         told = {"who": "operator", "op": records.Op.ROTATE, "key": name, "begun": begun}
         try:
             await asyncio.to_thread(request, agent.socket, {"op": "rotate"})
@@ -69,10 +69,10 @@ class Rotations:
 class Contacts:
     """Makes two agents without a flow forget each other, and lets them meet."""
 
-    def __init__(self, site: Site, rng: Random, record: Callable[[records.Record], None]) -> None:
-        self._site, self._rng, self._record = site, rng, record
-        busy = {frozenset((pair.source, pair.target)) for pair in pairs(site.agents)}
-        everybody = itertools.permutations(site.agents, 2)
+    def __init__(self, lab: Lab, rng: Random, record: Callable[[records.Record], None]) -> None:
+        self._lab, self._rng, self._record = lab, rng, record
+        busy = {frozenset((pair.source, pair.target)) for pair in pairs(lab.agent_names)}
+        everybody = itertools.permutations(lab.agent_names, 2)
         self._pairs = [pair for pair in everybody if frozenset(pair) not in busy]
         self._stopped = asyncio.Event()
 
@@ -87,12 +87,12 @@ class Contacts:
         self._stopped.set()
 
     def _meet(self, source: str, target: str) -> None:
-        ends = self._site.agent(source), self._site.agent(target)
+        ends = self._lab.agent(source), self._lab.agent(target)
         with suppress(WgmapError):  # one of them is dead: they may still know each other
             forget(*ends)
             begun = now()
-            took = first_answer_ms(*ends)
-            duration_s = None if took is None else took / 1e3
+            reply = first_packet.probe(*ends)
+            duration_s = None if reply is None else reply.after_ms / 1e3
             self._record(
                 records.Contact(source=source, target=target, begun=begun, duration_s=duration_s)
             )

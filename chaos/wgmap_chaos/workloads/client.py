@@ -17,36 +17,26 @@ from random import Random
 
 from wgmap.addresses import IPAddress, IPNetwork, control_address, host_prefix
 from wgmap.clock import now
-from wgmap.lisp.codec import TYPE_MAP_NOTIFY, decode, encode
 from wgmap.lisp.messages import (
     NOTIFIES,
     CodecError,
-    Eid,
     Locator,
     MapNotify,
-    MapNotifyAck,
-    MapRegister,
     MapReply,
-    MapRequest,
     Record,
-    RequestRecord,
 )
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.core.schedule import Recent
-from wgmap_chaos.flow import socket_in
 from wgmap_chaos.history.records import Call, Op, Outcome
+from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.topology import CONTROL_PREFIX
+from wgmap_chaos.workloads.lisp import LispClient, Notification
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 
 HEDGE_S = 0.3  # after this the other servers are asked as well
 RETRY_S = 1.0  # a lookup is repeated at all of them
 REGISTER_S = 8.0
 LOOKUP_S = 3.0
-TTL_MINUTES = 60
 MAX_NUMBER = 65535  # a port
-_ANSWERS = MAX_NUMBER + 1  # registers are numbered below this; one push of 2**47 has such a nonce
-REMEMBERED = 256  # notifications, by each client
-_NONCE = slice(4, 12)  # RFC 9301, section 5.7
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,27 +66,6 @@ class _Waiting:
     answer: asyncio.Future[tuple[str, MapReply | MapNotify]]
 
 
-class Notifications:
-    """Acknowledges notifications, and decodes each content once.
-
-    Every server sends the same, and repeats it until it is acknowledged. A fleet that decodes and
-    records all of that falls behind, gets more repeats for it, and never catches up.
-    """
-
-    def __init__(self) -> None:
-        self._acks = Recent[bytes, bytes](REMEMBERED)  # by the message without its nonce
-
-    def take(self, data: bytes) -> tuple[bytes, Sequence[Record]]:
-        """Return a Map-Notify's acknowledgement, and its records if they are new; CodecError."""
-        content = data[: _NONCE.start] + data[_NONCE.stop :]
-        if ack := self._acks.get(content):
-            return ack[: _NONCE.start] + data[_NONCE] + ack[_NONCE.stop :], ()
-        message = decode(data)
-        assert isinstance(message, MapNotify), "the caller has looked at its type"
-        ack = self._acks[content] = encode(MapNotifyAck(message.nonce, message.records))
-        return ack, message.records
-
-
 class SimulatedClient:
     """One client; every call ends with a record of it."""
 
@@ -120,9 +89,9 @@ class SimulatedClient:
         self._socket.bind(("0.0.0.0", 0))
         self._tunnels: dict[tuple[str, int], Tunnel] = {}
         self._waiting: dict[int, _Waiting] = {}
-        self._nonces = itertools.count(NOTIFIES | rng.getrandbits(62))
+        nonces = itertools.count(NOTIFIES | rng.getrandbits(62))
+        self._lisp = LispClient(identity.control, nonces, MAX_NUMBER)
         self._last = 0
-        self._notifications = Notifications()
         self.know(servers)
         asyncio.get_running_loop().add_reader(self._socket, self._on_datagrams)
 
@@ -154,9 +123,9 @@ class SimulatedClient:
         number = self._last
         assert number <= MAX_NUMBER, "a port has 16 bits"
         locator = Locator(self.identity.place, number, self._data_key)
-        record = Record(Eid(self.identity.prefix), (locator,), TTL_MINUTES)
+        request = self._lisp.register(number, [self.identity.prefix], [locator])
         begun = now()
-        heard = await self._ask(number, encode(MapRegister(number, (record,))), REGISTER_S)
+        heard = await self._ask(number, request, REGISTER_S)
         call = Call(
             who=self.identity.name, op=Op.REGISTER, key=str(self.identity.eid), value=number,
             begun=begun, outcome=Outcome.UNKNOWN,
@@ -169,15 +138,9 @@ class SimulatedClient:
 
     async def ask(self, eid: IPAddress, op: Op, only: str | None = None) -> Call:
         """Look an EID up, or refresh it; ``only``: at this server."""
-        nonce = next(self._nonces)
-        request = MapRequest(
-            nonce,
-            (self.identity.control,),
-            (RequestRecord(Eid(host_prefix(eid)), subscribe=True),),
-            smr_invoked=op is Op.REFRESH,
-        )
+        nonce, request = self._lisp.lookup(eid, refresh=op is Op.REFRESH, subscribe=True)
         begun = now()
-        heard = await self._ask(nonce, encode(request), LOOKUP_S, only)
+        heard = await self._ask(nonce, request, LOOKUP_S, only)
         call = Call(
             who=self.identity.name, op=op, key=str(eid), begun=begun, outcome=Outcome.UNKNOWN
         )
@@ -233,13 +196,11 @@ class SimulatedClient:
 
     def _take(self, tunnel: Tunnel, data: bytes) -> None:
         with suppress(CodecError):
-            if is_push(int.from_bytes(data[_NONCE])) and data[0] >> 4 == TYPE_MAP_NOTIFY:
-                ack, unseen = self._notifications.take(data)
-                tunnel.say(ack)
-                self._told(tunnel, unseen)
-                return
-            message = decode(data)
-            if isinstance(message, MapReply):
+            message = self._lisp.receive(data)
+            if isinstance(message, Notification):
+                tunnel.say(message.ack)
+                self._told(tunnel, message.records)
+            elif isinstance(message, MapReply):
                 self._answer(message.nonce, tunnel, message)
             elif isinstance(message, MapNotify):
                 # What is in force is the answer to each older register as well.
@@ -262,11 +223,6 @@ class SimulatedClient:
         waiting = self._waiting.get(nonce)
         if waiting is not None and not waiting.answer.done():
             waiting.answer.set_result((tunnel.server.name, message))
-
-
-def is_push(nonce: int) -> bool:
-    """Tell whether a notify is unsolicited, and not the answer to a registration."""
-    return nonce >= _ANSWERS
 
 
 def shown(records: Sequence[Record]) -> int:

@@ -18,14 +18,15 @@ from wgmap.clock import now
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, TYPE_MAP_REGISTER, decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify
 from wgmap.wg.keys import PublicKey
-from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history.records import DeviceDump, HostilePeer, Op, Outcome, Record
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads import place
 from wgmap_chaos.workloads.attacks import Attacker, Datagram, Knowledge
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
+from wgmap_chaos.workloads.lisp import NONCE, message_type
 from wgmap_chaos.workloads.operators import PAUSE_S, operate
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 from wgmap_cluster.cli.client import Client
@@ -41,7 +42,6 @@ DUMP_INTERVAL_S = 1.0
 DUMP_TIMEOUT_S = 3.0
 NONE = "(none)"  # an empty field of ``wg show dump``
 LAST_HANDSHAKE = 4  # a column there
-NONCE = slice(4, 12)  # RFC 9301, section 5.7
 
 
 class HostileClient(SimulatedClient):
@@ -66,7 +66,7 @@ class HostileClient(SimulatedClient):
         """Send datagrams to one server, ``rate`` per second; copies count as one."""
         tunnel = self._rng.choice(list(self._tunnels.values()))
         for data, port, copies in datagrams:
-            if port == LISP_PORT and data[0] >> 4 == TYPE_MAP_REGISTER:
+            if port == LISP_PORT and message_type(data) == TYPE_MAP_REGISTER:
                 self._registered.add(data[NONCE])
             for _ in range(copies):
                 tunnel.say(data, port)
@@ -74,7 +74,7 @@ class HostileClient(SimulatedClient):
             await asyncio.sleep(1 / rate)
 
     def _take(self, tunnel: Tunnel, data: bytes) -> None:  # noqa: ARG002  # it answers nothing
-        if data[0] >> 4 != TYPE_MAP_NOTIFY:
+        if message_type(data) != TYPE_MAP_NOTIFY:
             return
         message = decode(data)
         assert isinstance(message, MapNotify), "its type says so"
@@ -88,14 +88,14 @@ class HostilePeers:
 
     def __init__(
         self,
-        site: Site,
+        lab: Lab,
         netns: str,
         servers: Sequence[ServerEndpoint],
         seed: int,
         record: Callable[[Record], None],
     ) -> None:
         """``netns``: where simulated clients live."""
-        self._site = site
+        self._lab = lab
         self._netns = netns
         self._servers = servers
         self._seed = seed
@@ -155,7 +155,7 @@ class HostilePeers:
     def _new_client(self, number: int, rng: Random) -> HostileClient:
         subnets = SUBNETS4[number % len(SUBNETS4)], SUBNETS6[number % len(SUBNETS6)]
         identity = Identity(f"x{number}", subnets[0][0], place.ADDRESS)
-        agents = self._site.lab.agents
+        agents = self._lab.file.agents
         knowledge = Knowledge(
             name=identity.name,
             control=identity.control,
@@ -211,7 +211,7 @@ class HostilePeers:
 
         while True:
             is_healed = self._stopped.is_set()
-            call = await operate(self._site, rng, op, name, request)
+            call = await operate(self._lab, rng, op, name, request)
             self._record(call)
             if call.outcome is Outcome.OK:
                 return
@@ -223,7 +223,7 @@ class HostilePeers:
 
     async def _dump_all(self) -> bool:
         """Record the device of every agent; return whether all were read and hold no such peer."""
-        return all(await asyncio.gather(*map(self._dump, self._site.lab.agents)))
+        return all(await asyncio.gather(*map(self._dump, self._lab.file.agents)))
 
     async def _dump(self, agent: AgentEntry) -> bool:
         argv = shell.inside(agent.netns, ["wg", "show", agent.data_interface, "dump"])
@@ -245,7 +245,7 @@ class HostilePeers:
         if text == NONE:
             return
         key = PublicKey.parse(text)
-        endpoint = str(self._site.seen(agent.name)[0]), int(port)
+        endpoint = str(self._lab.public_addresses(agent.name)[0]), int(port)
         self._devices[agent.name] = ServerEndpoint(agent.name, endpoint, key, agent.control)
         if key not in self._foreign_keys:
             self._foreign_keys.append(key)

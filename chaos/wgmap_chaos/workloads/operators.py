@@ -7,8 +7,8 @@ from typing import Any
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError, WgmapError
-from wgmap_chaos.faults.site import Site
 from wgmap_chaos.history.records import Call, Op, Outcome
+from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads import place
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet, identity
@@ -25,14 +25,14 @@ class Operators:
 
     def __init__(
         self,
-        site: Site,
+        lab: Lab,
         fleet: Fleet,
         client: Callable[[int], SimulatedClient],
         rng: Random,
         record: Callable[[Call], None],
     ) -> None:
         """``client`` makes the client with a number."""
-        self._site, self._fleet, self._client = site, fleet, client
+        self._lab, self._fleet, self._client = lab, fleet, client
         self._rng, self._record = rng, record
         self._next = len(fleet.clients)
         self._stopped = asyncio.Event()
@@ -81,17 +81,17 @@ class Operators:
         await self._do(Op.BACKUP, "", read)
 
     async def _do(self, op: Op, key: str, work: Callable[[Client], Any]) -> Outcome:
-        call = await operate(self._site, self._rng, op, key, work)
+        call = await operate(self._lab, self._rng, op, key, work)
         self._record(call)
         return call.outcome
 
 
-async def operate(site: Site, rng: Random, op: Op, key: str, work: Callable[[Client], Any]) -> Call:
+async def operate(lab: Lab, rng: Random, op: Op, key: str, work: Callable[[Client], Any]) -> Call:
     """Try on one server after the other until it is done or certainly refused."""
     begun, outcome, error, name = now(), Outcome.UNKNOWN, "", ""
     for _ in range(TRIES):
-        name = rng.choice(site.servers)
-        path = site.server(name).admin_socket
+        name = rng.choice(lab.server_names)
+        path = lab.server(name).admin_socket
         try:
             await asyncio.to_thread(work, Client(path))
             outcome, error = Outcome.OK, ""

@@ -24,7 +24,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Call, Late, Op, Record
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.workloads import part, place
+from wgmap_chaos.workloads import place, worker
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.fleet import FIRST_EID, FIRST_PLACE
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
@@ -48,14 +48,14 @@ class Plan(NamedTuple):
 class Probes:
     """The process, as a run sees it."""
 
-    def __init__(self, running: part.Part, path: Path) -> None:
+    def __init__(self, running: worker.Worker, path: Path) -> None:
         """Use ``start``."""
         self._part, self.path = running, path
 
     @classmethod
     async def start(cls, plan: Plan) -> tuple["Probes", list[dict[str, object]]]:
         """Start it; return it and the clients to enrol. Raises LabError."""
-        running, peers = await part.Part.start(__name__, plan)
+        running, peers = await worker.Worker.start(__name__, plan)
         return cls(running, Path(plan.out)), peers
 
     def know(self, servers: Iterable[ServerEndpoint]) -> None:
@@ -111,9 +111,9 @@ class Metronome:
 
 async def work(plan: Plan, record: Callable[[Record], None]) -> None:
     """Do all that the process does."""
-    lines = await part.told()
+    lines = await worker.told()
     everybody = identities()
-    part.answer([place.enrolment(one) for one in everybody])
+    worker.answer([place.enrolment(one) for one in everybody])
     if not (line := await lines.readline()):
         return  # the run broke off before it began
     servers = _servers(line)
@@ -164,7 +164,7 @@ def _servers(line: bytes) -> list[ServerEndpoint]:
 
 def main() -> None:
     """Run the process."""
-    plan = Plan(*part.begin())
+    plan = Plan(*worker.begin())
     with Recorder(Path(plan.out)) as recorder:
         asyncio.run(work(plan, recorder.add))
 

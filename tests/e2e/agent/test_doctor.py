@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import tomli_w
 
 from support.lab import Lab, execute, program, running_lab
 from support.lanes import slow
@@ -21,7 +22,6 @@ from wgmap_agent.core.registration import CLONE
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.dns import LISTEN
 from wgmap_chaos.faults import wallclock
-from wgmap_chaos.lab import toml
 from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
@@ -233,7 +233,7 @@ def test_a_cloned_host_learns_that(lab: Lab) -> None:
     config, own = (tomllib.loads(agent.config.read_text()) for agent in (one, two))
     config |= {section: own[section] for section in ("tun", "control", "data")}
     config["agent"] |= {name: own["agent"][name] for name in ("state_dir", "socket")}
-    two.config.write_text(toml.dumps(config))
+    two.config.write_text(tomli_w.dumps(config))
     shutil.copytree(one.state_dir, two.state_dir, dirs_exist_ok=True)
     lab.start_agents(two.name)
     wait_until(lambda: (lab.agent_status(two) or {}).get("registered"), "the clone registers", 60)

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from support.flows import Flow, exchange
+from support.flows import exchange
 from support.lanes import slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import fleet
 from support.waiting import wait_until
+from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
@@ -17,7 +18,7 @@ COUNT = 50
 QUEUED = 1000  # of one destination
 
 
-async def first_contact(one: AgentHost, other: AgentHost, kind: int) -> Flow:
+async def first_contact(one: AgentHost, other: AgentHost, kind: int) -> FlowRecord:
     """Send the first packets: own IPv4, own IPv6, forwarded IPv4 or forwarded IPv6."""
     family = kind % 2
     if kind >= 2:

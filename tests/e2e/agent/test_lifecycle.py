@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from support.flows import Flow, exchange, flow
+from support.flows import exchange, flow
 from support.lanes import slow
 from support.netns import WIREGUARD_SOCKETS
 from support.processes.agents import PROGRAM, AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.waiting import eventually
+from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
@@ -35,7 +36,7 @@ def states(agent: AgentHost) -> list[str]:
     return [peer["state"] for peer in agent.status()["peers"]]
 
 
-def flow_to_two(bed: Fleet, family: int = 0) -> AbstractAsyncContextManager[Flow]:
+def flow_to_two(bed: Fleet, family: int = 0) -> AbstractAsyncContextManager[FlowRecord]:
     return flow(bed.one.namespace, bed.two.namespace, bed.two.eids[family])
 
 

@@ -13,7 +13,7 @@ import pytest
 from support.netns import TIME_SCALE
 from support.processes.agents import AgentHost
 from support.processes.fleet import fleet
-from wgmap_chaos.contacts.contact import forget
+from wgmap_chaos.lab.lab import forget
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -10,10 +10,11 @@ from typing import NamedTuple
 
 import pytest
 
-from support.flows import Flow, flow, transfer
+from support.flows import flow, transfer
 from support.processes.agents import AgentHost
 from support.processes.fleet import fleet
 from support.waiting import eventually
+from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
 OTHER_LINK = (
@@ -67,7 +68,7 @@ def is_routed(agent: AgentHost, target: str) -> bool:
     return agent.data in agent.namespace.ip("route", "get", target)
 
 
-def has_sent(datagrams: Flow, count: int) -> bool:
+def has_sent(datagrams: FlowRecord, count: int) -> bool:
     return len(datagrams.sent) >= count
 
 

@@ -10,7 +10,7 @@ import pytest
 from wgmap.net import rawport
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.faults.effect import until_true
+from wgmap_chaos.lab.waiting import until_true
 from wgmap_cluster.responder import reflector
 
 pytestmark = pytest.mark.netns

@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tomli_w
 
 from support.lab import Lab, execute, program, running_lab
 from support.netns import Namespace
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli import doctor
-from wgmap_chaos.lab import observation, removal, shell, toml, topology
+from wgmap_chaos.lab import observation, removal, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -79,7 +80,7 @@ def _configure(path: Path, name: str, keys: dict[str, str]) -> None:
     for each in document["bootstrap"]["server"]:
         if each["name"] == name:
             each.update(keys)
-    path.write_text(toml.dumps(document))
+    path.write_text(tomli_w.dumps(document))
 
 
 def start(lab: Lab, server: ServerEntry) -> None:

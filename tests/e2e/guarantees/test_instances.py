@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import tomli_w
 
 from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import KEY, Voice, ports
@@ -24,10 +25,10 @@ from wgmap.lisp.messages import Locator
 from wgmap.net import rawport
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY, STATE
-from wgmap_chaos.lab import removal, toml, topology
+from wgmap_chaos.lab import removal, topology
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.settings import agent_settings
-from wgmap_chaos.moves.natted import tunnel
+from wgmap_chaos.workloads.nat_paths import tunnel
 from wgmap_cluster.config import CONTROL_PORT
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -72,7 +73,7 @@ def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> Non
     place = next(one for one in plan.agents if one.name == agent.name)
     settings = agent_settings(plan, place, printed)
     settings["agent"]["control_port"] = CONTROL_PORT  # With this, it asks for a relay.
-    agent.config.write_text(toml.dumps(settings))
+    agent.config.write_text(tomli_w.dumps(settings))
 
 
 def data_key(lab: Lab, agent: AgentEntry) -> str:

@@ -25,7 +25,7 @@ from wgmap.clock import now
 from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.flow import socket_in
+from wgmap_chaos.lab.namespace import socket_in
 from wgmap_cluster.interfaces import control
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.control import ControlPeers

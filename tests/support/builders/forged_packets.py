@@ -4,7 +4,7 @@ import socket
 import struct
 from ipaddress import IPv6Address
 
-from wgmap_chaos.flow import socket_in
+from wgmap_chaos.lab.namespace import socket_in
 
 
 def udp6_frame(

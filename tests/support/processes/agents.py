@@ -20,6 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
+import tomli_w
+
 from support.diagnostics import agent_state
 from support.fakes.map_server import CONTROL_PREFIX, MapServer
 from support.netns import Namespace, Netbed, alive, netbed
@@ -29,7 +31,6 @@ from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.store import make_keys
-from wgmap_chaos.lab import toml
 from wgmap_chaos.lab.netem import RelayControl
 
 PROGRAM = Path(sys.executable).with_name("wgmap-agent")
@@ -126,7 +127,7 @@ class AgentHost:
             }
             for server in servers
         ]
-        self.config.write_text(toml.dumps(document))
+        self.config.write_text(tomli_w.dumps(document))
 
     def start(self) -> None:
         """Start the agent and wait until it is registered."""

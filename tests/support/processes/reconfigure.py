@@ -7,9 +7,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import tomli_w
+
 from support.lab import Lab
 from support.waiting import wait_until
-from wgmap_chaos.lab import removal, toml
+from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
 
 
@@ -23,7 +25,7 @@ def reconfigured(lab: Lab, agents: Sequence[AgentEntry], **sections: Any) -> Ite
             document = tomllib.loads(old[agent.name])
             for section, changes in sections.items():
                 document.setdefault(section, {}).update(changes)
-            agent.config.write_text(toml.dumps(document))
+            agent.config.write_text(tomli_w.dumps(document))
         restart(lab, names)
         yield
     finally:

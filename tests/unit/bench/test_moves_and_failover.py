@@ -6,11 +6,10 @@ from pathlib import Path
 import failover
 import moves
 from failover import Found
+from failover_trials import Alone, Measured
 from moves import Case
-
-from wgmap_chaos.failover.ground import Alone, Measured
-from wgmap_chaos.moves.scenarios import SCENARIOS
-from wgmap_chaos.moves.scenarios import Measured as Silence
+from moves_trials import SCENARIOS
+from moves_trials import Measured as Silence
 
 KILLED = next(one for one in SCENARIOS if one.limit_s > 1)
 

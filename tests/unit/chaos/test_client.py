@@ -1,31 +1,38 @@
 """How a simulated client distinguishes the answer to its registration from a notification."""
 
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv6Address, ip_address, ip_network
 
 import pytest
 
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import Eid, Locator, MapNotify, MapNotifyAck, Record
-from wgmap_chaos.workloads.client import MAX_NUMBER, Notifications, is_push, shown
+from wgmap_chaos.workloads.client import MAX_NUMBER, shown
+from wgmap_chaos.workloads.lisp import LispClient, Notification
+
+
+def client() -> LispClient:
+    return LispClient(IPv6Address("fd77::2"), iter(()), MAX_NUMBER)
 
 
 @pytest.mark.parametrize("number", [1, 3, MAX_NUMBER])
 def test_a_notify_with_a_registration_s_number_answers_it(number: int) -> None:
-    assert not is_push(number)
+    assert client().receive(encode(MapNotify(number, ()))) == MapNotify(number, ())
 
 
 # The nonce of a push as seen: it was taken for a registration that nobody had made.
 @pytest.mark.parametrize("nonce", [223764209203838, MAX_NUMBER + 1, (1 << 64) - 1])
 def test_any_other_nonce_is_a_notification(nonce: int) -> None:
-    assert is_push(nonce)
+    assert isinstance(client().receive(encode(MapNotify(nonce, ()))), Notification)
 
 
 def test_every_notification_is_acknowledged_and_only_a_new_content_is_recorded() -> None:
-    notifications, recorded = Notifications(), []
+    lisp = client()
+    recorded = []
     for nonce, number in enumerate((7, 7, 8, 7, 8), MAX_NUMBER + 1):
         locator = Locator(ip_address("192.0.2.11"), number, bytes(32))
         records = (Record(Eid(ip_network("10.66.128.4/32")), (locator,), 60),)
-        ack, unseen = notifications.take(encode(MapNotify(nonce, records)))
-        assert decode(ack) == MapNotifyAck(nonce, records)
-        recorded.append(shown(unseen))
+        notification = lisp.receive(encode(MapNotify(nonce, records)))
+        assert isinstance(notification, Notification)
+        assert decode(notification.ack) == MapNotifyAck(nonce, records)
+        recorded.append(shown(notification.records))
     assert recorded == [7, 0, 8, 0, 0]

@@ -1,18 +1,14 @@
 """Measures hosts behind NATs, for tests and benchmarks: their paths, and gaps during changes."""
 
-import asyncio
-import tomllib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from wgmap_chaos.faults import processes
-from wgmap_chaos.faults.effect import until_true
-from wgmap_chaos.faults.site import Site
-from wgmap_chaos.flow import Flow, FlowRecord
-from wgmap_chaos.lab import observation, shell, toml
+from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.topology import Nat
+from wgmap_chaos.lab.waiting import until_true
+from wgmap_chaos.workloads.flow import Flow, FlowRecord
 
 STEADY = 50  # so many packets in a row are echoed in a flow that works: half a second
 TIMEOUT_S = 40.0
@@ -64,23 +60,3 @@ async def steady(record: FlowRecord) -> None:
         return start >= first and all(start + step in record.returned for step in range(STEADY))
 
     await until_true(is_steady, "the flow is steady", TIMEOUT_S)
-
-
-async def reconfigure(site: Site, names: list[str], **sections: Mapping[str, Any]) -> None:
-    """Restart either servers or agents with other settings; raises LabError."""
-    hosts = [one for one in site.lab.members if one.name in names]
-    for host in hosts:
-        document = tomllib.loads(await asyncio.to_thread(host.config.read_text))
-        for section, values in sections.items():
-            document.setdefault(section, {}).update(values)
-        await asyncio.to_thread(host.config.write_text, toml.dumps(document))
-    await processes.kill([pid for host in hosts for pid in host.pids.values() if pid])
-    if names[0] in site.servers:
-        await site.start_servers(names)
-        return
-    await site.start_agents(names)
-    sockets = [site.agent(name).socket for name in names]
-    await until_true(
-        lambda: all((observation.agent_status(one) or {}).get("registered") for one in sockets),
-        f"{', '.join(names)}: registered",
-    )

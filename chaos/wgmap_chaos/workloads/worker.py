@@ -11,13 +11,13 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from wgmap_chaos import priority
+from wgmap_chaos.lab import priority
 from wgmap_chaos.lab.errors import LabError
 
 START_S, END_S = 30.0, 30.0
 
 
-class Part:
+class Worker:
     """Such a process, as a run sees it."""
 
     def __init__(self, module: str, process: asyncio.subprocess.Process) -> None:
@@ -25,7 +25,7 @@ class Part:
         self._module, self._process = module, process
 
     @classmethod
-    async def start(cls, module: str, plan: object) -> tuple["Part", Any]:
+    async def start(cls, module: str, plan: object) -> tuple["Worker", Any]:
         """Start it; return it and what it printed. Raises LabError."""
         pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(

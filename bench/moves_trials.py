@@ -8,16 +8,17 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from moves_plain import PlainTunnel
+from programs import ProgramError, ask, run
+
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
-from wgmap_chaos.demo.ping import first_reply_ms
-from wgmap_chaos.flow import Flow, OneWayFlow
 from wgmap_chaos.lab import inventory, observation
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
-from wgmap_chaos.moves.mover import Mover
-from wgmap_chaos.moves.plain import PlainTunnel
-from wgmap_chaos.priority import favour, of_lab
-from wgmap_chaos.programs import ProgramError, ask, run
+from wgmap_chaos.lab.mover import Mover
+from wgmap_chaos.lab.ping import first_reply_ms
+from wgmap_chaos.lab.priority import favour, of_lab
+from wgmap_chaos.workloads.flow import Flow, OneWayFlow
 
 LAB_FILE = "lab.json"
 BEFORE_S = 0.4  # the flow before the move

@@ -13,14 +13,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.clock import now
-from wgmap_chaos.contacts.contact import first_answer_ms
-from wgmap_chaos.faults.site import Site
-from wgmap_chaos.flow import Flow, FlowRecord
 from wgmap_chaos.history import file, records
-from wgmap_chaos.workloads import part
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.workloads import first_packet, worker
+from wgmap_chaos.workloads.flow import FLOW_PORT, Flow, FlowRecord
 
 GAP_S = 0.5  # shorter silences are not noted
-FLOW_PORT = 7007
 LINGER_S = 3.0
 
 
@@ -53,17 +51,17 @@ def pairs(agents: list[str]) -> list[Pair]:
 
 @asynccontextmanager
 async def flows(
-    site: Site, rate: float, out: Path, record: Callable[[records.Record], None]
+    lab: Lab, rate: float, out: Path, record: Callable[[records.Record], None]
 ) -> AsyncIterator[None]:
     """Let packets flow while the block runs, over tunnels that are established first.
 
     What became of them is written to ``out`` and recorded at the end. Raises LabError.
     """
     courses = [
-        await _opened(site, pair, FLOW_PORT + number)
-        for number, pair in enumerate(pairs(site.agents))
+        await _opened(lab, pair, FLOW_PORT + number)
+        for number, pair in enumerate(pairs(lab.agent_names))
     ]
-    running, _ = await part.Part.start(__name__, [str(out), rate, courses])
+    running, _ = await worker.Worker.start(__name__, [str(out), rate, courses])
     try:
         yield
     finally:
@@ -72,9 +70,9 @@ async def flows(
         record(one)
 
 
-async def _opened(site: Site, pair: Pair, port: int) -> Course:
-    source, target = site.agent(pair.source), site.agent(pair.target)
-    await asyncio.to_thread(first_answer_ms, source, target)
+async def _opened(lab: Lab, pair: Pair, port: int) -> Course:
+    source, target = lab.agent(pair.source), lab.agent(pair.target)
+    await asyncio.to_thread(first_packet.probe, source, target)
     return Course(pair, (source.netns, target.netns), str(target.eids[pair.family]), port)
 
 
@@ -87,12 +85,12 @@ async def work(
     """Let packets flow to the end of the input."""
     running: list[tuple[Pair, Flow, float]] = []
     async with AsyncExitStack() as stack:
-        lines = await part.told()
+        lines = await worker.told()
         for pair, netns, destination, port in courses:
             to = ip_address(destination)
             one = Flow(*netns, to, rate=rate, port=port, linger_s=LINGER_S)
             running.append((pair, await stack.enter_async_context(one), now()))
-        part.answer(len(running))
+        worker.answer(len(running))
         await lines.read()
     for pair, one, begun in running:
         record(recorded(pair, one.record, begun))
@@ -112,7 +110,7 @@ def recorded(pair: Pair, heard: FlowRecord, begun: float) -> records.Flow:
 
 def main() -> None:
     """Run the process."""
-    out, rate, told = part.begin()
+    out, rate, told = worker.begin()
     courses = [
         Course(Pair(*pair), tuple(netns), destination, port)
         for pair, netns, destination, port in told

@@ -5,8 +5,14 @@ import re
 import statistics
 import subprocess
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    contextmanager,
+    suppress,
+)
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -15,18 +21,40 @@ from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.host.control_client import request
-from wgmap_chaos.contacts.contact import forget
-from wgmap_chaos.demo.ping import first_reply_ms
-from wgmap_chaos.failover.faults import FAULTS, all_killed
-from wgmap_chaos.flow import Flow
+from wgmap_chaos.faults import networks, servers
 from wgmap_chaos.lab import inventory, observation, topology
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory, ServerEntry
+from wgmap_chaos.lab.lab import Lab, forget
+from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.waiting import Deadline
+from wgmap_chaos.workloads.flow import Flow
 
 REPLY_S = 3.0  # a first contact that takes longer counts as lost
 READY_S = 60.0
 RESPONSE_S = 180.0  # at rest WireGuard's handshake, every 120 s, shows that a server lives
 _UNREACHABLE = re.compile(r"(Host|Address) [Uu]nreachable")
+FAULTS = {
+    "killed": servers.one_killed,
+    "black-holed": networks.black_holed,
+    "stopped": servers.paused,
+    "slow": networks.slowed,
+}
+
+
+@contextmanager
+def _blocking(fault: AbstractAsyncContextManager[object]) -> Iterator[None]:
+    with asyncio.Runner() as runner:
+        stack = AsyncExitStack()
+        runner.run(stack.enter_async_context(fault))
+        try:
+            yield
+        finally:
+            runner.run(stack.aclose())
+
+
+def all_killed(directory: Path, victims: Sequence[ServerEntry]) -> AbstractContextManager[None]:
+    """Kill servers during the block."""
+    return _blocking(servers.killed(Lab(directory), [server.name for server in victims]))
 
 
 @dataclass
@@ -103,7 +131,7 @@ class Ground:
         hedge_ms = hedge_delay_ms(status(initiator), server.name)
         measured = Measured(fault, delay_ms, server.name == self.leader(), hedge_ms)
         measured.before = contacts_ms(initiator, target, contacts)
-        with FAULTS[fault](self.directory, self.lab, server):
+        with _blocking(FAULTS[fault](Lab(self.directory), server.name)):
             measured.after = contacts_ms(initiator, target, contacts)
             if fault != "slow":
                 measured.response_age_s = self._heard_twice(initiator, server)
@@ -132,7 +160,7 @@ class Ground:
         source, target = self.lab.agents[:2]
         if first_reply_ms(source.netns, str(target.eids[family]), REPLY_S) is None:
             raise TimeoutError("no tunnel to begin with")
-        with all_killed(self.directory, self.lab.servers):
+        async with servers.killed(Lab(self.directory), [s.name for s in self.lab.servers]):  # noqa: SIM117
             async with Flow(source.netns, target.netns, target.eids[family]) as flow:
                 refused = asyncio.create_task(
                     asyncio.to_thread(refused_after_s, source, UNKNOWN_EIDS[family], configured_s)
@@ -140,7 +168,7 @@ class Ground:
                 await asyncio.sleep(seconds)
                 took = await refused
         record = flow.record
-        return Alone((4, 6)[family], len(record.sent), record.lost, took, configured_s)
+        return Alone((4, 6)[family], len(record.sent), len(record.lost), took, configured_s)
 
     # ------------------------------------------------------------------------- what is there
 

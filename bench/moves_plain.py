@@ -7,10 +7,11 @@ import subprocess
 from types import TracebackType
 from typing import Self
 
+from programs import ProgramError
+
 from wgmap.clock import now
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.moves.mover import Mover
-from wgmap_chaos.programs import ProgramError
+from wgmap_chaos.lab.mover import Mover
 
 PORT = 51871
 START_S = 10.0

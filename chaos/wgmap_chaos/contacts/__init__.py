@@ -1,1 +1,0 @@
-"""First contact under faults, over real WireGuard: the faults, one contact, the matrix."""

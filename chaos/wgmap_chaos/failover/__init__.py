@@ -1,1 +1,0 @@
-"""Servers that die, measured: what a first contact feels of it."""

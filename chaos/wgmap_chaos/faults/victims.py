@@ -1,0 +1,51 @@
+"""Choices of a fault's victims, by name. All have the signature that ``fault.against`` takes."""
+
+from random import Random
+
+from wgmap_chaos.lab.lab import Lab
+
+
+async def any_server(lab: Lab, rng: Random) -> str:
+    """Choose a server at random."""
+    return rng.choice(lab.server_names)
+
+
+async def leader(lab: Lab, _rng: Random) -> str:
+    """Wait for a leader and choose it."""
+    return await lab.wait_for_leader()
+
+
+async def follower(lab: Lab, rng: Random) -> str:
+    """Wait for a leader and choose another server."""
+    current = await lab.wait_for_leader()
+    return rng.choice([name for name in lab.server_names if name != current])
+
+
+async def majority(lab: Lab, rng: Random) -> list[str]:
+    """Choose the smallest majority of the servers at random."""
+    return rng.sample(lab.server_names, len(lab.server_names) // 2 + 1)
+
+
+async def all_servers(lab: Lab, _rng: Random) -> list[str]:
+    """Choose every server."""
+    return lab.server_names
+
+
+async def shuffled_servers(lab: Lab, rng: Random) -> list[str]:
+    """Choose every server, in random order."""
+    return rng.sample(lab.server_names, len(lab.server_names))
+
+
+async def any_agent(lab: Lab, rng: Random) -> str:
+    """Choose an agent at random."""
+    return rng.choice(lab.agent_names)
+
+
+async def two_agents(lab: Lab, rng: Random) -> list[str]:
+    """Choose two different agents at random."""
+    return rng.sample(lab.agent_names, 2)
+
+
+async def flow_ends(lab: Lab, rng: Random) -> list[str]:
+    """Choose the two ends of the first data flow, in random order."""
+    return rng.sample(lab.agent_names[:2], 2)

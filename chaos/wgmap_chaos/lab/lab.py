@@ -1,0 +1,398 @@
+"""``Lab``: the handle on a running lab that tests, benchmarks, faults and the demo share.
+
+Create a lab for the duration of a block::
+
+    with Lab(servers=3, agents=2, delay_ms=20) as lab:
+        source, target = lab.file.agents
+        assert lab.ping(source, target) is not None
+
+``Lab(directory)`` without ``with`` attaches to a lab that is already running there.
+"""
+
+import asyncio
+import itertools
+import json
+import tempfile
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, Protocol, Self
+
+from wgmap.addresses import IPAddress
+from wgmap.errors import UnavailableError, WgmapError
+from wgmap_agent.host.control_client import request
+from wgmap_chaos.lab import commands, environment, inventory, observation, shell, topology
+from wgmap_chaos.lab.environment import Environments
+from wgmap_chaos.lab.inventory import AgentEntry, Inventory, ServerEntry
+from wgmap_chaos.lab.mover import Mover
+from wgmap_chaos.lab.namespace import Namespace
+from wgmap_chaos.lab.netem import Quality
+from wgmap_chaos.lab.observation import SERVER_ROLES
+from wgmap_chaos.lab.ping import first_reply_ms
+from wgmap_chaos.lab.topology import NatGroup, Paths, Topology
+from wgmap_chaos.lab.waiting import Deadline, until, until_true
+from wgmap_cluster.cli.client import Client, Values
+
+HEALTHY_TIMEOUT_S = 60.0
+COMMAND_TIMEOUT_S = 120.0
+# An idle agent hears from a server only at WireGuard's handshake, which happens every 120 s.
+MAX_RESPONSE_AGE_S = 180.0
+
+
+class Lab:
+    """Map servers and agents in network namespaces, connected by real WireGuard.
+
+    Methods raise LabError unless they say otherwise. Plain methods block; code with an event loop
+    to keep running calls the slow ones through ``asyncio.to_thread``.
+    """
+
+    def __init__(  # noqa: PLR0913  # the options of `lab up`
+        self,
+        directory: Path | None = None,
+        *,
+        servers: int = 3,
+        agents: int = 4,
+        hosts: int = 0,
+        nats: Sequence[NatGroup] = (),
+        delay_ms: float = 0.0,
+        environments: Environments = environment.nothing,
+    ) -> None:
+        """Describe a lab. Without ``directory`` it gets a temporary one when it is entered.
+
+        The keyword arguments matter only to ``with``; see ``commands.up``. ``delay_ms`` is the
+        underlay's one-way delay.
+        """
+        self._directory = directory
+        self._up = partial(
+            commands.up,
+            servers=servers,
+            agents=agents,
+            hosts=hosts,
+            nats=nats,
+            quality=Quality(delay_ms),
+            environments=environments,
+        )
+        self._cleanup = ExitStack()
+        self._serials = itertools.count(1)
+        self.replaced: list[str] = []  # servers that were replaced, in order
+        self.new_keys: dict[str, str] = {}  # the current control keys of those servers
+
+    def __enter__(self) -> Self:
+        """Bring the lab up, and wait until every agent is registered. Call in the main thread."""
+        with ExitStack() as stack:
+            if self._directory is None:
+                name = stack.enter_context(tempfile.TemporaryDirectory(prefix="wgmap-lab-"))
+                self._directory = Path(name)
+            self._up(self.directory)
+            stack.callback(commands.down, self.directory)
+            self._cleanup = stack.pop_all()
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self._cleanup.close()
+
+    # Inventory
+
+    @property
+    def directory(self) -> Path:
+        """The directory with the lab's configuration, state and logs."""
+        assert self._directory is not None, "a lab without a directory must be entered first"
+        return self._directory
+
+    @cached_property
+    def paths(self) -> Paths:
+        """The locations of the lab's files."""
+        return topology.paths(self.directory)
+
+    @property
+    def file(self) -> Inventory:
+        """The current content of ``lab.json``; its pids change when daemons are restarted."""
+        return inventory.read(self.paths.inventory)
+
+    @cached_property
+    def plan(self) -> Topology:
+        """The lab's topology, which includes NAT routers and both ends of every link."""
+        return commands.planned(self.directory, self.file)
+
+    @cached_property
+    def movers(self) -> dict[str, Mover]:
+        """The mover of each agent, by name."""
+        return {agent.name: Mover(agent) for agent in self.file.agents}
+
+    @property
+    def server_names(self) -> list[str]:
+        """The names of the servers."""
+        return [server.name for server in self.plan.servers]
+
+    @property
+    def agent_names(self) -> list[str]:
+        """The names of the agents."""
+        return [agent.name for agent in self.plan.agents]
+
+    def server(self, name: str) -> ServerEntry:
+        """Return a server by name; raises NotFoundError."""
+        return self.file.server(name)
+
+    def agent(self, name: str) -> AgentEntry:
+        """Return an agent by name; raises NotFoundError."""
+        return self.file.agent(name)
+
+    def netns(self, name: str) -> str:
+        """Return the name of a host's namespace."""
+        return next(host.netns for host in self.plan.hosts if host.name == name)
+
+    def addresses(self, name: str) -> tuple[IPAddress, ...]:
+        """Return a host's current underlay addresses, IPv4 first, followed by that of its NAT."""
+        if name in self.movers:
+            return (*self.movers[name].addresses, *self._nat_addresses(name))
+        return (self.server(name).underlay,)
+
+    def public_addresses(self, name: str) -> tuple[IPAddress, ...]:
+        """Return the source addresses of an agent's packets as other hosts see them."""
+        return self._nat_addresses(name) or self.movers[name].addresses
+
+    def _nat_addresses(self, name: str) -> tuple[IPAddress, ...]:
+        agent = next(agent for agent in self.plan.agents if agent.name == name)
+        return tuple(address.ip for address in agent.entrance.underlay) if agent.router else ()
+
+    def unique_name(self) -> str:
+        """Return a new name for an nft table or a cgroup, so that concurrent faults don't clash."""
+        return f"chaos{next(self._serials)}"
+
+    # Processes
+
+    def pids(self, name: str, roles: Collection[str] = SERVER_ROLES) -> list[int]:
+        """Return the live processes of a server that have one of these roles."""
+        netns = self.netns(name)
+        pids = observation.server_pids(netns, self.paths.state(name))
+        return [pid for role, pid in pids.items() if role in roles and pid is not None]
+
+    def role_pid(self, name: str, role: str) -> int | None:
+        """Return the pid of one process of a server, or None if it is not running."""
+        return next(iter(self.pids(name, (role,))), None)
+
+    def start_servers(self, *names: str) -> None:
+        """Start the named servers, or all, unless they are running; wait until they answer."""
+        commands.start_servers(self.directory, names)
+
+    def start_agents(self, *names: str) -> None:
+        """Start the named agents, or all, unless they are running; wait until they answer."""
+        commands.start_agents(self.directory, names)
+
+    def run(self, netns: str, *argv: str, timeout_s: float = 30.0, check: bool = True) -> str:
+        """Run a program in a namespace and return its output."""
+        return Namespace(netns).run(*argv, timeout_s=timeout_s, check=check)
+
+    # The underlay
+
+    @contextmanager
+    def underlay(self, *, delay_ms: float = 0.0, loss_percent: float = 0.0) -> Iterator[None]:
+        """Give the underlay one-way delay and loss during the block, and neither afterwards."""
+        try:
+            commands.set_quality(self.directory, delay_ms, loss_percent)
+            yield
+        finally:
+            commands.set_quality(self.directory, 0, 0)
+
+    def divert(self, source: str, target: str, extra_ms: float) -> None:
+        """Add delay to the packets from one host to another; 0 removes it."""
+        commands.divert(self.directory, source, target, extra_ms)
+
+    @contextmanager
+    def only_port(self, netns: str, port: int) -> Iterator[None]:
+        """Let a host send UDP on the underlay to only one port during the block."""
+        rule = f"meta oiftype ether udp dport != {port} drop"
+        chain = f"chain out {{ type filter hook postrouting priority 0; {rule}; }}"
+        self.run(netns, "nft", f"table inet only {{ {chain}; }}")
+        try:
+            yield
+        finally:
+            self.run(netns, "nft", "delete table inet only")
+
+    # Agents
+
+    def ping(
+        self,
+        source: AgentEntry,
+        target: AgentEntry,
+        eid: IPAddress | None = None,
+        wait_s: float = 5.0,
+    ) -> float | None:
+        """Send one packet to an EID of the target; return its round trip in ms, None if lost."""
+        return first_reply_ms(source.netns, str(eid or target.eids[0]), wait_s)
+
+    def forget(self, first: AgentEntry, second: AgentEntry) -> None:
+        """Make two agents forget each other, so that their next packet is a first packet."""
+        forget(first, second)
+
+    def agent_status(self, agent: AgentEntry) -> Any:
+        """Return ``wgmap-agent status --json``, or None if the agent does not answer."""
+        return observation.agent_status(agent.socket)
+
+    def preferred_server(self, agent: AgentEntry) -> ServerEntry:
+        """Return the server that an agent asks first; raises UnavailableError."""
+        servers = request(agent.socket, {"op": "status"})["servers"]
+        return self.server(next(server["name"] for server in servers if server["preferred"]))
+
+    # Servers
+
+    def wgmap(self, *arguments: str, server: ServerEntry | None = None, check: bool = True) -> str:
+        """Run the ``wgmap`` program against a server (default: the first); return its output."""
+        socket = (server or self.file.servers[0]).admin_socket
+        argv = [shell.program("wgmap"), "--socket", str(socket), *arguments]
+        return shell.run(argv, timeout_s=COMMAND_TIMEOUT_S, check=check)
+
+    def status(self, server: ServerEntry | None = None) -> Any:
+        """Return ``wgmap status --json`` of a server (default: the first); raises WgmapError."""
+        return self._client(server).get("/v1/status")
+
+    def resolve(self, eid: IPAddress, server: ServerEntry | None = None) -> Any:
+        """Return ``wgmap resolve --json`` of a server (default: the first); raises WgmapError."""
+        return self._client(server).get(f"/v1/resolve?eid={eid}")
+
+    def _client(self, server: ServerEntry | None) -> Client:
+        # Use the socket: starting the program would take longer than most things measured.
+        return Client((server or self.file.servers[0]).admin_socket)
+
+    async def get(self, name: str, resource: str, **query: str) -> Any:
+        """GET a resource from a server's admin API; return None on any failure."""
+        return await asyncio.to_thread(self._get, name, resource, **query)
+
+    def _get(self, name: str, resource: str, **query: str) -> Any:
+        with suppress(UnavailableError):
+            return observation.admin_get(self.paths.socket(name), resource, **query)
+        return None
+
+    async def change(
+        self, method: str, path: str, body: Values | tuple[()] = (), skip: str = ""
+    ) -> Any:
+        """Send a change to each server in turn, except ``skip``, until one has applied it."""
+        clients = [Client(self.paths.socket(name)) for name in self.server_names if name != skip]
+        responses = []
+
+        async def is_applied() -> bool:
+            for client in clients:
+                try:
+                    responses.append(await asyncio.to_thread(client.change, method, path, body))
+                except UnavailableError:
+                    continue
+                except WgmapError:
+                    return False
+                return True
+            return False
+
+        await until(is_applied, f"{method} {path}")
+        return responses[0]
+
+    async def mapping_problem(self, name: str) -> str:
+        """Describe a server whose mapping of an agent is stale; return "" if all are current."""
+        expected = {str(address) for address in self.public_addresses(name)}
+        for server, eid in itertools.product(self.server_names, self.agent(name).eids):
+            mapping = await self.get(server, "/v1/resolve", eid=str(eid))
+            if mapping is None or not mapping["authoritative"]:
+                return f"{server} has no authoritative answer for {eid}"
+            actual = {endpoint["address"] for endpoint in mapping["endpoints"]}
+            if actual != expected:
+                return f"{server}: {eid} at {sorted(actual)}, not {sorted(expected)}"
+        return ""
+
+    # Waiting
+
+    async def wait_for_leader(self) -> str:
+        """Wait until a majority of the servers name the same leader, and return its name."""
+
+        async def majority_leader() -> str | None:
+            views = await asyncio.gather(
+                *(self.get(name, "/v1/status") for name in self.server_names)
+            )
+            votes = [view["leader"] for view in views if view is not None and view["leader"]]
+            return next((name for name in votes if votes.count(name) * 2 > len(views)), None)
+
+        return await until(majority_leader, "a leader")
+
+    def wait_until_healthy(self) -> str:
+        """Wait until all servers are authoritative and answer every agent; return the leader."""
+
+        def describe() -> str:
+            agents = [self.agent_status(agent) for agent in self.file.agents]
+            return f"a healthy lab; leader: {self._healthy_leader()}, agents: {agents}"
+
+        def leader_if_healthy() -> str | None:
+            leader = self._healthy_leader()
+            return leader if all(map(self._reaches_all_servers, self.file.agents)) else None
+
+        return Deadline(HEALTHY_TIMEOUT_S).wait(leader_if_healthy, describe)
+
+    def _healthy_leader(self) -> str | None:
+        leaders: set[str | None] = set()
+        for name in self.server_names:
+            view = self._get(name, "/v1/status")
+            if view is None or not all(server["authoritative"] for server in view["servers"]):
+                return None
+            leaders.add(view["leader"])
+        return leaders.pop() if len(leaders) == 1 else None
+
+    def _reaches_all_servers(self, agent: AgentEntry) -> bool:
+        status = self.agent_status(agent)
+        if status is None or not status["registered"]:
+            return False
+        ages = [server["last_response_s"] for server in status["servers"]]
+        has_preferred = any(server["preferred"] for server in status["servers"])
+        return has_preferred and all(age is not None and age < MAX_RESPONSE_AGE_S for age in ages)
+
+    async def wait_until_registered(self, name: str) -> None:
+        """Wait until an agent reports that it is registered."""
+        agent = self.agent(name)
+
+        async def is_registered() -> bool:
+            status = await asyncio.to_thread(self.agent_status, agent)
+            return bool(status and status["registered"])
+
+        await until(is_registered, f"{name} is registered")
+
+    async def wait_for_restart(self, name: str, role: str, old_pid: int) -> None:
+        """Wait until a server's supervisor has replaced one of its processes."""
+        await until_true(
+            lambda: self.role_pid(name, role) not in (None, old_pid), f"{name}: a new {role}"
+        )
+
+    async def wait_until_deleted(self, netns: str, interfaces: Iterable[str]) -> None:
+        """Wait until these interfaces no longer exist."""
+        names = set(interfaces)
+
+        async def are_deleted() -> bool:
+            links = await asyncio.to_thread(Namespace(netns).ip, "-json", "link", "show")
+            return not names & {link.get("ifname") for link in json.loads(links)}
+
+        await until(are_deleted, f"{', '.join(sorted(names))} deleted")
+
+
+class RunningAgent(Protocol):
+    """The part of an agent that ``forget`` needs; it may run outside a lab."""
+
+    @property
+    def socket(self) -> Path:
+        """The agent's control socket."""
+
+    @property
+    def eids(self) -> Sequence[object]:
+        """The agent's overlay addresses."""
+
+
+def forget(first: RunningAgent, second: RunningAgent, transit_s: float = 0.0) -> None:
+    """Make two agents forget each other; raises UnavailableError or LabError.
+
+    Both are asked repeatedly until neither knew the other: a tunnel setup between the two requests
+    would leave one agent with a session that the other has lost. ``transit_s`` is the pause between
+    rounds, and must cover a notification that is still in transit.
+    """
+
+    def were_strangers() -> bool:
+        knew_peer = [
+            request(agent.socket, {"op": "forget", "eid": str(peer.eids[0])})["found"]
+            for agent, peer in ((first, second), (second, first))
+        ]
+        return not any(knew_peer)
+
+    Deadline(20.0).wait(were_strangers, lambda: "the agents have forgotten each other", transit_s)

@@ -1,1 +1,0 @@
-"""Moves of endpoints, measured: how long a flow is silent, compared with WireGuard alone."""

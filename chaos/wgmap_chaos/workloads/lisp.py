@@ -1,0 +1,96 @@
+"""The LISP side of a test client, without I/O: it builds requests and interprets replies.
+
+Two transports carry it. ``client.SimulatedClient`` runs WireGuard in Python, and the tests'
+``Voice`` uses a socket on a real agent's control interface.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import IPv6Address
+from typing import NamedTuple
+
+from wgmap.addresses import IPAddress, IPNetwork, host_prefix
+from wgmap.lisp.codec import TYPE_MAP_NOTIFY, decode, encode
+from wgmap.lisp.messages import (
+    Eid,
+    Locator,
+    MapNotify,
+    MapNotifyAck,
+    MapRegister,
+    MapReply,
+    MapRequest,
+    Record,
+    RequestRecord,
+)
+from wgmap_agent.core.schedule import Recent
+
+TTL_MINUTES = 60
+NONCE = slice(4, 12)  # the same in all messages that we use (RFC 9301, sections 5.2 to 5.7)
+_MAX_CACHED_ACKS = 256
+
+
+class Notification(NamedTuple):
+    """An unsolicited Map-Notify."""
+
+    ack: bytes  # the transport must send this back to the server
+    records: Sequence[Record]  # empty if the same content was received before
+
+
+class LispClient:
+    """Builds the messages of one peer, and tells answers from notifications."""
+
+    def __init__(
+        self, address: IPv6Address, nonces: Iterator[int], max_register_nonce: int
+    ) -> None:
+        """``address`` is the peer's control address, and ``nonces`` supplies those of lookups.
+
+        A Map-Notify up to ``max_register_nonce`` answers a registration. Servers give their
+        notifications large random nonces.
+        """
+        self._address = address
+        self._nonces = nonces
+        self._max_register_nonce = max_register_nonce
+        self._acks = Recent[bytes, bytes](_MAX_CACHED_ACKS)  # by the message without its nonce
+
+    def register(
+        self,
+        nonce: int,
+        prefixes: Iterable[IPNetwork],
+        locators: Sequence[Locator],
+        instance: int = 0,
+    ) -> bytes:
+        """Return a Map-Register that maps every prefix to the same locators."""
+        records = (Record(Eid(prefix, instance), (*locators,), TTL_MINUTES) for prefix in prefixes)
+        return encode(MapRegister(nonce, tuple(records)))
+
+    def lookup(
+        self, eid: IPAddress, *, refresh: bool = False, subscribe: bool = False, instance: int = 0
+    ) -> tuple[int, bytes]:
+        """Return a new nonce and a Map-Request; ``refresh`` asks for a linearizable read."""
+        nonce = next(self._nonces)
+        record = RequestRecord(Eid(host_prefix(eid), instance), subscribe=subscribe)
+        return nonce, encode(MapRequest(nonce, (self._address,), (record,), smr_invoked=refresh))
+
+    def receive(self, data: bytes) -> Notification | MapReply | MapNotify | None:
+        """Interpret a server's datagram; None for other message types. Raises CodecError."""
+        is_notification = int.from_bytes(data[NONCE]) > self._max_register_nonce
+        if is_notification and message_type(data) == TYPE_MAP_NOTIFY:
+            return self._acknowledge(data)
+        message = decode(data)
+        return message if isinstance(message, MapReply | MapNotify) else None
+
+    def _acknowledge(self, data: bytes) -> Notification:
+        # Every server sends the same content, and repeats it until it is acknowledged. A fleet that
+        # decoded each copy would fall behind, get more copies for it, and never catch up.
+        content = data[: NONCE.start] + data[NONCE.stop :]
+        if ack := self._acks.get(content):
+            return Notification(ack[: NONCE.start] + data[NONCE] + ack[NONCE.stop :], ())
+        message = decode(data)
+        assert isinstance(message, MapNotify), "the caller checked the type"
+        ack = encode(MapNotifyAck(message.nonce, message.records))
+        self._acks[content] = ack
+        return Notification(ack, message.records)
+
+
+def message_type(data: bytes) -> int:
+    """Return the type of a LISP control message: its first four bits."""
+    return data[0] >> 4
