@@ -32,7 +32,8 @@ from wgmap.addresses import Endpoint, IPAddress, control_address, host_prefix
 from wgmap.clock import now
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap.wg.userspace import UserspaceBackend, UserspaceDevice
+from wgmap.wg.process import UserspaceBackend
+from wgmap.wg.userspace import UserspaceDevice
 from wgmap_cluster.interfaces.control import MAX_BATCH_PEERS
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.state.rows import Peer

@@ -11,7 +11,7 @@ from pyroute2 import netns as namespaces
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
-from wgmap.wg.userspace import UserspaceBackend
+from wgmap.wg.process import UserspaceBackend
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.inventory import AgentEntry
 

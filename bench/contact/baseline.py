@@ -13,7 +13,8 @@ from pyroute2 import netns as namespaces
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey
-from wgmap.wg.userspace import UserspaceBackend, UserspaceDevice
+from wgmap.wg.process import UserspaceBackend
+from wgmap.wg.userspace import UserspaceDevice
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.inventory import AgentEntry
 

@@ -23,7 +23,8 @@ from wgmap.clock import now
 from wgmap.wg import kernel
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap.wg.userspace import UserspaceBackend, UserspaceDevice
+from wgmap.wg.process import UserspaceBackend
+from wgmap.wg.userspace import UserspaceDevice
 from wgmap_cluster.interfaces.control import MAX_BATCH_PEERS
 
 FIRST = ipaddress.IPv6Address("fd77:676d:6170::1:0")

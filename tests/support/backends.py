@@ -6,7 +6,7 @@ import os
 import pytest
 
 from wgmap.wg.kernel import KernelBackend, available
-from wgmap.wg.userspace import UserspaceBackend
+from wgmap.wg.process import UserspaceBackend
 
 
 def _kernel_has_wireguard() -> bool:

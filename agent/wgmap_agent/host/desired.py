@@ -1,8 +1,7 @@
-"""Who the agent is, and what its host always has: from the configuration and the underlay.
+"""Derive the core's inputs from the configuration and the host's underlay.
 
-Of the host's own addresses one counts when it is global, settled and on an interface that is up,
-and neither ours nor of the overlay or the control prefix: otherwise tunnels would be carried by
-tunnels.
+These are the agent's identity, its settings, and the base state: the links, addresses, routes and
+rules that the host needs whatever tunnels are up.
 """
 
 import ipaddress
@@ -13,17 +12,18 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from wgmap import addresses
 from wgmap.addresses import (
     Endpoint,
     IPAddress,
     IPNetwork,
+    control_address,
     host_prefix,
     relay_address,
     relay_prefix,
 )
 from wgmap.lisp.messages import MAX_TTL_MINUTES
 from wgmap.net.routes import MAIN_TABLE, Rule
+from wgmap.net.rtnetlink import IFF_RUNNING, IFF_UP, SCOPE_UNIVERSE, UNUSABLE_ADDRESS
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.settings import Settings
@@ -38,43 +38,47 @@ from wgmap_agent.core.types import (
     State,
 )
 from wgmap_agent.host import firewall
-from wgmap_agent.host.kernel import DUMMY, FAMILIES, RUNNING, UP, Address, Kernel, Link
+from wgmap_agent.host.kernel import DUMMY, FAMILIES, Address, Kernel, Link
 
-RULES = 4342  # priority of our policy rules: before the main table
-MIN_MTU = 1280  # IPv6 (RFC 8200, section 5)
+RULE_PRIORITY = 4342  # of our policy rules; they come before the main table's rule
+MIN_MTU = 1280  # of IPv6 (RFC 8200, section 5)
 LINK_LOCAL = ipaddress.ip_network("fe80::/10"), ipaddress.ip_network("169.254.0.0/16")
-MAX_ADDRESSES = 8  # addresses that are registered
+MAX_ADDRESSES = 8  # underlay addresses that are registered
 OVERHEAD = {4: 60, 6: 80}  # bytes that a tunnel adds: outer IP header, UDP 8, WireGuard 32
-_FAILED, _DEPRECATED, _TENTATIVE = 0x08, 0x20, 0x40  # flags of an address
-_UNUSABLE = _FAILED | _DEPRECATED | _TENTATIVE
+_OPERATIONAL = IFF_UP | IFF_RUNNING
 
 
 def names(config: AgentConfig) -> dict[Interface, str]:
-    """Return what the interfaces are called: each has a section of its name."""
-    return {one: getattr(config, one).interface for one in Interface}
+    """Return the configured name of each interface."""
+    return {
+        Interface.TUN: config.tun.interface,
+        Interface.DATA: config.data.interface,
+        Interface.CONTROL: config.control.interface,
+    }
 
 
 def identity(config: AgentConfig, control_key: PublicKey, data_key: PublicKey) -> Identity:
-    """Return who the agent is."""
+    """Return the agent's identity for the core."""
     section = config.agent
+    locators = config.underlay.locator
     return Identity(
         instance=section.instance,
         prefixes=section.prefixes,
         overlay=section.overlay,
-        control_address=addresses.control_address(config.control.prefix, control_key),
+        control_address=control_address(config.control.prefix, control_key),
         data_key=data_key,
         data_port=config.data.port,
-        servers=tuple(ServerInfo(**dict(one)) for one in config.server),
+        servers=tuple(ServerInfo(**dict(server)) for server in config.server),
         ttl_minutes=min(section.ttl_minutes, MAX_TTL_MINUTES),
         control_prefix=config.control.prefix,
-        ranks=tuple((one.prefix, one.priority, one.weight) for one in config.underlay.locator),
+        ranks=tuple((locator.prefix, locator.priority, locator.weight) for locator in locators),
         fwmark=config.underlay.fwmark,
         control_port=section.control_port,
     )
 
 
 def settings(config: AgentConfig) -> Settings:
-    """Return the core's settings, with what is configured of them."""
+    """Return the core's settings, with the configured values in place of its defaults."""
     return Settings(
         early_packets=config.agent.early_packets,
         give_up_s=config.agent.lookup_timeout_s,
@@ -88,118 +92,140 @@ def settings(config: AgentConfig) -> Settings:
 
 
 class Underlay(NamedTuple):
-    """What the host is connected to."""
+    """The host's attachment to the underlay."""
 
-    addresses: tuple[IPAddress, ...]  # the best first
-    networks: set[IPNetwork]  # of its links
-    mtu: int  # the largest of a tunnel that fits into every one of these links; 0: none is known
+    addresses: tuple[IPAddress, ...]  # to register, the best first
+    networks: set[IPNetwork]  # directly connected
+    mtu: int  # the largest tunnel MTU that fits the links of all addresses; 0: unknown
 
 
-def choose(
+def choose_underlay(
     links: dict[int, Link],
     addresses: Iterable[Address],
-    inside: Sequence[IPNetwork],
+    excluded: Sequence[IPNetwork],
     sources: set[IPAddress | None],
 ) -> Underlay:
-    """Pick the addresses; ``sources``: those that are used. Pure, and one order for one state."""
-    there = [one for one in addresses if one.index in links and one.scope == 0]
+    """Choose the underlay addresses to register. The same input always gives the same order.
+
+    An address is usable if it is global, not tentative, failed or deprecated, and on one of
+    ``links`` that is up. It must be outside ``excluded``, or tunnels would be carried by tunnels.
+    Addresses in ``sources``, which routing uses to reach the servers, come first.
+    """
+    global_addresses = [
+        address
+        for address in addresses
+        if address.index in links and address.scope == SCOPE_UNIVERSE
+    ]
     usable = [
-        one
-        for one in there
-        if links[one.index].flags & (UP | RUNNING) == UP | RUNNING
-        and not one.flags & _UNUSABLE
-        and not one.interface.is_loopback
-        and not any(one.interface.ip in prefix for prefix in inside)
+        address
+        for address in global_addresses
+        if links[address.index].flags & _OPERATIONAL == _OPERATIONAL
+        and not address.flags & UNUSABLE_ADDRESS
+        and not address.interface.is_loopback
+        and not any(address.interface.ip in prefix for prefix in excluded)
     ]
 
-    def order(one: Address) -> tuple[bool, int, str, int]:
-        own = one.interface.ip
-        return own not in sources, own.version, links[one.index].name, int(own)
+    def rank(address: Address) -> tuple[bool, int, str, int]:
+        ip = address.interface.ip
+        return ip not in sources, ip.version, links[address.index].name, int(ip)
 
-    chosen = sorted(usable, key=order)[:MAX_ADDRESSES]
-    room = (links[one.index].mtu - OVERHEAD[one.interface.version] for one in chosen)
-    networks = {one.interface.network for one in there if one.interface.network.num_addresses > 1}
-    own = dict.fromkeys(one.interface.ip for one in chosen)
-    return Underlay(tuple(own), networks, min(room, default=0))
+    chosen = sorted(usable, key=rank)[:MAX_ADDRESSES]
+    mtus = [links[address.index].mtu - OVERHEAD[address.interface.version] for address in chosen]
+    networks = (address.interface.network for address in global_addresses)
+    return Underlay(
+        addresses=tuple(dict.fromkeys(address.interface.ip for address in chosen)),
+        networks={network for network in networks if network.num_addresses > 1},
+        mtu=min(mtus, default=0),
+    )
 
 
 def source_towards(endpoint: Endpoint, mark: int) -> IPAddress | None:
-    """Return the address from which packets with a mark go to an endpoint; None: none do."""
+    """Return the source address of marked packets to an endpoint, or None without a route."""
     family = FAMILIES[endpoint.address.version]
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
-        probe.connect((str(endpoint.address), endpoint.port))  # nothing is sent
+        probe.connect((str(endpoint.address), endpoint.port))  # This sends nothing.
         return ipaddress.ip_address(probe.getsockname()[0].partition("%")[0])
     return None
 
 
-def look(
+def base_state(
     config: AgentConfig,
-    who: Identity,
+    agent: Identity,
     control_key: PublicKey,
     kernel: Kernel,
     saved: Saved,
 ) -> tuple[tuple[IPAddress, ...], State]:
-    """Return the host's own underlay addresses, and what it always has; raises NetworkError."""
-    # With a mark the overlay may cover the underlay.
-    overlay = who.prefixes if who.fwmark else who.overlay
-    inside = *overlay, who.control_prefix, *LINK_LOCAL
-    servers = saved.servers or who.servers
-    own = set(kernel.names.values())
-    links = {one.index: one for one in kernel.links() if one.name not in own}
-    sources = {source_towards(one.endpoint, config.underlay.fwmark) for one in servers}
-    there = choose(links, kernel.addresses(), inside, sources)
-    # The addresses of this host are on both interfaces: containers are masqueraded with the one of
-    # the interface that a packet leaves by, and tunnels continue without the agent.
-    hosts = [one for one in who.prefixes if one.num_addresses == 1]
-    if not any(one.version == 4 for one in hosts):
-        hosts.append(DUMMY)  # an interface without an address has a strict reverse path filter
-    preferred = {one.version: one.network_address for one in reversed(hosts) if one != DUMMY}
-    mtu = max(MIN_MTU, min(config.tun.mtu, there.mtu or config.tun.mtu))
-    address, control = who.control_address, Interface.CONTROL
-    state: State = {(Kind.LINK, one): mtu for one in Interface}
-    state[Kind.DEVICE, control] = DeviceEntry(control_key, config.control.port, who.fwmark)
-    state[Kind.ADDRESS, (control, host_prefix(address))] = True
-    state[Kind.ROUTE, who.control_prefix] = RouteEntry(control, address)
-    relays = {relay_prefix(one.control_key, who.instance): one.control_key for one in servers}
-    for relay, key in relays.items():  # where peers reach us by this server
-        at = relay_address(key, address, who.instance)
-        state[Kind.ADDRESS, (control, host_prefix(at))] = True
-        state[Kind.ROUTE, relay] = RouteEntry(control, at)
+    """Read the underlay; return its addresses and the base state. Raises NetworkError."""
+    # With a firewall mark the overlay may cover the underlay, so only our prefixes are excluded.
+    overlay = agent.prefixes if agent.fwmark else agent.overlay
+    excluded = *overlay, agent.control_prefix, *LINK_LOCAL
+    servers = saved.servers or agent.servers
+    own_names = set(kernel.names.values())
+    links = {link.index: link for link in kernel.links() if link.name not in own_names}
+    sources = {source_towards(server.endpoint, config.underlay.fwmark) for server in servers}
+    underlay = choose_underlay(links, kernel.addresses(), excluded, sources)
+
+    mtu = max(MIN_MTU, min(config.tun.mtu, underlay.mtu or config.tun.mtu))
+    state: State = {(Kind.LINK, interface): mtu for interface in Interface}
+
+    control = Interface.CONTROL
+    state[Kind.DEVICE, control] = DeviceEntry(control_key, config.control.port, agent.fwmark)
+    state[Kind.ADDRESS, (control, host_prefix(agent.control_address))] = True
+    state[Kind.ROUTE, agent.control_prefix] = RouteEntry(control, agent.control_address)
+    # Each server relays to an address of ours in its own relay prefix.
+    relay_prefixes = []
+    for key in dict.fromkeys(server.control_key for server in servers):
+        relay = relay_prefix(key, agent.instance)
+        address = relay_address(key, agent.control_address, agent.instance)
+        state[Kind.ADDRESS, (control, host_prefix(address))] = True
+        state[Kind.ROUTE, relay] = RouteEntry(control, address)
+        relay_prefixes.append(relay)
+
+    hosts = [prefix for prefix in agent.prefixes if prefix.num_addresses == 1]
+    if not any(host.version == 4 for host in hosts):
+        hosts.append(DUMMY)  # An interface without an address has a strict reverse path filter.
+    # The first host address of each IP version is the source of local traffic.
+    preferred = {host.version: host.network_address for host in reversed(hosts) if host != DUMMY}
+    # Both interfaces get the addresses: containers are masqueraded with an address of the outgoing
+    # interface, and tunnels must keep working without the agent.
     for interface in (Interface.TUN, Interface.DATA):
         state |= {(Kind.ADDRESS, (interface, host)): True for host in hosts}
-    for prefix in who.overlay:
+    for prefix in agent.overlay:
         state[Kind.ROUTE, prefix] = RouteEntry(Interface.TUN, preferred.get(prefix.version))
-    state |= {(Kind.RULE, rule): True for rule in _rules(config, there.networks, relays)}
-    bridges = [one.name for one in links.values() if re.fullmatch(config.tun.masquerade, one.name)]
+
+    rules = _policy_rules(config, underlay.networks, relay_prefixes)
+    state |= {(Kind.RULE, rule): True for rule in rules}
+    pattern = config.tun.masquerade
+    bridges = [link.name for link in links.values() if re.fullmatch(pattern, link.name)]
     outputs = config.tun.interface, config.data.interface
     state[Kind.FIREWALL, kernel.firewall.name] = (
         firewall.tunnel_chain(kernel.names, config.data.port, config.control.port)
         + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
-        + firewall.container_chain(bridges, outputs, preferred.values(), who.prefixes)
+        + firewall.container_chain(bridges, outputs, preferred.values(), agent.prefixes)
     )
-    return there.addresses, state
+    return underlay.addresses, state
 
 
-def _rules(
+def _policy_rules(
     config: AgentConfig, networks: Iterable[IPNetwork], relays: Iterable[IPNetwork]
 ) -> Iterator[Rule]:
-    """Yield the policy rules: what is left to the main table, and that of the overlay's routes.
+    """Yield the rules that send the tunnels' packets to the main table, and the rest to ours.
 
-    Packets of the tunnels are known by their mark, and by their ports as well: a strict reverse
-    path filter looks for the return path of what comes in, without a mark. It does so for ARP too,
-    hence the networks.
+    The tunnels' packets are matched by their mark, and by their ports too: a strict reverse path
+    filter looks up the return path of incoming packets without a mark. It does so for ARP as well,
+    which is why the directly connected networks have rules.
     """
     mark = config.underlay.fwmark
     if not mark:
         return
-    for one in relays:  # tunnels are carried there by the control interface
-        yield Rule(family=6, priority=RULES - 1, table=config.table, destination=one)
-    to_main = partial(Rule, priority=RULES, table=MAIN_TABLE)
-    for one in dict.fromkeys((*config.agent.prefixes, *networks)):
-        yield to_main(family=one.version, destination=one)
+    for relay in relays:  # Relayed tunnels are carried by the control interface.
+        yield Rule(family=6, priority=RULE_PRIORITY - 1, table=config.table, destination=relay)
+    to_main = partial(Rule, priority=RULE_PRIORITY, table=MAIN_TABLE)
+    for prefix in dict.fromkeys((*config.agent.prefixes, *networks)):
+        yield to_main(family=prefix.version, destination=prefix)
     for family in FAMILIES:
         yield to_main(family=family, fwmark=mark)
         for port in (config.control.port, config.data.port):
             yield to_main(family=family, udp_source_port=port)
-        yield Rule(family=family, priority=RULES + 1, table=config.table)
+        yield Rule(family=family, priority=RULE_PRIORITY + 1, table=config.table)

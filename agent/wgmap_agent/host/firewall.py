@@ -13,9 +13,9 @@ from contextlib import closing, suppress
 from functools import partial
 
 from wgmap.addresses import IPAddress, IPNetwork
-from wgmap.net import rtnetlink as rtnl
+from wgmap.net import netlink
 from wgmap.net.errors import NetworkError
-from wgmap.net.rtnetlink import NETLINK_NETFILTER, NFTABLES_GROUP
+from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, Netlink
 from wgmap_agent.core.types import Interface
 from wgmap_agent.host.dataport import MESSAGE_TYPES
 
@@ -30,8 +30,12 @@ MAX_SENDERS = 65_535  # that are counted at one time; further ones have no limit
 _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
 _PLAIN = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
-_GETRULE, _RULE_TABLE = 10 << 8 | 7, 1  # linux/netfilter/nf_tables.h
-_INET = bytes((1, 0, 0, 0))  # nfgenmsg; in an answer it counts the changes of all tables
+# From linux/netfilter/nfnetlink.h and nf_tables.h.
+_NFNL_SUBSYS_NFTABLES = 10
+_NFT_MSG_GETRULE = 7
+_GET_RULES = _NFNL_SUBSYS_NFTABLES << 8 | _NFT_MSG_GETRULE
+_NFTA_RULE_TABLE = 1
+_NFGENMSG_INET = bytes((1, 0, 0, 0))  # family, version, resource ID
 
 
 def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: int) -> str:
@@ -128,7 +132,7 @@ class Table:
         self.name = table_name(tun)
         self._written: tuple[list[bytes], str] = [], ""  # as the kernel has it, and as we wrote it
         try:
-            self.events = [rtnl.listen(NETLINK_NETFILTER, NFTABLES_GROUP)]
+            self.events = [netlink.listen(NETLINK_NETFILTER, NFTABLES_GROUP)]
         except OSError:  # a kernel without netfilter
             self.events = []
 
@@ -156,8 +160,10 @@ class Table:
         self._written = self._dump(), text or ""
 
     def _dump(self) -> list[bytes]:
-        body = _INET + rtnl.attribute(_RULE_TABLE, f"{self.name}\0".encode())
-        with suppress(OSError, NetworkError), closing(rtnl.Netlink(NETLINK_NETFILTER)) as netlink:
-            found = netlink.ask(partial(rtnl.message, _GETRULE, rtnl.NLM_F_DUMP, body))
-            return [one[len(_INET) :] for one in found]
-        return []  # a kernel without nftables
+        """Return the table's rules as the kernel encodes them; none if it has no nftables."""
+        body = _NFGENMSG_INET + netlink.string_attribute(_NFTA_RULE_TABLE, self.name)
+        request = netlink.request(_GET_RULES, netlink.NLM_F_DUMP | netlink.NLM_F_ACK, body)
+        with suppress(OSError, NetworkError), closing(Netlink(NETLINK_NETFILTER)) as connection:
+            # The header of a reply is cut off, because it counts the changes of all tables.
+            return [reply[len(_NFGENMSG_INET) :] for reply in connection.ask(request)]
+        return []

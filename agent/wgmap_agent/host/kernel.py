@@ -1,257 +1,277 @@
-"""What the kernel has of ours: links, addresses, policy rules, routes and firewall rules.
+"""Read and change the agent's links, addresses, policy rules, routes and firewall rules.
 
-It is read, compared (``core.reconcile``) and changed one difference at a time. Ours, and nothing
-else is ever removed: all addresses of our interfaces, the routes over them, the policy rules
-that carry our protocol number, and our own table of nftables.
+``core.reconcile`` compares the result of ``Kernel.read`` with the desired state, and each
+difference goes to ``Kernel.apply``. The agent removes only objects that it owns: all addresses of
+its interfaces, its routes through them, policy rules with its protocol number, and its nftables
+table.
 """
 
 import contextlib
 import errno
 import ipaddress
 import socket
-from collections.abc import Callable, Iterator, Mapping
+import struct
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from functools import partial
 from ipaddress import IPv4Network
 from os import fsdecode
 from typing import Any, Final
 
 from wgmap.addresses import IPAddress, IPNetwork
-from wgmap.net import routes, sysctl
+from wgmap.net import netlink, sysctl
 from wgmap.net import rtnetlink as rtnl
 from wgmap.net.errors import NetworkError
-from wgmap.net.rtnetlink import ADDRESS, LINK, PROTOCOL, ROUTE, attribute, message, number
+from wgmap.net.netlink import Attributes, Frame, Netlink, attribute, u32_attribute
+from wgmap.net.routes import IPInterface, Route, Rule
+from wgmap.net.rtnetlink import PROTOCOL, AddressHeader, LinkHeader, RouteHeader, RuleHeader
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, State, StateChange
 from wgmap_agent.host import firewall
 
+# The kinds of entries that this module handles. The others belong to WireGuard's devices.
 KINDS: Final = frozenset((Kind.LINK, Kind.ADDRESS, Kind.RULE, Kind.FIREWALL, Kind.ROUTE))
-METRIC = 4342  # behind the routes of the kernel and of others: they are never replaced by ours
-# RFC 7600, section 4.8: an address that stands for none. Of link scope: nothing is sent from it.
+METRIC = 4342  # higher than those of the kernel and other programs, so ours never replace theirs
+# The dummy address of RFC 7600, section 4.8. It gets link scope, so nothing is sent from it.
 DUMMY = IPv4Network("192.0.0.8/32")
 TUN_QUEUE = 4_096  # packets; the default of 500 drops half of a burst to 1,024 new destinations
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
-UP, RUNNING = 0x1, 0x40  # flags of a link
-NO_DETECTION = 0x02  # of duplicates: an IPv6 address is usable at once
 
-_TO_TABLE = 1  # what a rule does
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_FLAGS = 1, 2, 8
-_FRA_DST, _FRA_PRIORITY, _FRA_FWMARK, _FRA_TABLE, _FRA_FWMASK = 1, 6, 10, 15, 16
-_FRA_PROTOCOL, _FRA_IP_PROTO, _FRA_SPORT_RANGE = 21, 22, 23
-# Links, addresses, routes, rules and settings (such as rp_filter) of both families.
-_GROUPS = 0x1 | 0x10 | 0x100 | 0x40 | 0x400 | 0x80 | 0x40000 | 0x800000
-_GONE = {errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENETDOWN, errno.ENOENT}
+_EVENT_GROUPS = (
+    rtnl.LINK_EVENTS
+    | rtnl.ADDRESS_EVENTS
+    | rtnl.ROUTE_EVENTS
+    | rtnl.RULE_EVENTS
+    | rtnl.IPV4_NETCONF_EVENTS
+)
+_ALREADY_GONE = {errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENETDOWN, errno.ENOENT}
+_PORT_RANGE = struct.Struct("=HH")  # fib_rule_port_range: first, last
+_WHOLE_MARK = 0xFFFFFFFF
+_RP_FILTER_STRICT = "1"
+_RP_FILTER_LOOSE = 2
 
 
 class Changed(IntEnum):
-    """What others have changed; each includes those before."""
+    """Extent of the changes by other programs. A higher value includes the lower ones."""
 
     NOTHING = 0
-    WAY = 1  # routes of theirs: packets may leave the host by another address
-    STATE = 2  # links, addresses, rules or routes of ours, maybe
+    FOREIGN_ROUTES = 1  # packets may now leave the host from another address
+    STATE = 2  # our links, addresses, rules or routes may be affected
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """An interface of the host."""
+    """A network interface of the host."""
 
     index: int
     name: str
-    flags: int
+    flags: int  # IFF_*
     mtu: int
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """An address of an interface of the host."""
+    """An address of one of the host's interfaces."""
 
-    index: int
-    interface: routes.IPInterface
+    index: int  # of the link
+    interface: IPInterface
     scope: int
-    flags: int
+    flags: int  # IFA_F_*
 
 
 class Kernel:
-    """The network namespace of the thread that makes it."""
+    """The network namespace of the thread that creates this object.
+
+    Unless they say otherwise, its methods raise NetworkError.
+    """
 
     def __init__(self, names: Mapping[Interface, str], table: int) -> None:
-        """Open the sockets; ``table``: that of our routes. Raises OSError."""
-        self.names, self._table = names, table
-        self._own: dict[int, Interface] = {}  # by index, as they were read last
-        self._reading, self._changing = rtnl.Netlink(), rtnl.Netlink()  # two threads may be at it
+        """Open the sockets. ``table`` is the routing table of our routes. Raises OSError."""
+        self.names = names
+        self._table = table
+        self._own_links: dict[int, Interface] = {}  # by index, as of the last ``read``
+        # ``read`` runs in a thread while the event loop applies changes, so each has a socket.
+        self._reader = Netlink()
+        self._writer = Netlink()
         self.firewall = firewall.Table(names[Interface.TUN])
-        self.events = rtnl.listen(socket.NETLINK_ROUTE, _GROUPS), *self.firewall.events
+        self.events = netlink.listen(socket.NETLINK_ROUTE, _EVENT_GROUPS), *self.firewall.events
 
     def close(self) -> None:
         """Close the sockets."""
-        self._reading.close()
-        self._changing.close()
-        for one in self.events:
-            one.close()
+        self._reader.close()
+        self._writer.close()
+        for event_socket in self.events:
+            event_socket.close()
+
+    # Reading
 
     def read(self) -> State:
-        """Return what there is of ours; raises NetworkError (ENODEV: an interface is gone)."""
-        ours = {name: interface for interface, name in self.names.items()}
-        links = [link for link in self.links() if link.name in ours]
-        own = {link.index: ours[link.name] for link in links}
-        if gone := self._own.keys() - own.keys():  # sockets are bound to it, not to its name
-            raise NetworkError(self.names[self._own[gone.pop()]], errno.ENODEV)
-        self._own = own
-        well = (link for link in links if link.flags & UP and _takes_all(link.name))
-        state: State = {(Kind.LINK, ours[link.name]): link.mtu for link in well}
-        for one in self.addresses():
-            if one.index in own and not one.interface.is_link_local:
-                is_whole = one.interface.network.num_addresses == 1
-                address = one.interface.network if is_whole else one.interface
-                state[Kind.ADDRESS, (own[one.index], address)] = True
-        for header, found in self._reading.dump(rtnl.RTM_GETRULE, ROUTE):
-            if number(found.get(_FRA_PROTOCOL)) == PROTOCOL and header[7] == _TO_TABLE:
-                state[Kind.RULE, _rule(header, found)] = True
+        """Return the entries that the agent owns. ENODEV means that an interface is gone.
+
+        A link that is down, or has a strict reverse path filter, counts as missing.
+        """
+        by_name = {name: interface for interface, name in self.names.items()}
+        links = [link for link in self.links() if link.name in by_name]
+        own_links = {link.index: by_name[link.name] for link in links}
+        # Sockets are bound to an index, so a recreated interface of the same name is gone too.
+        if gone := self._own_links.keys() - own_links.keys():
+            raise NetworkError(self.names[self._own_links[gone.pop()]], errno.ENODEV)
+        self._own_links = own_links
+        state: State = {
+            (Kind.LINK, by_name[link.name]): link.mtu
+            for link in links
+            if link.flags & rtnl.IFF_UP and _has_loose_rp_filter(link.name)
+        }
+        for address in self.addresses():
+            if address.index in own_links and not address.interface.is_link_local:
+                network = address.interface.network
+                name = network if network.num_addresses == 1 else address.interface
+                state[Kind.ADDRESS, (own_links[address.index], name)] = True
+        for header, attributes in rtnl.dump(self._reader, rtnl.RTM_GETRULE, RuleHeader()):
+            is_ours = attributes.integer(rtnl.FRA_PROTOCOL) == PROTOCOL
+            if is_ours and header.action == rtnl.FR_ACT_TO_TBL:
+                state[Kind.RULE, _parse_rule(header, attributes)] = True
         if rules := self.firewall.read():
             state[Kind.FIREWALL, self.firewall.name] = rules
-        state.update(((Kind.ROUTE, name), route) for name, route in self._routes(own))
+        state.update(((Kind.ROUTE, name), route) for name, route in self._own_routes(own_links))
         return state
 
-    def _routes(self, own: Mapping[int, Interface]) -> Iterator[tuple[object, RouteEntry]]:
-        same: dict[RouteEntry, RouteEntry] = {}  # thousands of prefixes have one of a few
+    def _own_routes(self, links: Mapping[int, Interface]) -> Iterator[tuple[object, RouteEntry]]:
+        """Yield our routes with their names in a ``State``.
+
+        The name is the prefix. A route with an unexpected metric or table is named
+        ``(prefix, metric, table)``, which matches no desired entry, so that it is removed.
+        """
+        interned: dict[RouteEntry, RouteEntry] = {}  # Thousands of prefixes share a few values.
         for family in FAMILIES.values():
-            wanted = (family, 0, 0, 0, 0, PROTOCOL)
-            for header, found in self._reading.dump(rtnl.RTM_GETROUTE, ROUTE, *wanted):
-                interface = own.get(number(found.get(rtnl.RTA_OIF)))
-                if interface is None or header[5] != PROTOCOL:
+            selector = RouteHeader(family, protocol=PROTOCOL)
+            for header, attributes in rtnl.dump(self._reader, rtnl.RTM_GETROUTE, selector):
+                interface = links.get(attributes.integer(rtnl.RTA_OIF))
+                if interface is None or header.protocol != PROTOCOL:
                     continue
-                prefix, source = (
-                    _prefix(header, found.get(rtnl.RTA_DST)),
-                    found.get(rtnl.RTA_PREFSRC),
-                )
-                place = number(found.get(rtnl.RTA_PRIORITY)), number(found.get(rtnl.RTA_TABLE))
-                is_wanted = place == (METRIC, self._table)
-                address = ipaddress.ip_address(source) if source else None
-                mtu = number(rtnl.attributes(found.get(rtnl.RTA_METRICS, b"")).get(rtnl.RTAX_MTU))
-                route = RouteEntry(interface, address, mtu)
-                yield prefix if is_wanted else (prefix, *place), same.setdefault(route, route)
+                prefix = _parse_prefix(header, attributes.get(rtnl.RTA_DST))
+                metric = attributes.integer(rtnl.RTA_PRIORITY)
+                table = attributes.integer(rtnl.RTA_TABLE)
+                is_expected = metric == METRIC and table == self._table
+                name = prefix if is_expected else (prefix, metric, table)
+                route = _parse_route(interface, attributes)
+                yield name, interned.setdefault(route, route)
 
     def foreign_routes(self) -> set[IPNetwork]:
-        """Return the destinations of other programs' routes, in all tables; raises NetworkError."""
-        return {
-            _prefix(header, found.get(rtnl.RTA_DST))
-            for family in FAMILIES.values()
-            for header, found in self._reading.dump(rtnl.RTM_GETROUTE, ROUTE, family)
-            if header[0] == family and header[5] != PROTOCOL
-        }
+        """Return the destinations of other programs' routes, in all tables."""
+        prefixes = set()
+        for family in FAMILIES.values():
+            routes = rtnl.dump(self._reader, rtnl.RTM_GETROUTE, RouteHeader(family))
+            for header, attributes in routes:
+                if header.family == family and header.protocol != PROTOCOL:
+                    prefixes.add(_parse_prefix(header, attributes.get(rtnl.RTA_DST)))
+        return prefixes
 
     def links(self) -> list[Link]:
-        """Return all interfaces; raises NetworkError."""
-        return [
-            Link(
-                header[2],
-                fsdecode(found[rtnl.IFLA_IFNAME][:-1]),
-                header[3],
-                number(found[rtnl.IFLA_MTU]),
-            )
-            for header, found in self._reading.dump(rtnl.RTM_GETLINK, LINK)
-        ]
+        """Return all interfaces of the host."""
+        links = rtnl.dump(self._reader, rtnl.RTM_GETLINK, LinkHeader())
+        return [_parse_link(header, attributes) for header, attributes in links]
 
     def addresses(self) -> list[Address]:
-        """Return all addresses of all interfaces; raises NetworkError."""
+        """Return all IP addresses of all interfaces."""
         return [
-            Address(
-                header[4],
-                # On a link with two ends IFA_ADDRESS is the other end's.
-                ipaddress.ip_interface((found.get(_IFA_LOCAL) or found[_IFA_ADDRESS], header[1])),
-                header[3],
-                number(found.get(_IFA_FLAGS)),
-            )
-            for header, found in self._reading.dump(rtnl.RTM_GETADDR, ADDRESS)
-            if header[0] in FAMILIES.values()
+            _parse_address(header, attributes)
+            for header, attributes in rtnl.dump(self._reader, rtnl.RTM_GETADDR, AddressHeader())
+            if header.family in FAMILIES.values()
         ]
 
     def interface_to(self, address: IPAddress) -> str | None:
-        """Return the interface by which packets to an address leave; None: there is none."""
-        host = ROUTE.pack(FAMILIES[address.version], address.max_prefixlen, *[0] * 7)
-        body = host + attribute(rtnl.RTA_DST, address.packed)
+        """Return the interface through which an address is routed, or None without a route."""
+        header = RouteHeader(FAMILIES[address.version], address.max_prefixlen)
+        destination = attribute(rtnl.RTA_DST, address.packed)
         try:
-            [route] = self._reading.ask(partial(message, rtnl.RTM_GETROUTE, 0, body))
+            [reply] = self._reader.ask(rtnl.request(rtnl.RTM_GETROUTE, 0, header, destination))
         except NetworkError:
             return None
-        found = rtnl.attributes(route[ROUTE.size :])
-        return socket.if_indextoname(number(found[rtnl.RTA_OIF]))
+        _, attributes = rtnl.parse(RouteHeader, reply)
+        return socket.if_indextoname(attributes.integer(rtnl.RTA_OIF))
+
+    # Events
 
     def changed(self) -> Changed:
-        """Take what ``events`` has; what we changed ourselves is left out."""
-        return max(map(self._changed, self.events))
+        """Drain the sockets in ``events``, and return how much other programs have changed."""
+        return max(map(self._drain, self.events))
 
-    def _changed(self, events: socket.socket) -> Changed:
+    def _drain(self, event_socket: socket.socket) -> Changed:
         changed = Changed.NOTHING
-        while True:
-            try:
-                data = events.recv(rtnl.RECEIVE_BYTES)
-            except BlockingIOError:
-                return changed
-            except OSError:  # ENOBUFS: some are lost
-                return Changed.STATE
-            for (_, kind, _, _, port), body in rtnl.parts(data, rtnl.HEADER):
-                if events.proto == rtnl.NETLINK_NETFILTER:
-                    if self.firewall.name.encode() in body:  # each event names its table
-                        changed = Changed.STATE
-                elif port != self._changing.port:
-                    is_route = kind in {rtnl.RTM_NEWROUTE, rtnl.RTM_DELROUTE}
-                    is_theirs = is_route and body[5] != PROTOCOL
-                    changed = max(changed, Changed.WAY if is_theirs else Changed.STATE)
+        try:
+            while True:
+                for event in netlink.parse_frames(event_socket.recv(netlink.RECEIVE_BYTES)):
+                    changed = max(changed, self._classify(event_socket.proto, event))
+        except BlockingIOError:
+            return changed
+        except (OSError, netlink.FormatError):  # Events were lost (ENOBUFS) or truncated.
+            return Changed.STATE
+
+    def _classify(self, netlink_protocol: int, event: Frame) -> Changed:
+        if netlink_protocol == netlink.NETLINK_NETFILTER:  # Each event names its table.
+            return Changed.STATE if self.firewall.name.encode() in event.body else Changed.NOTHING
+        if event.port == self._writer.port:
+            return Changed.NOTHING
+        if rtnl.route_protocol(event) in {None, PROTOCOL}:
+            return Changed.STATE
+        return Changed.FOREIGN_ROUTES
+
+    # Changing
 
     def apply(self, change: StateChange) -> None:
-        """Have the kernel follow one difference; raises NetworkError (ENODEV: no interface)."""
+        """Apply one change. Idempotent. ENODEV means that its interface does not exist."""
         if change.kind is Kind.FIREWALL:
             self.firewall.write(None if change.new is None else str(change.new))
             return
         try:
-            self._changing.ask(self._request(change))
+            self._writer.ask(self._request(change))
         except NetworkError as error:
-            if error.errno not in (_GONE if change.new is None else {errno.EEXIST}):
+            if error.errno not in (_ALREADY_GONE if change.new is None else {errno.EEXIST}):
                 raise
-        if isinstance(change.name, Interface) and not _takes_all(name := self.names[change.name]):
-            # While a route goes from one of our interfaces to another, packets come in by both.
-            sysctl.write("net", "ipv4", "conf", name, "rp_filter", value=2)
+        if isinstance(change.name, Interface):
+            name = self.names[change.name]
+            # While a route moves between two of our interfaces, packets arrive on both.
+            if not _has_loose_rp_filter(name):
+                sysctl.write("net", "ipv4", "conf", name, "rp_filter", value=_RP_FILTER_LOOSE)
 
-    def _request(self, change: StateChange) -> Callable[[int], bytes]:
+    def _request(self, change: StateChange) -> bytes:
         match change:
             case StateChange(Kind.LINK, Interface() as interface, _, int(mtu)):
-                name = self.names[interface]
-                sysctl.allow_ipv6(name)
-                body = LINK.pack(0, 0, _index(name), UP, UP) + attribute(rtnl.IFLA_MTU, mtu)
-                if interface is Interface.TUN:
-                    body += attribute(rtnl.IFLA_TXQLEN, TUN_QUEUE)
-                return partial(message, rtnl.RTM_NEWLINK, 0, body)
+                return self._link_request(interface, mtu)
             case StateChange(Kind.ADDRESS, (Interface() as interface, prefix), _, new):
-                name, address = self.names[interface], ipaddress.ip_interface(str(prefix))
-                if new:
-                    sysctl.allow_ipv6(name)
-                family, length = FAMILIES[address.version], address.network.prefixlen
-                scope = rtnl.SCOPE_LINK if prefix == DUMMY else 0
-                body = ADDRESS.pack(family, length, NO_DETECTION, scope, _index(name))
-                body += attribute(_IFA_LOCAL, address.ip.packed)
-                kind = rtnl.RTM_NEWADDR if new else rtnl.RTM_DELADDR
-                return partial(message, kind, rtnl.NEW if new else 0, body)
-            case StateChange(Kind.RULE, routes.Rule() as rule, _, new):
-                kind = rtnl.RTM_NEWRULE if new else rtnl.RTM_DELRULE
-                return partial(message, kind, rtnl.NEW if new else 0, _rule_body(rule))
-            case StateChange(Kind.ROUTE, entry, old, new):
-                route: Any = new or old
-                place: Any = entry if isinstance(entry, tuple) else (entry, METRIC, self._table)
-                name = self.names[route.interface]
-                mtu = route.mtu if new else 0  # a route is removed whatever its MTU is by now
-                there = routes.Route(place[0], name, route.source, place[1], place[2], mtu)
-                write = rtnl.replace_route if new else rtnl.delete_route
-                return partial(write, there, _index(name), PROTOCOL)
+                return _address_request(self.names[interface], prefix, add=bool(new))
+            case StateChange(Kind.RULE, Rule() as rule, _, new):
+                return _rule_request(rule, add=bool(new))
+            case StateChange(Kind.ROUTE, name, _, RouteEntry() as new):
+                route = self._route(name, new, new.mtu)
+                return rtnl.replace_route(route, _index(route.interface))
+            case StateChange(Kind.ROUTE, name, RouteEntry() as old, None):
+                route = self._route(name, old, mtu=0)  # It is deleted whatever its MTU is by now.
+                return rtnl.delete_route(route, _index(route.interface))
             case _:
                 raise AssertionError(change)
 
+    def _link_request(self, interface: Interface, mtu: int) -> bytes:
+        name = self.names[interface]
+        sysctl.allow_ipv6(name)
+        header = LinkHeader(ifindex=_index(name), flags=rtnl.IFF_UP, change=rtnl.IFF_UP)
+        attributes = [u32_attribute(rtnl.IFLA_MTU, mtu)]
+        if interface is Interface.TUN:
+            attributes.append(u32_attribute(rtnl.IFLA_TXQLEN, TUN_QUEUE))
+        return rtnl.request(rtnl.RTM_NEWLINK, 0, header, *attributes)
 
-def _takes_all(name: str) -> bool:
-    """Say whether the reverse path filter of an interface is not strict."""
+    def _route(self, name: Any, entry: RouteEntry, mtu: int) -> Route:
+        """Convert an entry to a kernel route; ``_own_routes`` describes the forms of ``name``."""
+        prefix, metric, table = name if isinstance(name, tuple) else (name, METRIC, self._table)
+        return Route(prefix, self.names[entry.interface], entry.source, metric, table, mtu)
+
+
+def _has_loose_rp_filter(name: str) -> bool:
+    """Return whether the reverse path filter of an interface is loose or off."""
     with contextlib.suppress(NetworkError):
-        modes = [sysctl.read("net", "ipv4", "conf", one, "rp_filter") for one in ("all", name)]
-        return max(modes) != "1"
+        # The kernel uses the higher of the two values.
+        modes = [sysctl.read("net", "ipv4", "conf", scope, "rp_filter") for scope in ("all", name)]
+        return max(modes) != _RP_FILTER_STRICT
     return False
 
 
@@ -262,33 +282,81 @@ def _index(name: str) -> int:
         raise NetworkError(name, errno.ENODEV) from error
 
 
-def _prefix(header: tuple[int, ...], address: bytes | None) -> IPNetwork:
-    size = 4 if header[0] == socket.AF_INET else 16
-    return ipaddress.ip_network((address or bytes(size), header[1]))
+def _parse_link(header: LinkHeader, attributes: Attributes) -> Link:
+    name = fsdecode(attributes[rtnl.IFLA_IFNAME].removesuffix(b"\0"))
+    return Link(header.ifindex, name, header.flags, attributes.integer(rtnl.IFLA_MTU))
 
 
-def _rule(header: tuple[int, ...], found: rtnl.Attributes) -> routes.Rule:
-    return routes.Rule(
-        family=4 if header[0] == socket.AF_INET else 6,
-        priority=number(found.get(_FRA_PRIORITY)),
-        table=number(found.get(_FRA_TABLE)),
-        fwmark=number(found[_FRA_FWMARK]) if _FRA_FWMARK in found else None,
-        destination=_prefix(header, found[_FRA_DST]) if _FRA_DST in found else None,
-        udp_source_port=number(found[_FRA_SPORT_RANGE][:2]) if _FRA_SPORT_RANGE in found else None,
+def _parse_address(header: AddressHeader, attributes: Attributes) -> Address:
+    # On a point-to-point link IFA_ADDRESS is the remote address, and IFA_LOCAL is ours.
+    packed = attributes.get(rtnl.IFA_LOCAL) or attributes[rtnl.IFA_ADDRESS]
+    interface = ipaddress.ip_interface((packed, header.prefixlen))
+    return Address(header.ifindex, interface, header.scope, attributes.integer(rtnl.IFA_FLAGS))
+
+
+def _parse_prefix(header: RouteHeader | RuleHeader, packed: bytes | None) -> IPNetwork:
+    # A default route has no destination attribute.
+    size = 4 if header.family == socket.AF_INET else 16
+    return ipaddress.ip_network((packed or bytes(size), header.dst_len))
+
+
+def _parse_route(interface: Interface, attributes: Attributes) -> RouteEntry:
+    source = attributes.get(rtnl.RTA_PREFSRC)
+    metrics = attributes.get(rtnl.RTA_METRICS)
+    mtu = netlink.parse_attributes(metrics).integer(rtnl.RTAX_MTU) if metrics else 0
+    return RouteEntry(interface, ipaddress.ip_address(source) if source else None, mtu)
+
+
+def _parse_rule(header: RuleHeader, attributes: Attributes) -> Rule:
+    destination = attributes.get(rtnl.FRA_DST)
+    ports = attributes.get(rtnl.FRA_SPORT_RANGE)
+    return Rule(
+        family=4 if header.family == socket.AF_INET else 6,
+        priority=attributes.integer(rtnl.FRA_PRIORITY),
+        table=attributes.integer(rtnl.FRA_TABLE),
+        fwmark=attributes.integer(rtnl.FRA_FWMARK) if rtnl.FRA_FWMARK in attributes else None,
+        destination=None if destination is None else _parse_prefix(header, destination),
+        udp_source_port=None if ports is None else _PORT_RANGE.unpack(ports)[0],
     )
 
 
-def _rule_body(rule: routes.Rule) -> bytes:
-    length = rule.destination.prefixlen if rule.destination else 0
-    body = ROUTE.pack(FAMILIES[rule.family], length, 0, 0, 0, 0, 0, _TO_TABLE, 0)
-    body += attribute(_FRA_PRIORITY, rule.priority) + attribute(_FRA_TABLE, rule.table)
-    body += attribute(_FRA_PROTOCOL, bytes((PROTOCOL,)))
+def _address_request(interface: str, prefix: IPNetwork | IPInterface, *, add: bool) -> bytes:
+    address = ipaddress.ip_interface(str(prefix))
+    if add:
+        sysctl.allow_ipv6(interface)
+    header = AddressHeader(
+        family=FAMILIES[address.version],
+        prefixlen=address.network.prefixlen,
+        flags=rtnl.IFA_F_NODAD,
+        scope=rtnl.SCOPE_LINK if prefix == DUMMY else rtnl.SCOPE_UNIVERSE,
+        ifindex=_index(interface),
+    )
+    local = attribute(rtnl.IFA_LOCAL, address.ip.packed)
+    if add:
+        return rtnl.request(rtnl.RTM_NEWADDR, rtnl.CREATE_NEW, header, local)
+    return rtnl.request(rtnl.RTM_DELADDR, 0, header, local)
+
+
+def _rule_request(rule: Rule, *, add: bool) -> bytes:
+    header = RuleHeader(
+        family=FAMILIES[rule.family],
+        dst_len=rule.destination.prefixlen if rule.destination else 0,
+        action=rtnl.FR_ACT_TO_TBL,
+    )
+    attributes = [
+        u32_attribute(rtnl.FRA_PRIORITY, rule.priority),
+        u32_attribute(rtnl.FRA_TABLE, rule.table),
+        attribute(rtnl.FRA_PROTOCOL, bytes((PROTOCOL,))),
+    ]
     if rule.destination:
-        body += attribute(_FRA_DST, rule.destination.network_address.packed)
+        attributes.append(attribute(rtnl.FRA_DST, rule.destination.network_address.packed))
     if rule.fwmark is not None:
-        body += attribute(_FRA_FWMARK, rule.fwmark) + attribute(_FRA_FWMASK, 0xFFFFFFFF)
+        attributes.append(u32_attribute(rtnl.FRA_FWMARK, rule.fwmark))
+        attributes.append(u32_attribute(rtnl.FRA_FWMASK, _WHOLE_MARK))
     if rule.udp_source_port is not None:
-        port = rule.udp_source_port
-        body += attribute(_FRA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
-        body += attribute(_FRA_SPORT_RANGE, port | port << 16)
-    return body
+        ports = _PORT_RANGE.pack(rule.udp_source_port, rule.udp_source_port)
+        attributes.append(attribute(rtnl.FRA_IP_PROTO, bytes((socket.IPPROTO_UDP,))))
+        attributes.append(attribute(rtnl.FRA_SPORT_RANGE, ports))
+    if add:
+        return rtnl.request(rtnl.RTM_NEWRULE, rtnl.CREATE_NEW, header, *attributes)
+    return rtnl.request(rtnl.RTM_DELRULE, 0, header, *attributes)

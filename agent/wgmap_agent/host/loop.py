@@ -93,7 +93,9 @@ class Loop:
                 self._data_ports[version] = port
         who = desired.identity(config, control_key.public, data_key.public)
         saved = self._saved = store.load(f"{control_key.public} {who.instance}")
-        self._look = partial(desired.look, config, who, control_key.public, self._kernel, saved)
+        self._look = partial(
+            desired.base_state, config, who, control_key.public, self._kernel, saved
+        )
         self._underlay, self._base = self._look()
         self._servers = saved.servers  # that ``_base`` was made for
         rng = random.Random()  # noqa: S311  # jitter and nonces; tunnels authenticate
@@ -256,7 +258,7 @@ class Loop:
     def _compare_soon(self, changed: Changed) -> None:
         self._changed = max(self._changed, changed)
         wait = SETTLE_S
-        if changed is Changed.WAY:
+        if changed is Changed.FOREIGN_ROUTES:
             wait = max(wait, self._looked_at + ROUTES_S - now())
         self._compare_at = min(self._compare_at, now() + wait)
         asyncio.get_running_loop().call_later(wait, self._due.set)
@@ -273,7 +275,7 @@ class Loop:
 
     async def _compare(self) -> None:
         """Tell the core of what other programs have changed."""
-        is_whole = self._changed is not Changed.WAY or self._read_at <= now()
+        is_whole = self._changed is not Changed.FOREIGN_ROUTES or self._read_at <= now()
         if is_whole:
             self._read_at = now() + COMPARE_S
         self._changed, self._looked_at, self._compare_at = Changed.NOTHING, now(), self._read_at

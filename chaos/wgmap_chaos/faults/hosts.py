@@ -10,7 +10,7 @@ from random import Random
 
 from wgmap.addresses import IPAddress
 from wgmap.net.rtnetlink import PROTOCOL
-from wgmap_agent.host.desired import RULES
+from wgmap_agent.host.desired import RULE_PRIORITY
 from wgmap_agent.host.firewall import table_name
 from wgmap_chaos.faults import processes
 from wgmap_chaos.faults.fault import Effect, FaultType
@@ -39,7 +39,7 @@ DONE_TO_HOSTS = (
     "wg set $1 listen-port 0 private-key /dev/null",
     "for one in $0 $1 $2; do sysctl -qw net.ipv4.conf.$one.rp_filter=1; done",
 )
-_LAST_RULES = f"for one in -4 -6; do ip $one rule show priority {RULES + 1}; done"
+_LAST_RULES = f"for one in -4 -6; do ip $one rule show priority {RULE_PRIORITY + 1}; done"
 # Without what comes and goes with peers.
 _SHOWN = (
     "for one in $0 $1 $2; do ip -o link show $one; ip -o addr show $one; done; "

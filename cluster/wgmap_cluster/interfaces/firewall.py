@@ -18,8 +18,7 @@ from wgmap.addresses import relay_range
 from wgmap.daemon.log import Log
 from wgmap.errors import WgmapError
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.net.changes import RECEIVE_BYTES
-from wgmap.net.rtnetlink import NETLINK_NETFILTER, NFTABLES_GROUP, listen
+from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, RECEIVE_BYTES, listen
 from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import RETRY_S, TunnelSpec

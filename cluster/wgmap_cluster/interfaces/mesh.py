@@ -162,7 +162,8 @@ class MeshPeers:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(run_with_device(self._open, self._step))
                 tasks.create_task(self._follow())
-                async for _ in self._changes:
+                while True:
+                    await self._changes.wait()
                     self._has_moved = True
                     self._wake.set()
 

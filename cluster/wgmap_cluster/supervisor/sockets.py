@@ -8,11 +8,9 @@ from contextlib import suppress
 
 from wgmap.daemon.log import Log
 from wgmap.lisp.messages import LISP_PORT
-from wgmap.net.changes import GROUPS, RULES, ChangeListener
 from wgmap.net.errors import NetworkError
-from wgmap.net.iproute import Network
+from wgmap.net.iproute import ChangeListener, Network
 from wgmap.net.rawport import open_raw
-from wgmap.net.rtnetlink import PROTOCOL
 from wgmap.net.socket_filter import bind_to_interface
 from wgmap.net.udp import open_socket
 from wgmap.protocol import nat_probe
@@ -91,14 +89,14 @@ async def maintain_interface(
         return device
 
     async def compare(_: Device) -> None:
-        with ChangeListener(PROTOCOL, GROUPS | RULES) as changes:  # first: it misses nothing
+        with ChangeListener(include_rules=True) as changes:  # first: it misses nothing
             if interface_index(name) != bound:
                 raise NetworkError(name, errno.ENODEV)
             await configure_network(network, control)
             await firewall.apply()  # an interface that was made again has no rules
             with suppress(TimeoutError):
                 async with asyncio.timeout(MAX_CHECK_INTERVAL_S):
-                    await anext(aiter(changes))
+                    await changes.wait()
         await asyncio.sleep(MIN_CHECK_INTERVAL_S)
 
     async with asyncio.TaskGroup() as tasks:

@@ -1,1 +1,1 @@
-"""Links, routes and addresses: a pure difference and its netlink executor."""
+"""Linux networking: netlink, routes, sysctls, and UDP, raw and unix sockets."""

@@ -1,4 +1,4 @@
-"""The error of everything that talks to the kernel about links, addresses, routes, sockets."""
+"""The error raised when the kernel refuses a network operation."""
 
 import errno
 import os
@@ -7,9 +7,9 @@ from wgmap.errors import WgmapError
 
 
 class NetworkError(WgmapError):
-    """The kernel refused; ``errno`` is kept."""
+    """An operation on a link, address, route or socket failed; ``errno`` is the kernel's code."""
 
-    def __init__(self, what: str, code: int) -> None:
+    def __init__(self, operation: str, code: int) -> None:
         self.errno = code
         name = errno.errorcode.get(code, str(code))
-        super().__init__(f"{what}: {os.strerror(code)} ({name})")
+        super().__init__(f"{operation}: {os.strerror(code)} ({name})")

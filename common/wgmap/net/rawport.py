@@ -1,8 +1,8 @@
-"""A UDP port that WireGuard has, used next to it for messages of other types.
+"""Send and receive our own messages on a UDP port that WireGuard owns.
 
-WireGuard has the socket, in the kernel as well, and drops message types that it doesn't know. A raw
-socket gets copies of them and sends from the same port, so through the same firewall rules and NAT
-mappings. Only its opening requires CAP_NET_RAW: another process may inherit it.
+WireGuard, in the kernel or in userspace, drops message types that it does not know. A raw socket
+receives copies of them and sends from the same port, so our messages pass the same firewall rules
+and NAT mappings. Only opening the socket requires CAP_NET_RAW; another process may inherit it.
 """
 
 import socket
@@ -16,96 +16,112 @@ from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter
 from wgmap.net.udp import SO_RCVBUFFORCE
 
 _MAX_DATAGRAM = 65535
-_UDP = struct.Struct("!HHHH")  # RFC 768: source port, destination port, length, checksum
-_CHECKSUM_AT = 6
-_IPV4_AT = 12  # source and destination in the IPv4 header (RFC 791, section 3.1)
+_UDP_HEADER = struct.Struct("!HHHH")  # RFC 768: source port, destination port, length, checksum
+_UDP_DESTINATION_PORT_OFFSET = 2
+_UDP_CHECKSUM_OFFSET = 6
+_IPV4_SOURCE = slice(12, 16)  # in the IPv4 header (RFC 791, section 3.1)
+_IPV4_DESTINATION = slice(16, 20)
+_IPV4_IHL_MASK = 0x0F  # the header's length in words of 4 bytes
 _IP_PKTINFO = 8
-_ANCILLARY = 64  # bytes for the address that was written to
-# X is where the UDP header begins: with IPv4 what comes in begins at the IP header.
-_FIND_UDP = {socket.AF_INET: (0xB1, 0, 0, 0), socket.AF_INET6: (0x01, 0, 0, 0)}
-_LOAD_HALF = 0x48
-_LOAD_BYTE = 0x50
+_ANCILLARY_BYTES = 64  # room for an IPV6_PKTINFO
+# These BPF instructions load the offset of the UDP header into the register X. An IPv4 raw socket
+# receives the IP header too, and an IPv6 raw socket does not.
+_LOAD_UDP_OFFSET = {
+    socket.AF_INET: (0xB1, 0, 0, 0),  # BPF_LDX | BPF_B | BPF_MSH
+    socket.AF_INET6: (0x01, 0, 0, 0),  # BPF_LDX | BPF_IMM
+}
+_LOAD_HALF = 0x48  # BPF_LD | BPF_H | BPF_IND: relative to X
+_LOAD_BYTE = 0x50  # BPF_LD | BPF_B | BPF_IND
 
 
 class Received(NamedTuple):
-    """A message, and what an answer to it needs."""
+    """A received message, with the addresses that a reply needs."""
 
     data: bytes
     source: Endpoint
-    destination: IPAddress  # one of our addresses: the answer must come from there
+    destination: IPAddress  # our own address; the reply must come from it
 
 
 def open_raw(
     family: socket.AddressFamily, port: int, types: Collection[int], receive_buffer: int
 ) -> socket.socket:
-    """Open the socket for messages to a port that begin with one of these bytes; raises OSError.
+    """Open a non-blocking socket for the messages to a port whose first byte is in ``types``.
 
-    EAFNOSUPPORT: the host has no IPv6. ``receive_buffer``: bytes.
+    ``receive_buffer`` is in bytes. Raises OSError, with EAFNOSUPPORT if the host has no IPv6.
     """
-    opened = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP)
+    sock = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP)
     try:
-        attach_filter(opened, _program(family, port, types))
-        opened.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, receive_buffer)
-        if family == socket.AF_INET6:  # where a checksum is no choice; the kernel fills it in
-            opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _CHECKSUM_AT)
-            opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+        attach_filter(sock, _build_filter(family, port, types))
+        sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, receive_buffer)
+        if family == socket.AF_INET6:
+            # IPv6 requires a UDP checksum, and the kernel fills it in.
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _UDP_CHECKSUM_OFFSET)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
     except OSError:
-        opened.close()
+        sock.close()
         raise
-    return opened
+    return sock
 
 
-def _program(family: socket.AddressFamily, port: int, types: Collection[int]) -> list[Instruction]:
-    """Write a filter (socket(7), BPF): destination port, then the first byte of the message."""
+def _build_filter(
+    family: socket.AddressFamily, port: int, types: Collection[int]
+) -> list[Instruction]:
+    """Return a BPF program that checks the destination port, then the message's first byte."""
     count = len(types)
     return [
-        _FIND_UDP[family],
-        (_LOAD_HALF, 0, 0, 2),
+        _LOAD_UDP_OFFSET[family],
+        (_LOAD_HALF, 0, 0, _UDP_DESTINATION_PORT_OFFSET),
         (IF_EQUAL, 0, count + 1, port),
-        (_LOAD_BYTE, 0, 0, _UDP.size),
-        *((IF_EQUAL, count - done, 0, kind) for done, kind in enumerate(types)),
+        (_LOAD_BYTE, 0, 0, _UDP_HEADER.size),
+        *((IF_EQUAL, count - position, 0, kind) for position, kind in enumerate(types)),
         (RETURN, 0, 0, 0),
         (RETURN, 0, 0, _MAX_DATAGRAM),
     ]
 
 
-def receive(opened: socket.socket) -> Received:
-    """Take the next message; raises OSError (BlockingIOError: none waits)."""
-    data, extra, _, source = opened.recvmsg(_MAX_DATAGRAM, _ANCILLARY)
-    own: IPAddress
-    address: IPAddress
-    if extra:  # only IPv6 has no header here, and tells our address in this way
-        address = IPv6Address(source[0].partition("%")[0])
-        own, udp = IPv6Address(extra[0][2][:16]), 0
+def receive(sock: socket.socket) -> Received:
+    """Return the next message. Raises OSError, or BlockingIOError if there is none."""
+    data, ancillary, _, sender = sock.recvmsg(_MAX_DATAGRAM, _ANCILLARY_BYTES)
+    source: IPAddress
+    destination: IPAddress
+    if ancillary:  # IPv6: there is no IP header, and IPV6_PKTINFO has the destination.
+        _, _, packet_info = ancillary[0]
+        source = IPv6Address(sender[0].partition("%")[0])
+        destination = IPv6Address(packet_info[:16])
+        udp_offset = 0
     else:
-        address = IPv4Address(data[_IPV4_AT : _IPV4_AT + 4])
-        own = IPv4Address(data[_IPV4_AT + 4 : _IPV4_AT + 8])
-        udp = (data[0] & 0x0F) * 4
-    port = _UDP.unpack_from(data, udp)[0]
-    return Received(data[udp + _UDP.size :], Endpoint(address, port), own)
+        source = IPv4Address(data[_IPV4_SOURCE])
+        destination = IPv4Address(data[_IPV4_DESTINATION])
+        udp_offset = (data[0] & _IPV4_IHL_MASK) * 4
+    source_port = _UDP_HEADER.unpack_from(data, udp_offset)[0]
+    payload = data[udp_offset + _UDP_HEADER.size :]
+    return Received(payload, Endpoint(source, source_port), destination)
 
 
-def send(opened: socket.socket, to: Endpoint, port: int, message: bytes) -> None:
-    """Send a message from ``port`` and the address that the routes say; raises OSError."""
-    head = _UDP.pack(port, to.port, _UDP.size + len(message), 0)
-    opened.sendmsg((head, message), (), 0, (str(to.address), 0))
+def send(sock: socket.socket, to: Endpoint, port: int, message: bytes) -> None:
+    """Send a message from ``port``; routing chooses the source address. Raises OSError."""
+    header = _UDP_HEADER.pack(port, to.port, _UDP_HEADER.size + len(message), 0)
+    sock.sendmsg((header, message), (), 0, (str(to.address), 0))
 
 
-def answer(opened: socket.socket, to: Received, port: int, message: bytes) -> None:
-    """Send a message from ``port`` and the address that was written to; raises OSError."""
-    head = to.source.port, _UDP.size + len(message)
-    datagram = _UDP.pack(port, *head, 0) + message
-    own = to.destination.packed
-    if isinstance(to.destination, IPv6Address):
-        origin = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, own + bytes(4)
-    else:  # without a checksum a translator to IPv6 may drop it (RFC 7915, section 4.5)
-        datagram = _UDP.pack(port, *head, _checksum(own, to, datagram)) + message
-        origin = socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + own + bytes(4)
-    opened.sendmsg([datagram], [origin], 0, (str(to.source.address), 0))
+def answer(sock: socket.socket, request: Received, port: int, message: bytes) -> None:
+    """Reply from ``port`` and from the address that the request was sent to. Raises OSError."""
+    remote = request.source
+    own_address = request.destination.packed
+    length = _UDP_HEADER.size + len(message)
+    datagram = _UDP_HEADER.pack(port, remote.port, length, 0) + message
+    if isinstance(request.destination, IPv6Address):
+        packet_info = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, own_address + bytes(4)
+    else:
+        # A translator to IPv6 may drop a datagram without a checksum (RFC 7915, section 4.5).
+        checksum = _ipv4_checksum(own_address, remote.address.packed, datagram)
+        datagram = _UDP_HEADER.pack(port, remote.port, length, checksum) + message
+        packet_info = socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + own_address + bytes(4)
+    sock.sendmsg([datagram], [packet_info], 0, (str(remote.address), 0))
 
 
-def _checksum(own: bytes, to: Received, datagram: bytes) -> int:
-    """Return the checksum of a datagram over IPv4 (RFC 768), which is never 0."""
-    pseudo = own + to.source.address.packed + struct.pack("!HH", socket.IPPROTO_UDP, len(datagram))
-    data = pseudo + datagram + bytes(len(datagram) % 2)
+def _ipv4_checksum(source: bytes, destination: bytes, datagram: bytes) -> int:
+    """Return the UDP checksum of a datagram over IPv4 (RFC 768). It is never 0."""
+    pseudo_header = source + destination + struct.pack("!HH", socket.IPPROTO_UDP, len(datagram))
+    data = pseudo_header + datagram + bytes(len(datagram) % 2)
     return 0xFFFF - sum(struct.unpack(f"!{len(data) // 2}H", data)) % 0xFFFF

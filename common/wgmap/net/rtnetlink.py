@@ -1,156 +1,204 @@
-"""Links, addresses, routes and rules by rtnetlink(7), written and read as bytes.
+"""Messages about links, addresses, routes and rules (rtnetlink(7)), on top of ``netlink``.
 
-Agents use this instead of pyroute2, which takes 0.3 ms for each route, also on the path of a first
-packet, and 11 MB of memory. Constants have the names of linux/netlink.h and linux/rtnetlink.h.
+The agent uses this instead of pyroute2, which needs 11 MB of memory and 0.3 ms for each route, also
+on the path of a first packet. Constants and fields have the names of the kernel's headers.
 """
 
-import errno
 import socket
 import struct
-import sys
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import TypeAlias
+from collections.abc import Iterator
+from typing import NamedTuple, TypeAlias, TypeVar
 
-from wgmap.net.errors import NetworkError
+from wgmap.net import netlink
+from wgmap.net.netlink import Attributes, Frame, Netlink, attribute, u32_attribute
 from wgmap.net.routes import Route
 
-PROTOCOL = 87  # rtm_protocol of our routes: `ip route` shows "proto 87"; others' are not touched
-NLM_F_REQUEST, NLM_F_ACK, NLM_F_DUMP_INTR, NLM_F_DUMP = 0x1, 0x4, 0x10, 0x300
-NLMSG_ERROR, NLMSG_DONE = 2, 3
-RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK = 16, 17, 18
-RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
-RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
-RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
-IFLA_IFNAME, IFLA_MTU, IFLA_TXQLEN, IFLA_LINKINFO = 3, 4, 13, 18
-RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_PREFSRC, RTA_METRICS, RTA_TABLE = 1, 4, 6, 7, 8, 15
-NETLINK_NETFILTER, NFTABLES_GROUP = 12, 1 << 6  # the latter as a mask (netfilter/nfnetlink.h)
-IFLA_INFO_KIND, RTAX_MTU = 1, 2  # inside IFLA_LINKINFO, and inside RTA_METRICS
-SCOPE_UNIVERSE, SCOPE_LINK = 0, 253
+# The protocol number of our routes and rules: `ip route` shows "proto 87". We touch no others.
+PROTOCOL = 87
 IPV6_DEFAULT_METRIC = 1024
+CREATE_NEW = netlink.NLM_F_CREATE | netlink.NLM_F_EXCL  # fails with EEXIST if the object exists
 
-RECEIVE_BYTES = 1 << 16
-HEADER = struct.Struct("=IHHII")  # nlmsghdr: length, type, flags, sequence, port
-LINK = struct.Struct("=BxHiII")  # ifinfomsg: family, type, index, flags, which flags change
-ADDRESS = struct.Struct("=4BI")  # ifaddrmsg: family, length, flags, scope, index
-# rtmsg: family, length, -, -, table, protocol, scope, type, flags; fib_rule_hdr is like it, with
-# the action in the place of the type.
-ROUTE = struct.Struct("=8BI")
-NEW = 0x400 | 0x200  # flags: make it, unless it is there (EEXIST)
-Attributes: TypeAlias = dict[int, bytes]
+# Message types.
+RTM_NEWLINK = 16
+RTM_DELLINK = 17
+RTM_GETLINK = 18
+RTM_NEWADDR = 20
+RTM_DELADDR = 21
+RTM_GETADDR = 22
+RTM_NEWROUTE = 24
+RTM_DELROUTE = 25
+RTM_GETROUTE = 26
+RTM_NEWRULE = 32
+RTM_DELRULE = 33
+RTM_GETRULE = 34
 
-_REPLACE = 0x400 | 0x100  # flags: make it, or replace it
-_RTN_UNICAST = 1
-_SOL_NETLINK, _STRICT = 270, 12
-_ATTRIBUTE = struct.Struct("=HH")  # rtattr: length, type
+# Masks of multicast groups, each for IPv4 and IPv6.
+LINK_EVENTS = 0x1
+ADDRESS_EVENTS = 0x10 | 0x100
+ROUTE_EVENTS = 0x40 | 0x400
+RULE_EVENTS = 0x80 | 0x40000
+IPV4_NETCONF_EVENTS = 0x800000  # settings such as rp_filter
 
+# Links (linux/if_link.h).
+IFLA_IFNAME = 3
+IFLA_MTU = 4
+IFLA_TXQLEN = 13
+IFLA_LINKINFO = 18
+IFLA_INFO_KIND = 1  # inside IFLA_LINKINFO
+IFF_UP = 0x1
+IFF_RUNNING = 0x40
 
-class Netlink:
-    """A socket of the calling thread's network namespace; the kernel answers while we ask."""
+# Addresses (linux/if_addr.h).
+IFA_ADDRESS = 1
+IFA_LOCAL = 2
+IFA_FLAGS = 8
+IFA_F_NODAD = 0x02  # skip duplicate address detection, so that an IPv6 address is usable at once
+IFA_F_DADFAILED = 0x08
+IFA_F_DEPRECATED = 0x20
+IFA_F_TENTATIVE = 0x40
+UNUSABLE_ADDRESS = IFA_F_DADFAILED | IFA_F_DEPRECATED | IFA_F_TENTATIVE
+SCOPE_UNIVERSE = 0
+SCOPE_LINK = 253
 
-    def __init__(self, protocol: int = socket.NETLINK_ROUTE) -> None:
-        """Open it; raises OSError."""
-        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
-        self._socket.setsockopt(_SOL_NETLINK, _STRICT, 1)  # dumps hold only what is asked for
-        self._socket.bind((0, 0))
-        self.port: int = self._socket.getsockname()[0]  # by which the kernel knows our changes
-        self.close = self._socket.close
-        self._sequence = 0
+# Routes (linux/rtnetlink.h).
+RTA_DST = 1
+RTA_OIF = 4
+RTA_PRIORITY = 6
+RTA_PREFSRC = 7
+RTA_METRICS = 8
+RTA_TABLE = 15
+RTAX_MTU = 2  # inside RTA_METRICS
+RTN_UNICAST = 1
 
-    def dump(
-        self, kind: int, form: struct.Struct, *wanted: int
-    ) -> Iterator[tuple[tuple[int, ...], Attributes]]:
-        """Yield headers and attributes; ``wanted``: the first bytes of the header; NetworkError."""
-        request = bytes(wanted).ljust(form.size, b"\0")
-        write = partial(message, kind, NLM_F_DUMP, request)
-        for body in self.ask(write):
-            yield form.unpack_from(body), attributes(body[form.size :])
-
-    def ask(self, write: Callable[[int], bytes], again: int = 4) -> list[bytes]:
-        """Send what is written with a sequence number; return the answers. NetworkError."""
-        self._sequence = (self._sequence + 1) & 0xFFFFFFFF
-        bodies: list[bytes] = []
-        changed = 0  # whether what is listed changed meanwhile: something may be missing then
-        try:
-            self._socket.send(write(self._sequence))
-            while True:
-                received = self._socket.recv(RECEIVE_BYTES)
-                for (_, kind, flags, sequence, _), body in parts(received, HEADER):
-                    changed |= flags & NLM_F_DUMP_INTR
-                    if kind not in {NLMSG_ERROR, NLMSG_DONE}:
-                        bodies.append(body)
-                    elif sequence == self._sequence:
-                        if code := -int.from_bytes(body[:4], sys.byteorder, signed=True):
-                            raise NetworkError("refused by the kernel", code)
-                        return self.ask(write, again - 1) if changed and again else bodies
-        except OSError as error:
-            raise NetworkError("netlink", error.errno or errno.EIO) from error
-
-
-def listen(protocol: int, groups: int) -> socket.socket:
-    """Open a non-blocking socket for the events of a mask of groups; raises OSError."""
-    events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
-    events.bind((0, groups))
-    return events
-
-
-def replace_route(route: Route, index: int, protocol: int, sequence: int) -> bytes:
-    """Write the request that makes or replaces a route over the interface ``index``."""
-    return message(RTM_NEWROUTE, _REPLACE, _body(route, index, protocol), sequence)
+# Policy rules (linux/fib_rules.h).
+FRA_DST = 1
+FRA_PRIORITY = 6
+FRA_FWMARK = 10
+FRA_TABLE = 15
+FRA_FWMASK = 16
+FRA_PROTOCOL = 21
+FRA_IP_PROTO = 22
+FRA_SPORT_RANGE = 23
+FR_ACT_TO_TBL = 1
 
 
-def delete_route(route: Route, index: int, protocol: int, sequence: int) -> bytes:
-    """Write the request that deletes a route, if it is ``protocol``'s and over ``index``."""
-    return message(RTM_DELROUTE, 0, _body(route, index, protocol), sequence)
+class LinkHeader(NamedTuple):
+    """The kernel's ``struct ifinfomsg``."""
+
+    family: int = 0
+    device_type: int = 0
+    ifindex: int = 0
+    flags: int = 0
+    change: int = 0  # mask of the flags that a request sets
 
 
-def _body(route: Route, index: int, protocol: int) -> bytes:
-    ipv6 = route.prefix.version == 6
-    family, scope = (socket.AF_INET6, SCOPE_UNIVERSE) if ipv6 else (socket.AF_INET, SCOPE_LINK)
-    fields = [
-        ROUTE.pack(family, route.prefix.prefixlen, 0, 0, 0, protocol, scope, _RTN_UNICAST, 0),
+class AddressHeader(NamedTuple):
+    """The kernel's ``struct ifaddrmsg``."""
+
+    family: int = 0
+    prefixlen: int = 0
+    flags: int = 0
+    scope: int = 0
+    ifindex: int = 0
+
+
+class RouteHeader(NamedTuple):
+    """The kernel's ``struct rtmsg``."""
+
+    family: int = 0
+    dst_len: int = 0
+    src_len: int = 0
+    tos: int = 0
+    table: int = 0
+    protocol: int = 0
+    scope: int = 0
+    route_type: int = 0
+    flags: int = 0
+
+
+class RuleHeader(NamedTuple):
+    """The kernel's ``struct fib_rule_hdr``."""
+
+    family: int = 0
+    dst_len: int = 0
+    src_len: int = 0
+    tos: int = 0
+    table: int = 0
+    action: int = 0
+    flags: int = 0
+
+
+Header: TypeAlias = LinkHeader | AddressHeader | RouteHeader | RuleHeader
+HeaderT = TypeVar("HeaderT", LinkHeader, AddressHeader, RouteHeader, RuleHeader)
+_LAYOUTS: dict[type[Header], struct.Struct] = {
+    LinkHeader: struct.Struct("=BxHiII"),
+    AddressHeader: struct.Struct("=4BI"),
+    RouteHeader: struct.Struct("=8BI"),
+    RuleHeader: struct.Struct("=5B2xBI"),
+}
+
+
+def request(kind: int, flags: int, header: Header, *attributes: bytes) -> bytes:
+    """Encode a request for ``Netlink.ask`` from a header and encoded attributes."""
+    body = _LAYOUTS[type(header)].pack(*header) + b"".join(attributes)
+    return netlink.request(kind, flags | netlink.NLM_F_ACK, body)
+
+
+def parse(header_type: type[HeaderT], body: bytes) -> tuple[HeaderT, Attributes]:
+    """Split the body of a message into its header and attributes. Raises FormatError."""
+    layout = _LAYOUTS[header_type]
+    if len(body) < layout.size:
+        raise netlink.FormatError("truncated rtnetlink header")
+    return header_type._make(layout.unpack_from(body)), netlink.parse_attributes(body, layout.size)
+
+
+def dump(connection: Netlink, kind: int, selector: HeaderT) -> Iterator[tuple[HeaderT, Attributes]]:
+    """Yield the objects of a dump. Non-zero fields of ``selector`` filter it.
+
+    Raises NetworkError.
+    """
+    for body in connection.ask(request(kind, netlink.NLM_F_DUMP, selector)):
+        yield parse(type(selector), body)
+
+
+def route_protocol(event: Frame) -> int | None:
+    """Return the protocol of the route that an event is about; None for all other events."""
+    layout = _LAYOUTS[RouteHeader]
+    if event.kind not in {RTM_NEWROUTE, RTM_DELROUTE} or len(event.body) < layout.size:
+        return None
+    return RouteHeader._make(layout.unpack_from(event.body)).protocol
+
+
+def replace_route(route: Route, ifindex: int) -> bytes:
+    """Encode the request that creates or replaces a route of ours through an interface."""
+    flags = netlink.NLM_F_CREATE | netlink.NLM_F_REPLACE
+    return _route_request(RTM_NEWROUTE, flags, route, ifindex)
+
+
+def delete_route(route: Route, ifindex: int) -> bytes:
+    """Encode the request that deletes a route, if it is ours and leads through the interface."""
+    return _route_request(RTM_DELROUTE, 0, route, ifindex)
+
+
+def _route_request(kind: int, flags: int, route: Route, ifindex: int) -> bytes:
+    is_ipv6 = route.prefix.version == 6
+    header = RouteHeader(
+        family=socket.AF_INET6 if is_ipv6 else socket.AF_INET,
+        dst_len=route.prefix.prefixlen,
+        protocol=PROTOCOL,
+        scope=SCOPE_UNIVERSE if is_ipv6 else SCOPE_LINK,
+        route_type=RTN_UNICAST,
+    )
+    attributes = [
         attribute(RTA_DST, route.prefix.network_address.packed),
-        attribute(RTA_OIF, index),
-        attribute(RTA_TABLE, route.table),
+        u32_attribute(RTA_OIF, ifindex),
+        u32_attribute(RTA_TABLE, route.table),
     ]
-    # Always given for IPv6: a deletion without it takes the first route of whatever metric.
-    if metric := route.metric or (IPV6_DEFAULT_METRIC if ipv6 else 0):
-        fields.append(attribute(RTA_PRIORITY, metric))
+    # IPv6 always needs a metric: without one, a deletion removes the first route of any metric.
+    if metric := route.metric or (IPV6_DEFAULT_METRIC if is_ipv6 else 0):
+        attributes.append(u32_attribute(RTA_PRIORITY, metric))
     if route.source is not None:
-        fields.append(attribute(RTA_PREFSRC, route.source.packed))
+        attributes.append(attribute(RTA_PREFSRC, route.source.packed))
     if route.mtu:
-        fields.append(attribute(RTA_METRICS, attribute(RTAX_MTU, route.mtu)))
-    return b"".join(fields)
-
-
-def message(kind: int, flags: int, body: bytes, sequence: int) -> bytes:
-    """Write a request; the kernel acknowledges what is no dump."""
-    flags |= NLM_F_REQUEST | NLM_F_ACK
-    return HEADER.pack(HEADER.size + len(body), kind, flags, sequence, 0) + body
-
-
-def parts(data: bytes, form: struct.Struct) -> Iterator[tuple[tuple[int, ...], bytes]]:
-    """Yield header and content of messages or attributes: their headers begin with the length."""
-    offset = 0
-    while offset + form.size <= len(data):
-        header = form.unpack_from(data, offset)
-        if header[0] < form.size:
-            return
-        yield header, data[offset + form.size : offset + header[0]]
-        offset += (header[0] + 3) & ~3
-
-
-def attributes(data: bytes) -> Attributes:
-    """Read attributes, by their types."""
-    return {kind: value for (_, kind), value in parts(data, _ATTRIBUTE)}
-
-
-def attribute(kind: int, value: bytes | int) -> bytes:
-    """Write an attribute; a number has 32 bits."""
-    data = struct.pack("=I", value) if isinstance(value, int) else value
-    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(data), kind) + data + bytes(-len(data) % 4)
-
-
-def number(data: bytes | None) -> int:
-    """Read a number; none is 0."""
-    return int.from_bytes(data or b"", sys.byteorder)
+        attributes.append(attribute(RTA_METRICS, u32_attribute(RTAX_MTU, route.mtu)))
+    return request(kind, flags, header, *attributes)

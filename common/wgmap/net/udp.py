@@ -1,4 +1,4 @@
-"""UDP sockets that belong to one interface, read until they are empty."""
+"""Non-blocking UDP sockets, optionally bound to an interface, and their reader for asyncio."""
 
 import asyncio
 import errno
@@ -14,18 +14,18 @@ from wgmap.net.socket_filter import bind_to_interface
 MAX_DATAGRAM = 65_535  # bytes
 RECEIVE_BUFFER_BYTES = 4 << 20
 SO_RCVBUFFORCE = 33  # asm-generic/socket.h; not limited by net.core.rmem_max
-MAX_A_TURN = 64  # datagrams that are read before other work of the loop gets its turn
+BATCH_SIZE = 64  # datagrams that are read before the event loop may do other work
 SocketAddress: TypeAlias = tuple[Any, ...]  # as recvfrom returns it: address as text, port, ...
 Handler: TypeAlias = Callable[[bytes, SocketAddress], None]
 
 
 @dataclass(slots=True)
 class UdpCounters:
-    """What happened on a socket since it was opened."""
+    """Counters of a socket since it was opened."""
 
     received: int = 0
     sent: int = 0
-    send_dropped: int = 0  # the kernel took none more, or knows no way
+    send_dropped: int = 0  # the send buffer was full, or there was no route
     receive_errors: int = 0
 
 
@@ -37,79 +37,79 @@ def open_socket(
     *,
     is_shared: bool = False,
 ) -> socket.socket:
-    """Open a non-blocking UDP socket; raises NetworkError.
+    """Open a non-blocking UDP socket. Raises NetworkError.
 
-    With ``interface`` it is bound to that: packets that come in by another one, or from this host,
-    do not reach it, whatever their destination. An address alone does not keep them out, because
-    the kernel takes packets to any of its addresses on any interface (the weak host model).
+    With ``interface``, the socket receives no packets from other interfaces or from this host,
+    whatever their destination. Binding to an address is not enough, because Linux accepts packets
+    for any of its addresses on any interface (the weak host model).
 
-    With ``is_shared`` other programs may have the port on all addresses (SO_REUSEADDR), as the
-    resolver of a host often does: packets go to the socket that fits best.
+    With ``is_shared``, other programs may bind the port on all addresses (SO_REUSEADDR), as a
+    host's DNS resolver often does. Packets then go to the most specific socket.
     """
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
-    opened = None
+    sock = None
     try:
-        opened = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         if family == socket.AF_INET6:
-            opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_shared)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_shared)
         if interface is not None:
-            bind_to_interface(opened, interface)
-        _widen(opened, receive_buffer)
-        opened.bind((str(address), port))
+            bind_to_interface(sock, interface)
+        _set_receive_buffer(sock, receive_buffer)
+        sock.bind((str(address), port))
     except OSError as error:
-        if opened is not None:
-            opened.close()
-        where = f"[{address}]:{port}" + (f" on {interface}" if interface else "")
-        raise NetworkError(f"UDP socket {where}", error.errno or errno.EIO) from error
-    return opened
+        if sock is not None:
+            sock.close()
+        location = f"[{address}]:{port}" + (f" on {interface}" if interface else "")
+        raise NetworkError(f"UDP socket {location}", error.errno or errno.EIO) from error
+    return sock
 
 
-def _widen(opened: socket.socket, size: int) -> None:
+def _set_receive_buffer(sock: socket.socket, size: int) -> None:
     try:
-        opened.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, size)
+        sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, size)
     except PermissionError:
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
 
 
 class UdpEndpoint:
-    """Delivers what a socket receives, and sends on it; never blocks, never queues.
+    """Passes a socket's datagrams to a handler, and sends without blocking.
 
-    The kernel's buffers are the only queues: what does not fit there is dropped and counted.
+    The kernel's buffers are the only queues. A datagram that does not fit is dropped.
     """
 
     def __init__(
         self,
-        opened: socket.socket,
+        sock: socket.socket,
         handler: Handler,
-        max_a_turn: int = MAX_A_TURN,
+        batch_size: int = BATCH_SIZE,
         after: Callable[[], None] = lambda: None,
     ) -> None:
-        """Take over a non-blocking socket; ``handler`` gets each datagram and its source.
+        """Take ownership of a non-blocking socket. ``handler`` gets each datagram and its source.
 
-        ``after`` is called when what was there is read, or ``max_a_turn`` of it.
+        ``after`` is called after each batch: when the socket is empty, or ``batch_size`` is read.
         """
-        self._socket = opened
+        self._socket = sock
         self._handler = handler
-        self._max_a_turn = max_a_turn
+        self._batch_size = batch_size
         self._after = after
         self.counters = UdpCounters()
 
     def start(self) -> None:
-        """Begin to deliver, on the running loop."""
+        """Start reading on the running event loop."""
         asyncio.get_running_loop().add_reader(self._socket, self._drain)
 
     def stop(self) -> None:
-        """Cease to deliver; the socket stays open and keeps what comes in."""
+        """Stop reading. The socket stays open, and the kernel queues new datagrams."""
         asyncio.get_running_loop().remove_reader(self._socket)
 
     def close(self) -> None:
-        """Cease and close the socket."""
+        """Stop reading and close the socket."""
         self.stop()
         self._socket.close()
 
     def send(self, data: bytes, destination: SocketAddress) -> bool:
-        """Send at once or drop; returns whether the kernel took it."""
+        """Send a datagram now or drop it; return whether the kernel accepted it."""
         try:
             self._socket.sendto(data, destination)
         except OSError:
@@ -119,18 +119,20 @@ class UdpEndpoint:
         return True
 
     def _drain(self) -> None:
-        self._read_all()
+        self._read_batch()
         self._after()
 
-    def _read_all(self) -> None:
-        receive, handle, counters = self._socket.recvfrom, self._handler, self.counters
-        for _ in range(self._max_a_turn):
+    def _read_batch(self) -> None:
+        receive = self._socket.recvfrom
+        handler = self._handler
+        counters = self.counters
+        for _ in range(self._batch_size):
             try:
                 data, source = receive(MAX_DATAGRAM)
             except BlockingIOError:
                 return
-            except OSError:  # an error that was pending on the socket; it is taken by this
+            except OSError:  # An error was pending on the socket, and this call has cleared it.
                 counters.receive_errors += 1
                 continue
             counters.received += 1
-            handle(data, source)
+            handler(data, source)

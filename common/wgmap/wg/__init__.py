@@ -1,1 +1,1 @@
-"""WireGuard: keys and devices (kernel and userspace backends behind one interface)."""
+"""WireGuard: keys, and one device interface for the kernel and for wireguard-go."""

@@ -1,7 +1,7 @@
-"""The kernel's WireGuard as bytes (generic netlink, linux/wireguard.h); no I/O.
+"""Generic netlink messages of the kernel's WireGuard (linux/wireguard.h). No I/O.
 
-The library's encoder takes 350 us a peer and its decoder more; a server has ten thousand. Written
-out, both take a few microseconds.
+pyroute2 needs 350 us to encode a peer and more to decode one, and a server has ten thousand. This
+module needs a few microseconds. Invalid bytes or values raise ``netlink.FormatError``.
 """
 
 import errno
@@ -9,404 +9,380 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from ipaddress import IPv6Address
-from typing import TypeAlias
+from ipaddress import IPv4Address, IPv6Address
 
-from wgmap.addresses import Endpoint, IPNetwork
-from wgmap.errors import WgmapError
-from wgmap.net.rtnetlink import (
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork
+from wgmap.net import netlink
+from wgmap.net.netlink import (
+    NLA_F_NESTED,
     NLM_F_ACK,
     NLM_F_DUMP,
     NLM_F_DUMP_INTR,
-    NLM_F_REQUEST,
-    NLMSG_DONE,
     NLMSG_ERROR,
+    Attributes,
+    FormatError,
+    attribute,
+    iter_attributes,
+    parse_attributes,
+    string_attribute,
+    u32_attribute,
 )
 from wgmap.wg.device import DeviceConfig, DeviceError, DeviceState, PeerConfig, PeerState
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 
-FAMILY_NAME = b"wireguard\0"
-# The list of peers is one attribute, whose length has 16 bits.
-MAX_PEERS_BYTES = 60_000
-MAX_PEERS = 500
-CACHED_VALUES = 1 << 15
-MAX_PREFIXES = 500  # of one peer in one message
-_CONTROLLER = 16  # GENL_ID_CTRL
-_GET_FAMILY, _FAMILY_ID, _FAMILY_NAME = 3, 1, 2
-_GET_DEVICE, _SET_DEVICE = 0, 1
-_VERSION = 1
-_NESTED = 0x8000  # NLA_F_NESTED
-_TYPE_MASK = 0x3FFF
-_REMOVE_ME, _REPLACE_ALLOWEDIPS, _UPDATE_ONLY = 1, 2, 4  # WGPEER_F_...
+MAX_PEERS = 500  # in one message
+MAX_PEERS_BYTES = 60_000  # The list of peers is one attribute, whose length has 16 bits.
+MAX_PREFIXES = 500  # of one peer in one element of that list
+CACHE_SIZE = 1 << 15  # decoded endpoints, and as many prefixes
 
-_HEADER = struct.Struct("=IHHII")  # nlmsghdr: length, type, flags, sequence, port
-_GENERIC = struct.Struct("=BBxx")  # genlmsghdr: command, version
-_ATTRIBUTE = struct.Struct("=HH")
-_U8, _U16, _U32, _U64 = (struct.Struct("=" + code) for code in "BHIQ")
-_ERROR = struct.Struct("=i")
-_TIME = struct.Struct("=qq")
-_IPV4 = struct.Struct("=H2s4s8x")  # sockaddr_in; the port is in network order
-_IPV6 = struct.Struct("=H2sI16sI")  # sockaddr_in6
-_NANOSECONDS = 1_000_000_000
-_Attributes: TypeAlias = dict[int, bytes]
+# The controller, which maps the names of families to numbers (linux/genetlink.h).
+GENL_ID_CTRL = 16
+CTRL_CMD_GETFAMILY = 3
+CTRL_VERSION = 1
+CTRL_ATTR_FAMILY_ID = 1
+CTRL_ATTR_FAMILY_NAME = 2
 
+WG_GENL_NAME = "wireguard"
+WG_GENL_VERSION = 1
+WG_CMD_GET_DEVICE = 0
+WG_CMD_SET_DEVICE = 1
 
-class DeviceMessage:
-    """WGDEVICE_A_..."""
+WGDEVICE_A_IFNAME = 2
+WGDEVICE_A_PRIVATE_KEY = 3
+WGDEVICE_A_PUBLIC_KEY = 4
+WGDEVICE_A_LISTEN_PORT = 6
+WGDEVICE_A_FWMARK = 7
+WGDEVICE_A_PEERS = 8
 
-    IFNAME, PRIVATE_KEY, PUBLIC_KEY, LISTEN_PORT, FWMARK, PEERS = 2, 3, 4, 6, 7, 8
+WGPEER_A_PUBLIC_KEY = 1
+WGPEER_A_FLAGS = 3
+WGPEER_A_ENDPOINT = 4
+WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL = 5
+WGPEER_A_LAST_HANDSHAKE_TIME = 6
+WGPEER_A_RX_BYTES = 7
+WGPEER_A_TX_BYTES = 8
+WGPEER_A_ALLOWEDIPS = 9
 
+WGPEER_F_REMOVE_ME = 1
+WGPEER_F_REPLACE_ALLOWEDIPS = 2
+WGPEER_F_UPDATE_ONLY = 4
 
-class PeerMessage:
-    """WGPEER_A_..."""
+WGALLOWEDIP_A_FAMILY = 1
+WGALLOWEDIP_A_IPADDR = 2
+WGALLOWEDIP_A_CIDR_MASK = 3
 
-    PUBLIC_KEY, FLAGS, ENDPOINT, KEEPALIVE, LAST_HANDSHAKE = 1, 3, 4, 5, 6
-    RX_BYTES, TX_BYTES, ALLOWEDIPS = 7, 8, 9
-
-
-class AllowedIp:
-    """WGALLOWEDIP_A_..."""
-
-    FAMILY, ADDRESS, MASK = 1, 2, 3
-
-
-class GenlError(WgmapError):
-    """Bytes that are not such a message, or a value that it cannot carry."""
+_GENL_HEADER = struct.Struct("=BBxx")  # genlmsghdr: command, version
+_U8 = struct.Struct("=B")
+_U16 = struct.Struct("=H")
+_U32 = struct.Struct("=I")
+_U64 = struct.Struct("=Q")
+_TIMESPEC = struct.Struct("=qq")
+_SOCKADDR_IN = struct.Struct("=H2s4s8x")  # family, port in network byte order, address
+_SOCKADDR_IN6 = struct.Struct("=H2sI16sI")  # family, port, flow label, address, zone
+_NANOSECONDS_PER_S = 1_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One netlink message; ``code``: how the request ended, as errno (0: done), None: not yet."""
+    """One reply of the kernel."""
 
     sequence: int
-    attributes: _Attributes = field(default_factory=dict)
-    code: int | None = None
-    interrupted: bool = False  # what was read changed meanwhile: read it again
+    attributes: Attributes = field(default_factory=Attributes)
+    code: int | None = None  # in the last reply to a request: its errno, or 0 for success
+    interrupted: bool = False  # the device changed during the dump
+
+
+# Requests
 
 
 def get_family() -> bytes:
-    """Ask for the number of the WireGuard family; the kernel loads its module if it has one."""
-    body = _GENERIC.pack(_GET_FAMILY, 1) + _attribute(_FAMILY_NAME, FAMILY_NAME)
-    return _request(_CONTROLLER, NLM_F_REQUEST | NLM_F_ACK, body)
-
-
-def family_of(message: Message) -> int | None:
-    """Return the number in an answer to ``get_family``."""
-    data = message.attributes.get(_FAMILY_ID)
-    return None if data is None else _number(_U16, data)
+    """Encode the request for WireGuard's family number. It makes the kernel load the module."""
+    header = _GENL_HEADER.pack(CTRL_CMD_GETFAMILY, CTRL_VERSION)
+    name = string_attribute(CTRL_ATTR_FAMILY_NAME, WG_GENL_NAME)
+    return netlink.request(GENL_ID_CTRL, NLM_F_ACK, header + name)
 
 
 def get_device(family: int, interface: str) -> bytes:
-    """Ask for all of a device; the answer has several messages, the last one with a code."""
-    body = _GENERIC.pack(_GET_DEVICE, _VERSION) + _name(interface)
-    return _request(family, NLM_F_REQUEST | NLM_F_DUMP, body)
+    """Encode the request for a dump of a device. Only the last of its replies has a code."""
+    header = _GENL_HEADER.pack(WG_CMD_GET_DEVICE, WG_GENL_VERSION)
+    name = string_attribute(WGDEVICE_A_IFNAME, interface)
+    return netlink.request(family, NLM_F_DUMP, header + name)
 
 
 def set_device(family: int, interface: str, config: DeviceConfig) -> list[bytes]:
-    """Write a configuration as messages, each to be acknowledged before the next is sent.
+    """Encode a configuration as requests. Each must be acknowledged before the next is sent.
 
-    Peers keep their order, so that removing and adding one works; at most MAX_PEERS a message.
+    Peers keep their order, so a peer can be removed and added again in one configuration.
     """
+    header = _GENL_HEADER.pack(WG_CMD_SET_DEVICE, WG_GENL_VERSION)
+    header += string_attribute(WGDEVICE_A_IFNAME, interface)
+    settings = _encode_device_settings(config)
     bodies = []
-    head = _GENERIC.pack(_SET_DEVICE, _VERSION) + _name(interface)
-    settings = _device_attributes(config)
-    for peers in _grouped(config.peers):
-        bodies.append(head + settings + _attribute(DeviceMessage.PEERS | _NESTED, peers))
-        settings = b""
+    for peers in _peer_batches(config.peers):
+        bodies.append(header + settings + attribute(WGDEVICE_A_PEERS | NLA_F_NESTED, peers))
+        settings = b""  # Only the first request carries them.
     if not bodies:
-        bodies.append(head + settings)
-    return [_request(family, NLM_F_REQUEST | NLM_F_ACK, body) for body in bodies]
+        bodies.append(header + settings)
+    return [netlink.request(family, NLM_F_ACK, body) for body in bodies]
 
 
-def numbered(request: bytes, sequence: int) -> bytes:
-    """Give a request the number that its answers will carry."""
-    return request[:8] + _U32.pack(sequence) + request[12:]
+def _encode_device_settings(config: DeviceConfig) -> bytes:
+    data = b""
+    if config.private_key is not None:
+        data += attribute(WGDEVICE_A_PRIVATE_KEY, config.private_key.reveal())
+    if config.listen_port is not None:
+        data += attribute(WGDEVICE_A_LISTEN_PORT, _U16.pack(config.listen_port))
+    if config.fwmark is not None:
+        data += u32_attribute(WGDEVICE_A_FWMARK, config.fwmark)
+    return data
 
 
-def parse(data: bytes) -> Iterator[Message]:
-    """Yield the messages of a datagram; raises GenlError."""
-    offset = 0
-    while offset < len(data):
-        if offset + _HEADER.size > len(data):
-            raise GenlError("a message that is cut off")
-        length, kind, flags, sequence, _ = _HEADER.unpack_from(data, offset)
-        if length < _HEADER.size or offset + length > len(data):
-            raise GenlError("a message of a wrong length")
-        body = data[offset + _HEADER.size : offset + length]
-        yield _message(kind, flags, sequence, body)
-        offset += (length + 3) & ~3
+def _peer_batches(peers: tuple[PeerConfig, ...]) -> Iterator[bytes]:
+    """Yield encoded lists of peers, each small enough for one message."""
+    batch: list[bytes] = []
+    size = 0
+    for peer in peers:
+        for element in _encode_peer(peer):
+            if batch and (len(batch) == MAX_PEERS or size + len(element) > MAX_PEERS_BYTES):
+                yield b"".join(batch)
+                batch = []
+                size = 0
+            batch.append(element)
+            size += len(element)
+    if batch:
+        yield b"".join(batch)
+
+
+def _encode_peer(peer: PeerConfig) -> Iterator[bytes]:
+    """Yield a peer as one list element, or as several if it has over MAX_PREFIXES prefixes."""
+    key = attribute(WGPEER_A_PUBLIC_KEY, peer.key)
+    if peer.remove:
+        yield attribute(NLA_F_NESTED, key + u32_attribute(WGPEER_A_FLAGS, WGPEER_F_REMOVE_ME))
+        return
+    prefixes = peer.allowed_ips or ()
+    update_flag = WGPEER_F_UPDATE_ONLY if peer.update_only else 0
+    replace_flag = WGPEER_F_REPLACE_ALLOWEDIPS if peer.allowed_ips is not None else 0
+    flags = u32_attribute(WGPEER_A_FLAGS, update_flag | replace_flag)
+    settings = _encode_peer_settings(peer)
+    first_prefixes = _encode_prefixes(prefixes[:MAX_PREFIXES])
+    yield attribute(NLA_F_NESTED, key + flags + settings + first_prefixes)
+    for start in range(MAX_PREFIXES, len(prefixes), MAX_PREFIXES):
+        flags = u32_attribute(WGPEER_A_FLAGS, update_flag)
+        more_prefixes = _encode_prefixes(prefixes[start : start + MAX_PREFIXES])
+        yield attribute(NLA_F_NESTED, key + flags + more_prefixes)
+
+
+def _encode_peer_settings(peer: PeerConfig) -> bytes:
+    data = b""
+    if peer.endpoint is not None:
+        data += attribute(WGPEER_A_ENDPOINT, _encode_endpoint(peer.endpoint))
+    if peer.keepalive_s is not None:
+        data += attribute(WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL, _U16.pack(peer.keepalive_s))
+    return data
+
+
+def _encode_prefixes(prefixes: tuple[IPNetwork, ...]) -> bytes:
+    if not prefixes:
+        return b""
+    return attribute(WGPEER_A_ALLOWEDIPS | NLA_F_NESTED, b"".join(map(_encode_prefix, prefixes)))
+
+
+def _encode_prefix(prefix: IPNetwork) -> bytes:
+    family = socket.AF_INET if prefix.version == 4 else socket.AF_INET6
+    return attribute(
+        NLA_F_NESTED,
+        attribute(WGALLOWEDIP_A_FAMILY, _U16.pack(family))
+        + attribute(WGALLOWEDIP_A_IPADDR, prefix.network_address.packed)
+        + attribute(WGALLOWEDIP_A_CIDR_MASK, _U8.pack(prefix.prefixlen)),
+    )
+
+
+def _encode_endpoint(endpoint: Endpoint) -> bytes:
+    address = endpoint.address
+    port = endpoint.port.to_bytes(2, "big")
+    if not isinstance(address, IPv6Address):
+        return _SOCKADDR_IN.pack(socket.AF_INET, port, address.packed)
+    zone = address.scope_id or "0"
+    if not zone.isascii() or not zone.isdigit():
+        raise FormatError(f"{endpoint}: the zone must be the number of an interface")
+    return _SOCKADDR_IN6.pack(socket.AF_INET6, port, 0, address.packed, int(zone))
+
+
+# Replies
+
+
+def parse(datagram: bytes) -> Iterator[Message]:
+    """Yield the messages of a datagram."""
+    for frame in netlink.parse_frames(datagram):
+        interrupted = frame.kind != NLMSG_ERROR and bool(frame.flags & NLM_F_DUMP_INTR)
+        code = frame.error_code()
+        if code is None:
+            attributes = parse_attributes(frame.body, _GENL_HEADER.size)
+            yield Message(frame.sequence, attributes, interrupted=interrupted)
+        else:
+            yield Message(frame.sequence, code=code, interrupted=interrupted)
+
+
+def read_family(message: Message) -> int | None:
+    """Return the family number in a reply to ``get_family``, if this message has it."""
+    data = message.attributes.get(CTRL_ATTR_FAMILY_ID)
+    return None if data is None else _read_integer(_U16, data)
 
 
 def is_interrupted(messages: list[Message]) -> bool:
-    """Say whether a device changed while it was read: peers may be missing."""
+    """Return whether the device changed during a dump, so that peers may be missing."""
     return any(message.interrupted for message in messages)
 
 
-def read_state(name: str, messages: list[Message], former: dict[bytes, PeerState]) -> DeviceState:
-    """Put the answer to ``get_device`` together; raises GenlError.
+def read_state(name: str, messages: list[Message], cache: dict[bytes, PeerState]) -> DeviceState:
+    """Decode all replies to ``get_device``.
 
-    A peer whose prefixes do not fit one message continues in the next. ``former``: the peers of the
-    last answer by their bytes; it gets those of this one. Those of most are the same.
+    ``cache`` maps the bytes of each peer in the previous dump to its state, and is updated to this
+    dump. Most peers do not change, and so are not decoded again.
     """
-    public_key, listen_port, fwmark = None, 0, 0
+    public_key = None
+    listen_port = 0
+    fwmark = 0
     peers: dict[PublicKey, PeerState] = {}
-    read: dict[bytes, PeerState] = {}
+    decoded: dict[bytes, PeerState] = {}
     for message in messages:
         attributes = message.attributes
-        if (key := attributes.get(DeviceMessage.PUBLIC_KEY)) is not None:
-            public_key = _key(key)
-        if (port := attributes.get(DeviceMessage.LISTEN_PORT)) is not None:
-            listen_port = _number(_U16, port)
-        if (mark := attributes.get(DeviceMessage.FWMARK)) is not None:
-            fwmark = _number(_U32, mark)
-        for data in _elements(attributes.get(DeviceMessage.PEERS, b"")):
-            peer = read[data] = former.get(data) or _read_peer(_table(data))
-            peers[peer.key] = _joined(peers.get(peer.key), peer)
-    former.clear()
-    former.update(read)
+        if (key := attributes.get(WGDEVICE_A_PUBLIC_KEY)) is not None:
+            public_key = _read_key(key)
+        if (port := attributes.get(WGDEVICE_A_LISTEN_PORT)) is not None:
+            listen_port = _read_integer(_U16, port)
+        if (mark := attributes.get(WGDEVICE_A_FWMARK)) is not None:
+            fwmark = _read_integer(_U32, mark)
+        for _, element in iter_attributes(attributes.get(WGDEVICE_A_PEERS, b"")):
+            peer = cache.get(element) or _read_peer(element)
+            decoded[element] = peer
+            peers[peer.key] = _merge(peers.get(peer.key), peer)
+    cache.clear()
+    cache.update(decoded)
     return DeviceState(name, public_key, listen_port, peers, fwmark)
 
 
 def read_dump(name: str, messages: list[Message]) -> "GenlDump":
-    """Find the peers in the answer to ``get_device``; raises GenlError."""
+    """Index the peers in the replies to ``get_device`` by key, without decoding them."""
     by_key: dict[bytes, list[bytes]] = {}
     for message in messages:
-        for data in _elements(message.attributes.get(DeviceMessage.PEERS, b"")):
-            by_key.setdefault(_first_key(data), []).append(data)
-    return GenlDump(name, by_key, is_whole=not is_interrupted(messages))
+        for _, element in iter_attributes(message.attributes.get(WGDEVICE_A_PEERS, b"")):
+            by_key.setdefault(_find_key(element), []).append(element)
+    return GenlDump(name, by_key, is_complete=not is_interrupted(messages))
 
 
 class GenlDump:
-    """See ``wgmap.wg.device.Dump``."""
+    """The kernel's implementation of ``wgmap.wg.device.Dump``."""
 
-    def __init__(self, name: str, by_key: dict[bytes, list[bytes]], *, is_whole: bool) -> None:
-        """Take each peer's attributes, which may span several messages."""
-        self._name, self._by_key, self._is_whole = name, by_key, is_whole
+    def __init__(self, name: str, by_key: dict[bytes, list[bytes]], *, is_complete: bool) -> None:
+        """``by_key`` has the encoded list elements of each peer, which may span messages."""
+        self._name = name
+        self._by_key = by_key
+        self._is_complete = is_complete
 
     def peer(self, key: PublicKey) -> PeerState | None:
-        """See Dump."""
-        found: PeerState | None = None
+        """See ``Dump.peer``."""
+        peer: PeerState | None = None
         try:
-            for data in self._by_key.get(bytes(key), ()):
-                found = _joined(found, _read_peer(_table(data)))
-        except GenlError as error:
-            raise DeviceError(self._name, errno.EPROTO, str(error)) from error
-        if found is None and not self._is_whole:
-            raise DeviceError(self._name, errno.EAGAIN, "a peer may be missing: it changed")
-        return found
+            for element in self._by_key.get(bytes(key), ()):
+                peer = _merge(peer, _read_peer(element))
+        except FormatError as error:
+            raise DeviceError(self._name, errno.EPROTO, error.reason) from error
+        if peer is None and not self._is_complete:
+            reason = "the device changed during the dump, so a peer may be missing"
+            raise DeviceError(self._name, errno.EAGAIN, reason)
+        return peer
 
     def handshake_s(self, key: PublicKey) -> int:
-        """See Dump."""
+        """See ``Dump.handshake_s``."""
         peer = self.peer(key)
         return 0 if peer is None else int(peer.last_handshake or 0)
 
 
-def _first_key(data: bytes) -> bytes:
-    """Return the key of a peer, its first attribute (as the kernel writes it)."""
-    kind, key = next(_walk(data), (0, b""))
-    return key if kind == PeerMessage.PUBLIC_KEY else _table(data).get(PeerMessage.PUBLIC_KEY, b"")
+def _find_key(element: bytes) -> bytes:
+    # The kernel writes the key first, so the other attributes rarely need to be parsed.
+    kind, value = next(iter_attributes(element), (0, b""))
+    if kind == WGPEER_A_PUBLIC_KEY:
+        return value
+    return parse_attributes(element).get(WGPEER_A_PUBLIC_KEY, b"")
 
 
-def _device_attributes(config: DeviceConfig) -> bytes:
-    parts = []
-    if config.private_key is not None:
-        parts.append(_attribute(DeviceMessage.PRIVATE_KEY, config.private_key.reveal()))
-    if config.listen_port is not None:
-        parts.append(_attribute(DeviceMessage.LISTEN_PORT, _U16.pack(config.listen_port)))
-    if config.fwmark is not None:
-        parts.append(_attribute(DeviceMessage.FWMARK, _U32.pack(config.fwmark)))
-    return b"".join(parts)
-
-
-def _grouped(peers: tuple[PeerConfig, ...]) -> Iterator[bytes]:
-    group: list[bytes] = []
-    size = 0
-    for data in (data for peer in peers for data in _peer(peer)):
-        if group and (len(group) == MAX_PEERS or size + len(data) > MAX_PEERS_BYTES):
-            yield b"".join(group)
-            group, size = [], 0
-        group.append(data)
-        size += len(data)
-    if group:
-        yield b"".join(group)
-
-
-def _peer(peer: PeerConfig) -> Iterator[bytes]:
-    """Write a peer; where its prefixes are too many for one, as several elements of the list."""
-    key = _attribute(PeerMessage.PUBLIC_KEY, peer.key)
-    if peer.remove:
-        yield _attribute(_NESTED, key + _attribute(PeerMessage.FLAGS, _U32.pack(_REMOVE_ME)))
-        return
-    prefixes = peer.allowed_ips or ()
-    update = _UPDATE_ONLY if peer.update_only else 0
-    flags = update | (_REPLACE_ALLOWEDIPS if peer.allowed_ips is not None else 0)
-    head = key + _attribute(PeerMessage.FLAGS, _U32.pack(flags)) + _peer_settings(peer)
-    yield _attribute(_NESTED, head + _prefixes(prefixes[:MAX_PREFIXES]))
-    for start in range(MAX_PREFIXES, len(prefixes), MAX_PREFIXES):
-        more = key + _attribute(PeerMessage.FLAGS, _U32.pack(update))
-        yield _attribute(_NESTED, more + _prefixes(prefixes[start : start + MAX_PREFIXES]))
-
-
-def _peer_settings(peer: PeerConfig) -> bytes:
-    data = b""
-    if peer.endpoint is not None:
-        data += _attribute(PeerMessage.ENDPOINT, _endpoint(peer.endpoint))
-    if peer.keepalive_s is not None:
-        data += _attribute(PeerMessage.KEEPALIVE, _U16.pack(peer.keepalive_s))
-    return data
-
-
-def _prefixes(prefixes: tuple[IPNetwork, ...]) -> bytes:
-    if not prefixes:
-        return b""
-    return _attribute(PeerMessage.ALLOWEDIPS | _NESTED, b"".join(map(_prefix, prefixes)))
-
-
-def _prefix(prefix: IPNetwork) -> bytes:
-    family = socket.AF_INET if prefix.version == 4 else socket.AF_INET6
-    return _attribute(
-        _NESTED,
-        _attribute(AllowedIp.FAMILY, _U16.pack(family))
-        + _attribute(AllowedIp.ADDRESS, prefix.network_address.packed)
-        + _attribute(AllowedIp.MASK, _U8.pack(prefix.prefixlen)),
-    )
-
-
-def _endpoint(endpoint: Endpoint) -> bytes:
-    address, port = endpoint.address, endpoint.port.to_bytes(2, "big")
-    if not isinstance(address, IPv6Address):
-        return _IPV4.pack(socket.AF_INET, port, address.packed)
-    zone = address.scope_id or "0"
-    if not zone.isascii() or not zone.isdigit():
-        raise GenlError(f"{endpoint}: the zone must be the number of an interface")
-    return _IPV6.pack(socket.AF_INET6, port, 0, address.packed, int(zone))
-
-
-def _request(kind: int, flags: int, body: bytes) -> bytes:
-    return _HEADER.pack(_HEADER.size + len(body), kind, flags, 0, 0) + body
-
-
-def _name(interface: str) -> bytes:
-    return _attribute(DeviceMessage.IFNAME, interface.encode() + b"\0")
-
-
-def _attribute(kind: int, data: bytes) -> bytes:
-    size = _ATTRIBUTE.size + len(data)
-    return _ATTRIBUTE.pack(size, kind) + data + bytes(-size % 4)
-
-
-def _message(kind: int, flags: int, sequence: int, body: bytes) -> Message:
-    if kind == NLMSG_ERROR:
-        return Message(sequence, code=-_number(_ERROR, body[: _ERROR.size]))
-    interrupted = bool(flags & NLM_F_DUMP_INTR)
-    if kind == NLMSG_DONE:
-        code = -_number(_ERROR, body[: _ERROR.size]) if body else 0
-        return Message(sequence, code=code, interrupted=interrupted)
-    return Message(sequence, _table(body[_GENERIC.size :]), interrupted=interrupted)
-
-
-def _walk(data: bytes) -> Iterator[tuple[int, bytes]]:
-    offset = 0
-    while offset + _ATTRIBUTE.size <= len(data):
-        length, kind = _ATTRIBUTE.unpack_from(data, offset)
-        if length < _ATTRIBUTE.size or offset + length > len(data):
-            raise GenlError("an attribute of a wrong length")
-        yield kind & _TYPE_MASK, data[offset + _ATTRIBUTE.size : offset + length]
-        offset += (length + 3) & ~3
-
-
-def _table(data: bytes) -> _Attributes:
-    return dict(_walk(data))
-
-
-def _elements(data: bytes) -> Iterator[bytes]:
-    return (value for _, value in _walk(data))
-
-
-def _read_peer(attributes: _Attributes) -> PeerState:
-    handshake = attributes.get(PeerMessage.LAST_HANDSHAKE)
+def _read_peer(element: bytes) -> PeerState:
+    attributes = parse_attributes(element)
+    prefixes = iter_attributes(attributes.get(WGPEER_A_ALLOWEDIPS, b""))
+    keepalive = attributes.get(WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL, bytes(2))
+    handshake = attributes.get(WGPEER_A_LAST_HANDSHAKE_TIME)
     return PeerState(
-        key=_key(attributes.get(PeerMessage.PUBLIC_KEY, b"")),
-        endpoint=_read_endpoint(attributes.get(PeerMessage.ENDPOINT)),
-        allowed_ips=tuple(
-            _read_prefix(_table(data))
-            for data in _elements(attributes.get(PeerMessage.ALLOWEDIPS, b""))
-        ),
-        keepalive_s=_number(_U16, attributes.get(PeerMessage.KEEPALIVE, bytes(2))),
+        key=_read_key(attributes.get(WGPEER_A_PUBLIC_KEY, b"")),
+        endpoint=_read_endpoint(attributes.get(WGPEER_A_ENDPOINT)),
+        allowed_ips=tuple(_read_prefix(prefix) for _, prefix in prefixes),
+        keepalive_s=_read_integer(_U16, keepalive),
         last_handshake=None if handshake is None else _read_time(handshake),
-        rx_bytes=_number(_U64, attributes.get(PeerMessage.RX_BYTES, bytes(8))),
-        tx_bytes=_number(_U64, attributes.get(PeerMessage.TX_BYTES, bytes(8))),
+        rx_bytes=_read_integer(_U64, attributes.get(WGPEER_A_RX_BYTES, bytes(8))),
+        tx_bytes=_read_integer(_U64, attributes.get(WGPEER_A_TX_BYTES, bytes(8))),
     )
 
 
-def _joined(before: PeerState | None, more: PeerState) -> PeerState:
-    if before is None:
-        return more
-    return PeerState(
-        before.key,
-        before.endpoint,
-        before.allowed_ips + more.allowed_ips,
-        before.keepalive_s,
-        before.last_handshake,
-        before.rx_bytes,
-        before.tx_bytes,
-    )
+def _merge(first: PeerState | None, continuation: PeerState) -> PeerState:
+    """Join the parts of a peer whose prefixes continue in the next message."""
+    if first is None:
+        return continuation
+    return replace(first, allowed_ips=first.allowed_ips + continuation.allowed_ips)
 
 
-# A device is read again and again, and hardly anything in it changes meanwhile.
-@lru_cache(CACHED_VALUES)
+# A device is dumped often, and its endpoints and prefixes rarely change.
+@lru_cache(CACHE_SIZE)
 def _read_endpoint(data: bytes | None) -> Endpoint | None:
     if data is None:
         return None
+    address: IPAddress
+    if len(data) == _SOCKADDR_IN.size:
+        _, port_bytes, packed = _SOCKADDR_IN.unpack(data)
+        address = IPv4Address(packed)
+    elif len(data) == _SOCKADDR_IN6.size:
+        _, port_bytes, _, packed, zone = _SOCKADDR_IN6.unpack(data)
+        address = IPv6Address(packed)
+        if zone:
+            address = IPv6Address(f"{address}%{zone}")
+    else:
+        raise FormatError(f"an endpoint of {len(data)} bytes")
+    port = int.from_bytes(port_bytes, "big")
+    # A peer may send from port 0, but nothing can be sent there.
+    return Endpoint(address, port) if port else None
+
+
+def _read_prefix(element: bytes) -> IPNetwork:
+    attributes = parse_attributes(element)
+    length = _read_integer(_U8, attributes.get(WGALLOWEDIP_A_CIDR_MASK, b""))
     try:
-        if len(data) == _IPV4.size:
-            _, port, packed = _IPV4.unpack(data)
-            return _endpoint_at(ipaddress.IPv4Address(packed), port)
-        _, port, _, packed, zone = _IPV6.unpack(data)
-    except struct.error as error:
-        raise GenlError("an endpoint of a wrong length") from error
-    suffix = f"%{zone}" if zone else ""
-    return _endpoint_at(ipaddress.IPv6Address(f"{ipaddress.IPv6Address(packed)}{suffix}"), port)
-
-
-def _endpoint_at(address: ipaddress.IPv4Address | IPv6Address, port: bytes) -> Endpoint | None:
-    # Port 0: a peer may send from it, but nothing can be sent there.
-    number = int.from_bytes(port, "big")
-    return Endpoint(address, number) if number else None
-
-
-def _read_prefix(attributes: _Attributes) -> IPNetwork:
-    address = attributes.get(AllowedIp.ADDRESS, b"")
-    try:
-        mask = _number(_U8, attributes.get(AllowedIp.MASK, b""))
-        return _network(address, mask)
+        return _network(attributes.get(WGALLOWEDIP_A_IPADDR, b""), length)
     except ValueError as error:
-        raise GenlError(f"no prefix: {error}") from error
+        raise FormatError(f"invalid prefix: {error}") from error
 
 
-@lru_cache(CACHED_VALUES)
-def _network(address: bytes, mask: int) -> IPNetwork:
-    return ipaddress.ip_network((address, mask))
+@lru_cache(CACHE_SIZE)
+def _network(address: bytes, length: int) -> IPNetwork:
+    return ipaddress.ip_network((address, length))
 
 
 def _read_time(data: bytes) -> float | None:
-    if len(data) != _TIME.size:
-        raise GenlError("a time of a wrong length")
-    seconds, nanoseconds = _TIME.unpack(data)
-    moment: float = seconds + nanoseconds / _NANOSECONDS
-    return moment or None
+    if len(data) != _TIMESPEC.size:
+        raise FormatError(f"a time of {len(data)} bytes")
+    seconds, nanoseconds = _TIMESPEC.unpack(data)
+    timestamp: float = seconds + nanoseconds / _NANOSECONDS_PER_S
+    return timestamp or None
 
 
-def _key(data: bytes) -> PublicKey:
+def _read_key(data: bytes) -> PublicKey:
     if len(data) != KEY_BYTES:
-        raise GenlError(f"a key of {len(data)} bytes")
+        raise FormatError(f"a key of {len(data)} bytes")
     return PublicKey(data)
 
 
-def _number(form: struct.Struct, data: bytes) -> int:
-    if len(data) != form.size:
-        raise GenlError(f"a number of {len(data)} bytes")
-    value: int = form.unpack(data)[0]
+def _read_integer(layout: struct.Struct, data: bytes) -> int:
+    if len(data) != layout.size:
+        raise FormatError(f"a number of {len(data)} bytes")
+    value: int = layout.unpack(data)[0]
     return value

@@ -1,74 +1,76 @@
-"""WireGuard in the kernel: links of kind ``wireguard``, configured over generic netlink."""
+"""The kernel backend: links of kind ``wireguard``, configured over generic netlink."""
 
 import asyncio
 import errno
 import socket
 from collections.abc import Awaitable, Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 
+from wgmap.net import netlink
 from wgmap.net import rtnetlink as rtnl
 from wgmap.net.errors import NetworkError
 from wgmap.wg import genl
 from wgmap.wg.device import DeviceConfig, DeviceError, DeviceState, PeerState
 
-NETLINK_GENERIC = 16  # linux/netlink.h
 RECEIVE_BYTES = 256 * 1024
-REQUEST_S = 30.0
-MAX_READS = 5  # of a device that changes while it is read
-INLINE_MESSAGES = 16
+REQUEST_TIMEOUT_S = 30.0
 MAX_DUMP_MESSAGES = 1 << 16
-_NOT_OURS = {errno.EOPNOTSUPP, errno.ENODEV}
+# Larger dumps are decoded in a thread: at 10 us a peer, thousands would stall the event loop.
+MAX_INLINE_MESSAGES = 16
+_NOT_WIREGUARD = {errno.EOPNOTSUPP, errno.ENODEV}
 
 
 class Channel:
-    """A generic netlink socket of the namespace in which it is made; one exchange at a time."""
+    """A generic netlink socket for one request at a time, in the namespace where it is opened.
+
+    Its methods raise OSError and ``netlink.FormatError``.
+    """
 
     def __init__(self) -> None:
         self._socket = socket.socket(
-            socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_GENERIC
+            socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, netlink.NETLINK_GENERIC
         )
-        self._turn = asyncio.Lock()
-        self._number = 0
+        self._lock = asyncio.Lock()
+        self._sequence = 0
         self._family = 0
 
     async def resolve(self) -> bool:
-        """Find the WireGuard family; False where the kernel has none. Raises OSError."""
-        async with self._turn:
+        """Look up WireGuard's family number; return False if the kernel has no WireGuard."""
+        async with self._lock:
             for message in await self._exchange(genl.get_family()):
-                self._family = genl.family_of(message) or self._family
+                self._family = genl.read_family(message) or self._family
         return self._family != 0
 
     async def configure(self, interface: str, config: DeviceConfig) -> int:
-        """Apply a configuration; returns the errno of the first refusal. Raises OSError."""
-        async with self._turn:
+        """Apply a configuration; return the errno of the first refused request, or 0."""
+        async with self._lock:
             for request in genl.set_device(self._family, interface, config):
-                code = (await self._exchange(request))[-1].code
-                if code:
+                replies = await self._exchange(request)
+                if code := replies[-1].code:
                     return code
         return 0
 
-    def prompt(self, interface: str, config: DeviceConfig) -> int | None:
-        """Apply what fits into one message; its errno, or None: nothing was asked. Raises OSError.
+    def configure_now(self, interface: str, config: DeviceConfig) -> int | None:
+        """Apply a configuration synchronously, and return its errno or 0.
 
-        The kernel works while we send; the answer is there when that returns.
+        Returns None, having sent nothing, if the socket is busy or one message is not enough. The
+        kernel handles a request during ``send``, so the reply is ready when that returns.
         """
-        requests = list(genl.set_device(self._family, interface, config))
-        if self._turn.locked() or len(requests) != 1:
+        requests = genl.set_device(self._family, interface, config)
+        if self._lock.locked() or len(requests) != 1:
             return None
-        self._number = (self._number + 1) & 0xFFFFFFFF
-        self._socket.send(genl.numbered(requests[0], self._number))
+        self._send(requests[0])
         while True:
             for message in genl.parse(self._socket.recv(RECEIVE_BYTES)):
-                if message.sequence == self._number and message.code is not None:
+                if message.sequence == self._sequence and message.code is not None:
                     return message.code
 
     async def read(self, interface: str) -> list[genl.Message]:
-        """Return the messages of a dump, an interrupted one if need be. Raises OSError."""
+        """Return the messages of a dump. It is marked as interrupted if every attempt was."""
         request = genl.get_device(self._family, interface)
-        async with self._turn:
+        async with self._lock:
             messages = await self._exchange(request)
-            for _ in range(MAX_READS - 1):
+            for _ in range(netlink.MAX_DUMP_ATTEMPTS - 1):
                 if not genl.is_interrupted(messages):
                     break
                 messages = await self._exchange(request)
@@ -78,30 +80,33 @@ class Channel:
         """Close the socket."""
         self._socket.close()
 
+    def _send(self, request: bytes) -> None:
+        self._sequence = netlink.next_sequence(self._sequence)
+        self._socket.send(netlink.with_sequence(request, self._sequence))
+
     async def _exchange(self, request: bytes) -> list[genl.Message]:
-        """Send a request and return what is answered, the last message with a code."""
-        self._number = (self._number + 1) & 0xFFFFFFFF
+        """Send a request and return its replies, of which the last has a code."""
         loop = asyncio.get_running_loop()
         messages: list[genl.Message] = []
-        async with asyncio.timeout(REQUEST_S):
-            self._socket.send(genl.numbered(request, self._number))
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            self._send(request)
             while len(messages) < MAX_DUMP_MESSAGES:
                 for message in genl.parse(await loop.sock_recv(self._socket, RECEIVE_BYTES)):
-                    if message.sequence != self._number:
-                        continue  # left over from an exchange that was cancelled
+                    if message.sequence != self._sequence:
+                        continue  # This is left over from a cancelled request.
                     messages.append(message)
                     if message.code is not None:
                         return messages
-        raise OSError(errno.EMSGSIZE, "an answer without end")
+        raise OSError(errno.EMSGSIZE, "the reply has too many messages")
 
 
 class KernelDevice:
-    """A device of the kernel."""
+    """The kernel's implementation of ``wgmap.wg.device.Device``."""
 
     def __init__(self, name: str, channel: Channel) -> None:
         self._name = name
         self._channel = channel
-        self._former: dict[bytes, PeerState] = {}  # see ``genl.read_state``
+        self._peer_cache: dict[bytes, PeerState] = {}  # see ``genl.read_state``
 
     @property
     def name(self) -> str:
@@ -109,75 +114,75 @@ class KernelDevice:
         return self._name
 
     async def configure(self, config: DeviceConfig) -> None:
-        """Apply a difference, of many peers in several messages; raises DeviceError."""
+        """See ``Device.configure``. Many peers are split over several requests."""
         with _device_errors(self._name, "cannot configure"):
             code = await self._channel.configure(self._name, config)
         if code:
             raise DeviceError(self._name, code, "the change was refused")
 
     def begin(self, config: DeviceConfig) -> Awaitable[None] | None:
-        """Apply a difference at once where nothing else is asked; see ``Device``."""
+        """See ``Device.begin``."""
         with _device_errors(self._name, "cannot configure"):
-            code = self._channel.prompt(self._name, config)
+            code = self._channel.configure_now(self._name, config)
         if code:
             raise DeviceError(self._name, code, "the change was refused")
         return self.configure(config) if code is None else None
 
     async def read(self) -> DeviceState:
-        """Read the whole state; raises DeviceError."""
+        """See ``Device.read``."""
         with _device_errors(self._name, "cannot read"):
-            messages = await self._messages()
+            messages = await self._dump_messages()
             if genl.is_interrupted(messages):
-                raise OSError(errno.EAGAIN, "it changes all the time")
-            if len(messages) <= INLINE_MESSAGES:
-                return genl.read_state(self._name, messages, self._former)
-            # 10 us a peer: thousands of them would hold the loop for too long.
-            return await asyncio.to_thread(genl.read_state, self._name, messages, self._former)
+                raise OSError(errno.EAGAIN, "the device changed during every dump")
+            if len(messages) <= MAX_INLINE_MESSAGES:
+                return genl.read_state(self._name, messages, self._peer_cache)
+            return await asyncio.to_thread(genl.read_state, self._name, messages, self._peer_cache)
 
     async def dump(self) -> genl.GenlDump:
-        """Dump the device, to inspect some of its peers; raises DeviceError."""
+        """See ``Device.dump``."""
         with _device_errors(self._name, "cannot read"):
-            messages = await self._messages()
-            if len(messages) <= INLINE_MESSAGES:
+            messages = await self._dump_messages()
+            if len(messages) <= MAX_INLINE_MESSAGES:
                 return genl.read_dump(self._name, messages)
             return await asyncio.to_thread(genl.read_dump, self._name, messages)
 
-    async def _messages(self) -> list[genl.Message]:
+    async def _dump_messages(self) -> list[genl.Message]:
         messages = await self._channel.read(self._name)
         if code := messages[-1].code:
             raise DeviceError(self._name, code, "cannot read the device")
         return messages
 
     async def close(self) -> None:
-        """Let go of the device; the interface and its tunnels stay."""
+        """See ``Device.close``."""
         self._channel.close()
 
 
 class KernelBackend:
-    """Interfaces by the kernel's WireGuard, in the network namespace of the calling thread."""
+    """Creates and removes kernel WireGuard interfaces in the calling thread's network namespace."""
 
     name = "kernel"
 
     async def open(self, interface: str) -> KernelDevice:
-        """Adopt the interface, else create it; raises DeviceError.
+        """Adopt the interface, or create it.
 
-        EEXIST: an interface of another kind has the name. EOPNOTSUPP: no WireGuard here.
+        Raises DeviceError: EEXIST if an interface of another kind has the name, and EOPNOTSUPP if
+        the kernel has no WireGuard.
         """
         device = await _attach(interface)
         try:
-            _create(interface)
-            await _check_kind(device)
+            _create_link(interface)
+            await _check_is_wireguard(device)
         except DeviceError:
             await device.close()
             raise
         return device
 
     async def remove(self, interface: str) -> None:
-        """Remove the interface; no error when there is none, EEXIST when it is another kind."""
+        """Remove the interface if it exists. Raises DeviceError, EEXIST for another kind."""
         device = await _attach(interface)
         try:
             if interface in dict(socket.if_nameindex()).values():
-                await _check_kind(device)
+                await _check_is_wireguard(device)
                 with _device_errors(interface, "cannot remove"):
                     _change_link(interface, rtnl.RTM_DELLINK)
         finally:
@@ -185,7 +190,7 @@ class KernelBackend:
 
 
 async def available() -> bool:
-    """Tell whether this kernel has WireGuard (its module is loaded if need be)."""
+    """Return whether the kernel has WireGuard. Its module is loaded if necessary."""
     channel = Channel()
     try:
         return await channel.resolve()
@@ -204,38 +209,39 @@ async def _attach(interface: str) -> KernelDevice:
     raise DeviceError(interface, errno.EOPNOTSUPP, "the kernel has no WireGuard")
 
 
-def _create(interface: str) -> None:
-    kind = rtnl.attribute(rtnl.IFLA_LINKINFO, rtnl.attribute(rtnl.IFLA_INFO_KIND, b"wireguard"))
+def _create_link(interface: str) -> None:
+    kind = netlink.attribute(rtnl.IFLA_INFO_KIND, b"wireguard")
+    link_info = netlink.attribute(rtnl.IFLA_LINKINFO, kind)
     try:
-        _change_link(interface, rtnl.RTM_NEWLINK, rtnl.NEW, kind)
+        _change_link(interface, rtnl.RTM_NEWLINK, rtnl.CREATE_NEW, link_info)
     except NetworkError as error:
         if error.errno != errno.EEXIST:
             raise DeviceError(interface, error.errno, "cannot create it") from error
 
 
-def _change_link(interface: str, request: int, flags: int = 0, attributes: bytes = b"") -> None:
-    name = rtnl.attribute(rtnl.IFLA_IFNAME, interface.encode() + b"\0")
-    with closing(rtnl.Netlink()) as links:
-        links.ask(partial(rtnl.message, request, flags, bytes(rtnl.LINK.size) + name + attributes))
+def _change_link(interface: str, kind: int, flags: int = 0, attributes: bytes = b"") -> None:
+    name = netlink.string_attribute(rtnl.IFLA_IFNAME, interface)
+    with closing(netlink.Netlink()) as connection:
+        connection.ask(rtnl.request(kind, flags, rtnl.LinkHeader(), name, attributes))
 
 
-async def _check_kind(device: KernelDevice) -> None:
+async def _check_is_wireguard(device: KernelDevice) -> None:
     try:
         await device.read()
     except DeviceError as error:
-        if error.errno not in _NOT_OURS:
+        if error.errno not in _NOT_WIREGUARD:
             raise
-        what = "an interface that is not the kernel's WireGuard"
-        raise DeviceError(device.name, errno.EEXIST, what) from error
+        reason = "an interface that is not the kernel's WireGuard"
+        raise DeviceError(device.name, errno.EEXIST, reason) from error
 
 
 @contextmanager
-def _device_errors(interface: str, what: str) -> Iterator[None]:
+def _device_errors(interface: str, operation: str) -> Iterator[None]:
     try:
         yield
-    except genl.GenlError as error:
-        raise DeviceError(interface, errno.EPROTO, str(error)) from error
+    except netlink.FormatError as error:
+        raise DeviceError(interface, errno.EPROTO, error.reason) from error
     except TimeoutError as error:
-        raise DeviceError(interface, errno.ETIMEDOUT, what) from error
+        raise DeviceError(interface, errno.ETIMEDOUT, operation) from error
     except (NetworkError, OSError) as error:
-        raise DeviceError(interface, error.errno or errno.EIO, what) from error
+        raise DeviceError(interface, error.errno or errno.EIO, operation) from error

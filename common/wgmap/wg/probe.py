@@ -5,7 +5,7 @@ import shutil
 from wgmap.errors import ConfigError
 from wgmap.wg import kernel
 from wgmap.wg.device import Backend
-from wgmap.wg.userspace import UserspaceBackend
+from wgmap.wg.process import UserspaceBackend
 
 
 async def choose() -> Backend:

@@ -182,7 +182,7 @@ def test_our_own_changes_are_not_reported(kernel: Kernel, host: Namespace) -> No
     repair(kernel, desired())
     # On a busy machine the links themselves report changes for a while.
     wait_until(lambda: ours() is Changed.NOTHING, "silence about our own routes")
-    wait_until(lambda: theirs() is Changed.WAY, "somebody else's route")
+    wait_until(lambda: theirs() is Changed.FOREIGN_ROUTES, "somebody else's route")
     host.ip("addr", "add", "198.51.100.1/32", "dev", "lo")
     wait_until(lambda: kernel.changed() is Changed.STATE, "somebody else's address")
 

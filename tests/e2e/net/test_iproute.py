@@ -1,6 +1,7 @@
 """Links, addresses and routes on real interfaces of a namespace."""
 
 import asyncio
+import contextlib
 import errno
 import ipaddress
 from collections.abc import AsyncIterator, Iterator
@@ -11,9 +12,8 @@ import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed
 from wgmap.net import sysctl
-from wgmap.net.changes import ChangeKind, ChangeListener, KernelEvent
 from wgmap.net.errors import NetworkError
-from wgmap.net.iproute import Network
+from wgmap.net.iproute import ChangeListener, Network
 from wgmap.net.routes import Route
 from wgmap.net.rtnetlink import PROTOCOL
 
@@ -180,51 +180,58 @@ async def test_an_unknown_interface_is_named(network: Network) -> None:
         network.index("wg-none")
 
 
-async def heard(listener: ChangeListener, *expected: KernelEvent) -> bool:
-    """Wait until the listener has told these, in this order, others in between."""
-    left = list(expected)
-    async with asyncio.timeout(5):
-        async for change in listener:
-            if change == left[0]:
-                left.pop(0)
-            if not left:
-                return True
-    return False
+async def is_woken(listener: ChangeListener) -> bool:
+    """Consume the queued events; return whether one of them ends ``wait``.
+
+    The kernel queues an event before it acknowledges the change, so nothing is waited for.
+    """
+    wakeups = 0
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0):
+            while True:
+                await listener.wait()
+                wakeups += 1
+    return wakeups > 0
 
 
 async def test_changes_are_reported(network: Network, namespace: Namespace, port: str) -> None:
+    namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")  # It adds routes later.
     with namespace.entered():
         listener = network.changes()
     with listener:
-        index = network.index(port)
         await network.up(port)
+        assert await is_woken(listener), "a link"
         await network.add_address(port, EID4)
+        assert await is_woken(listener), "a new address"
         await network.delete_address(port, EID4)
-        await network.set_routes(port, [Route(NET4, port)])
+        assert await is_woken(listener), "a deleted address"
         namespace.ip("route", "add", "10.78.0.0/16", "dev", port)
-        assert await heard(
-            listener,
-            KernelEvent(ChangeKind.LINK, index=index),
-            KernelEvent(ChangeKind.ADDRESS, index=index),
-            KernelEvent(ChangeKind.ADDRESS, added=False, index=index),
-            KernelEvent(ChangeKind.ROUTE),
-        )
+        assert await is_woken(listener), "another program's route"
+
+        async with asyncio.timeout(30):  # The link itself may report changes for a while.
+            while True:
+                await network.set_routes(port, [Route(NET4, port)])
+                await network.set_routes(port, [])
+                if not await is_woken(listener):
+                    break
 
 
 async def test_lost_changes_are_reported(
     network: Network, namespace: Namespace, port: str, tmp_path: Path
 ) -> None:
+    """Our own routes wake nobody, but when they overflow the socket other events may be lost."""
+    namespace.run("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")
     await network.up(port)
     with namespace.entered():
         listener = network.changes()
     with listener:
-        index = network.index(port)
+        route = f"{NET4} dev {port} proto {PROTOCOL}"
         changes = tmp_path / "changes"
-        changes.write_text(f"addr add {EID4} dev {port}\naddr del {EID4} dev {port}\n" * 1500)
+        changes.write_text(f"route add {route}\nroute del {route}\n" * 3000)
         namespace.ip("-batch", str(changes))
-        assert await heard(listener, KernelEvent(ChangeKind.LOST))
+        assert await is_woken(listener)
         await network.add_address(port, EID4)
-        assert await heard(listener, KernelEvent(ChangeKind.ADDRESS, index=index))
+        assert await is_woken(listener)
 
 
 def test_sysctls_are_those_of_the_namespace(namespace: Namespace, port: str) -> None:

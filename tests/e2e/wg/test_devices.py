@@ -23,7 +23,7 @@ from wgmap.wg.device import (
     PeerConfig,
 )
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap.wg.userspace import exists
+from wgmap.wg.process import exists
 
 pytestmark = pytest.mark.netns
 

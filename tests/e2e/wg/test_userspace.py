@@ -17,7 +17,8 @@ from support.netns import Namespace, Netbed, alive, netbed, paused
 from support.waiting import wait_until
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
-from wgmap.wg.userspace import OUTPUT_BYTES, UserspaceBackend, UserspaceDevice, exists, socket_path
+from wgmap.wg.process import OUTPUT_BYTES, UserspaceBackend, exists
+from wgmap.wg.userspace import UserspaceDevice, socket_path
 
 pytestmark = pytest.mark.netns
 
@@ -25,7 +26,7 @@ OWNER = """
 import asyncio, sys
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
-from wgmap.wg.userspace import UserspaceBackend
+from wgmap.wg.process import UserspaceBackend
 
 async def main():
     device = await UserspaceBackend().open(sys.argv[1])
@@ -135,7 +136,7 @@ async def test_a_carrier_that_ignores_sigterm_is_killed(
 
 
 async def test_a_broken_connection_is_recreated_once(device: UserspaceDevice) -> None:
-    device._connection.drop()
+    device._connection.close()
     await device.configure(DeviceConfig(listen_port=0))
     assert (await device.read()).peers == {}
 
@@ -176,7 +177,7 @@ async def test_a_change_that_is_not_answered_at_once_is_waited_for(device: Users
 async def test_a_connection_that_broke_is_recreated_for_a_change_at_once(
     device: UserspaceDevice,
 ) -> None:
-    device._connection._carrier.shutdown(socket.SHUT_RDWR)
+    device._connection._socket.shutdown(socket.SHUT_RDWR)
     key = PrivateKey.generate().public
     rest = device.begin(DeviceConfig(peers=(PeerConfig(key),)))
     assert rest is not None
@@ -224,7 +225,7 @@ async def test_a_program_that_does_not_start_is_reported_with_its_words(
     program = tmp_path / "broken-wireguard"
     program.write_text("#!/bin/sh\necho no TUN today >&2\nexit 1\n")
     program.chmod(0o755)
-    monkeypatch.setattr("wgmap.wg.userspace.START_S", 0.3)
+    monkeypatch.setattr("wgmap.wg.process.START_TIMEOUT_S", 0.3)
     with pytest.raises(DeviceError, match=r"does not start .*no TUN today"):
         await UserspaceBackend(str(program)).open(bed.name("w"))
     with pytest.raises(DeviceError, match="no program nowhere-to-be-found"):

@@ -1,19 +1,16 @@
 """Changes of the kernel's state that need no rights."""
 
 import errno
-import socket
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
-from pyroute2.netlink import NLM_F_DUMP_INTR, NLMSG_DONE, rtnl
 
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
-from wgmap.net.rtnetlink import HEADER, LINK, Netlink
 from wgmap_agent.core.types import Interface, Kind, StateChange
-from wgmap_agent.host.kernel import UP, Kernel
+from wgmap_agent.host.kernel import Kernel
 
 
 @pytest.fixture
@@ -26,7 +23,7 @@ def kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kernel]:
     monkeypatch.setattr(sysctl, "ROOT", tmp_path)
     monkeypatch.setattr(sysctl, "write", refuse)
     with closing(Kernel({Interface.TUN: "lo"}, 254)) as one:
-        monkeypatch.setattr(one._changing, "ask", lambda _: [])
+        monkeypatch.setattr(one._writer, "ask", lambda _: [])
         yield one
 
 
@@ -46,16 +43,3 @@ def test_a_reverse_path_filter_is_set_where_it_is_strict(
     else:
         with pytest.raises(NetworkError, match="rp_filter"):
             kernel.apply(change)
-
-
-def test_a_listing_that_was_interrupted_is_repeated() -> None:
-    """It may lack a link that was there all the time."""
-    own, kernels = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    link = LINK.pack(0, 0, 7, UP, 0)
-    with own, kernels, closing(Netlink()) as one:
-        for sequence, flags, found in ((1, NLM_F_DUMP_INTR, b""), (2, 0, link)):
-            parts = ((rtnl.RTM_NEWLINK, found),) if found else ()
-            for kind, body in (*parts, (NLMSG_DONE, bytes(4))):
-                kernels.send(HEADER.pack(HEADER.size + len(body), kind, flags, sequence, 0) + body)
-        one._socket = own
-        assert [header[2] for header, _ in one.dump(rtnl.RTM_GETLINK, LINK)] == [7]

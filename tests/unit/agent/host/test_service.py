@@ -22,6 +22,7 @@ from support.core_control import EPOCH, IDENTITY
 from support.waiting import eventually
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError, ExitCode, UnavailableError, WgmapError
+from wgmap.net.rtnetlink import IFF_UP
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.settings import Settings
@@ -39,7 +40,7 @@ from wgmap_agent.core.types import (
 from wgmap_agent.host import control_socket, desired, service, store
 from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.control_socket import ControlSocket
-from wgmap_agent.host.kernel import UP, Changed, Kernel, Link
+from wgmap_agent.host.kernel import Changed, Kernel, Link
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.service import Service
 from wgmap_agent.host.store import make_keys
@@ -240,7 +241,7 @@ async def test_an_interface_that_others_made_again_ends_the_agents_sockets(
         loop._underlay, loop._base = (), State()
         name = waiting.config.control.interface
         for index, is_lost in ((7, False), (7, False), (8, True)):
-            links = [Link(index, name, UP, 1420)]
+            links = [Link(index, name, IFF_UP, 1420)]
             monkeypatch.setattr(loop._kernel, "links", partial(list, links))
             await loop._compare()
             assert loop._end.done() is is_lost
@@ -265,7 +266,7 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
         for second in range(25, 200, 25):
             monkeypatch.setattr("wgmap_agent.host.loop.now", partial(float, began + second))
             monkeypatch.setattr(loop._kernel, "read", partial(note, second))
-            loop._changed = Changed.WAY
+            loop._changed = Changed.FOREIGN_ROUTES
             await loop._compare()
     assert read == [75, 150]
 

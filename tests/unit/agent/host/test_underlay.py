@@ -2,16 +2,17 @@
 
 import ipaddress
 
-from wgmap_agent.host.desired import MAX_ADDRESSES, Underlay, choose
-from wgmap_agent.host.kernel import RUNNING, UP, Address, Link
+from wgmap.net.rtnetlink import IFF_RUNNING, IFF_UP
+from wgmap_agent.host.desired import MAX_ADDRESSES, Underlay, choose_underlay
+from wgmap_agent.host.kernel import Address, Link
 
 LINKS = {
     one.index: one
     for one in (
-        Link(1, "lo", UP | RUNNING, 65536),
-        Link(2, "eth0", UP | RUNNING, 1500),
-        Link(3, "eth1", UP | RUNNING, 1492),
-        Link(4, "eth2", UP, 1500),  # without a carrier
+        Link(1, "lo", IFF_UP | IFF_RUNNING, 65536),
+        Link(2, "eth0", IFF_UP | IFF_RUNNING, 1500),
+        Link(3, "eth1", IFF_UP | IFF_RUNNING, 1492),
+        Link(4, "eth2", IFF_UP, 1500),  # without a carrier
     )
 }
 INSIDE = (ipaddress.ip_network("10.66.0.0/16"), ipaddress.ip_network("fd77::/64"))
@@ -23,7 +24,7 @@ def at(text: str, index: int = 2, scope: int = 0, flags: int = 0x80) -> Address:
 
 
 def chosen(*addresses: Address, used: str = "192.0.2.1") -> Underlay:
-    return choose(LINKS, addresses, INSIDE, {ipaddress.ip_address(used)})
+    return choose_underlay(LINKS, addresses, INSIDE, {ipaddress.ip_address(used)})
 
 
 def test_only_settled_global_addresses_of_the_underlay_count() -> None:

@@ -1,11 +1,15 @@
-"""Route changes as bytes, read by the library's decoder."""
+"""Route requests, checked with pyroute2's decoder; dumps and events."""
 
 import ipaddress
+import socket
+import struct
+from contextlib import closing
 from typing import Any
 
 import pytest
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
+from wgmap.net import netlink, rtnetlink
 from wgmap.net.routes import Route
 from wgmap.net.rtnetlink import delete_route, replace_route
 
@@ -28,7 +32,7 @@ def test_a_route_as_the_library_reads_it(
 ) -> None:
     own = ipaddress.ip_address(source)
     route = Route(ipaddress.ip_network(prefix), "d", own, table=1077, mtu=1300)
-    message = decoded(replace_route(route, 7, 87, 99))
+    message = decoded(netlink.with_sequence(replace_route(route, 7), 99))
     assert message["header"]["type"] == NEWROUTE
     assert message["header"]["sequence_number"] == 99
     assert (message["family"], message["proto"]) == (family, 87)
@@ -42,6 +46,31 @@ def test_a_route_as_the_library_reads_it(
 
 def test_a_deletion_names_protocol_and_metric() -> None:
     route = Route(ipaddress.ip_network("10.66.2.0/24"), "d", metric=5)
-    message = decoded(delete_route(route, 7, 87, 1))
+    message = decoded(delete_route(route, 7))
     assert message["header"]["type"] == DELROUTE
     assert (message["proto"], message.get_attr("RTA_PRIORITY")) == (87, 5)
+
+
+def test_an_interrupted_dump_is_repeated() -> None:
+    """It may lack a link that existed all the time."""
+    ours, kernel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    link = struct.pack("=BxHiII", 0, 0, 7, rtnetlink.IFF_UP, 0)
+    replies = (
+        (1, netlink.NLMSG_DONE, netlink.NLM_F_DUMP_INTR, bytes(4)),
+        (2, rtnetlink.RTM_NEWLINK, 0, link),
+        (2, netlink.NLMSG_DONE, 0, bytes(4)),
+    )
+    with ours, kernel, closing(netlink.Netlink()) as connection:
+        for sequence, kind, flags, body in replies:
+            kernel.send(struct.pack("=IHHII", 16 + len(body), kind, flags, sequence, 0) + body)
+        connection._socket = ours
+        links = rtnetlink.dump(connection, rtnetlink.RTM_GETLINK, rtnetlink.LinkHeader())
+        assert [header.ifindex for header, _ in links] == [7]
+
+
+@pytest.mark.parametrize(
+    ("kind", "protocol"), [(NEWROUTE, 4), (DELROUTE, 4), (rtnetlink.RTM_DELRULE, None)]
+)
+def test_only_route_events_have_a_protocol(kind: int, protocol: int | None) -> None:
+    body = struct.pack("=8BI", socket.AF_INET, 24, 0, 0, 254, 4, 0, 1, 0)
+    assert rtnetlink.route_protocol(netlink.Frame(kind, 0, 0, 0, body)) == protocol

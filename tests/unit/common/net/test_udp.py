@@ -56,7 +56,7 @@ async def test_datagrams_come_in_order_with_their_source() -> None:
 
 async def test_a_flood_lets_others_have_their_turn() -> None:
     inbox = Inbox()
-    with endpoint(inbox, max_a_turn=10) as (_, address), endpoint(Inbox()) as (sender, _):
+    with endpoint(inbox, batch_size=10) as (_, address), endpoint(Inbox()) as (sender, _):
         for _ in range(100):
             sender.send(b"x", address)
         turns = 0

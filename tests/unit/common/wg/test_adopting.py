@@ -9,7 +9,7 @@ import pytest
 
 from wgmap.wg import userspace
 from wgmap.wg.device import DeviceError
-from wgmap.wg.userspace import UserspaceBackend
+from wgmap.wg.process import UserspaceBackend
 
 PROCESS = """
 import socket, sys
@@ -50,7 +50,7 @@ async def test_a_sandboxed_daemon_leaves_the_start_to_the_service_manager(
 ) -> None:
     """A process of its own could not listen, and would take the name from systemd's meanwhile."""
     monkeypatch.setattr("os.access", lambda *_: False)  # root may write anywhere
-    monkeypatch.setattr(userspace, "START_S", 1.0)
+    monkeypatch.setattr("wgmap.wg.process.START_TIMEOUT_S", 1.0)
     with pytest.raises(DeviceError, match=r"wgmap-wg@wg-renamed\.service does not run"):
         await UserspaceBackend(program="to-start").open("wg-renamed")
     assert process.wait(10) < 0

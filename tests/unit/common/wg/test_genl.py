@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from pyroute2.netlink.generic.wireguard import wgmsg
 
 from wgmap.addresses import Endpoint, IPNetwork
+from wgmap.net import netlink
 from wgmap.wg import genl
 from wgmap.wg.device import DeviceConfig, PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -120,7 +121,7 @@ class TestEncode:
 
     def test_a_zone_must_be_a_number(self) -> None:
         named = Endpoint(ipaddress.ip_address("fe80::1%eth0"), 1)
-        with pytest.raises(genl.GenlError, match="zone"):
+        with pytest.raises(netlink.FormatError, match="zone"):
             genl.set_device(FAMILY, "wg0", DeviceConfig(peers=(PeerConfig(KEY, named),)))
 
 
@@ -138,7 +139,7 @@ class TestParse:
         messages = [
             message
             for request in genl.set_device(FAMILY, "wg0", config)
-            for message in genl.parse(genl.numbered(request, 9))
+            for message in genl.parse(netlink.with_sequence(request, 9))
         ]
         assert {message.sequence for message in messages} == {9}
         state = genl.read_state("wg0", messages, {})
@@ -182,7 +183,7 @@ class TestParse:
     def parse_or_refuse(data: bytes) -> None:
         try:
             state = genl.read_state("wg0", list(genl.parse(data)), {})
-        except genl.GenlError:
+        except netlink.FormatError:
             return
         assert all(key == peer.key for key, peer in state.peers.items())
         dump = genl.read_dump("wg0", list(genl.parse(data)))

@@ -34,7 +34,7 @@ async def test_a_device_is_usable_after_a_change_that_was_not_answered_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(userspace, "SOCKETS", tmp_path)
-    monkeypatch.setattr(userspace, "REQUEST_S", 0.05)
+    monkeypatch.setattr(userspace, "REQUEST_TIMEOUT_S", 0.05)
     path = userspace.socket_path("wg0")
     async with await asyncio.get_running_loop().create_unix_server(Process, path):
         device = UserspaceDevice("wg0", await Connection.open("wg0"))
@@ -44,7 +44,7 @@ async def test_a_device_is_usable_after_a_change_that_was_not_answered_in_time(
             await late
         assert caught.value.errno == errno.ETIMEDOUT
         monkeypatch.setattr(Process, "answers", True)
-        monkeypatch.setattr(userspace, "REQUEST_S", 5.0)
+        monkeypatch.setattr(userspace, "REQUEST_TIMEOUT_S", 5.0)
         await device.configure(CHANGE)
         await device.close()
 

@@ -1,0 +1,217 @@
+"""Netlink framing (netlink(7)): messages, attributes and sockets.
+
+This is the only parser of netlink frames. ``rtnetlink``, ``wgmap.wg.genl`` and the agent's firewall
+build on it. Constants have the names of linux/netlink.h.
+"""
+
+import errno
+import socket
+import struct
+import sys
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from wgmap.net.errors import NetworkError
+
+NETLINK_NETFILTER = 12
+NETLINK_GENERIC = 16
+NFTABLES_GROUP = 1 << 6  # NFNLGRP_NFTABLES of linux/netfilter/nfnetlink.h, as a mask
+
+NLMSG_ERROR = 2
+NLMSG_DONE = 3
+
+NLM_F_REQUEST = 0x1
+NLM_F_ACK = 0x4
+NLM_F_DUMP_INTR = 0x10  # the table changed during a dump, so entries may be missing
+NLM_F_DUMP = 0x300
+NLM_F_REPLACE = 0x100
+NLM_F_EXCL = 0x200
+NLM_F_CREATE = 0x400
+
+NLA_F_NESTED = 0x8000
+NLA_TYPE_MASK = 0x3FFF
+
+RECEIVE_BYTES = 64 * 1024
+MAX_DUMP_ATTEMPTS = 5
+
+_SOL_NETLINK = 270
+_NETLINK_GET_STRICT_CHK = 12
+_MESSAGE_HEADER = struct.Struct("=IHHII")  # nlmsghdr: length, type, flags, sequence, port
+_SEQUENCE_START = 8  # offsets in nlmsghdr
+_SEQUENCE_END = 12
+_ATTRIBUTE_HEADER = struct.Struct("=HH")  # nlattr: length, type
+_ERROR_CODE = struct.Struct("=i")
+_U32 = struct.Struct("=I")
+_ALIGNMENT = 4  # messages and attributes are padded to a multiple of this many bytes
+
+
+class FormatError(NetworkError):
+    """Bytes are not valid netlink, or a value cannot be encoded in it (EPROTO)."""
+
+    def __init__(self, reason: str) -> None:
+        self.reason = reason
+        super().__init__(reason, errno.EPROTO)
+
+
+class Frame(NamedTuple):
+    """One netlink message: the fields of its nlmsghdr, and the bytes after it."""
+
+    kind: int  # nlmsg_type
+    flags: int
+    sequence: int
+    port: int  # in an event: the socket whose request caused it
+    body: bytes
+
+    def error_code(self) -> int | None:
+        """Return the errno that ends a request (0: success), or None for a message with data.
+
+        Raises FormatError.
+        """
+        if self.kind not in {NLMSG_ERROR, NLMSG_DONE}:
+            return None
+        if self.kind == NLMSG_DONE and not self.body:
+            return 0
+        if len(self.body) < _ERROR_CODE.size:
+            raise FormatError("truncated error code")
+        negative_errno: int = _ERROR_CODE.unpack_from(self.body)[0]
+        return -negative_errno
+
+
+class Attributes(dict[int, bytes]):
+    """The attributes of a message: values by type."""
+
+    __slots__ = ()
+
+    def integer(self, kind: int) -> int:
+        """Return an unsigned attribute of any size in host byte order; 0 if it is absent."""
+        return int.from_bytes(self.get(kind, b""), sys.byteorder)
+
+
+def parse_frames(datagram: bytes) -> Iterator[Frame]:
+    """Yield the messages of a datagram. Raises FormatError."""
+    header_size = _MESSAGE_HEADER.size
+    size = len(datagram)
+    offset = 0
+    while offset < size:
+        if offset + header_size > size:
+            raise FormatError("truncated message header")
+        length, kind, flags, sequence, port = _MESSAGE_HEADER.unpack_from(datagram, offset)
+        end = offset + length
+        if length < header_size or end > size:
+            raise FormatError("invalid message length")
+        yield Frame(kind, flags, sequence, port, datagram[offset + header_size : end])
+        offset = end + -length % _ALIGNMENT
+
+
+def iter_attributes(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
+    """Yield type and value of each attribute from ``offset`` on, in order. Raises FormatError."""
+    header_size = _ATTRIBUTE_HEADER.size
+    unpack_header = _ATTRIBUTE_HEADER.unpack_from
+    size = len(data)
+    while offset + header_size <= size:
+        length, kind = unpack_header(data, offset)
+        end = offset + length
+        if length < header_size or end > size:
+            raise FormatError("invalid attribute length")
+        yield kind & NLA_TYPE_MASK, data[offset + header_size : end]
+        offset = end + -length % _ALIGNMENT
+
+
+def parse_attributes(data: bytes, offset: int = 0) -> Attributes:
+    """Return the attributes from ``offset`` on. Raises FormatError."""
+    return Attributes(iter_attributes(data, offset))
+
+
+def attribute(kind: int, value: bytes) -> bytes:
+    """Encode an attribute, with its padding."""
+    length = _ATTRIBUTE_HEADER.size + len(value)
+    return _ATTRIBUTE_HEADER.pack(length, kind) + value + bytes(-length % _ALIGNMENT)
+
+
+def u32_attribute(kind: int, value: int) -> bytes:
+    """Encode an attribute that holds 32 bits in host byte order."""
+    return attribute(kind, _U32.pack(value))
+
+
+def string_attribute(kind: int, value: str) -> bytes:
+    """Encode an attribute that holds a zero-terminated string."""
+    return attribute(kind, value.encode() + b"\0")
+
+
+def request(kind: int, flags: int, body: bytes) -> bytes:
+    """Encode a request with sequence number 0. The sender numbers it with ``with_sequence``."""
+    length = _MESSAGE_HEADER.size + len(body)
+    return _MESSAGE_HEADER.pack(length, kind, flags | NLM_F_REQUEST, 0, 0) + body
+
+
+def with_sequence(message: bytes, sequence: int) -> bytes:
+    """Return a request with a sequence number, which the kernel repeats in its replies."""
+    return message[:_SEQUENCE_START] + _U32.pack(sequence) + message[_SEQUENCE_END:]
+
+
+def next_sequence(sequence: int) -> int:
+    """Return the following sequence number. It wraps around at 32 bits."""
+    return (sequence + 1) % (1 << 32)
+
+
+class Netlink:
+    """A blocking netlink socket in the network namespace of the thread that opens it.
+
+    The kernel handles a request during the system call, so this does not stall an event loop.
+    """
+
+    def __init__(self, protocol: int = socket.NETLINK_ROUTE) -> None:
+        """Open the socket. Raises OSError."""
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
+        # With strict checking the kernel filters a dump by the header of the request.
+        self._socket.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
+        self._socket.bind((0, 0))
+        self.port: int = self._socket.getsockname()[0]  # marks the events that we caused
+        self.close = self._socket.close
+        self._sequence = 0
+
+    def ask(self, message: bytes) -> list[bytes]:
+        """Send a request that has NLM_F_ACK or NLM_F_DUMP, and return the bodies of the replies.
+
+        An interrupted dump is repeated; the last attempt is returned even if it was interrupted
+        too. Raises NetworkError.
+        """
+        bodies: list[bytes] = []
+        try:
+            for _ in range(MAX_DUMP_ATTEMPTS):
+                bodies, is_interrupted = self._exchange(message)
+                if not is_interrupted:
+                    break
+        except OSError as error:
+            raise NetworkError("netlink", error.errno or errno.EIO) from error
+        return bodies
+
+    def _exchange(self, message: bytes) -> tuple[list[bytes], bool]:
+        self._sequence = next_sequence(self._sequence)
+        self._socket.send(with_sequence(message, self._sequence))
+        bodies: list[bytes] = []
+        all_flags = 0
+        while True:
+            for frame in parse_frames(self._socket.recv(RECEIVE_BYTES)):
+                all_flags |= frame.flags
+                code = frame.error_code()
+                if code is None:
+                    bodies.append(frame.body)
+                elif frame.sequence == self._sequence:
+                    if code:
+                        raise NetworkError("refused by the kernel", code)
+                    return bodies, bool(all_flags & NLM_F_DUMP_INTR)
+
+
+def listen(protocol: int, groups: int) -> socket.socket:
+    """Open a non-blocking socket for the events of a mask of multicast groups. Raises OSError.
+
+    The socket's buffer is the only queue. After it has overflowed, ``recv`` fails with ENOBUFS.
+    """
+    events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
+    try:
+        events.bind((0, groups))
+    except OSError:
+        events.close()
+        raise
+    return events
