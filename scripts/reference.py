@@ -3,7 +3,7 @@
 ``--check`` writes nothing and ends with 1 where a file is not what would be written.
 """
 
-import argparse
+import inspect
 import ipaddress
 import json
 import re
@@ -13,6 +13,7 @@ import typing
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import click
 import yaml
 from prometheus_client.core import Metric
 from pydantic import BaseModel
@@ -20,8 +21,8 @@ from pydantic.fields import FieldInfo
 from sections import ROOT, filled, table
 
 from wgmap.addresses import Endpoint
-from wgmap.cli import manual
 from wgmap.cli.exit import EPILOG
+from wgmap.cli.program import parameter_help, walk
 from wgmap.daemon.metrics.families import Catalogue
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.cli import main as agent_main
@@ -217,31 +218,30 @@ CLI = f"""\
 
 {EPILOG}
 
-`--socket` and `--json` can come before or after the command. In JSON, unknown values are null,
-never absent. Errors go to standard error. `WG_COLOR_MODE` (`auto`, `always`, `never`) controls
+`--socket` and `--json` can come before or after the command. To give several values, repeat the
+option. In JSON, unknown values are null, never absent.
+Errors go to standard error. `WG_COLOR_MODE` (`auto`, `always`, `never`) controls
 colours, and `WG_HIDE_KEYS=always` hides keys.
 """
 
 
 def cli() -> str:
     """Describe the commands of the three programs."""
-    programs = cli_main.parser(), agent_main.parser(), server_main.parser()
-    return "\n".join([MADE + CLI, *(part for one in programs for part in _command(one, set()))])
+    parts = [MADE + CLI]
+    for program in (cli_main.program, agent_main.program, server_main.program):
+        for context in walk(program):
+            parts += _describe_command(context)
+    return "\n".join(parts)
 
 
-def _command(parser: argparse.ArgumentParser, inherited: set[str]) -> Iterator[str]:
-    actions, commands = manual.parts(parser)
-    own = [action for action in actions if action.dest not in inherited]
-    if own or not commands:
-        yield f"{'###' if inherited else '##'} {parser.prog}\n\n{parser.description}\n"
-    rows = [
-        (f"`{manual.usage(one)}`", "yes" if one.required else "", (one.help or "") % vars(one))
-        for one in own
-    ]
+def _describe_command(context: click.Context) -> Iterator[str]:
+    rows = [(f"`{usage}`", text) for usage, text in parameter_help(context)]
+    if isinstance(context.command, click.Group) and not rows:
+        return
+    level = "##" if context.parent is None else "###"
+    yield f"{level} {context.command_path}\n\n{inspect.cleandoc(context.command.help or '')}\n"
     if rows:
-        yield table(("argument", "required", "meaning"), rows)
-    for command in commands:
-        yield from _command(command, {action.dest for action in actions})
+        yield table(("argument", "meaning"), rows)
 
 
 # ------------------------------------------------------------------------------------- Ansible
@@ -264,22 +264,19 @@ def ansible() -> str:
     return "\n".join(parts)
 
 
-def main() -> int:
-    """Write or check the files."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true")
-    check = parser.parse_args().check
+@click.command()
+@click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
+def main(check: bool) -> None:
+    """Write the reference pages and the generated sections of other pages."""
     pages = {path: filled(path.read_text()) for path in FOLDER.parent.glob("*.md")}
     for write in (configuration, metrics, api, cli, ansible):
         pages[FOLDER / f"{write.__name__}.md"] = write()
     stale = [path for path, text in pages.items() if not path.exists() or path.read_text() != text]
     if check and stale:
-        sys.stderr.write(f"out of date, run `make reference`: {', '.join(map(str, stale))}\n")
-        return 1
+        sys.exit(f"out of date, run scripts/reference.py: {', '.join(map(str, stale))}")
     for path in stale:
         path.write_text(pages[path])
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -1,102 +1,91 @@
-"""wgmap-server: the daemon of a map server, its keys and its state."""
+"""Entry point of ``wgmap-server``: runs a map server, and manages its keys and state directory."""
 
-import argparse
-import json
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
-from wgmap import __version__
-from wgmap.cli import completion
-from wgmap.cli.exit import EPILOG, finish
+import click
+
+from wgmap.cli.program import JSON_OPTION, PATH, finalize, print_result, run
 from wgmap.cli.progress import Progress
 from wgmap.errors import ExitCode, NotFoundError, WgmapError
 from wgmap_cluster.state_dir import make_keys
 
-CONFIG = "configuration file (TOML)"
+config_option = click.option(
+    "--config", type=PATH, required=True, metavar="FILE", help="Configuration file (TOML)."
+)
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the program; returns its exit code."""
-    options = parser().parse_args(arguments)
-    return finish("wgmap-server", lambda: options.command(options))
+@click.group("wgmap-server")
+def program() -> None:
+    """Run a wgmap map server, and manage its keys and state."""
 
 
-def parser() -> argparse.ArgumentParser:
-    """Return the parser of the command line."""
-    # SUPPRESS: an option given before the subcommand is not reset by the subcommand's default.
-    common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
-    common.add_argument("--json", action="store_true", help="answer in JSON")
-    parser = argparse.ArgumentParser(
-        prog="wgmap-server", description="A map server of wgmap.", epilog=EPILOG, parents=[common]
-    )
-    parser.add_argument("--version", action="version", version=f"wgmap {__version__}")
-    commands = parser.add_subparsers(required=True, metavar="COMMAND")
-
-    def command(name: str, function: Any, text: str) -> argparse.ArgumentParser:
-        one = commands.add_parser(name, parents=[common], help=text, description=text)
-        one.set_defaults(command=function)
-        return one
-
-    run = command("run", _run, "Run the server in the foreground.")
-    run.add_argument("--config", type=Path, required=True, help=CONFIG)
-    run.add_argument("--verbose", action="store_true", help="log details")
-    keygen = command("keygen", _keygen, "Create missing keys and print the public keys.")
-    keygen.add_argument("--dir", type=Path, required=True, help="the state directory")
-    reload = command("reload", _reload, "Reload the configuration of the running server.")
-    reload.add_argument("--config", type=Path, required=True, help=CONFIG)
-    check = command("check-state", _check_state, "Check a stopped server's state directory.")
-    check.add_argument("dir", type=Path, metavar="DIR", help="the state directory")
-    completion.add_commands(commands, parser)
-    return parser
-
-
-def _run(options: argparse.Namespace) -> ExitCode:
+@program.command("run")
+@config_option
+@click.option("--verbose", is_flag=True, help="Log debug messages.")
+def run_server(config: Path, verbose: bool) -> None:
+    """Run the server in the foreground."""
     from wgmap_cluster.supervisor import supervisor  # noqa: PLC0415  # slow to import
 
-    supervisor.run(options.config, verbose=options.verbose)
-    return ExitCode.OK
+    supervisor.run(config, verbose=verbose)
 
 
-def _reload(options: argparse.Namespace) -> ExitCode:
-    from wgmap_cluster.supervisor.supervisor import reload  # noqa: PLC0415  # as above
+@program.command("keygen")
+@click.option(
+    "--dir", "state_dir", type=PATH, required=True, metavar="DIR", help="The state directory."
+)
+def generate_keys(state_dir: Path) -> None:
+    """Create missing keys and print the public keys."""
+    public_keys = make_keys(state_dir)
+    print_result(public_keys, "\n".join(f'{name} = "{key}"' for name, key in public_keys.items()))
+
+
+@program.command("reload")
+@config_option
+def reload_server(config: Path) -> None:
+    """Reload the configuration of the running server."""
+    from wgmap_cluster.supervisor.supervisor import reload  # noqa: PLC0415  # slow to import
 
     with Progress("wgmap-server") as progress:
-        progress.say("waiting until the server has reloaded it")
-        reload(options.config)
-    return ExitCode.OK
+        progress.say("waiting until the server has reloaded its configuration")
+        reload(config)
 
 
-def _keygen(options: argparse.Namespace) -> ExitCode:
-    names = make_keys(options.dir)
-    lines = (f'{name} = "{key}"' for name, key in names.items())
-    print(json.dumps(names) if "json" in options else "\n".join(lines))
-    return ExitCode.OK
-
-
-def _check_state(options: argparse.Namespace) -> ExitCode:
-    from wgmap_cluster.log.interface import LogError  # noqa: PLC0415  # as above
+@program.command("check-state")
+@click.argument("state_dir", type=PATH, metavar="DIR", help="The state directory.")
+def check_state_dir(state_dir: Path) -> ExitCode:
+    """Check the state directory of a stopped server."""
+    from wgmap_cluster.log.interface import LogError  # noqa: PLC0415  # slow to import
     from wgmap_cluster.log.raft.directory import check_state  # noqa: PLC0415  # slow to import
 
-    if not options.dir.is_dir():
-        raise NotFoundError(f"{options.dir}: no such directory")
+    if not state_dir.is_dir():
+        raise NotFoundError(f"{state_dir}: no such directory")
     with Progress("wgmap-server") as progress:
-        progress.say(f"reading {options.dir}")
+        progress.say(f"reading {state_dir}")
         try:
-            report = asdict(check_state(options.dir))
+            report = asdict(check_state(state_dir))
         except LogError as error:
             raise WgmapError(str(error)) from error
-    print(json.dumps(report) if "json" in options else "\n".join(_lines(**report)))
+    print_result(report, "\n".join(_format_state_report(**report)))
     return ExitCode.FAILED if report["problems"] else ExitCode.OK
 
 
-def _lines(*, empty: bool, problems: Sequence[str], **values: object) -> Iterator[str]:
-    """Write what is in a state directory."""
+def _format_state_report(
+    *, empty: bool, problems: Sequence[str], **fields: object
+) -> Iterator[str]:
     if empty:
         yield "empty: a server would start from its bootstrap section or join"
     else:
-        for name, value in values.items():
+        for name, value in fields.items():
             text = ", ".join(value) if isinstance(value, tuple) else value
             yield f"{name.replace('_', ' ')}: {'none' if text in (None, '') else text}"
     yield from (f"PROBLEM: {problem}" for problem in problems)
+
+
+finalize(program, JSON_OPTION)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run one command and return its exit code."""
+    return run(program, arguments)

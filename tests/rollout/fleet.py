@@ -145,11 +145,12 @@ class Fleet:
 
     def completed(self, name: str, *words: str) -> list[str]:
         """Return what a shell of a machine makes of words, the last of which is begun."""
-        program, function = words[0], f"_shtab_{words[0].replace('-', '_')}"
+        program = words[0]
+        function = f"_{program.replace('-', '_')}_completion"
         script = (
             f"source /usr/share/bash-completion/bash_completion; _completion_loader {program};"
             f" complete -p {program} | grep -q {function} || exit;"
-            f" COMP_WORDS=({' '.join(words)}); COMP_CWORD={len(words) - 1}; {function};"
+            f" COMP_WORDS=({' '.join(words)}); COMP_CWORD={len(words) - 1}; {function} {program};"
             " echo ${COMPREPLY[@]}"
         )
         return self.on(name, f"bash -c {shlex.quote(script)}").split()

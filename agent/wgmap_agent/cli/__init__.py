@@ -1,1 +1,1 @@
-"""The command line ``wgmap-agent``."""
+"""The ``wgmap-agent`` command: runs the agent, joins a cluster, and queries a running agent."""

@@ -1,149 +1,136 @@
-"""Formats the answers of a running agent for people."""
+"""Formats the JSON responses of the agent's control socket as text for people."""
 
 import ipaddress
 from collections import Counter
-from collections.abc import Callable
-from typing import TypeAlias
 
 from wgmap.addresses import Endpoint
-from wgmap.cli.output import aligned, bold
-from wgmap.cli.status import head
-from wgmap_agent.host.control_client import Json
+from wgmap.cli.output import align_columns, bold
+from wgmap.cli.status import format_health
+from wgmap_agent.host.control_client import Json, describe_authority
 
-Writer: TypeAlias = Callable[[Json], str]
-PEERS = 6  # rows of `status`
-ORDER = "silent", "pending", "up", "idle"  # of those rows, by state
-_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
-
-
-def keys(answer: Json) -> str:
-    """Write public keys as ``wgmap peer add`` takes them."""
-    return "\n".join(f'{name} = "{key}"' for name, key in answer.items())
+MAX_PEER_ROWS = 6  # so that `status` fits on one screen
+STATE_ORDER = ("silent", "pending", "up", "idle")  # tunnels with problems first
+_SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
+_BITS_PER_SIZE_UNIT = 10
 
 
-def status(answer: Json) -> str:
-    """Write the answer to ``status`` on one screen: peers in trouble first, then the busiest."""
-    peers = sorted(answer["peers"], key=lambda one: (ORDER.index(one["state"]), -_bytes(one)))
-    parts = [_head(answer)]
-    if answer["servers"]:
-        titles = "SERVER", "ROUND TRIP", "LAST RESPONSE"
-        parts.append(aligned([[*map(bold, titles)], *map(_server_row, answer["servers"])]))
+def format_keys(public_keys: Json) -> str:
+    """Format public keys as ``NAME = "KEY"`` lines."""
+    return "\n".join(f'{name} = "{key}"' for name, key in public_keys.items())
+
+
+def format_status(status: Json) -> str:
+    """Format the status for one screen. Peers with problems come first, then the busiest."""
+    paragraphs = [_format_health(status)]
+    if status["servers"]:
+        header = [bold(title) for title in ("SERVER", "ROUND TRIP", "LAST RESPONSE")]
+        paragraphs.append(align_columns([header, *map(_server_row, status["servers"])]))
+    peers = sorted(
+        status["peers"], key=lambda peer: (STATE_ORDER.index(peer["state"]), -_total_bytes(peer))
+    )
     if peers:
-        columns = "PEER", "STATE", "PATH", "TRANSFER"
-        parts.append(aligned([[*map(bold, columns)], *map(_peer_row, peers[:PEERS])]))
-    if len(peers) > PEERS:
-        parts[-1] += f"\nand {len(peers) - PEERS} more: --all lists all peers"
-    return "\n\n".join(parts)
+        header = [bold(title) for title in ("PEER", "STATE", "PATH", "TRANSFER")]
+        paragraphs.append(align_columns([header, *map(_peer_row, peers[:MAX_PEER_ROWS])]))
+    if len(peers) > MAX_PEER_ROWS:
+        paragraphs[-1] += f"\nand {len(peers) - MAX_PEER_ROWS} more: --all lists all peers"
+    return "\n\n".join(paragraphs)
 
 
-def _head(answer: Json) -> str:
-    problems = [*answer["problems"]]
-    if not answer["registered"] and not problems:
-        what = "no map server has acknowledged this host"
-        problems.append({"what": what, "fix": "run wgmap-agent doctor"})
-    if unconfirmed := answer["counters"].get("now.unconfirmed_peers"):
-        what = f"no quorum confirms {unconfirmed} of its peers"
-        problems.append({"what": what, "fix": "run wgmap status on a map server"})
+def _format_health(status: Json) -> str:
+    problems = list(status["problems"])
+    if not status["registered"] and not problems:
+        description = "no map server has acknowledged this host"
+        problems.append({"what": description, "fix": "run wgmap-agent doctor"})
+    if unconfirmed := status["counters"].get("now.unconfirmed_peers"):
+        description = f"no quorum confirms {unconfirmed} of its peers"
+        problems.append({"what": description, "fix": "run wgmap status on a map server"})
     if problems:
-        state = "degraded" if answer["registered"] else "not registered"
-        return head(state, problems[0]["what"], problems)
-    counts = Counter(one["state"] for one in answer["peers"])
-    tunnels = ", ".join(f"{counts[state]} {state}" for state in ORDER if counts[state])
-    return head("healthy", f"registered; tunnels: {tunnels or 'none'}", ())
+        state = "degraded" if status["registered"] else "not registered"
+        return format_health(state, problems[0]["what"], problems)
+    counts = Counter(peer["state"] for peer in status["peers"])
+    tunnels = ", ".join(f"{counts[state]} {state}" for state in STATE_ORDER if counts[state])
+    return format_health("healthy", f"registered; tunnels: {tunnels or 'none'}", ())
 
 
 def _server_row(server: Json) -> list[str]:
     rtt = "-" if server["rtt_ms"] is None else f"{server['rtt_ms']:.1f} ms"
-    return [server["name"], rtt, _ago(server["last_response_s"])]
+    return [server["name"], rtt, _format_age(server["last_response_s"])]
 
 
 def _peer_row(peer: Json) -> list[str]:
+    address = peer["eids"][0] if peer["eids"] else "-"
     path = peer["endpoint"] if peer["path"] == "direct" else peer["path"]
-    return [next(iter(peer["eids"]), "-"), peer["state"], path or "-", _size(_bytes(peer))]
+    return [address, peer["state"], path or "-", _format_size(_total_bytes(peer))]
 
 
-def _bytes(peer: Json) -> int:
+def _total_bytes(peer: Json) -> int:
     return (peer["rx"] or 0) + (peer["tx"] or 0)
 
 
-def full_status(answer: Json) -> str:
-    """Write the answer to ``status --all``, in the style of ``wg show``."""
-    lines = [f"version: {answer['version']}"]
-    for one in answer["problems"]:
-        lines += ["", f"problem: {one['what']}"]
-        lines += [f"  since: {_ago(one['since_s'])}", f"  fix: {one['fix']}"]
-    for one in answer["servers"]:
-        lines += ["", f"server: {one['name']}", f"  control: {one['control']}"]
-        if one["preferred"]:
+def format_full_status(status: Json) -> str:
+    """Format every problem, server and peer of the status, in the style of ``wg show``."""
+    lines = [f"version: {status['version']}"]
+    for problem in status["problems"]:
+        lines += [
+            "",
+            f"problem: {problem['what']}",
+            f"  since: {_format_age(problem['since_s'])}",
+            f"  fix: {problem['fix']}",
+        ]
+    for server in status["servers"]:
+        lines += ["", f"server: {server['name']}", f"  control: {server['control']}"]
+        if server["preferred"]:
             lines.append("  preferred: yes")
-        if one["rtt_ms"] is not None:
-            lines.append(f"  round trip: {one['rtt_ms']:.1f} ms")
-        lines.append(f"  last response: {_ago(one['last_response_s'])}")
-    for one in answer["peers"]:
-        lines += ["", f"peer: {one['key']}"]
-        lines.append(f"  endpoint: {one['endpoint'] or '(none)'} ({one['path']})")
-        lines.append(f"  allowed ips: {', '.join(one['eids']) or '(none)'}")
-        if one["last_handshake_s"] is not None:
-            lines.append(f"  latest handshake: {_ago(one['last_handshake_s'])}")
-        if one["rx"] is not None and one["tx"] is not None:
-            lines.append(f"  transfer: {_size(one['rx'])} received, {_size(one['tx'])} sent")
-        lines.append(f"  state: {one['state']}")
-    return f"{_head(answer)}\n\n{_text(lines)}"
+        if server["rtt_ms"] is not None:
+            lines.append(f"  round trip: {server['rtt_ms']:.1f} ms")
+        lines.append(f"  last response: {_format_age(server['last_response_s'])}")
+    for peer in status["peers"]:
+        lines += [
+            "",
+            f"peer: {peer['key']}",
+            f"  endpoint: {peer['endpoint'] or '(none)'} ({peer['path']})",
+            f"  allowed ips: {', '.join(peer['eids']) or '(none)'}",
+        ]
+        if peer["last_handshake_s"] is not None:
+            lines.append(f"  latest handshake: {_format_age(peer['last_handshake_s'])}")
+        if peer["rx"] is not None and peer["tx"] is not None:
+            transfer = f"{_format_size(peer['rx'])} received, {_format_size(peer['tx'])} sent"
+            lines.append(f"  transfer: {transfer}")
+        lines.append(f"  state: {peer['state']}")
+    return f"{_format_health(status)}\n\n{_join_with_bold_labels(lines)}"
 
 
-def resolve(answer: Json) -> str:
-    """Write the answer to ``resolve``."""
-    sure = authority(answer)
-    if not answer["found"]:
-        return f"{answer['eid']}: no mapping ({sure})"
-    lines = [f"overlay address: {answer['eid']}", f"  key: {answer['key']}"]
-    lines += [f"  version: {answer['version']} ({sure})", f"  ttl: {duration(answer['ttl_s'])}"]
-    for one in answer["endpoints"]:
-        place = Endpoint(ipaddress.ip_address(one["address"]), one["port"])
-        lines.append(f"  endpoint: {place} priority {one['priority']}")
-    return _text(lines)
+def format_mapping(mapping: Json) -> str:
+    """Format the response to ``resolve``."""
+    authority = describe_authority(mapping)
+    if not mapping["found"]:
+        return f"{mapping['eid']}: no mapping ({authority})"
+    lines = [
+        f"overlay address: {mapping['eid']}",
+        f"  key: {mapping['key']}",
+        f"  version: {mapping['version']} ({authority})",
+        f"  ttl: {format_duration(mapping['ttl_s'])}",
+    ]
+    for locator in mapping["endpoints"]:
+        endpoint = Endpoint(ipaddress.ip_address(locator["address"]), locator["port"])
+        lines.append(f"  endpoint: {endpoint} priority {locator['priority']}")
+    return _join_with_bold_labels(lines)
 
 
-def trace(answer: Json) -> str:
-    """Write the answer to ``trace``."""
-    lines = [f"overlay address: {answer['eid']}"]
-    for one in answer["steps"]:
-        lines += [f"  {'ok  ' if one['ok'] else 'STOP'} {one['step']}: {one['detail']}"]
-    for one in answer["servers"]:
-        lines += [f"  server {one['name']}: {_traced(one)}"]
-    return _text(lines)
+def format_trace(trace: Json) -> str:
+    """Format the response to ``trace``: its steps, then the timing of each server's reply."""
+    lines = [f"overlay address: {trace['eid']}"]
+    for step in trace["steps"]:
+        mark = "ok  " if step["ok"] else "STOP"
+        lines.append(f"  {mark} {step['step']}: {step['detail']}")
+    lines += [f"  server {server['name']}: {_format_reply(server)}" for server in trace["servers"]]
+    return _join_with_bold_labels(lines)
 
 
-def forget(answer: Json) -> str:
-    """Write the answer to ``forget``."""
-    return f"{answer['eid']}: {'removed' if answer['found'] else 'no tunnel'}"
-
-
-def rotate(answer: Json) -> str:
-    """Write the answer to ``rotate-key``."""
-    return f"the new data key is {answer['key']}"
-
-
-def authority(answer: Json) -> str:
-    """Say how sure a map server's answer is."""
-    return "authoritative" if answer["authoritative"] else "not confirmed by a quorum"
-
-
-def duration(seconds: float) -> str:
-    """Write seconds as WireGuard's tools do: ``1 hour, 2 minutes, 3 seconds``."""
-    left, parts = int(seconds), []
-    for unit, size in (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1)):
-        number, left = divmod(left, size)
-        if number:
-            parts.append(f"{number} {unit}{'s' if number > 1 else ''}")
-    return ", ".join(parts) or "0 seconds"
-
-
-def _traced(server: Json) -> str:
-    """Write what one server made of a lookup."""
+def _format_reply(server: Json) -> str:
     if server["answered_s"] is None:
         return "no response"
-    parts = [f"answered after {server['answered_s'] * 1e3:.2f} ms ({authority(server)})"]
+    parts = [f"answered after {server['answered_s'] * 1e3:.2f} ms ({describe_authority(server)})"]
     if server["index"] is not None:
         parts.append(f"log index {server['index']}")
     if server["notified_s"] is not None:
@@ -153,17 +140,37 @@ def _traced(server: Json) -> str:
     return ", ".join(parts)
 
 
-def _text(lines: list[str]) -> str:
-    """Join lines; the text before a colon is bold."""
+def format_forget(response: Json) -> str:
+    """Format the response to ``forget``."""
+    return f"{response['eid']}: {'removed' if response['found'] else 'no tunnel'}"
+
+
+def format_rotation(response: Json) -> str:
+    """Format the response to ``rotate-key``."""
+    return f"the new data key is {response['key']}"
+
+
+def format_duration(seconds: float) -> str:
+    """Format seconds as wg(8) does: ``1 hour, 2 minutes, 3 seconds``."""
+    remainder = int(seconds)
+    parts = []
+    for unit, size in (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1)):
+        count, remainder = divmod(remainder, size)
+        if count:
+            parts.append(f"{count} {unit}{'s' if count > 1 else ''}")
+    return ", ".join(parts) or "0 seconds"
+
+
+def _format_age(seconds: float | None) -> str:
+    return "never" if seconds is None else f"{format_duration(seconds)} ago"
+
+
+def _format_size(size: int) -> str:
+    """Format bytes as wg(8) does: ``1.21 KiB``."""
+    power = max(0, size.bit_length() - 1) // _BITS_PER_SIZE_UNIT
+    return f"{size / 1024**power:.2f} {_SIZE_UNITS[power]}" if power else f"{size} B"
+
+
+def _join_with_bold_labels(lines: list[str]) -> str:
     parts = (line.partition(":") for line in lines)
-    return "\n".join(bold(name) + colon + value if name else "" for name, colon, value in parts)
-
-
-def _ago(seconds: float | None) -> str:
-    return "never" if seconds is None else f"{duration(seconds)} ago"
-
-
-def _size(number: int) -> str:
-    """Write bytes as WireGuard's tools do: ``1.21 KiB``."""
-    power = max(0, number.bit_length() - 1) // 10
-    return f"{number / 1024**power:.2f} {_UNITS[power]}" if power else f"{number} B"
+    return "\n".join(bold(label) + colon + value if label else "" for label, colon, value in parts)

@@ -129,7 +129,7 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     yield f"It reaches every member in {_and(reached)}."
 
 
-def identity(path: Path) -> control_client.Json:
+def read_identity(path: Path) -> control_client.Json:
     """Return who a host is that has joined; raises ConfigError."""
     agent = config.load(path).agent
     prefixes = {name: [*map(str, getattr(agent, name))] for name in ("prefixes", "overlay")}

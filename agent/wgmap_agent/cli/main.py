@@ -1,167 +1,212 @@
-"""wgmap-agent: the daemon of a peer, and the commands to look at it."""
+"""Entry point of ``wgmap-agent``, with all its commands.
 
-import argparse
-import asyncio
+The daemon's modules take long to import, so each command imports only the modules that it needs.
+"""
+
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from wgmap import __version__
-from wgmap.cli import checks, completion
-from wgmap.cli.exit import EPILOG, finish
+import click
+from click.core import ParameterSource
+
+from wgmap.cli import checks
+from wgmap.cli.output import echo
+from wgmap.cli.program import (
+    JSON_OPTION,
+    PATH,
+    finalize,
+    global_option,
+    global_value,
+    print_result,
+    run,
+    wants_json,
+)
 from wgmap.cli.progress import Progress
-from wgmap.daemon import log
 from wgmap.errors import ExitCode
 from wgmap_agent import paths
 from wgmap_agent.cli import formatting
 from wgmap_agent.host import control_client
+from wgmap_agent.host.control_client import Json
 
-CONFIG = "configuration file (%(default)s)"
-MAX_LOG = "if standard error is a file, empty it at this size"
-STATE = "in place of the usual paths: has state, agent.toml and socket"
-CONTROL_PORT = "the only UDP port that this network allows; saved as agent.control_port"
-# Of a running agent: a request is named as the function that writes its answer.
-REQUESTS = (
-    ("status", formatting.status, "Show the agent's state, problems, servers and peers."),
-    ("resolve ADDRESS", formatting.resolve, "Show the mapping of an address."),
-    ("trace ADDRESS", formatting.trace, "Show why traffic to an address does or does not flow."),
-    ("forget ADDRESS", formatting.forget, "Remove a tunnel. The next packet sets it up again."),
-    ("rotate-key", formatting.rotate, "Replace the data key. No packet is lost."),
+SOCKET_OPTION = global_option(
+    "--socket", type=PATH, help=f"Control socket of the agent. Default: {paths.SOCKET}."
 )
+config_option = click.option(
+    "--config",
+    type=PATH,
+    default=paths.CONFIG,
+    show_default=True,
+    metavar="FILE",
+    help="Configuration file (TOML).",
+)
+address_argument = click.argument("address", help="An overlay address, or the name of a peer.")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the program; returns its exit code."""
-    options = parser().parse_args(arguments)
-    return finish("wgmap-agent", lambda: options.command(options))
+@click.group("wgmap-agent")
+def program() -> None:
+    """Run and query the wgmap agent, which sets up this host's tunnels on demand."""
 
 
-def parser() -> argparse.ArgumentParser:
-    """Return the parser of the command line."""
-    # SUPPRESS: an option given before the subcommand is not reset by the subcommand's default.
-    common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
-    common.add_argument("--socket", type=Path, help=f"the agent's socket ({paths.SOCKET})")
-    common.add_argument("--json", action="store_true", help="answer in JSON")
-    parser = argparse.ArgumentParser(
-        prog="wgmap-agent", description="The agent of wgmap.", epilog=EPILOG, parents=[common]
-    )
-    parser.add_argument("--version", action="version", version=f"wgmap {__version__}")
-    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+@program.command("run")
+@config_option
+@click.option("--verbose", is_flag=True, help="Log debug messages.")
+@click.option(
+    "--max-log-bytes",
+    default=0,
+    metavar="N",
+    help="If standard error is a file, truncate it when it reaches this size.",
+)
+def run_agent(config: Path, verbose: bool, max_log_bytes: int) -> None:
+    """Run the agent in the foreground."""
+    import asyncio  # noqa: PLC0415
 
-    def command(
-        name: str, function: Callable[[argparse.Namespace], ExitCode], what: str
-    ) -> argparse.ArgumentParser:
-        one = commands.add_parser(name, parents=[common], help=what, description=what)
-        one.set_defaults(command=function)
-        return one
+    from wgmap.daemon import log  # noqa: PLC0415
+    from wgmap_agent.host import daemon  # noqa: PLC0415
 
-    run = command("run", _run, "Run the agent in the foreground.")
-    run.add_argument("--verbose", action="store_true", help="log details")
-    run.add_argument("--max-log-bytes", type=int, default=0, metavar="N", help=MAX_LOG)
-    run.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
-    join = command("join", _join, "Join a cluster by an invitation, read from standard input.")
-    join.add_argument("--new", action="store_true", help="forget who this host was, as on a clone")
-    join.add_argument("--control-port", type=int, metavar="PORT", help=CONTROL_PORT)
-    where = join.add_mutually_exclusive_group()
-    where.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
-    where.add_argument("--state-dir", type=Path, metavar="DIR", help=STATE)
-    keygen = command("keygen", _keygen, "Create missing keys and print the public keys.")
-    keygen.add_argument("--dir", type=Path, required=True, help="the state directory")
-    for usage, writer, what in REQUESTS:
-        name, _, address = usage.partition(" ")
-        asking = command(name, _ask, what)
-        asking.set_defaults(writer=writer, op=writer.__name__)
-        if address:
-            asking.add_argument(
-                "eid", metavar=address, help="an overlay address, or the name of a peer"
-            )
-    everything = "list all problems, servers and peers in detail"
-    commands.choices["status"].add_argument(
-        "--all", action="store_const", dest="writer", const=formatting.full_status, help=everything
-    )
-    names = command("use-names", _use_names, "Have systemd-resolved find peers by their names.")
-    names.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
-    doctor = command("doctor", _doctor, "Check this host and suggest fixes.")
-    doctor.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
-    down = command("down", _down, "Stop the agent and remove its interfaces, routes and rules.")
-    down.add_argument("--config", type=Path, default=paths.CONFIG, help=CONFIG)
-    completion.add_commands(commands, parser)
-    return parser
+    log.setup("wgmap-agent", verbose=verbose, max_bytes=max_log_bytes)
+    asyncio.run(daemon.run(config))
 
 
-def _run(options: argparse.Namespace) -> ExitCode:
-    from wgmap_agent.host import daemon  # noqa: PLC0415  # slow to import: not for `status`
+@program.command("join")
+@click.option(
+    "--new", is_flag=True, help="Discard this host's identity and keys, as a cloned machine must."
+)
+@click.option(
+    "--control-port",
+    type=int,
+    metavar="PORT",
+    help="Reach the servers on this UDP port, if the network blocks the usual port. It is saved as"
+    " agent.control_port.",
+)
+@config_option
+@click.option(
+    "--state-dir",
+    type=PATH,
+    metavar="DIR",
+    help="Keep the state, agent.toml and the socket in this directory. Excludes --config.",
+)
+def join_cluster(new: bool, control_port: int | None, config: Path, state_dir: Path | None) -> None:
+    """Join a cluster with an invitation from standard input."""
+    from wgmap_agent.cli import join  # noqa: PLC0415
 
-    log.setup("wgmap-agent", verbose=options.verbose, max_bytes=options.max_log_bytes)
-    asyncio.run(daemon.run(options.config))
-    return ExitCode.OK
-
-
-def _join(options: argparse.Namespace) -> ExitCode:
-    from wgmap_agent.cli import join  # noqa: PLC0415  # as above
-
-    path = options.config
-    if options.state_dir is not None:
-        path = join.make_config(options.state_dir)
+    if state_dir is not None:
+        if click.get_current_context().get_parameter_source("config") != ParameterSource.DEFAULT:
+            raise click.UsageError("Give either --config or --state-dir, not both.")
+        config = join.make_config(state_dir)
     invitation = join.read_invitation()
-    if options.control_port is not None:
-        join.set_control_port(path, options.control_port)
+    if control_port is not None:
+        join.set_control_port(config, control_port)
     with Progress("wgmap-agent") as progress:
-        for line in join.join(invitation, path, new=options.new, progress=progress):
-            if "json" not in options:
-                print(line, flush=True)
-    if "json" in options:
-        print(json.dumps(join.identity(path)))
-    return ExitCode.OK
+        for message in join.join(invitation, config, new=new, progress=progress):
+            if not wants_json():
+                progress.stop()  # The message needs the line for itself.
+                echo(message)
+                progress.start()
+    if wants_json():
+        echo(json.dumps(join.read_identity(config)))
 
 
-def _down(options: argparse.Namespace) -> ExitCode:
-    from wgmap_agent.host import daemon  # noqa: PLC0415  # as above
+@program.command("keygen")
+@click.option(
+    "--dir", "state_dir", type=PATH, required=True, metavar="DIR", help="The state directory."
+)
+def generate_keys(state_dir: Path) -> None:
+    """Create missing keys and print the public keys."""
+    from wgmap_agent.host import store  # noqa: PLC0415
 
-    with Progress("wgmap-agent") as progress:
-        progress.say("stopping the agent and removing its interfaces")
-        asyncio.run(daemon.down(options.config))
-    return ExitCode.OK
-
-
-def _use_names(options: argparse.Namespace) -> ExitCode:
-    from wgmap_agent.cli import resolved  # noqa: PLC0415  # as above
-
-    print(resolved.use(options.config))
-    return ExitCode.OK
+    public_keys = store.make_keys(state_dir)
+    print_result(public_keys, formatting.format_keys(public_keys))
 
 
-def _doctor(options: argparse.Namespace) -> ExitCode:
-    from wgmap_agent.cli import doctor  # noqa: PLC0415  # as above
+@program.command("status")
+@click.option(
+    "--all", "show_all", is_flag=True, help="List all problems, servers and peers in detail."
+)
+def show_status(show_all: bool) -> ExitCode:
+    """Show the agent's state, problems, servers and peers."""
+    format_response = formatting.format_full_status if show_all else formatting.format_status
+    return _query_agent({"op": "status"}, format_response)
+
+
+@program.command("resolve")
+@address_argument
+def resolve_address(address: str) -> ExitCode:
+    """Show the mapping of an address."""
+    return _query_agent({"op": "resolve", "eid": address}, formatting.format_mapping)
+
+
+@program.command("trace")
+@address_argument
+def trace_address(address: str) -> ExitCode:
+    """Show why traffic to an address does or does not flow."""
+    return _query_agent({"op": "trace", "eid": address}, formatting.format_trace)
+
+
+@program.command("forget")
+@address_argument
+def forget_address(address: str) -> ExitCode:
+    """Remove the tunnel to an address.
+
+    The next packet sets it up again.
+    """
+    return _query_agent({"op": "forget", "eid": address}, formatting.format_forget)
+
+
+@program.command("rotate-key")
+def rotate_key() -> ExitCode:
+    """Replace the data key without losing packets."""
+    return _query_agent({"op": "rotate"}, formatting.format_rotation)
+
+
+@program.command("use-names")
+@config_option
+def use_names(config: Path) -> None:
+    """Configure systemd-resolved to resolve the names of peers."""
+    from wgmap_agent.cli import resolved  # noqa: PLC0415
+
+    echo(resolved.configure(config))
+
+
+@program.command("doctor")
+@config_option
+def run_doctor(config: Path) -> ExitCode:
+    """Check this host and suggest fixes."""
+    from wgmap_agent.cli import doctor  # noqa: PLC0415
 
     with Progress("wgmap-agent") as progress:
         progress.say("asking the agent and the map servers")
-        found = doctor.check(options.config)
-    each = [one._asdict() for one in found]
-    print(json.dumps(each) if "json" in options else checks.text(found))
-    return checks.exit_code(found)
+        findings = doctor.check(config)
+    print_result([finding._asdict() for finding in findings], checks.format_findings(findings))
+    return checks.exit_code(findings)
 
 
-def _keygen(options: argparse.Namespace) -> ExitCode:
-    from wgmap_agent.host import store  # noqa: PLC0415  # as above
+@program.command("down")
+@config_option
+def take_down(config: Path) -> None:
+    """Stop the agent and remove its interfaces, routes and rules."""
+    import asyncio  # noqa: PLC0415
 
-    _print(options, store.make_keys(options.dir), formatting.keys)
-    return ExitCode.OK
+    from wgmap_agent.host import daemon  # noqa: PLC0415
 
-
-def _ask(options: argparse.Namespace) -> ExitCode:
-    path = getattr(options, "socket", paths.SOCKET)
-    request = {"op": options.op}
-    if "eid" in options:
-        request["eid"] = options.eid
     with Progress("wgmap-agent") as progress:
-        progress.say(f"waiting for the agent at {path}")
-        answer = control_client.request(path, request)
-    _print(options, answer, options.writer)
-    return ExitCode.OK if answer.get("found", True) else ExitCode.FAILED
+        progress.say("stopping the agent and removing its interfaces")
+        asyncio.run(daemon.down(config))
 
 
-def _print(
-    options: argparse.Namespace, answer: control_client.Json, writer: formatting.Writer
-) -> None:
-    print(json.dumps(answer) if "json" in options else writer(answer))
+def _query_agent(request: Json, format_response: Callable[[Json], str]) -> ExitCode:
+    """Send a request to the running agent and print the response. "Not found" is a failure."""
+    socket = global_value("--socket") or paths.SOCKET
+    with Progress("wgmap-agent") as progress:
+        progress.say(f"waiting for the agent at {socket}")
+        response = control_client.request(socket, request)
+    echo(json.dumps(response) if wants_json() else format_response(response))
+    return ExitCode.OK if response.get("found", True) else ExitCode.FAILED
+
+
+finalize(program, SOCKET_OPTION, JSON_OPTION)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run one command and return its exit code."""
+    return run(program, arguments)

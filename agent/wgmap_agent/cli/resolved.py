@@ -19,7 +19,7 @@ TIMEOUT_S = 10.0
 _STEPS = {4: 8, 6: 4}  # bits that a label of a reverse name stands for
 
 
-def use(path: Path) -> str:
+def configure(path: Path) -> str:
     """Set it up for the agent with this configuration; return what was set. Raises WgmapError."""
     config = load(path)
     interface, domain = config.control.interface, config.names.domain

@@ -42,3 +42,8 @@ def parse(line: bytes) -> Json:
     if not isinstance(value, dict):
         raise ConfigError("a request is one line with a JSON object")
     return value
+
+
+def describe_authority(reply: Json) -> str:
+    """Say whether a quorum confirmed a map server's reply, given its key ``authoritative``."""
+    return "authoritative" if reply["authoritative"] else "not confirmed by a quorum"

@@ -19,7 +19,6 @@ from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.net import unix
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.cli import formatting
 from wgmap_agent.core.lookups import CONTACT, REFRESH, Trace
 from wgmap_agent.core.types import PeerStatus
 from wgmap_agent.host import control_client
@@ -182,7 +181,7 @@ def _mapping_step(eid: IPAddress, traces: Iterable[Trace]) -> Step:
         answer = _mapping(eid, traces)
     except UnavailableError as error:
         return "mapping", False, str(error)
-    sure = formatting.authority(answer)
+    sure = control_client.describe_authority(answer)
     if not answer["found"]:
         return "mapping", False, f"there is none ({sure})"
     at = ", ".join(f"{one['address']} port {one['port']}" for one in answer["endpoints"])

@@ -1,4 +1,4 @@
-"""HTTP over the admin socket, with the standard library alone: a command line must start fast."""
+"""HTTP client for the admin socket. It uses only the standard library, to start quickly."""
 
 import http.client
 import json
@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, TypeAlias
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 from wgmap.cli.progress import Progress
 from wgmap.errors import (
@@ -20,21 +20,26 @@ from wgmap.errors import (
 )
 from wgmap.net import unix
 
-READ_S = 30.0
-# A change waits for other servers: a revocation for twice the largest staleness bound, a new server
-# for the whole log.
-CHANGE_S = 150.0
-PIECE = 64 * 1024
-MAX_ANSWER = 1 << 30  # bytes; a hundred thousand peers or mappings are some 30 MB
-_KINDS = (ConfigError, NotFoundError, ConflictError, ChangedError, UnavailableError)
-_ERRORS: dict[int, type[WgmapError]] = {kind.http_status: kind for kind in _KINDS}
-_ERRORS[HTTPStatus.REQUEST_ENTITY_TOO_LARGE] = ConfigError
+READ_TIMEOUT_S = 30.0
+# A change waits for other servers. A revocation takes up to twice the largest staleness limit, and
+# a new server must receive the whole log.
+CHANGE_TIMEOUT_S = 150.0
+CHUNK_BYTES = 64 * 1024
+MAX_RESPONSE_BYTES = 1 << 30  # A list of 100,000 peers or mappings has about 30 MB.
+_ERRORS_BY_STATUS: dict[int, type[WgmapError]] = {
+    ConfigError.http_status: ConfigError,
+    NotFoundError.http_status: NotFoundError,
+    ConflictError.http_status: ConflictError,
+    ChangedError.http_status: ChangedError,
+    UnavailableError.http_status: UnavailableError,
+    HTTPStatus.REQUEST_ENTITY_TOO_LARGE: ConfigError,
+}
 Values: TypeAlias = Mapping[str, Any]
 Headers: TypeAlias = dict[str, str]
 Body: TypeAlias = bytes | Iterable[bytes] | None
 
 
-class _Connection(http.client.HTTPConnection):
+class _UnixConnection(http.client.HTTPConnection):
     def __init__(self, path: Path, timeout_s: float) -> None:
         super().__init__("localhost", timeout=timeout_s)
         self._path = path
@@ -44,48 +49,52 @@ class _Connection(http.client.HTTPConnection):
 
 
 class Client:
-    """Sends requests to one server; all methods raise WgmapErrors."""
+    """Sends requests to the admin socket at ``path``, each on a new connection.
+
+    All methods raise the WgmapError that matches the response's status, or UnavailableError if the
+    server cannot be reached.
+    """
 
     def __init__(self, path: Path, progress: Progress | None = None) -> None:
-        """``path``: its admin socket; ``progress``: where to say what is waited for."""
         self.path = path
         self.progress = progress or Progress("wgmap")
         self.progress.say(f"waiting for the server at {path}")
 
-    def get(self, path: str, query: Values | None = None, timeout_s: float = READ_S) -> Any:
-        """Return the JSON value at ``path``."""
-        with self._response("GET", _with(path, query), None, timeout_s) as response:
-            return _answer(response)
+    def get(self, path: str, query: Values | None = None, timeout_s: float = READ_TIMEOUT_S) -> Any:
+        """Send a GET request and return the JSON response."""
+        with self._request("GET", _with_query(path, query), None, timeout_s) as response:
+            return _read_json(response)
 
     def change(
-        self, method: str, path: str, body: Values | Iterable[bytes] = (), revision: object = ""
+        self, method: str, path: str, body: Values | Iterable[bytes] = (), revision: object = None
     ) -> Any:
-        """Send a JSON object, or bytes in pieces, and return the JSON answer.
+        """Send a JSON object, or chunks of bytes, and return the JSON response.
 
-        With ``revision`` nothing is done unless the ETag of what is at ``path`` is still that.
+        ``revision`` is sent as If-Match: if the resource has another ETag, nothing is changed and
+        ChangedError is raised.
         """
         data = json.dumps(body).encode() if isinstance(body, Mapping) else body or None
-        headers = {"If-Match": f'"{revision}"'} if revision != "" else {}
-        with self._response(method, path, data, CHANGE_S, headers) as response:
-            return _answer(response)
+        headers = {} if revision in (None, "") else {"If-Match": f'"{revision}"'}
+        with self._request(method, path, data, CHANGE_TIMEOUT_S, headers) as response:
+            return _read_json(response)
 
     def receive(
-        self, path: str, query: Values | None = None, timeout_s: float = READ_S
+        self, path: str, query: Values | None = None, timeout_s: float = READ_TIMEOUT_S
     ) -> Iterator[bytes]:
-        """Yield what is at ``path`` as it comes."""
-        with self._response("GET", _with(path, query), None, timeout_s) as response:
+        """Send a GET request and yield the chunks of the response as they arrive."""
+        with self._request("GET", _with_query(path, query), None, timeout_s) as response:
             if response.status >= HTTPStatus.BAD_REQUEST:
-                _answer(response)
-            while piece := response.read1(PIECE):
-                yield piece
+                _read_json(response)  # raises the error
+            while chunk := response.read1(CHUNK_BYTES):
+                yield chunk
 
     @contextmanager
-    def _response(
+    def _request(
         self, method: str, path: str, body: Body, timeout_s: float, headers: Headers | None = None
     ) -> Iterator[http.client.HTTPResponse]:
-        connection = _Connection(self.path, timeout_s)
+        connection = _UnixConnection(self.path, timeout_s)
         try:
-            yield _ask(connection, method, path, body, headers or {})
+            yield _send(connection, method, path, body, headers or {})
         except TimeoutError as error:
             raise UnavailableError(f"{self.path}: no answer in {timeout_s:.0f} s") from error
         except OSError as error:
@@ -97,17 +106,24 @@ class Client:
             connection.close()
 
 
-def _with(path: str, query: Values | None) -> str:
+def path_segment(name: str) -> str:
+    """Quote a name for use in a URL's path. Raises ConfigError if it is empty."""
+    if not name:
+        raise ConfigError("the name must not be empty")
+    return quote(name, safe="")
+
+
+def _with_query(path: str, query: Values | None) -> str:
     return f"{path}?{urlencode(query)}" if query else path
 
 
-def _ask(
-    connection: _Connection, method: str, path: str, body: Body, headers: Headers
+def _send(
+    connection: _UnixConnection, method: str, path: str, body: Body, headers: Headers
 ) -> http.client.HTTPResponse:
     try:
         connection.request(method, path, body, headers)
     except (BrokenPipeError, ConnectionResetError):
-        # The server may have refused before it had read all, and answered why.
+        # The server may have rejected the request before reading all of it. Its response says why.
         with suppress(OSError, http.client.HTTPException):
             return connection.getresponse()
         raise
@@ -115,7 +131,7 @@ def _ask(
 
 
 def _hint(error: OSError) -> str:
-    """Say what is likely to be wrong where the socket cannot be opened."""
+    """Return the likely remedy for an error on the socket, as a suffix for the message."""
     match error:
         case FileNotFoundError() | ConnectionRefusedError():
             return " (no map server runs here; use --socket PATH for another socket)"
@@ -125,15 +141,16 @@ def _hint(error: OSError) -> str:
             return ""
 
 
-def _answer(response: http.client.HTTPResponse) -> Any:
+def _read_json(response: http.client.HTTPResponse) -> Any:
+    """Return the body of a successful response, or raise the error that the body describes."""
     try:
-        value = json.loads(response.read(MAX_ANSWER))
+        body = json.loads(response.read(MAX_RESPONSE_BYTES))
     except ValueError as error:
         raise UnavailableError(f"the server answered {response.status} without JSON") from error
     if response.status < HTTPStatus.BAD_REQUEST:
-        return value
-    # A problem (RFC 9457) says what went wrong, and with which item of several.
-    detail = value.get("detail") or f"the server answered {response.status}"
-    problem = _ERRORS.get(response.status, WgmapError)(detail)
-    problem.position = value.get("position")
+        return body
+    # The body has problem details (RFC 9457). For a batch, "position" is the rejected item's index.
+    detail = body.get("detail") or f"the server answered {response.status}"
+    problem = _ERRORS_BY_STATUS.get(response.status, WgmapError)(detail)
+    problem.position = body.get("position")
     raise problem

@@ -1,1 +1,1 @@
-"""Parts that every command line needs: output, progress, checks and exit codes."""
+"""Helpers shared by all command-line programs: click setup, output, progress and exit codes."""

@@ -1,4 +1,4 @@
-"""What ``doctor`` finds of a host, and how it is written."""
+"""Results of diagnostic checks, as ``doctor`` and ``test-alert`` report them."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -8,41 +8,41 @@ from wgmap.errors import ExitCode
 
 
 class Finding(NamedTuple):
-    """One thing that was looked at; ``advice``: what to do, where something is to be done."""
+    """The result of one check. The field names are the keys of the JSON output."""
 
     check: str
-    verdict: str  # ok | warn: it works, and may not for long | fail
+    verdict: str  # "ok", "warn" or "fail"
     detail: str
-    advice: str | None = None
+    advice: str | None = None  # how to fix a warning or a failure
 
 
 def passed(check: str, detail: str) -> Finding:
-    """Say that it is well."""
+    """Return the result of a check that found no problem."""
     return Finding(check, "ok", detail)
 
 
 def warned(check: str, detail: str, advice: str) -> Finding:
-    """Say that it may not be for long."""
+    """Return the result of a check that found a risk, although the host works for now."""
     return Finding(check, "warn", detail, advice)
 
 
 def failed(check: str, detail: str, advice: str) -> Finding:
-    """Say that it is not."""
+    """Return the result of a check that found a fault."""
     return Finding(check, "fail", detail, advice)
 
 
 def exit_code(findings: Iterable[Finding]) -> ExitCode:
-    """Return that of the command: FAILED where something fails."""
-    fails = any(each.verdict == "fail" for each in findings)
-    return ExitCode.FAILED if fails else ExitCode.OK
+    """Return FAILED if any check failed. Warnings do not change the exit code."""
+    has_failure = any(finding.verdict == "fail" for finding in findings)
+    return ExitCode.FAILED if has_failure else ExitCode.OK
 
 
-def text(findings: Iterable[Finding]) -> str:
-    """Write them for people."""
-    return "\n".join(map(_line, findings))
+def format_findings(findings: Iterable[Finding]) -> str:
+    """Format each finding as one line, with its advice on a second line."""
+    return "\n".join(map(_format_finding, findings))
 
 
-def _line(each: Finding) -> str:
-    mark = {"ok": good("ok  "), "warn": warn("WARN"), "fail": bad("FAIL")}[each.verdict]
-    line = f"{mark} {bold(each.check)}: {each.detail}"
-    return f"{line}\n       {each.advice}" if each.advice else line
+def _format_finding(finding: Finding) -> str:
+    mark = {"ok": good("ok  "), "warn": warn("WARN"), "fail": bad("FAIL")}[finding.verdict]
+    line = f"{mark} {bold(finding.check)}: {finding.detail}"
+    return f"{line}\n       {finding.advice}" if finding.advice else line

@@ -1,4 +1,4 @@
-"""How every program ends: what went wrong as one line, and an exit code."""
+"""Turns the errors of a program into a one-line message and an exit code."""
 
 import os
 import sys
@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 from wgmap.errors import ExitCode, WgmapError
 
-INTERRUPTED = 130  # as a shell says it
-# What `--help` of a program ends with.
+INTERRUPTED = 130  # 128 + SIGINT, as shells report it
 EPILOG = (
     "Exit codes: 0 success; 1 failure; 2 invalid usage, input or configuration; 3 applied, but not"
     " confirmed by all servers; 74 disk or log failed; 130 interrupted."
@@ -15,19 +14,19 @@ EPILOG = (
 
 
 def finish(name: str, work: Callable[[], int]) -> int:
-    """Run the work of program ``name`` and return its exit code; no WgmapError leaves it."""
+    """Call ``work`` and return its exit code, or report its error under the program's ``name``."""
     try:
         return int(work())
     except WgmapError as error:
         print(f"{name}: {error}", file=sys.stderr)
         return int(error.exit_code)
-    except UnicodeEncodeError as error:  # an argument with bytes that are no text
+    except UnicodeEncodeError as error:  # An argument was not valid UTF-8.
         print(f"{name}: {error}", file=sys.stderr)
         return int(ExitCode.USAGE)
     except OSError as error:
-        # Keep the interpreter from flushing once more what cannot be written.
+        # The interpreter flushes standard output at exit, which would fail a second time.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        if isinstance(error, BrokenPipeError):  # the reader has enough, as `head -1` and `grep -q`
+        if isinstance(error, BrokenPipeError):  # Readers such as `head -1` close the pipe early.
             return int(ExitCode.OK)
         print(f"{name}: {error.strerror or error}", file=sys.stderr)
         return int(ExitCode.FAILED)

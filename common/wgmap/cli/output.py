@@ -1,64 +1,73 @@
-"""How programs write for people: colours and keys, by the variables of WireGuard's own tools."""
+"""Text output for people: colours, hidden keys and aligned columns.
+
+The environment variables WG_COLOR_MODE and WG_HIDE_KEYS have the names that wg(8) uses.
+"""
 
 import os
 import re
 import sys
 
-_ESCAPE = re.compile(r"\033\[[0-9;]*m")
+import click
+
+_COLOUR_CODE = re.compile(r"\033\[[0-9;]*m")
 HIDDEN = "(hidden)"
 
 
-def coloured() -> bool:
-    """Follow WG_COLOR_MODE: ``always``, ``never``, else whether a terminal reads."""
+def echo(text: str) -> None:
+    """Print a line on standard output and flush it."""
+    # `use_colour` has decided already, so click must not strip the colours from a pipe.
+    click.echo(text, color=True)
+
+
+def use_colour() -> bool:
+    """Follow WG_COLOR_MODE if it is ``always`` or ``never``; otherwise colour only a terminal."""
     mode = os.environ.get("WG_COLOR_MODE", "auto")
     return mode == "always" or (mode != "never" and sys.stdout.isatty())
 
 
 def bold(text: str) -> str:
-    """Write in bold."""
-    return _in("1", text)
+    """Format a heading or label in bold."""
+    return _style("1", text)
 
 
 def good(text: str) -> str:
-    """Write as what is well."""
-    return _in("32", text)
+    """Format a healthy state in green."""
+    return _style("32", text)
 
 
 def warn(text: str) -> str:
-    """Write as what one may want to look at."""
-    return _in("33", text)
+    """Format a warning in yellow."""
+    return _style("33", text)
 
 
 def bad(text: str) -> str:
-    """Write as what one must look at."""
-    return _in("1;31", text)
+    """Format a failure in bold red."""
+    return _style("1;31", text)
 
 
 def faint(text: str) -> str:
-    """Write dimmed, for details."""
-    return _in("2", text)
+    """Format a detail in a dim colour."""
+    return _style("2", text)
 
 
-def key(text: str | None) -> str | None:
-    """Write a key, or that it is hidden: WG_HIDE_KEYS=always."""
-    return HIDDEN if text and os.environ.get("WG_HIDE_KEYS") == "always" else text
+def format_key(key: str) -> str:
+    """Return the key, or a placeholder if WG_HIDE_KEYS is ``always``."""
+    return HIDDEN if key and os.environ.get("WG_HIDE_KEYS") == "always" else key
 
 
-def width(text: str) -> int:
-    """Return how many columns a text takes."""
-    return len(_ESCAPE.sub("", text))
+def align_columns(rows: list[list[str]]) -> str:
+    """Format rows of cells as lines, with each column as wide as its widest cell."""
+    widths = [max(map(_visible_width, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(_pad, row, widths)).rstrip() for row in rows)
 
 
-def pad(text: str, columns: int) -> str:
-    """Fill up with spaces to so many columns."""
-    return text + " " * (columns - width(text))
+def _visible_width(text: str) -> int:
+    return len(_COLOUR_CODE.sub("", text))
 
 
-def aligned(cells: list[list[str]]) -> str:
-    """Write rows, each column as wide as its widest cell."""
-    widths = [max(map(width, column)) for column in zip(*cells, strict=True)]
-    return "\n".join("  ".join(map(pad, row, widths)).rstrip() for row in cells)
+def _pad(text: str, width: int) -> str:
+    return text + " " * (width - _visible_width(text))
 
 
-def _in(code: str, text: str) -> str:
-    return f"\033[{code}m{text}\033[0m" if coloured() else text
+def _style(sgr_code: str, text: str) -> str:
+    return f"\033[{sgr_code}m{text}\033[0m" if use_colour() else text

@@ -1,20 +1,25 @@
-"""How the status of a cluster and that of an agent begin: the state, and what to do next."""
+"""The health summary at the top of ``wgmap status`` and ``wgmap-agent status``."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from wgmap.cli.output import bad, bold, good, warn
 
-PROBLEMS = 3  # after the first line; more would not fit a screen
+MAX_OTHER_PROBLEMS = 3  # More would push the rest of the status off the screen.
 
 
-def head(state: str, text: str, problems: Sequence[Mapping[str, Any]]) -> str:
-    """Write the first line, whose ``text`` covers the first problem, and list the next ones."""
-    lines = [{"healthy": good, "degraded": warn}.get(state, bad)(f"{state}: {text}")]
-    if problems:
-        first, *others = problems
-        lines[0] += f". {bold('Next:')} {first['fix']}"
-        lines += [f"  also: {one['what']}: {one['fix']}" for one in others[:PROBLEMS]]
-        if len(others) > PROBLEMS:
-            lines.append(f"  and {len(others) - PROBLEMS} more: --json lists all problems")
+def format_health(state: str, summary: str, problems: Sequence[Mapping[str, Any]]) -> str:
+    """Format the state and the next step on one line, and further problems below it.
+
+    Each problem has the keys ``what`` and ``fix``. ``summary`` already describes the first problem.
+    """
+    colour = {"healthy": good, "degraded": warn}.get(state, bad)
+    headline = colour(f"{state}: {summary}")
+    if not problems:
+        return headline
+    first, *others = problems
+    lines = [f"{headline}. {bold('Next:')} {first['fix']}"]
+    lines += [f"  also: {other['what']}: {other['fix']}" for other in others[:MAX_OTHER_PROBLEMS]]
+    if len(others) > MAX_OTHER_PROBLEMS:
+        lines.append(f"  and {len(others) - MAX_OTHER_PROBLEMS} more: --json lists all problems")
     return "\n".join(lines)

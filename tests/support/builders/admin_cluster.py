@@ -117,8 +117,5 @@ def _called(arguments: Sequence[str], environment: Mapping[str, str]) -> Ended:
         redirect_stdout(out),
         redirect_stderr(err),
     ):
-        try:
-            code = main(list(arguments))
-        except SystemExit as ended:  # argparse
-            code = int(ended.code or 0)
+        code = main(arguments)
     return Ended(code, out.getvalue(), err.getvalue())

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 import sys
 import termios
@@ -10,7 +11,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 DEADLINE_S = 60.0 * float(os.environ.get("WGMAP_TIME_SCALE", "1"))
-CLEAR = "\r\033[K"
+ERASE_LINE = "\033[2K"
+CONTROL_SEQUENCE = re.compile(r"\033\[[0-9;?]*[A-Za-z]")
 PROGRAMS = Path(sys.executable).parent
 
 
@@ -64,8 +66,13 @@ class Terminal:
 
     @property
     def left(self) -> str:
-        """What is on the last line at the end."""
-        return self.text.rpartition(CLEAR)[2]
+        """The text that was written after the progress line was last erased."""
+        return CONTROL_SEQUENCE.sub("", self.text.rpartition(ERASE_LINE)[2])
+
+    @property
+    def drawn_lines(self) -> list[str]:
+        """Every line that was drawn, including those that were erased again."""
+        return CONTROL_SEQUENCE.sub("", self.text).splitlines()
 
 
 @asynccontextmanager

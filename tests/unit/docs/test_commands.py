@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 
 from support.documents.pages import PAGES, ROOT, steps
@@ -14,11 +15,10 @@ from wgmap_chaos import main as chaos
 from wgmap_cluster import main as server
 from wgmap_cluster.cli import main as cli_main
 
-PARSERS = {
-    "wgmap": cli_main.parser,
-    "wgmap-server": server.parser,
-    "wgmap-agent": agent.parser,
-    "wgmap-chaos": chaos.parser,
+PROGRAMS = {
+    "wgmap": cli_main.program,
+    "wgmap-server": server.program,
+    "wgmap-agent": agent.program,
 }
 _PROGRAM = r"wgmap(?:-server|-agent|-chaos)?"
 _COMMAND = re.compile(rf"(?:^|[\s`(]|bin/)(?<!-[uo] )({_PROGRAM}) ([a-z-][^`\n|;]*)")
@@ -37,7 +37,21 @@ def commands(path: Path) -> Iterator[tuple[str, list[str]]]:
             yield program, re.split(r"[\s>]+", rest.strip())
 
 
-def check(parser: argparse.ArgumentParser, words: list[str]) -> None:
+def check(command: click.Command, words: list[str]) -> None:
+    """Follow the subcommands; every option must belong to one of the commands on the way."""
+    known = {"-h", "--help"}
+    for word in words:
+        known.update(name for parameter in command.params for name in parameter.opts)
+        if word.startswith("-") and word != "-":
+            option = word.partition("=")[0].rstrip(",.])")
+            assert option in known, f"no option {option}"
+        elif isinstance(command, click.Group) and re.fullmatch(r"[a-z][a-z-]*", word):
+            subcommand = command.get_command(click.Context(command), word)
+            assert subcommand is not None, f"no command {word}"
+            command = subcommand
+
+
+def check_argparse(parser: argparse.ArgumentParser, words: list[str]) -> None:
     """Go down the levels of subcommands; every option must be one of those that were passed."""
     known = set(parser._option_string_actions)
     for word in words:
@@ -59,7 +73,10 @@ def test_commands_are_commands(path: Path) -> None:
     for program, words in commands(path):
         cleaned = [word.strip("[](),.") for word in words]
         try:
-            check(PARSERS[program](), [word for word in cleaned if word])
+            if program == "wgmap-chaos":
+                check_argparse(chaos.parser(), [word for word in cleaned if word])
+            else:
+                check(PROGRAMS[program], [word for word in cleaned if word])
         except AssertionError as error:
             pytest.fail(f"{path.name}: {program} {' '.join(words)}: {error}")
 
@@ -73,10 +90,9 @@ def test_targets_are_targets() -> None:
 
 def test_it_finds_what_is_wrong() -> None:
     assert sum(len(list(commands(path))) for path in PAGES) > 80
-    parser = cli_main.parser()
     for words in (["peer", "revok", "x"], ["peer", "list", "--all"], ["stats"]):
         with pytest.raises(AssertionError):
-            check(parser, words)
+            check(cli_main.program, words)
 
 
 def test_plain_make_describes_every_target() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from wgmap.errors import ConfigError
 from wgmap_agent.cli import main as program
-from wgmap_agent.cli.formatting import duration, status
+from wgmap_agent.cli.formatting import format_duration, format_status
 from wgmap_agent.host.control_client import Json, parse
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY
 
@@ -121,18 +121,19 @@ async def test_people_read_it_and_scripts_get_exit_codes(
 def test_status_fits_a_screen_and_shows_peers_in_trouble_first() -> None:
     peers = [*[PEER] * 5000, {**PEER, "state": "silent"}]
     many = {"peers": peers, "servers": STATUS["servers"] * 5, "problems": STATUS["problems"] * 30}
-    text = status(STATUS | many)
+    text = format_status(STATUS | many)
     assert sum(len(line) // 80 + 1 for line in text.splitlines()) <= 24
     assert " silent " in text
     assert "and 4995 more" in text
     assert "and 26 more" in text
 
 
-@pytest.mark.parametrize("arguments", [(), ("fly",), ("resolve",), ("keygen",)])
+@pytest.mark.parametrize(
+    "arguments",
+    [(), ("fly",), ("resolve",), ("keygen",), ("join", "--config", "a", "--state-dir", "b")],
+)
 def test_wrong_usage_is_exit_code_2(arguments: tuple[str, ...]) -> None:
-    with pytest.raises(SystemExit) as caught:
-        program.main(arguments)
-    assert caught.value.code == 2
+    assert program.main(arguments) == 2
 
 
 @pytest.mark.parametrize("command", ["run", "down"])
@@ -164,7 +165,7 @@ def test_keygen_makes_keys_once_and_prints_the_public_ones(
 
 
 def test_durations_as_wireguard_writes_them() -> None:
-    found = [duration(seconds) for seconds in (0.4, 1, 86400 * 2 + 61)]
+    found = [format_duration(seconds) for seconds in (0.4, 1, 86400 * 2 + 61)]
     assert found == ["0 seconds", "1 second", "2 days, 1 minute, 1 second"]
 
 

@@ -62,6 +62,8 @@ async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> N
     [
         (("a1",), 2, "nothing to change"),
         (("a1", "--if-match", "1"), 2, "nothing to change"),
+        (("a1", "--no-allowed-endpoints", "--allowed-endpoint", "192.0.2.0/24"), 2, "combined"),
+        (("a1", "--lisp-key", "hush", "--lisp-key-file", "-"), 2, "not both"),
         (("a1", "--limit", "65"), 2, "limit: "),
         (("a1", "--prefix", "224.0.0.0/8"), 2, "not unicast"),
         (("a1", "--control-key", "x"), 2, "control_key: "),
@@ -135,7 +137,7 @@ async def test_batches_before_the_bad_one_are_in(cluster: Cluster, tmp_path: Pat
     file = write(tmp_path / "peers.jsonl", peers)
     ended = await wgmap(cluster, "peer", "import", file)
     check_refused(ended, 1, "line 423: the prefix is another peer's")
-    assert "400 peers of earlier lines are in" in ended.err
+    assert "400 peers of earlier lines are imported" in ended.err
     assert len(cluster.machine.state.peers) == 401
 
 
@@ -204,7 +206,8 @@ async def test_status_and_list_show_what_is_revoked(cluster: Cluster) -> None:
 
 
 async def test_instances_with_overlays_of_their_own(cluster: Cluster) -> None:
-    view = await good(cluster, "instance", "set", "7", "--overlay", "172.16.0.0/12", "fd07::/16")
+    overlays = ("--overlay", "172.16.0.0/12", "--overlay", "fd07::/16")
+    view = await good(cluster, "instance", "set", "7", *overlays)
     assert (view["overlay"], view["own_overlay"]) == (["172.16.0.0/12", "fd07::/16"], True)
     await good(cluster, "instance", "set", "0", "--max-mappings", "9")
     listed = await good(cluster, "instance", "list")

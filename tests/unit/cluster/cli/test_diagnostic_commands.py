@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving, wgmap
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.cli.commands import PAGE
+from wgmap_cluster.cli.mappings import MAX_PAGE_ROWS
 from wgmap_cluster.state.commands import Note, Revoke
 from wgmap_cluster.state_dir import make_keys
 
@@ -61,11 +61,14 @@ async def test_mappings(cluster: Cluster) -> None:
 
 async def test_more_mappings_than_fit_a_page(cluster: Cluster) -> None:
     row = next(iter(cluster.machine.state.mappings.values()))
-    for number in range(PAGE):
+    for number in range(MAX_PAGE_ROWS):
         prefix = bytes((32, 10, 9, *number.to_bytes(2)))
         cluster.machine.state.put(replace(row, prefix=prefix))
-    assert len(await good(cluster, "mapping", "list")) == PAGE + 2
-    assert len(await good(cluster, "mapping", "list", "--limit", str(PAGE + 1))) == PAGE + 1
+    assert len(await good(cluster, "mapping", "list")) == MAX_PAGE_ROWS + 2
+    assert (
+        len(await good(cluster, "mapping", "list", "--limit", str(MAX_PAGE_ROWS + 1)))
+        == MAX_PAGE_ROWS + 1
+    )
 
 
 async def traced(cluster: Cluster, *arguments: str) -> tuple[int, dict[str, bool]]:

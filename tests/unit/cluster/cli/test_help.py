@@ -1,48 +1,53 @@
-"""`--help` of every program explains each command and each of its arguments."""
+"""`--help` of every program explains each command and argument, and loads no slow module."""
 
-import argparse
-from collections.abc import Iterator
+import subprocess
+import sys
 
+import click
 import pytest
 
 import wgmap_agent.cli.main
+import wgmap_cluster.cli.main
 import wgmap_cluster.main
-from wgmap_cluster.cli import main as cli_main
+from wgmap.cli.program import parameter_help, run, walk
 
-PARSERS = {
-    "wgmap": cli_main.parser(),
-    "wgmap-agent": wgmap_agent.cli.main.parser(),
-    "wgmap-server": wgmap_cluster.main.parser(),
-}
-
-
-def unexplained(parser: argparse.ArgumentParser, path: str) -> Iterator[str]:
-    """Name the commands and arguments that say nothing about themselves."""
-    if not parser.description:
-        yield path
-    for action in parser._actions:  # argparse shows them nowhere else
-        if isinstance(action, argparse._SubParsersAction):
-            for name, command in action.choices.items():
-                yield from unexplained(command, f"{path} {name}")
-        elif not action.help and action.dest != "name":  # of what, the command says
-            yield f"{path}: {action.option_strings or action.dest}"
+PROGRAMS = [
+    wgmap_cluster.cli.main.program,
+    wgmap_agent.cli.main.program,
+    wgmap_cluster.main.program,
+]
+each_program = pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.name)
 
 
-@pytest.mark.parametrize("name", PARSERS)
-def test_every_command_and_argument_is_explained(name: str) -> None:
-    assert list(unexplained(PARSERS[name], name)) == []
+@each_program
+def test_every_command_and_argument_is_explained(program: click.Group) -> None:
+    for context in walk(program):
+        assert context.command.help, context.command_path
+        for usage, text in parameter_help(context):
+            # click appends "[required]" and "[default: ...]" even to an empty text.
+            assert text.partition("[")[0].strip(), f"{context.command_path} {usage}"
 
 
-@pytest.mark.parametrize("name", PARSERS)
-def test_help_tells_the_exit_codes(name: str) -> None:
-    text = " ".join(PARSERS[name].format_help().split())
+@each_program
+def test_help_tells_the_exit_codes(
+    program: click.Group, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(program, ["-h"]) == 0
+    text = " ".join(capsys.readouterr().out.split())
     for code in ("0 success", "1 failure", "2 invalid usage", "3 applied", "74 disk"):
         assert code in text
 
 
-@pytest.mark.parametrize("name", PARSERS)
-def test_every_program_tells_its_version(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        PARSERS[name].parse_args(["--version"])
-    assert ended.value.code == 0
+@each_program
+def test_every_program_tells_its_version(
+    program: click.Group, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(program, ["--version"]) == 0
     assert capsys.readouterr().out.startswith("wgmap ")
+
+
+@pytest.mark.parametrize("module", ["wgmap_cluster.cli.main", "wgmap_agent.cli.main"])
+def test_start_up_imports_no_slow_library(module: str) -> None:
+    script = f"import sys, {module}; print(*sys.modules)"
+    imported = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert not {"aiohttp", "pydantic", "pyroute2", "rich"} & set(imported)

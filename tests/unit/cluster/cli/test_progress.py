@@ -1,23 +1,24 @@
 """Whatever takes over a second says so on a terminal, and nowhere else."""
 
-import argparse
 import asyncio
 import json
 import os
 import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
+import click
 import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import WGMAP, Cluster, serving, wgmap
-from support.processes.terminal import CLEAR, terminal
+from support.processes.terminal import terminal
+from wgmap.cli.program import walk
 from wgmap.cli.progress import QUIET_S
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.cli import main as cli_main
 from wgmap_cluster.cli.client import Client
-from wgmap_cluster.cli.commands import joining
+from wgmap_cluster.cli.servers import describe_joining
 
 KEY = str(PublicKey(state_machine.key(1)))
 ADDED = (
@@ -32,15 +33,15 @@ COMMANDS = {
     "test-alert": ("", "waiting for the server"),
     "audit": ("", "waiting for the server"),
     "events": ("--follow", "waiting for events"),
-    "doctor": ("--config /dev/null", "looking at the cluster"),
+    "doctor": ("--config /dev/null", "checking the cluster"),
     "ui": ("", "waiting for the server"),
     "backup": ("OUT", "waiting for the server"),
-    "restore": ("FILE", "waiting until all of it is in the log"),
+    "restore": ("FILE", "waiting until the whole backup is committed"),
     "peer add": (f"a2 --prefix 10.66.2.1/32 --control-key {KEY}", "waiting for the server"),
     "peer set": ("a1 --limit 3", "waiting for the server"),
     "peer list": ("", "waiting for the server"),
     "peer show": ("a1", "waiting for the server"),
-    "peer revoke": ("a1", "waiting until every server answers without a1"),
+    "peer revoke": ("a1", "waiting until every server has revoked a1"),
     "peer import": ("PEERS", "0 of 1 peers"),
     "invite": ("", "waiting for the server"),
     "invitation list": ("", "waiting for the server"),
@@ -55,18 +56,6 @@ COMMANDS = {
     "server transfer-leader": ("ms2", "waiting for ms2 to lead"),
 }
 ALONE = {"completion", "manual", "token create"}  # they ask nobody
-
-
-def commands(parser: argparse.ArgumentParser, path: str = "") -> Iterator[str]:
-    """Yield the names of all commands."""
-    levels = [
-        action for action in parser._actions if isinstance(action, argparse._SubParsersAction)
-    ]
-    if not levels:
-        yield path.strip()
-    for level in levels:
-        for name, command in level.choices.items():
-            yield from commands(command, f"{path} {name}")
 
 
 @pytest.fixture
@@ -93,7 +82,12 @@ def peers(count: int) -> str:
 
 
 def test_every_command_is_looked_at() -> None:
-    assert set(commands(cli_main.parser())) == set(COMMANDS) | ALONE
+    commands = {
+        context.command_path.removeprefix("wgmap ")
+        for context in walk(cli_main.program)
+        if not isinstance(context.command, click.Group)
+    }
+    assert commands == set(COMMANDS) | ALONE
 
 
 @pytest.mark.slow
@@ -164,9 +158,8 @@ async def test_what_is_longer_than_the_line_is_cut(cluster: Cluster, tmp_path: P
         await shown.shows("wgmap: 0 of")
         cluster.log.gate.set()
         assert (await shown.ends())[0] == 0
-        drawn = {line.strip("\r") for line in shown.text.split(CLEAR)}
-        # On a busy machine it says before that what it waits for.
-        assert drawn - {"wgmap: wait"} == {"", "wgmap: 0 of"}
+        assert max(map(len, shown.drawn_lines)) == 12
+        assert shown.left == ""
 
 
 @pytest.mark.parametrize("where", ["pipe", "dumb"])
@@ -205,12 +198,12 @@ async def test_with_its_standard_error_shut_a_command_works(cluster: Cluster) ->
 
 async def test_how_far_a_server_is_that_is_added(cluster: Cluster, tmp_path: Path) -> None:
     def look(name: str) -> str:
-        return joining(Client(cluster.socket).path, name)
+        return describe_joining(Client(cluster.socket).path, name)
 
     assert await asyncio.to_thread(look, "ms4") == "waiting for ms4: no connection with it yet"
     cluster.log.hear("ms2", cluster.log.index)
     assert await asyncio.to_thread(look, "ms2") == "waiting for ms2: it is catching up"
-    assert joining(tmp_path / "none", "ms4") == "waiting for ms4"
+    assert describe_joining(tmp_path / "none", "ms4") == "waiting for ms4"
 
 
 @pytest.mark.parametrize(

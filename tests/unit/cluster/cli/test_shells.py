@@ -1,17 +1,19 @@
 """Tab completion in the real shells, and manual pages through the real formatter."""
 
+import os
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from support.builders.admin_cluster import WGMAP
-from wgmap.cli.completion import SHELLS
+from wgmap.cli.program import SHELLS
 
 # Each prints what the shell offers for a line. zsh completes only on a terminal.
 COMPLETE = {
     "bash": """source _{program}; COMP_WORDS=({line}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
-        $(complete -p {program} | grep -o '_shtab[a-z_]*'); echo ${{COMPREPLY[@]}}""",
+        $(complete -p {program} | grep -o '_[a-z_]*_completion') {program}
+        echo ${{COMPREPLY[@]}}""",
     "fish": "source _{program}; complete --do-complete '{line}' | cut -f1",
     "zsh": """zmodload zsh/zpty; zpty shell zsh -fi
         zpty -w shell 'fpath=($PWD $fpath); autoload compinit; compinit -u -D'
@@ -21,7 +23,9 @@ COMPLETE = {
 
 
 def output(*argv: str | Path, cwd: Path) -> str:
-    done = subprocess.run(argv, cwd=cwd, capture_output=True, text=True, check=True)
+    # The completion scripts call the program for every completion.
+    env = {**os.environ, "PATH": f"{WGMAP.parent}:{os.environ['PATH']}"}
+    done = subprocess.run(argv, cwd=cwd, env=env, capture_output=True, text=True, check=True)
     assert not done.stderr
     return done.stdout
 
@@ -46,13 +50,16 @@ def test_completion(shell: str, line: str, expected: str, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("program", "expected"),
     [
-        ("wgmap", "wgmap peer revoke NAME"),
+        ("wgmap", "wgmap peer revoke [OPTIONS] NAME"),
         ("wgmap-agent", "/etc/wgmap/agent.toml"),
-        ("wgmap-server", "wgmap-server keygen --dir DIR"),
+        ("wgmap-server", "--dir DIR"),
     ],
 )
 def test_manual_page(program: str, expected: str, tmp_path: Path) -> None:
     (tmp_path / "manual").write_text(output(WGMAP.with_name(program), "manual", cwd=tmp_path))
-    text = output("groff", "-man", "-ww", "-Tascii", "-P-cbou", "manual", cwd=tmp_path)
+    page = output("groff", "-man", "-ww", "-Tascii", "-P-cbou", "manual", cwd=tmp_path)
+    text = " ".join(page.split())  # groff justifies the lines.
     assert expected in text
+    assert text.startswith(f"{program.upper()}(8)")
+    assert "Exit codes:" in text
     assert text.count("--help") == 1, "common options are described once"

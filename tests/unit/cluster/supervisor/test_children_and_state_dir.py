@@ -240,6 +240,4 @@ def test_check_state_tells_what_is_there(
 
 
 def test_a_usage_error_exits_with_2() -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(["run"])
-    assert ended.value.code == 2
+    assert main(["run"]) == 2

@@ -1,0 +1,230 @@
+"""The checks of ``wgmap doctor``: the host, the server on it, and the cluster."""
+
+import ctypes
+import os
+import platform
+import shutil
+import socket
+import stat
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from wgmap import __version__
+from wgmap.cli.checks import Finding, failed, passed, warned
+from wgmap.config import load
+from wgmap.errors import ConfigError, WgmapError
+from wgmap.lisp.messages import LISP_PORT
+from wgmap.wg import keyfile
+from wgmap_cluster.admin.http.tokens import TokenFile
+from wgmap_cluster.cli.client import Client
+from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.views import StatusView
+
+EARLIEST_VALID_TIME = datetime(2026, 1, 1, tzinfo=UTC)  # before this program was written
+STA_UNSYNC = 0x40  # linux/timex.h
+MIN_FREE_BYTES = 1 << 30  # enough for the log and two snapshots of a large cluster
+CERTIFICATE_WARNING = timedelta(days=14)  # before it expires
+
+
+def check_host() -> Iterator[Finding]:
+    """Report the versions, and check the clock, WireGuard and the TUN device."""
+    versions = f"wgmap {__version__}, Python {platform.python_version()}"
+    yield passed("versions", f"{versions}, Linux {platform.release()}")
+    yield _check_clock()
+    yield _check_wireguard()
+    yield _check_tun()
+
+
+class _Timex(ctypes.Structure):
+    """``struct timex`` of adjtimex(2). Padding stands in for the fields after ``status``."""
+
+    _fields_ = [
+        ("modes", ctypes.c_uint),
+        ("offset", ctypes.c_long),
+        ("freq", ctypes.c_long),
+        ("maxerror", ctypes.c_long),
+        ("esterror", ctypes.c_long),
+        ("status", ctypes.c_int),
+        ("padding", ctypes.c_byte * 256),
+    ]
+
+
+def _check_clock() -> Finding:
+    now = datetime.now(UTC)
+    detail = f"{now:%Y-%m-%d %H:%M:%S} UTC"
+    if now < EARLIEST_VALID_TIME:
+        advice = "set the clock: WireGuard refuses handshakes from a clock that went back"
+        return failed("clock", detail, advice)
+    timex = _Timex()
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.adjtimex(ctypes.byref(timex)) < 0 or timex.status & STA_UNSYNC:
+        advice = "run chrony or systemd-timesyncd; certificates and logs need the time"
+        return warned("clock", f"{detail}, not synchronized", advice)
+    return passed("clock", f"{detail}, synchronized")
+
+
+def _check_wireguard() -> Finding:
+    if Path("/sys/module/wireguard").exists():
+        return passed("WireGuard", "in the kernel")
+    program = shutil.which("wireguard-go")
+    if program is not None:
+        advice = "the kernel module is faster: try modprobe wireguard"
+        return warned("WireGuard", f"in user space, {program}", advice)
+    return failed("WireGuard", "none", "modprobe wireguard, or install wireguard-go")
+
+
+def _check_tun() -> Finding:
+    path = Path("/dev/net/tun")
+    if not path.exists():
+        return warned("TUN", f"no {path}", "agents and wireguard-go need it: modprobe tun")
+    if not os.access(path, os.R_OK | os.W_OK):
+        return warned("TUN", f"{path} cannot be opened by this user", "run this as root")
+    return passed("TUN", str(path))
+
+
+def check_server(config_path: Path) -> Iterator[Finding]:
+    """Check a server's configuration, files, interfaces, ports and certificate. Needs root."""
+    if not config_path.exists():
+        advice = "on a server, pass --config FILE; on other hosts, ignore this"
+        yield warned("configuration", f"no {config_path}", advice)
+        return
+    try:
+        config = load(config_path, ServerConfig)
+    except WgmapError as error:
+        yield failed("configuration", str(error), "correct it; wgmap-server will not start")
+        return
+    yield passed("configuration", str(config_path))
+    state_dir = config.server.state_dir
+    yield _check_state_dir(state_dir)
+    yield _check_disk_space(state_dir)
+    control = config.control
+    if not control.insecure_listen:
+        yield _check_secret_file(CONTROL_KEY, state_dir / CONTROL_KEY, keyfile.load)
+        yield _check_interface(control.interface, control.port)
+    if config.mesh is not None:
+        yield _check_secret_file(MESH_KEY, state_dir / MESH_KEY, keyfile.load)
+        yield _check_interface(config.mesh.interface, config.mesh.port)
+    yield _check_map_service(control.insecure_listen.port if control.insecure_listen else LISP_PORT)
+    if config.admin.certificate is not None:
+        yield _check_certificate(config.admin.certificate)
+    if config.admin.tokens is not None:
+        yield _check_secret_file("tokens", config.admin.tokens, TokenFile)
+
+
+def _check_state_dir(path: Path) -> Finding:
+    if not path.is_dir():
+        return failed("state", f"no directory {path}", f"wgmap-server keygen --dir {path}")
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & (stat.S_IRWXG | stat.S_IRWXO):
+        return failed("state", f"{path} is open to others ({mode:o})", f"chmod 700 {path}")
+    return passed("state", str(path))
+
+
+def _check_secret_file(name: str, path: Path, load_file: Callable[[Path], object]) -> Finding:
+    """Load the file with the same function as the server."""
+    try:
+        load_file(path)
+    except ConfigError as error:
+        return failed(name, str(error), "correct or create the file, or restore it from a backup")
+    return passed(name, str(path))
+
+
+def _check_disk_space(path: Path) -> Finding:
+    while not path.exists():
+        path = path.parent
+    free_bytes = shutil.disk_usage(path).free
+    detail = f"{free_bytes / 2**30:.1f} GiB free"
+    if free_bytes < MIN_FREE_BYTES:
+        advice = "free disk space: a server with a full disk cannot answer authoritatively"
+        return failed("disk", detail, advice)
+    return passed("disk", detail)
+
+
+def _check_interface(name: str, port: int) -> Finding:
+    if name not in {interface for _, interface in socket.if_nameindex()}:
+        advice = "the server creates it when it starts: systemctl status wgmap-server"
+        return failed(name, "no such interface", advice)
+    if port not in _bound_udp_ports():
+        return failed(name, f"nobody listens on UDP {port}", "systemctl restart wgmap-server")
+    forwarding = Path(f"/proc/sys/net/ipv6/conf/{name}/forwarding")
+    if forwarding.exists() and forwarding.read_text().strip() == "1":
+        advice = "only the firewall rules keep agents from reaching each other through this server"
+        return warned(name, f"UDP {port}; IPv6 is forwarded from it", advice)
+    return passed(name, f"UDP {port}")
+
+
+def _check_map_service(port: int) -> Finding:
+    if port not in _bound_udp_ports():
+        advice = "systemctl status wgmap-server; its log says why"
+        return failed("map service", f"nobody listens on UDP {port}", advice)
+    return passed("map service", f"UDP {port}")
+
+
+def _bound_udp_ports() -> set[int]:
+    ports = set()
+    for table in (Path("/proc/net/udp"), Path("/proc/net/udp6")):
+        if not table.exists():
+            continue
+        for line in table.read_text().splitlines()[1:]:
+            local_address = line.split()[1]  # ADDRESS:PORT, in hexadecimal
+            ports.add(int(local_address.rpartition(":")[2], 16))
+    return ports
+
+
+def _check_certificate(path: Path) -> Finding:
+    from cryptography import x509  # noqa: PLC0415  # slow to import, and rarely needed
+
+    try:
+        expiry = x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc
+    except (OSError, ValueError) as error:
+        return failed("certificate", f"{path}: {error}", "see admin.certificate")
+    detail = f"{path}, until {expiry:%Y-%m-%d}"
+    advice = "renew it, then wgmap-server reload"
+    if expiry < datetime.now(UTC):
+        return failed("certificate", detail, advice)
+    if expiry < datetime.now(UTC) + CERTIFICATE_WARNING:
+        return warned("certificate", detail, advice)
+    return passed("certificate", detail)
+
+
+def check_cluster(client: Client) -> Iterator[Finding]:
+    """Check the versions, the quorum and the problems that the server's status reports."""
+    try:
+        status: StatusView = client.get("/v1/status")
+    except WgmapError as error:
+        advice = "check systemctl status wgmap-server, run as root, or pass --socket PATH"
+        yield failed("admin socket", str(error), advice)
+        return
+    yield _check_versions(status)
+    quorum = _check_quorum(status)
+    yield quorum
+    for problem in status["problems"]:
+        if problem["fix"] != quorum.advice:  # Otherwise the quorum check has reported it.
+            yield warned("cluster", problem["what"], problem["fix"])
+
+
+def _check_versions(status: "StatusView") -> Finding:
+    mismatches = [
+        f"{server['name']} runs {server['version']}"
+        for server in status["servers"]
+        if server["version"] not in (None, __version__)
+    ]
+    if mismatches:
+        detail = f"{', '.join(mismatches)}, this program is {__version__}"
+        return warned("version", detail, "restart the servers after an upgrade, one at a time")
+    return passed("version", f"the servers run {__version__} as well")
+
+
+def _check_quorum(status: "StatusView") -> Finding:
+    """Fail if a server is unreachable, and warn if the cluster could not survive that."""
+    servers = status["servers"]
+    if status["leader"] is None or any(server["state"] == "unreachable" for server in servers):
+        return failed("quorum", status["health"]["text"], status["health"]["advice"])
+    if len(servers) < 3:
+        return warned("quorum", "the cluster tolerates no failure", "run three servers")
+    return passed("quorum", f"all {len(servers)} servers are connected")

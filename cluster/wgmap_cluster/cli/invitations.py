@@ -1,0 +1,88 @@
+"""``wgmap invite`` and ``wgmap invitation``: create, list and withdraw invitations."""
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from wgmap_cluster.cli.client import Client, path_segment
+from wgmap_cluster.cli.command import Report, given, instance_option, parse_duration, with_client
+from wgmap_cluster.cli.peers import shared_settings
+from wgmap_cluster.cli.tables import Row, format_duration, format_table
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.invitations import InvitedView
+
+COLUMNS = {
+    "id": "id",
+    "name": "name",
+    "joined": "joined",
+    "last joined": "last",
+    "state": "state",
+    "expires in": "expires_s",
+}
+
+
+@click.command()
+@click.argument(
+    "name",
+    required=False,
+    help="Name of the new peer. {host} stands for its host name, which is the default, and {n} for"
+    " the number in its addresses.",
+)
+@shared_settings
+@click.option(
+    "--uses", default=1, show_default=True, metavar="N", help="Number of hosts that may join."
+)
+@click.option(
+    "--valid",
+    "valid_s",
+    type=parse_duration,
+    default="1h",
+    show_default=True,
+    metavar="TIME",
+    help="How long the invitation is valid, such as 90s, 12h or 2d.",
+)
+@click.option(
+    "--replace", is_flag=True, help="Let the host take over the name and addresses of peer NAME."
+)
+@instance_option
+@with_client
+def invite(client: Client, **options: Any) -> Report:
+    """Print an invitation with which a host can join.
+
+    Without --prefix, the host gets the next free addresses. Only the invitation is printed on
+    standard output, so it can be piped into `wgmap-agent join`.
+    """
+    created: InvitedView = client.change("POST", "/v1/invitations", given(options))
+    hosts = "one host" if options["uses"] == 1 else f"{options['uses']} hosts"
+    terms = f"{hosts}, within {format_duration(options['valid_s'])}"
+    notice = f"invitation {created['id']}: {terms}; on the host: sudo wgmap-agent join"
+    return Report(created, created["invitation"], notice=notice)
+
+
+@click.group()
+def invitation() -> None:
+    """List and withdraw invitations."""
+
+
+@invitation.command("list")
+@with_client
+def list_invitations(client: Client) -> Report:
+    """List the invitations and how many hosts have joined."""
+    views = client.get("/v1/invitations")
+    return Report(views, _format_invitations(views))
+
+
+@invitation.command("withdraw")
+@click.argument("invitation_id", metavar="ID", help="ID, as shown by `wgmap invitation list`.")
+@with_client
+def withdraw_invitation(client: Client, invitation_id: str) -> Report:
+    """Withdraw an invitation, so that no more hosts can join."""
+    view = client.change("DELETE", f"/v1/invitations/{path_segment(invitation_id)}", {})
+    return Report(view, _format_invitations([view]))
+
+
+def _format_invitations(views: Iterable[Row]) -> str:
+    rows = ({**view, "joined": f"{view['joined']} of {view['uses'] or '-'}"} for view in views)
+    return format_table(rows, COLUMNS)

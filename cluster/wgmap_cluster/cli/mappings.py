@@ -1,0 +1,109 @@
+"""``wgmap mapping`` and ``wgmap resolve``: the endpoints that peers have registered."""
+
+import re
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from wgmap.addresses import parse_network
+from wgmap.errors import ConfigError, ExitCode
+from wgmap_cluster.cli.client import Client, path_segment
+from wgmap_cluster.cli.command import Report, given, instance_option, with_client
+from wgmap_cluster.cli.peers import fetch_peer
+from wgmap_cluster.cli.tables import Row, format_fields, format_table
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.views import MappingView, ResolveView
+
+MAX_PAGE_ROWS = 1000  # the API's largest limit, apart from 0, which means all rows
+# A name has a letter, unlike an IPv4 address, and no colon or slash, unlike IPv6 and prefixes.
+_PEER_NAME = re.compile(r"[^/:]*[A-Za-z][^/:]*")
+LIST_COLUMNS = {
+    "instance": "instance",
+    "mapping": "prefix",
+    "peer": "peer",
+    "version": "version",
+    "ttl": "ttl_s",
+    "endpoints": "endpoints",
+}
+DETAIL_FIELDS = {
+    "instance": "instance",
+    "mapping": "prefix",
+    "peer": "peer",
+    "key": "key",
+    "version": "version",
+    "TTL": "ttl_s",
+}
+ENDPOINT_COLUMNS = {"endpoint": "endpoint", "priority": "priority", "weight": "weight"}
+
+eid_argument = click.argument("eid", help="An overlay address or prefix, or the name of a peer.")
+
+
+@click.command()
+@eid_argument
+@instance_option
+@with_client
+def resolve(client: Client, eid: str, instance: int) -> Report:
+    """Show the mapping that covers an overlay address.
+
+    The exit code is 1 if there is no mapping.
+    """
+    view = resolve_eid(client, eid, instance)
+    value = {field: item for field, item in view.items() if field not in ("prefix", "peer")}
+    notice = "" if view["authoritative"] else "no quorum confirms this: it may be out of date"
+    if view["found"]:
+        return Report(value, _format_mapping(view), notice=notice)
+    text = f"no mapping for {view['eid']} in instance {view['instance']}"
+    return Report(value, text, ExitCode.FAILED, notice)
+
+
+@click.group()
+def mapping() -> None:
+    """List and show registered mappings."""
+
+
+@mapping.command("list")
+@click.option(
+    "--search", metavar="TEXT", help="Match a part of a peer's name, an address, a prefix or a key."
+)
+@click.option("--instance", type=int, metavar="N", help="List only this instance. Default: all.")
+@click.option("--limit", default=0, metavar="N", help="Maximum number of rows. Default: all.")
+@with_client
+def list_mappings(client: Client, limit: int, **filters: Any) -> Report:
+    """List the mappings."""
+    # The server scans all mappings for each page, so one request for all is cheaper than paging.
+    query = {**given(filters), "limit": limit if limit <= MAX_PAGE_ROWS else 0}
+    views: list[MappingView] = client.get("/v1/mappings", query)
+    if limit:
+        views = views[:limit]
+    return Report(views, format_table(views, LIST_COLUMNS))
+
+
+@mapping.command("show")
+@click.argument("prefix", help="An overlay prefix, or an address for its /32 or /128.")
+@instance_option
+@with_client
+def show_mapping(client: Client, prefix: str, instance: int) -> Report:
+    """Show the mapping of exactly this prefix."""
+    try:
+        network = parse_network(prefix)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
+    address = path_segment(str(network.network_address))
+    view = client.get(f"/v1/mappings/{instance}/{address}/{network.prefixlen}")
+    return Report(view, _format_mapping(view))
+
+
+def resolve_eid(client: Client, eid: str, instance: int) -> "ResolveView":
+    """Look up an address or prefix. A peer's name stands for its first prefix, in its instance."""
+    if _PEER_NAME.fullmatch(eid):
+        peer = fetch_peer(client, eid.removesuffix(".wgmap"))
+        eid = peer["prefixes"][0]
+        instance = peer["instance"]
+    view: ResolveView = client.get("/v1/resolve", {"eid": eid, "instance": instance})
+    return view
+
+
+def _format_mapping(view: Row) -> str:
+    endpoints = ({**endpoint, "endpoint": endpoint} for endpoint in view["endpoints"])
+    return f"{format_fields(view, DETAIL_FIELDS)}\n\n{format_table(endpoints, ENDPOINT_COLUMNS)}"

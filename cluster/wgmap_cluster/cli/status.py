@@ -1,0 +1,51 @@
+"""``wgmap status``: the health of the cluster, its size and its servers."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import click
+
+from wgmap.cli.status import format_health
+from wgmap_cluster.cli.client import Client
+from wgmap_cluster.cli.command import Report, with_client
+from wgmap_cluster.cli.tables import Row, format_fields, format_table
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.views import StatusView
+
+CLUSTER_FIELDS = {
+    "cluster": "cluster_id",
+    "leader": "leader",
+    "peers": "peers",
+    "revoked": "revoked",
+    "mappings": "mappings",
+}
+SERVER_COLUMNS = {
+    "server": "name",
+    "state": "state",
+    "behind": "behind",
+    "authoritative": "authoritative",
+    "agents": "reachable_agents",
+    "version": "version",
+}
+
+
+@click.command()
+@with_client
+def status(client: Client) -> Report:
+    """Show the cluster as this server sees it."""
+    view: StatusView = client.get("/v1/status")
+    paragraphs = (
+        format_health(view["health"]["state"], view["health"]["text"], view["problems"]),
+        format_fields(view, CLUSTER_FIELDS),
+        format_table(_server_rows(view), SERVER_COLUMNS),
+    )
+    return Report(view, "\n\n".join(paragraphs))
+
+
+def _server_rows(view: "StatusView") -> Iterator[Row]:
+    """Yield each server with the number of log entries by which it trails the most advanced."""
+    newest_index = max(server["applied_index"] or 0 for server in view["servers"])
+    for server in view["servers"]:
+        index = server["applied_index"]
+        yield {**server, "behind": None if index is None else newest_index - index}

@@ -1,0 +1,68 @@
+"""Formats the API's responses as plain tables and lists of fields, which scripts can split."""
+
+import ipaddress
+from collections.abc import Iterable, Mapping
+from typing import Any, TypeAlias
+
+from wgmap.addresses import Endpoint
+from wgmap.cli.output import align_columns, bad, bold, format_key, good, warn
+
+Row: TypeAlias = Mapping[str, Any]
+Columns: TypeAlias = Mapping[str, str]  # title -> field of a row
+
+STATE_COLOURS = {
+    "registered": good,
+    "enrolled": warn,
+    "revoked": bad,
+    "leader": bold,
+    "candidate": warn,
+    "unreachable": bad,
+}
+
+
+def format_table(rows: Iterable[Row], columns: Columns) -> str:
+    """Format one line for each row, under a header in capitals."""
+    header = [bold(title.upper()) for title in columns]
+    body = [[format_value(field, row[field]) for field in columns.values()] for row in rows]
+    return align_columns([header, *body])
+
+
+def format_fields(row: Row, columns: Columns) -> str:
+    """Format a single row with one ``title: value`` on each line."""
+    return align_columns(
+        [[bold(f"{title}:"), format_value(field, row[field])] for title, field in columns.items()]
+    )
+
+
+def format_value(field: str, value: Any) -> str:
+    """Format a JSON value. Null and the empty list become ``-``, and an object is an endpoint.
+
+    The field's name selects the format of a duration (``*_s``), a key (``*key``) and a ``state``.
+    """
+    if value is None or value == []:
+        return "-"
+    if isinstance(value, list):
+        return " ".join(format_value(field, item) for item in value)
+    if isinstance(value, dict):
+        return str(Endpoint(ipaddress.ip_address(value["address"]), value["port"]))
+    return _format_scalar(field, value)
+
+
+def _format_scalar(field: str, value: Any) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if field.endswith("_s"):
+        return format_duration(value)
+    if field.endswith("key"):
+        return format_key(value) or "-"
+    if field == "state" and value in STATE_COLOURS:
+        return STATE_COLOURS[value](value)
+    return str(value)
+
+
+def format_duration(seconds: float) -> str:
+    """Format seconds in the largest unit that gives a number of at least 2."""
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds:.0f} s"

@@ -1,0 +1,195 @@
+"""``wgmap trace``: checks each condition for a packet to reach an overlay address.
+
+The servers know whether the destination is enrolled and registered. ``--from NAME`` also checks the
+sending peer, and whether each of the two peers was notified about the other. ``--from SOCKET`` adds
+the trace of an agent on this host, which knows the state of its tunnel.
+"""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from wgmap.cli.output import bad, bold, faint, good, warn
+from wgmap.errors import ExitCode, UnavailableError, WgmapError
+from wgmap.net import unix
+from wgmap_cluster.cli.client import Client
+from wgmap_cluster.cli.command import Report, instance_option, with_client
+from wgmap_cluster.cli.events import format_event, receive_events
+from wgmap_cluster.cli.mappings import eid_argument, resolve_eid
+from wgmap_cluster.cli.peers import fetch_peer
+from wgmap_cluster.cli.tables import Row, format_duration, format_value
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.contacts import ContactsView, ContactView, NotificationView
+    from wgmap_cluster.admin.views import PeerView, ResolveView
+
+AGENT_TIMEOUT_S = 30.0
+MAX_AGENT_RESPONSE_BYTES = 1 << 20
+MAX_EVENTS = 5
+
+
+class Step(NamedTuple):
+    """One condition on a packet's way. The field names are the keys of the JSON output."""
+
+    step: str
+    ok: bool | None  # whether the packet passes; None if that is unknown
+    detail: str
+
+
+@click.command()
+@eid_argument
+@click.option(
+    "--from",
+    "source",
+    metavar="NAME|SOCKET",
+    help="The sender: the name of a peer, or the path of an agent's socket on this host.",
+)
+@instance_option
+@with_client
+def trace(client: Client, eid: str, source: str | None, instance: int) -> Report:
+    """Show why traffic to an address does or does not flow.
+
+    The exit code is 1 if a packet would not arrive.
+    """
+    resolved = resolve_eid(client, eid, instance)
+    eid = resolved["eid"]
+    instance = resolved["instance"]
+    peer = resolved["peer"]
+    steps = [_enrolment_step(client, resolved), _mapping_step(resolved), _quorum_step(resolved)]
+    contacts: ContactsView | None = None
+    agent_trace: Row | None = None
+    if source is not None and "/" in source:
+        agent_trace = _ask_agent(client, Path(source), eid)
+    elif source is not None:
+        steps.insert(0, _source_step(client, source, instance))
+        if peer is not None:
+            contacts = client.get("/v1/contacts", {"peer": source, "other": peer})
+            steps += _contact_steps(contacts, source, peer)
+    events = [event for event in receive_events(client, follow=False) if event["subject"] == peer]
+    events = events[-MAX_EVENTS:]
+    arrives = all(step.ok is not False for step in steps)
+    if agent_trace is not None and not agent_trace["found"]:
+        arrives = False
+    value = {
+        "eid": eid,
+        "instance": instance,
+        "found": arrives,
+        "steps": [step._asdict() for step in steps],
+        "peer": peer,
+        "events": events,
+        "agent": agent_trace,
+        "contacts": contacts,
+    }
+    text = _format_trace(eid, steps, events, agent_trace)
+    return Report(value, text, ExitCode.OK if arrives else ExitCode.FAILED)
+
+
+def _source_step(client: Client, name: str, instance: int) -> Step:
+    peer = fetch_peer(client, name)
+    if peer["revoked"]:
+        return Step("source", False, f"{name} is revoked")
+    if peer["instance"] != instance:
+        detail = f"{name} is in instance {peer['instance']}, which has addresses of its own"
+        return Step("source", False, detail)
+    if not peer["registered"]:
+        return Step("source", False, f"{name} is not registered: its agent is not connected")
+    return Step("source", True, _describe_last_seen(peer))
+
+
+def _enrolment_step(client: Client, resolved: "ResolveView") -> Step:
+    eid = resolved["eid"]
+    query = {"search": eid, "limit": 1000, "instance": resolved["instance"]}
+    matches: list[PeerView] = client.get("/v1/peers", query)
+    owner = next((peer for peer in matches if peer["name"] == resolved["peer"]), None)
+    if owner is not None:
+        return Step("enrolled", True, _describe_last_seen(owner))
+    revoked = ", ".join(peer["name"] for peer in matches if peer["revoked"])
+    detail = f"it belonged to {revoked}, now revoked" if revoked else f"nobody may register {eid}"
+    return Step("enrolled", False, detail)
+
+
+def _describe_last_seen(peer: "PeerView") -> str:
+    age_s = peer["last_seen_s"]
+    last_seen = "never seen" if age_s is None else f"seen {format_duration(age_s)} ago"
+    return f"{peer['name']}, {last_seen}"
+
+
+def _mapping_step(view: "ResolveView") -> Step:
+    if not view["found"]:
+        return Step("mapping", False, "none: its agent is not registered, or expired")
+    endpoints = format_value("endpoints", view["endpoints"])
+    detail = f"{view['prefix']} of {view['peer']}, version {view['version']}, at {endpoints}"
+    return Step("mapping", bool(view["endpoints"]), detail)
+
+
+def _quorum_step(view: "ResolveView") -> Step:
+    if view["authoritative"]:
+        return Step("quorum", True, "confirmed by a quorum")
+    # Packets also flow without a quorum, so this step does not fail.
+    return Step("quorum", None, "no quorum confirms it: it may be out of date")
+
+
+def _contact_steps(view: "ContactsView", source: str, peer: str) -> Iterator[Step]:
+    """Show which servers notified each of the two peers about the other."""
+    contacts = {(row["peer"], row["notified_about"]): row for row in view["contacts"]}
+    unreachable = ", ".join(view["unreachable_servers"])
+    suffix = f" (no response from {unreachable})" if unreachable else ""
+    for step, agent, subject in (("lookup", source, peer), ("notification", peer, source)):
+        contact = contacts.get((agent, subject))
+        detail = _describe_contact(agent, subject, contact) + suffix
+        yield Step(step, _is_acknowledged(contact), detail)
+
+
+def _is_acknowledged(contact: "ContactView | None") -> bool | None:
+    """Return whether the agent acknowledged, or None if that is pending or it was not notified."""
+    if contact is None:
+        return None
+    states = {notification["state"] for notification in contact["notifications"]}
+    if "acknowledged" in states:
+        return True
+    return False if states == {"timed_out"} else None
+
+
+def _describe_contact(agent: str, subject: str, contact: "ContactView | None") -> str:
+    if contact is None:
+        reason = "nothing was sent, or no lookup arrived"
+        return f"no server notified {agent} about {subject} within the TTL: {reason}"
+    servers = ", ".join(map(_describe_notification, contact["notifications"]))
+    return f"{agent} was notified about {subject} by {servers}"
+
+
+def _describe_notification(view: "NotificationView") -> str:
+    suffixes = {"pending": ", not acknowledged yet", "timed_out": ", never acknowledged"}
+    return f"{view['server']} {view['age_s']:.1f} s ago{suffixes.get(view['state'], '')}"
+
+
+def _ask_agent(client: Client, path: Path, eid: str) -> Any:
+    """Send the request of ``wgmap-agent trace`` to an agent's socket. Raises WgmapError."""
+    client.progress.say(f"waiting for the agent at {path}")
+    try:
+        with unix.connect(path, AGENT_TIMEOUT_S) as agent, agent.makefile("rb") as file:
+            agent.sendall(json.dumps({"op": "trace", "eid": eid}).encode() + b"\n")
+            response = json.loads(file.readline(MAX_AGENT_RESPONSE_BYTES))
+    except (OSError, ValueError) as error:
+        advice = f"if it is on another host, run wgmap-agent trace {eid} there"
+        raise UnavailableError(f"no agent answers at {path}: {error}; {advice}") from error
+    if "error" in response:
+        raise WgmapError(f"the agent: {response['error']}")
+    return response["ok"]
+
+
+def _format_trace(eid: str, steps: list[Step], events: list[Row], agent_trace: Row | None) -> str:
+    lines = [bold(f"servers: {eid}"), *map(_format_step, steps)]
+    lines += [f"  {faint(format_event(event))}" for event in events]
+    if agent_trace is not None:
+        agent_steps = [Step(row["step"], row["ok"], row["detail"]) for row in agent_trace["steps"]]
+        lines += [bold("agent"), *map(_format_step, agent_steps)]
+    return "\n".join(lines)
+
+
+def _format_step(step: Step) -> str:
+    marks = {True: good("ok  "), False: bad("STOP"), None: warn("?   ")}
+    return f"  {marks[step.ok]} {step.step}: {step.detail}"
