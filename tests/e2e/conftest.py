@@ -3,10 +3,10 @@
 import pytest
 
 from support.backends import BACKENDS
-from support.lab import lab
+from support.shared_lab import lab, shared_lab
 from wgmap.wg.device import Backend
 
-__all__ = ["backend", "lab"]
+__all__ = ["backend", "lab", "shared_lab"]
 
 
 @pytest.fixture(params=BACKENDS)

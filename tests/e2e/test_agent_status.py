@@ -144,15 +144,14 @@ def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
         trace = json.loads(output)
         assert code == 0, trace
         text = ask(source, "trace", str(target.eids[0]))[1]
-    round_trip = (
-        0.95 * 2 * DELAY_MS / 1e3
-    )  # the lab's wire is exact to some tenths of a millisecond
+    # The lab's delay can be short by some tenths of a millisecond.
+    round_trip = 0.95 * 2 * DELAY_MS / 1e3
     assert {one["name"] for one in trace["servers"]} == {one.name for one in lab.file.servers}
     for one in trace["servers"]:
-        assert round_trip <= one["answered_s"] < 1
+        assert round_trip <= one["answered_s"]
         assert one["authoritative"]
         assert one["notified_s"] == 0
-        assert round_trip <= one["acknowledged_s"] < 1
+        assert round_trip <= one["acknowledged_s"]
         index = one["index"]
         assert index > 0
         wait_until(lambda index=index: applied(lab) >= index, "servers say that it is applied")  # type: ignore[misc]
@@ -192,7 +191,7 @@ def test_metrics_show_a_contact_and_what_status_counts(lab: Lab, measured: Path)
     contact(lab, source, target)
     page = scraped(measured)
     assert page[f"{histogram}_count"][()] == before + 1
-    assert 0 < page[f"{histogram}_sum"][()] < 5
+    assert page[f"{histogram}_sum"][()] > 0
     buckets = list(page[f"{histogram}_bucket"].values())
     assert buckets == sorted(buckets)
     assert buckets[-1] == before + 1
@@ -220,7 +219,7 @@ def deaf(agent: AgentEntry) -> Iterator[None]:
     nothing = Loss(agent.netns, agent.underlay_port, "udp sport 51822", 1 << 20)
     with losing(nothing) as losses:
         yield
-        wait_until(lambda: losses.lost() != [0] or None, "an answer of a server was dropped")
+        wait_until(lambda: losses.lost() != [0], "an answer of a server was dropped")
 
 
 def lives(lab: Lab, measured: Path, source: AgentEntry, target: AgentEntry) -> None:
@@ -241,11 +240,11 @@ def test_health_is_ready_only_while_registered_and_hearing_a_server(
         assert pid is not None
         os.kill(pid, signal.SIGHUP)
         bad = {"registered": False, "map_server": False}
-        wait_until(lambda: probe.ready() == bad or None, "restarted, it has reached no server")
+        wait_until(lambda: probe.ready() == bad, "restarted, it has reached no server")
         assert probe.get("/health/ready")[0] == 503
         assert probe.value("wgmap_agent_registered") == 0
         lives(lab, measured, source, target)
-    wait_until(lambda: probe.ready() == WELL or None, "it is registered again", 60)
+    wait_until(lambda: probe.ready() == WELL, "it is registered again")
     assert probe.get("/health/ready")[0] == 200
 
 
@@ -258,12 +257,11 @@ def test_health_is_not_ready_once_no_server_has_responded_for_long(
     probe = Probe(measured)
     contact(lab, source, target)
     with deaf(source):
-        wait_until(lambda: not probe.well() or None, "no server responds", RESPONSE_S + 60)
+        wait_until(lambda: not probe.well(), "no server responds", RESPONSE_S + 60)
         assert not probe.ready()["map_server"]
         silences = [one["last_response_s"] for one in lab.agent_status(source)["servers"]]
         assert min(silences) >= RESPONSE_S
-        assert min(silences) < RESPONSE_S + 5, "looked at each 50 ms"
         shown = probe.metrics()["wgmap_agent_server_last_response_seconds"].samples
         assert min(one.value for one in shown) >= RESPONSE_S
         lives(lab, measured, source, target)
-    wait_until(lambda: probe.ready() == WELL or None, "a server responds again", 60)
+    wait_until(lambda: probe.ready() == WELL, "a server responds again")

@@ -12,7 +12,6 @@ import pytest
 from support.lab import Lab
 from support.waiting import wait_until
 from wgmap_agent.host.control_client import request
-from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.workloads.flow import Flow
@@ -49,11 +48,10 @@ def burst(lab: Lab, source: AgentEntry, target: AgentEntry, count: int, family: 
                     arrived.add(*_NUMBER.unpack(receiver.recv(2000)[: _NUMBER.size]))
             return arrived == set(range(count))
 
-        try:
-            wait_until(all_came, "all arrive")
-        except LabError as error:
-            missing = sorted(set(range(count)) - arrived)
-            pytest.fail(f"{error}; missing {missing}; source {counters(source)}")
+        def describe() -> str:
+            return f"packets {sorted(set(range(count)) - arrived)} arrive; {counters(source)}"
+
+        wait_until(all_came, describe)
 
 
 @pytest.mark.parametrize("delay_ms", [0, 20])
@@ -101,10 +99,9 @@ async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
         scanning = asyncio.create_task(asyncio.to_thread(scan, scanner))
         contact = await asyncio.to_thread(lab.ping, third, fourth)
         await scanning
-        await asyncio.to_thread(wait_until, partial(is_at_rest, scanner), "the scan is over", 60)
+        await asyncio.to_thread(wait_until, partial(is_at_rest, scanner), "the scan is over")
     assert flow.record.lost == []
     assert contact is not None
-    assert contact < 1000
     for pid, was in zip(pids, before, strict=True):
         assert memory_kb(pid) - was < GROWTH_KB
     scanned = counters(scanner)

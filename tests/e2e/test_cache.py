@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from support.lab import Lab, execute, program, running_lab
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap_agent.host.store import STATE
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
@@ -63,7 +63,7 @@ def powered_on(lab: Lab, *agents: AgentEntry) -> Iterator[None]:
             process = subprocess.Popen(
                 [*argv, "--config", str(agent.config)], stdout=log, stderr=log
             )
-            stack.callback(process.wait, 10)
+            stack.callback(process.wait, TIMEOUT_S)
             stack.callback(process.terminate)
         for agent in agents:
             wait_until(lambda a=agent: runs(lab, a), f"{agent.name} runs")  # type: ignore[misc]
@@ -88,7 +88,7 @@ def test_first_contact_without_any_server(own_lab: Lab, delay_ms: int, both: boo
         for eid in other.eids:
             assert lab.ping(one, other, eid) is not None
         for agent in (one, other):
-            wait_until(lambda a=agent: saved_peers(a) >= 1, f"{agent.name} has saved", 40)  # type: ignore[misc]
+            wait_until(lambda a=agent: saved_peers(a) >= 1, f"{agent.name} has saved")  # type: ignore[misc]
         gone = (one, other) if both else (one,)
         kill_servers(lab)
         power_off(lab, *gone)
@@ -125,7 +125,7 @@ def test_a_peer_revoked_while_away_is_cut_as_soon_as_a_server_is_back(own_lab: L
     with powered_on(lab, one):
         assert lab.ping(one, third, wait_s=CONTACT_S) is not None  # nobody could tell
         lab.start_servers(lab.file.servers[0].name, lab.file.servers[1].name)
-        wait_until(lambda: not knows(lab, one, third), "it is cut", 30)
+        wait_until(lambda: not knows(lab, one, third), "it is cut")
         assert lab.ping(one, third, wait_s=1.0) is None
     lab.start_servers()
     kill_servers(lab)

@@ -13,9 +13,10 @@ import pytest
 
 from support.documents import pages
 from support.documents.pages import GUIDES, WORKSTATION, Step
-from support.documents.shell import DEADLINE_S, PROGRAMS, Shell, shell
+from support.documents.shell import PROGRAMS, Shell, shell
 from support.lab import chaos, leftovers
 from support.netns import netbed
+from support.waiting import TIMEOUT_S
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(900)]
 log = logging.getLogger(__name__)
@@ -47,9 +48,9 @@ def follow(names: tuple[str, ...], shells: dict[str, Shell]) -> None:
 def _type(host: Shell, step: Step) -> tuple[int, str]:
     if step.shown.endswith("^C"):
         return host.interrupt(step.command, lines=step.shown.count("\n"))
-    end = time.monotonic() + (DEADLINE_S if REPEATED.match(step.command) else 0)
+    end = time.monotonic() + (TIMEOUT_S if REPEATED.match(step.command) else 0)
     while True:
-        code, printed = host.run(step.command, 3 * DEADLINE_S)
+        code, printed = host.run(step.command, 3 * TIMEOUT_S)
         as_shown = code == 0 and pages.compare(step.shown, printed) is not None
         if as_shown or time.monotonic() > end:
             return code, printed

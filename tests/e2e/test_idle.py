@@ -6,7 +6,7 @@ import pytest
 
 from support.lab import Lab
 from support.processes.reconfigure import reconfigured
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap_chaos.faults.packet_loss import Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.topology import DATA_PORT
@@ -15,7 +15,6 @@ pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(400)]
 
 IDLE_S = 180.0  # the least: the lifetime of a WireGuard session
 HANDSHAKE_S = 5.0
-SLACK_S = 12.0  # polls of a device at rest, and what a busy machine adds
 
 
 @pytest.fixture
@@ -64,7 +63,7 @@ def test_idle_tunnels_are_removed_on_both_sides_and_come_back(
     for agent in pair:
         wait_until(lambda a=agent: len(routes(lab, a)) == 2, "both are routed")  # type: ignore[misc]
         wait_until(lambda a=agent: keepalives(lab, a) == ["off"], "the keepalive is cleared")  # type: ignore[misc]
-    removed(lab, *pair, within_s=IDLE_S + SLACK_S)
+    removed(lab, *pair, within_s=IDLE_S + TIMEOUT_S)
     assert lab.ping(one, other) is not None
 
 
@@ -73,9 +72,9 @@ def test_peers_that_never_answer_are_removed(lab: Lab, pair: tuple[AgentEntry, A
     dead = Loss(other.netns, other.underlay_port, f"udp dport {DATA_PORT}", 1 << 20)
     with losing(dead) as losses:
         assert lab.ping(one, other, wait_s=0.5) is None
-        assert len(peers(lab, one)) == 1
+        wait_until(lambda: len(peers(lab, one)) == 1, "the tunnel setup begins")
         assert routes(lab, one) == []  # without a tunnel packets go to the agent
-        removed(lab, *pair, within_s=HANDSHAKE_S + SLACK_S)
+        removed(lab, *pair, within_s=HANDSHAKE_S + TIMEOUT_S)
         assert losses.lost()[0] > 0
         counters = lab.agent_status(one)["counters"]
         assert counters["tunnel_setup_timed_out"] == 1

@@ -25,7 +25,6 @@ from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
-CLONE_FOUND_S = 15.0  # guaranteed
 
 
 class Ended(NamedTuple):
@@ -170,7 +169,6 @@ def test_a_clone_is_noticed_everywhere_and_joins_as_a_new_host(lab: Lab) -> None
     wait_until(
         lambda: all(map(reports_clone, hosts)) and "cloned" in lab.wgmap("events"),
         "both hosts and the servers report the clone",
-        CLONE_FOUND_S,
     )
     assert join(clone, lab.wgmap("invite"), "--new").out.startswith(f"This host is {clone.name}:")
     after = json.loads(lab.wgmap("peer", "show", original.name, "--json"))

@@ -11,8 +11,6 @@ from wgmap_chaos.workloads.flow import Flow, OneWayFlow
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 
 PACKETS = 20
-# WireGuard alone never recovers from these moves, or only after its 15 s timeout.
-MAX_LOST = 500  # at 100 packets per second
 
 
 async def wait_for_new_packets(flow: Flow) -> None:
@@ -33,6 +31,11 @@ async def test_a_flow_continues_after_a_move(lab: Lab, moving: list[str], kind: 
         problems = [await lab.mapping_problem(name) for name in moving]
         return not any(problems) and lab.ping(source, target, wait_s=1.0) is not None
 
+    def sessions_lost() -> list[int]:
+        statuses = (lab.agent_status(agent) for agent in (source, target))
+        return [status["counters"].get("tunnel_event_lost", 0) for status in statuses]
+
+    lost_before = sessions_lost()
     try:
         with lab.underlay(delay_ms=20):
             for eid in target.eids:
@@ -40,7 +43,8 @@ async def test_a_flow_continues_after_a_move(lab: Lab, moving: list[str], kind: 
                     await wait_for_new_packets(flow)
                     await asyncio.gather(*(lab.movers[name].move() for name in moving))
                     await wait_for_new_packets(flow)
-                assert len(flow.record.sent) - len(flow.record.echoed) < MAX_LOST, eid
+                # WireGuard alone recovers only by giving the session up after 15 s, if at all.
+                assert sessions_lost() == lost_before, eid
     finally:
         for name in moving:
             await lab.movers[name].home()

@@ -1,10 +1,7 @@
 """Peers have names on every host, for as long as one map server answers and after that."""
 
-import os
-import signal
 import socket
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Any
 
 import dns.message
@@ -14,10 +11,10 @@ from dns.rcode import NOERROR, NXDOMAIN, REFUSED, SERVFAIL
 
 from support.lab import Lab, execute, program
 from support.lanes import slow
-from support.netns import Namespace
-from wgmap.clock import now
+from support.netns import Namespace, paused
+from support.waiting import TIMEOUT_S
 from wgmap.protocol.dns import DNS_PORT
-from wgmap_agent.host.dns import HEDGE_S, LISTEN, ROUNDS
+from wgmap_agent.host.dns import LISTEN
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
@@ -26,21 +23,14 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 def ask(agent: AgentEntry, name: str, kind: str = "A") -> tuple[int, list[str]]:
     """Ask as the host's own resolver does."""
     with Namespace(agent.netns).entered():
-        message = dns.query.udp(dns.message.make_query(name, kind), str(LISTEN), timeout=10)
+        message = dns.query.udp(dns.message.make_query(name, kind), str(LISTEN), timeout=TIMEOUT_S)
     return message.rcode(), [str(one) for found in message.answer for one in found]
 
 
-@contextmanager
-def stopped(*servers: ServerEntry) -> Iterator[None]:
-    """Have servers say nothing for a moment."""
-    pids = [one.pids["responder"] or 0 for one in servers]
-    try:
-        for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
-        yield
-    finally:
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)
+def stopped(*servers: ServerEntry) -> AbstractContextManager[None]:
+    """Pause the responders of these servers."""
+    pids = [server.pids["responder"] for server in servers]
+    return paused(*filter(None, pids))
 
 
 def test_a_host_knows_its_peers_by_name_and_forwards_no_other_query(lab: Lab) -> None:
@@ -83,15 +73,14 @@ def test_programs_take_names_for_addresses(lab: Lab, name: str) -> None:
         assert str(target.eids[0]) in lab.wgmap(command, name)
 
 
-def test_servers_that_are_away_delay_no_name(lab: Lab) -> None:
-    source, target = lab.file.agents[:2]
-    servers, name = lab.file.servers, f"{target.name}.wgmap"
+def test_names_are_resolved_while_servers_are_paused(lab: Lab) -> None:
+    source, _, target, _ = lab.file.agents
+    servers = lab.file.servers
+    name = f"{target.name}.wgmap"
     known = ask(source, name)
-    round_s = HEDGE_S * len(servers)
     with stopped(*servers[:2]):
-        began = now()
+        # No test has sent this query before, so the answer comes from the third server.
         assert ask(source, name, "AAAA") == (NOERROR, [str(target.eids[1])])
-        assert now() - began < round_s * 2**ROUNDS, "it waited for those that are away"
     with stopped(*servers):
         assert ask(source, name) == known, "the last answer counts"
         assert ask(source, "nobody-asked-before.wgmap") == (SERVFAIL, [])

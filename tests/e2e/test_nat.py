@@ -9,7 +9,7 @@ import pytest
 
 from support.lab import Lab, program, running_lab
 from support.netns import Namespace
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import relay_address
 from wgmap.cli.checks import Finding
 from wgmap.wg.keys import PublicKey
@@ -124,5 +124,5 @@ def test_a_host_with_a_public_address_joins_through_one_open_port(lab: Lab) -> N
     join = program("wgmap-agent"), "join", f"--state-dir={host.state_dir}", "--control-port=443"
     with lab.only_port(host.netns, 443):
         argv = "ip", "netns", "exec", host.netns, *join
-        subprocess.run(argv, input=lab.wgmap("invite"), text=True, check=True, timeout=60)
+        subprocess.run(argv, input=lab.wgmap("invite"), text=True, check=True, timeout=TIMEOUT_S)
         assert first_reply_ms(host.netns, str(peer.eids[0]), 5.0) is not None

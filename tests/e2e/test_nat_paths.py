@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import re
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager
@@ -11,6 +10,7 @@ import pytest
 
 from support.lab import Lab, running_lab
 from support.lanes import slow
+from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint, relay_prefix
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.faults import nats
@@ -45,11 +45,18 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 
 def lost(lab: Lab, source: AgentEntry, target: AgentEntry, *options: str) -> int:
-    """Send ten pings; return how many had no answer."""
-    argv = ("ping", "-c10", "-i0.05", "-W3", *options, str(target.eids[0]))
-    text = re.search(r"(\d+) received", lab.run(source.netns, *argv, check=False))
-    assert text is not None
-    return 10 - int(text[1])
+    """Send ten pings 50 ms apart, and return how many were not answered.
+
+    Each has its own process, because one ping stops listening soon after its last request.
+    """
+    ping = f"ping -c1 -W20 {' '.join(options)} {target.eids[0]}"
+    script = f"for _ in $(seq 10); do {ping} & sleep 0.05; done; wait"
+    output = lab.run(source.netns, "sh", "-c", script, timeout_s=TIMEOUT_S)
+    return 10 - output.count(" 1 received")
+
+
+def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
+    return int(lab.agent_status(agent)["counters"].get(name, 0))
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
@@ -76,14 +83,13 @@ async def test_what_a_relay_carries_is_no_larger_than_it_can_be(lab: Lab) -> Non
     assert "+1 errors" in refused, "the route knows it"
 
 
-# The promised gaps of 1 s and 4 s are asserted in simulated time, and measured by bench/nat.py.
-# These bounds leave room for a busy machine, but not for the next slower way of recovery.
-MOVE_S, SILENCE_S = 2.0, 8.0
+# The tests below assert that the session survives. The gaps in traffic are asserted in
+# tests/sim/agent/test_nat.py.
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("source", "target"), [(CHANGE, KEEP), (KEEP, NONE)])
-async def test_a_nat_that_changes_costs_seconds(lab: Lab, source: int, target: int) -> None:
+async def test_a_session_survives_a_nat_that_changes(lab: Lab, source: int, target: int) -> None:
     """Also if the host behind it only answers, and so has no unanswered packets."""
     one, other = lab.file.agents[source], lab.file.agents[target]
     router = nats.outermost(lab, lab.file.agents[KEEP].name)
@@ -97,7 +103,6 @@ async def test_a_nat_that_changes_costs_seconds(lab: Lab, source: int, target: i
             await steady(record)
             await wait_for_path(one, other, "direct")
             assert handshake(one, other) == before
-    assert record.longest_gap_s < SILENCE_S
 
 
 @pytest.mark.slow
@@ -115,13 +120,14 @@ async def test_hosts_move_to_other_nats_and_back(
     with lab.underlay(delay_ms=delay_ms):
         async with flowing(one, other) as record:
             before = handshake(one, other)
+            moves = counter(lab, other, "tunnel_event_moved")
             async with nats.visiting(lab, visits):
                 await steady(record)
                 await wait_for_path(one, other, away)
             await steady(record)
             await wait_for_path(one, other, "direct")
             assert handshake(one, other) == before
-    assert record.longest_gap_s < MOVE_S
+    assert counter(lab, other, "tunnel_event_moved") >= moves + 2, "the agent noticed both moves"
 
 
 class Transfer:
@@ -132,7 +138,7 @@ class Transfer:
 
     async def carry(self, size: int) -> None:
         loop, data, received = asyncio.get_running_loop(), os.urandom(size), bytearray()
-        async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
             tasks.create_task(loop.sock_sendall(self._sender, data))
             while len(received) < size:
                 received += await loop.sock_recv(self._receiver, size)
@@ -196,4 +202,4 @@ async def test_a_relayed_flow_survives_its_agent_and_its_server(lab: Lab) -> Non
         [server] = filter(relays, lab.file.servers)
         with lab.only_port(server.netns, 51821):  # the mesh
             await steady(record)
-    assert record.longest_gap_s < SILENCE_S
+    assert counter(lab, one, "tunnel_event_lost") == 0, "the session moved to another relay"

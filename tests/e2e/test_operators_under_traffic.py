@@ -8,6 +8,8 @@ import re
 import shutil
 import signal
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -23,31 +25,39 @@ from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = pytest.mark.netns
 
-PACKETS = 200
+
+@contextmanager
+def lossless_pings(source: AgentEntry, target: AgentEntry, output: Path) -> Iterator[None]:
+    """Ping before, during and after the block, and assert that every request is answered."""
+
+    def answered() -> set[int]:
+        return set(map(int, re.findall(r"icmp_seq=(\d+) .*time=", output.read_text())))
+
+    argv = ["ip", "netns", "exec", source.netns, "ping", "-n", "-i", "0.02", str(target.eids[0])]
+    with output.open("w") as file, subprocess.Popen(argv, stdout=file) as ping:
+        try:
+            wait_until(answered, "the first reply")
+            yield
+            last = max(answered()) + 25
+            wait_until(lambda: max(answered()) >= last, "the replies continue")
+            assert set(range(1, last)) - answered() == set(), "requests were lost"
+        finally:
+            ping.kill()
 
 
 @pytest.mark.timeout(180)
-def test_renaming_a_peer_costs_no_packet(lab: Lab) -> None:
+def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
     """Pings run from a1 to a2 while a2 is renamed and named back, at different servers."""
     source, target = lab.file.agents[:2]
     assert lab.ping(source, target) is not None
     first, second, _ = lab.file.servers
-    ping = subprocess.Popen(
-        (
-            *("ip", "netns", "exec", source.netns),
-            *("ping", "-n", "-i", "0.02", "-c", str(PACKETS), str(target.eids[0])),
-        ),
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    try:
+    with lossless_pings(source, target, tmp_path / "pings"):
         lab.wgmap("peer", "set", target.name, "--name", "renamed", server=first)
-        shown = json.loads(lab.wgmap("peer", "show", "renamed", "--json", server=second))
-        assert shown["registered"]
-    finally:
-        lab.wgmap("peer", "set", "renamed", "--name", target.name, server=second)
-        out, _ = ping.communicate(timeout=60)
-    assert re.search(rf"{PACKETS} packets transmitted, {PACKETS} received", out), out
+        try:
+            shown = json.loads(lab.wgmap("peer", "show", "renamed", "--json", server=second))
+            assert shown["registered"]
+        finally:
+            lab.wgmap("peer", "set", "renamed", "--name", target.name, server=second)
     lab.forget(source, target)
     assert lab.ping(source, target) is not None
 
@@ -144,12 +154,7 @@ def test_the_drill_of_a_restore(tmp_path: Path) -> None:
         assert lab.ping(source, target) is not None
         before = lab.status()["cluster_id"]
         keys = _backups(lab, tmp_path)
-        ping = subprocess.Popen(
-            ("ip", "netns", "exec", source.netns, "ping", "-n", "-i", "0.1", str(target.eids[0])),
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        try:
+        with lossless_pings(source, target, tmp_path / "pings"):
             _lose_everything(lab, keys)
             lab.start_servers()
             assert lab.status()["peers"] == 0
@@ -159,10 +164,6 @@ def test_the_drill_of_a_restore(tmp_path: Path) -> None:
             view = json.loads(lab.wgmap("restore", str(tmp_path / "ms2"), "--json"))
             assert (view["backup_of"], view["servers_rekeyed"]) == (before, [])
             _wait_back(lab)
-        finally:
-            ping.send_signal(signal.SIGINT)
-            out, _ = ping.communicate(timeout=20)
-        assert " 0% packet loss" in out, out
         assert lab.status()["cluster_id"] != before
         lab.forget(source, target)
         assert lab.ping(source, target) is not None, "the first packet once the status says so"

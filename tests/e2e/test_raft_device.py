@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from support.processes.raft import ServerProcess
+from support.waiting import TIMEOUT_S, eventually
 
 pytestmark = [
     pytest.mark.netns,
@@ -23,7 +24,7 @@ MEMBERS = [["ms1", "[fd00:77::1]:4343"], ["ms2", "[fd00:77::2]:4343"]]
 
 
 def ip(*arguments: str) -> None:
-    subprocess.run(["ip", *arguments], check=True, capture_output=True, timeout=10)
+    subprocess.run(["ip", *arguments], check=True, capture_output=True, timeout=TIMEOUT_S)
 
 
 class Net:
@@ -60,7 +61,7 @@ class Net:
 
     def close(self) -> None:
         for name in self.names:
-            subprocess.run(["ip", "netns", "del", name], check=False, timeout=10)
+            subprocess.run(["ip", "netns", "del", name], check=False, timeout=TIMEOUT_S)
 
 
 @pytest.fixture
@@ -82,28 +83,25 @@ async def reaches(net: Net, device: str, host: int = 1) -> bool:
     )
     arguments = ("ip", "netns", "exec", net.names[host], "python3", "-c", code, device)
     process = await asyncio.create_subprocess_exec(*arguments)
-    return await asyncio.wait_for(process.wait(), 10) == 0
+    return await asyncio.wait_for(process.wait(), TIMEOUT_S) == 0
 
 
-async def written(server: ServerProcess, timeout_s: float = 20.0) -> None:
-    """Write until a proposal is applied."""
-    async with asyncio.timeout(timeout_s):
-        proposal = await server.call("propose", command="x")
-        while proposal["outcome"] != "applied":
-            await asyncio.sleep(0.05)
-            proposal = await server.call("propose", command="x")
+async def written(server: ServerProcess) -> None:
+    """Wait until the server has a quorum, which an applied proposal shows."""
+
+    async def is_applied() -> bool:
+        return bool((await server.call("propose", command="x"))["outcome"] == "applied")
+
+    await eventually(is_applied)
 
 
-async def link_local(net: Net) -> str:
-    """Return A's link-local address on the underlay; it takes a moment to be usable."""
-    async with asyncio.timeout(10):
-        while True:
-            command = ("ip", "-n", net.names[0], "-j", "-6", "address", "show", "dev", "under")
-            process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-            addresses = json.loads((await process.communicate())[0])[0]["addr_info"]
-            if addresses and not addresses[0].get("tentative"):
-                return str(addresses[0]["local"])
-            await asyncio.sleep(0.1)
+def link_local(net: Net) -> str | None:
+    """Return A's link-local address on the underlay; None until it is usable."""
+    command = ("ip", "-n", net.names[0], "-j", "-6", "address", "show", "dev", "under")
+    addresses = json.loads(subprocess.check_output(command))[0]["addr_info"]
+    if not addresses or addresses[0].get("tentative"):
+        return None
+    return str(addresses[0]["local"])
 
 
 @pytest.mark.slow
@@ -116,10 +114,10 @@ async def test_only_the_mesh_device_reaches_the_port(
         for server, name in zip(servers, net.names, strict=True):
             await server.start("ip", "netns", "exec", name)
         await written(servers[0])
-        via = await link_local(net)
+        via = await eventually(lambda: link_local(net))
         route = ("route", "add", "fd00:77::1/128", "via", via, "dev", "under", "metric", "1")
         ip("-n", net.names[1], "-6", *route)
-        assert await reaches(net, "mesh")
+        await eventually(lambda: reaches(net, "mesh"))
         ip("-n", net.names[0], "link", "set", "lo", "up")
         assert not await reaches(net, "mesh", host=0)  # a local user, over loopback
         assert not await reaches(net, "under")  # although the kernel has the address

@@ -16,7 +16,7 @@ import pytest
 from support.lab import Lab
 from support.lanes import slow
 from support.processes.reconfigure import restart
-from support.waiting import wait_until
+from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap_chaos.faults.packet_loss import Loss, losing
 from wgmap_chaos.lab import removal
@@ -31,8 +31,6 @@ DELAYS_MS = (20, *slow(0))
 NEVER = 1 << 20  # packets: more than a test sends
 MAP_NOTIFY = "meta l4proto udp udp dport 4342 @th,64,4 4"
 ONE_WAY = 1200  # packets, 100 a second: WireGuard answers data within 10 s
-# A dump a second, 3 s without an answer, or 15 s and a new contact; and a busy machine.
-NOTICED_S = 20.0
 
 
 def counters(lab: Lab, agent: AgentEntry) -> dict[str, int]:
@@ -56,9 +54,7 @@ def one_way(source: AgentEntry, target: AgentEntry) -> OneWayFlow:
 async def arrives_again(flow: OneWayFlow) -> None:
     """Wait until packets that are sent from now on come through."""
     record, first = flow.record, len(flow.record.sent)
-    async with asyncio.timeout(NOTICED_S):
-        while max(record.echoed, default=-1) < first:  # noqa: ASYNC110  # counted by a callback
-            await asyncio.sleep(0.02)
+    await eventually(lambda: max(record.echoed, default=-1) >= first, "the flow arrives again")
 
 
 @pytest.fixture
@@ -81,14 +77,12 @@ async def test_a_one_way_flow_is_left_alone(
     with lab.underlay(delay_ms=delay_ms):
         before = counters(lab, source)
         async with one_way(source, target) as flow:
-            await asyncio.to_thread(
-                wait_until, lambda: len(flow.record.sent) > ONE_WAY, "it continues", NOTICED_S
-            )
+            await eventually(lambda: len(flow.record.echoed) > ONE_WAY, "the flow continues")
         after = counters(lab, source)
     grown = {name: after.get(name, 0) - before.get(name, 0) for name in (*before, *after)}
     for name in ("handshake_resets_data", "tunnel_event_lost"):
         assert not grown.get(name), name
-    assert len(flow.record.echoed) >= len(flow.record.sent) - 5
+    assert set(range(ONE_WAY)).difference(flow.record.echoed) == set()
 
 
 def sends_to(lab: Lab, source: AgentEntry, places: Sequence[IPAddress]) -> bool:
@@ -111,7 +105,7 @@ async def moved_unnoticed(lab: Lab, source: AgentEntry, target: AgentEntry) -> d
                 before = counters(lab, source)
                 await mover.move()
                 found = functools.partial(sends_to, lab, source, mover.addresses)
-                await asyncio.to_thread(wait_until, found, "it is found", NOTICED_S)
+                await asyncio.to_thread(wait_until, found, "it is found")
                 after = counters(lab, source)
             await arrives_again(flow)
         return {name: count - before.get(name, 0) for name, count in after.items()}
@@ -171,7 +165,7 @@ async def test_a_withdrawal_that_nobody_announced_is_found(
                 with deaf(source):
                     lab.wgmap("peer", "set", target.name, "--prefix", f"{second}/128")
                     await asyncio.to_thread(
-                        wait_until, lambda: gone not in eids(lab, source), "it is gone", NOTICED_S
+                        wait_until, lambda: gone not in eids(lab, source), "it is gone"
                     )
         assert str(first) not in lab.run(source.netns, "ip", "route", "show", "proto", "87")
     finally:

@@ -13,6 +13,7 @@ import pytest
 
 from support.builders.forged_packets import send_frame, udp6_frame
 from support.lab import Lab
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPAddress, host_prefix
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
@@ -44,10 +45,13 @@ def control_socket(agent: AgentEntry) -> socket.socket:
 
 
 def exchange(
-    sender: socket.socket, server: ServerEntry, message: MapRequest | MapRegister
+    sender: socket.socket,
+    server: ServerEntry,
+    message: MapRequest | MapRegister,
+    wait_s: float = TIMEOUT_S,
 ) -> MapReply | MapNotify | None:
-    """Send a message until it is answered (for 2 s) and return the answer to its nonce."""
-    deadline = time.monotonic() + 2
+    """Repeat a message until its nonce is answered; return None after ``wait_s``."""
+    deadline = time.monotonic() + wait_s
     while time.monotonic() < deadline:
         sender.sendto(encode(message), (str(server.control), LISP_PORT))
         if select.select([sender], [], [], 0.3)[0]:
@@ -75,7 +79,7 @@ def test_an_agent_registers_its_own_prefix_and_no_others(lab: Lab) -> None:
         assert isinstance(own, MapReply), "the control tunnel carries the hostile program"
         nonce = 1 << 40
         stolen = MapRegister(nonce, (forged_record(victim.eids[0], thief.underlay[0]),))
-        assert exchange(sender, server, stolen) is None
+        assert exchange(sender, server, stolen, wait_s=2) is None
         same = tuple(
             Record(r.eid, r.locators, ttl_minutes=r.ttl_minutes) for r in own.records if r.locators
         )
@@ -88,7 +92,7 @@ def test_an_agent_registers_its_own_prefix_and_no_others(lab: Lab) -> None:
 def test_an_agent_reaches_neither_raft_nor_the_admin_api(lab: Lab) -> None:
     agent, server, other = lab.file.agents[0], lab.file.servers[0], lab.file.servers[1]
     targets = [server.mesh, server.control, server.underlay]
-    assert connects(other.netns, server.mesh, 4343), "the control: another server reaches Raft"
+    wait_until(lambda: connects(other.netns, server.mesh, 4343), "another server reaches Raft")
     assert [at for at in targets if connects(agent.netns, at, 4343)] == []
     listening = lab.run(server.netns, "ss", "-Htln").splitlines()
     assert [line.split()[3] for line in listening if ":4343" not in line] == []
@@ -132,7 +136,7 @@ def test_a_neighbour_that_forges_a_servers_address_cannot_push(lab: Lab) -> None
         witness.bind((str(victim.control), LISP_PORT + 1))
         aim = (victim.control, LISP_PORT + 1)
         send_frame(neighbour.netns, neighbour.underlay_port, udp6_frame(macs, forged, aim, push))
-        assert select.select([witness], [], [], 2)[0], "the forged frame reached the host"
+        assert select.select([witness], [], [], TIMEOUT_S)[0], "the forged frame reached the host"
     target = (victim.control, LISP_PORT)
     for _ in range(3):
         send_frame(neighbour.netns, neighbour.underlay_port, udp6_frame(macs, forged, target, push))

@@ -12,7 +12,7 @@ from support.builders.tables import request
 from support.netns import paused
 from support.processes.probe import Probe
 from support.processes.supervisor import Server
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap_cluster.cli.main import main as wgmap
 
 
@@ -61,7 +61,7 @@ def test_what_is_done_is_counted(server: Server, probe: Probe, tmp_path: Path) -
     assert wgmap([*admin, *add]) == 0
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as agent:
         agent.bind(("127.0.0.31", 0))
-        agent.settimeout(5)
+        agent.settimeout(TIMEOUT_S)
         for _ in range(5):
             agent.sendto(request("10.66.2.1/32"), server.address)
             assert agent.recv(4096)
@@ -70,8 +70,8 @@ def test_what_is_done_is_counted(server: Server, probe: Probe, tmp_path: Path) -
     assert probe.value("wgmap_server_responder_lookup_received_total") == 5
     assert probe.value("wgmap_server_peers") == 1
     assert probe.value("wgmap_server_instance_peers", instance_id="0") == 1
-    assert probe.value("wgmap_server_authoritative") == 1
-    assert 0 < probe.value("wgmap_server_lease_left_seconds") <= 1
+    wait_until(lambda: probe.value("wgmap_server_authoritative") == 1)
+    wait_until(lambda: 0 < probe.value("wgmap_server_lease_left_seconds") <= 1)
     assert probe.value("wgmap_server_raft_is_leader") == 1
     applied = probe.value("wgmap_server_raft_applied_index")  # read first: both only rise
     assert probe.value("wgmap_server_raft_commit_index") >= applied > 0

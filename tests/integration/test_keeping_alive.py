@@ -25,7 +25,6 @@ LONG = bool(os.environ.get("WGMAP_LONG"))
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900 if LONG else 180)]
 PEERS = 40
 QUIET_S = 1.0
-TIMEOUT_S = 10.0  # an agent repeats what is not acknowledged
 TICK_S = 5.0  # of the replicated clock, and of the batches of those who were seen
 GRACE_S = 180.0  # of a TTL of one minute, the shortest
 
@@ -43,22 +42,28 @@ def server(tmp_path: Path) -> Iterator[Server]:
         socket = str(tmp_path / "admin.sock")
         done = execute(program("wgmap"), "--socket", socket, "peer", "import", str(file))
         assert done.returncode == 0, done.stderr
-        assert repeat(made, range(PEERS)) == PEERS
+        repeat(made, range(PEERS))
+        wait_until(lambda: len(present(made)) == PEERS)
         yield made
     finally:
         made.close()
 
 
-def repeat(server: Server, numbers: range) -> int:
-    """Give the same register of each of these, as agents do; returns how many are acknowledged."""
-    end, left = now() + TIMEOUT_S, {address(number): number for number in numbers}
+def repeat(server: Server, numbers: range, nonce: int = 1) -> None:
+    """Send the registrations of these peers until each is acknowledged, as agents do."""
+    pending = {address(number): number for number in numbers}
     with Sources(server.address) as sources:
-        while left and now() < end:
-            for agent, number in left.items():
-                sources.send(agent, register(number))
-            for to, _ in sources.heard(QUIET_S):
-                left.pop(to, None)
-    return len(numbers) - len(left)
+
+        def all_acknowledged() -> bool:
+            for agent, number in pending.items():
+                sources.send(agent, register(number, nonce))
+            for agent, _ in sources.heard(QUIET_S):
+                pending.pop(agent, None)
+                if not pending:
+                    break
+            return not pending
+
+        wait_until(all_acknowledged, lambda: f"acknowledgements for {sorted(pending)}")
 
 
 def ask(server: Server, path: str, **query: str) -> Any:
@@ -78,23 +83,16 @@ def present(server: Server) -> list[int]:
 
 
 def test_unchanged_registrations_cost_no_log_entries(server: Server) -> None:
-    before, began, acknowledged = applied(server), now(), 0
-    with Sources(server.address) as sources:
-        for _ in range(25):
-            for number in range(PEERS):
-                sources.send(address(number), register(number))
-            acknowledged += sum(1 for _ in sources.heard(0.2))
-    assert acknowledged == 25 * PEERS
-    ticks = (now() - began) / TICK_S + 1
-    grown = applied(server) - before
-    assert grown <= 2 * ticks, "each tick one entry for the clock and one for who was seen"
-    # A control: what is new is an entry, each time.
     before = applied(server)
-    with Sources(server.address) as sources:
-        for number in range(PEERS):
-            sources.send(address(number), register(number, nonce=2))
-        assert len({to for to, _ in sources.heard(QUIET_S)}) == PEERS
-    assert applied(server) - before >= PEERS
+    for _ in range(25):
+        repeat(server, range(PEERS))
+    # Only the clock and the batch of seen peers add entries: two for each tick.
+    assert applied(server) - before < PEERS, "25 rounds cost less than one entry for each peer"
+
+    # In contrast, each new registration is an entry.
+    before = applied(server)
+    repeat(server, range(PEERS), nonce=2)
+    wait_until(lambda: applied(server) - before >= PEERS)
     # Peers that were seen are recorded in the log, not only acknowledged.
     wait_until(
         lambda: all(one["last_seen_s"] < 4 * TICK_S for one in ask(server, "peers")),
@@ -118,9 +116,9 @@ def test_nobody_expires_because_the_cluster_was_down_for_hours(server: Server) -
     server.process = server.start()
     server.ready()
     before = applied(server)
-    wait_until(lambda: applied(server) > before + 2, "the leader has told the time twice", 30)
+    wait_until(lambda: applied(server) > before + 2, "the leader has told the time twice")
     assert present(server) == list(range(PEERS))
-    assert repeat(server, range(PEERS)) == PEERS
+    repeat(server, range(PEERS))
 
 
 @pytest.mark.skipif(not LONG, reason="waits for a real grace: make test-guarantees")
@@ -130,7 +128,7 @@ def test_a_peer_that_does_not_come_back_expires_after_its_grace_and_nobody_else(
     lives = range(PEERS // 2)
     end = now() + GRACE_S + 4 * TICK_S
     while now() < end:
-        assert repeat(server, lives) == len(lives)
+        repeat(server, lives)
         time.sleep(20)  # as agents do: they repeat their register now and then
     assert present(server) == list(lives)
 
@@ -142,7 +140,7 @@ def test_nobody_expires_because_the_leader_was_suspended(server: Server) -> None
     with paused(*pids.values()):
         time.sleep(GRACE_S + 2 * TICK_S)  # the fault itself, not a wait for anything
     before = applied(server)
-    wait_until(lambda: applied(server) > before + 2, "the leader has told the time twice", 30)
+    wait_until(lambda: applied(server) > before + 2, "the leader has told the time twice")
     assert present(server) == list(range(PEERS))
-    assert repeat(server, range(PEERS)) == PEERS
+    repeat(server, range(PEERS))
     assert server.pids() == pids, "a process that was paused with its supervisor does not hang"

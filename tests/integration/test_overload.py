@@ -5,7 +5,7 @@ with them depends on no other load of the machine. Answers are in the order in w
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -16,13 +16,15 @@ from support.fakes.responder import map_register
 from support.lab import execute, program
 from support.netns import paused
 from support.processes.supervisor import Server
+from support.waiting import wait_until
 from wgmap.lisp.codec import decode
-from wgmap.lisp.messages import MapNotify, MapReply
+from wgmap.lisp.messages import MapNotify, MapReply, Message
 from wgmap_chaos.lab.observation import admin_get
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 PEERS = 40
-QUIET_S = 4.0  # a busy machine syncs a log for a second or two
+NEWEST_NONCE = 11
+Answers = list[tuple[str, Message]]  # in order of arrival, each with the agent's address
 
 
 @pytest.fixture
@@ -45,7 +47,7 @@ def sources(server: Server) -> Iterator[Sources]:
     with Sources(server.address) as opened:
         for number in range(PEERS):
             opened.send(address(number), register(number, 1))
-        assert {to for to, _ in opened.heard(QUIET_S)} == set(map(address, range(PEERS)))
+        receive(opened, lambda answers: len({agent for agent, _ in answers}) == PEERS)
         yield opened
 
 
@@ -54,11 +56,22 @@ def register(number: int, nonce: int, ttl: int = 60) -> bytes:
 
 
 def counted(server: Server) -> Counter[str]:
-    """Return what the responder counted; it tells every second, and was quiet for longer."""
+    """Return the responder's counters, which it reports once a second."""
     view = admin_get(server.config.with_name("admin.sock"), "/v1/counters")
     assert view is not None
-    (responder,) = view["responders"]
-    return Counter(responder)
+    return sum(map(Counter, view["responders"]), Counter[str]())
+
+
+def receive(sources: Sources, is_complete: Callable[[Answers], bool]) -> Answers:
+    """Collect the server's answers until they are complete."""
+    answers: Answers = []
+
+    def poll() -> bool:
+        answers.extend((agent, decode(data)) for agent, data in sources.waiting())
+        return is_complete(answers)
+
+    wait_until(poll, lambda: f"all answers; {len(answers)} arrived")
+    return answers
 
 
 def test_who_asks_once_does_not_wait_for_a_flood_of_another(
@@ -70,13 +83,15 @@ def test_who_asks_once_does_not_wait_for_a_flood_of_another(
             sources.send(flood, request("10.0.0.7/32"))
         for one in honest:
             sources.send(one, request("10.0.0.7/32"))
-    order = [to for to, data in sources.heard(QUIET_S) if isinstance(decode(data), MapReply)]
-    places = [order.index(one) for one in honest]
+
+    def all_are_answered_or_counted(answers: Answers) -> bool:
+        counters = counted(server)
+        return len(answers) + counters["shed.lookup"] + counters["shed.late"] == sent + len(honest)
+
+    order = [agent for agent, _ in receive(sources, all_are_answered_or_counted)]
+    places = [order.index(agent) for agent in honest]
     assert max(places) < sent / 10, f"served behind {max(places)} of a flood"
     counters = counted(server)
-    answered = order.count(flood)
-    shed = counters["shed.lookup"] + counters["shed.late"]
-    assert shed == sent - answered, "each is answered or counted"
     assert counters["shed.lookup"] > sent / 2
     assert counters["shed.later"] == 0
 
@@ -94,8 +109,20 @@ def test_lookups_come_before_new_registers(server: Server, sources: Sources) -> 
                 for again in range(10):
                     sources.send(address(number), datagram(kind, number, again))
     places: dict[str, list[int]] = {"lookup": [], "register": [], "refresh": []}
-    heard = [decode(data) for _, data in sources.heard(QUIET_S)]
-    for place, message in enumerate(heard):
+
+    def all_are_answered_or_late(answers: Answers) -> bool:
+        counters = counted(server)
+        late = counters["shed.late"] + counters["refresh.timed_out"]  # on a busy machine
+        replies = [message for _, message in answers if isinstance(message, MapReply)]
+        # Of a peer's queued registrations, only the newest must be acknowledged.
+        registered = {
+            agent
+            for agent, message in answers
+            if isinstance(message, MapNotify) and message.nonce == NEWEST_NONCE
+        }
+        return len(replies) + late >= 20 * PEERS and len(registered) + late >= PEERS
+
+    for place, (_, message) in enumerate(receive(sources, all_are_answered_or_late)):
         if isinstance(message, MapNotify):
             places["register"].append(place)
         elif isinstance(message, MapReply):
@@ -103,10 +130,6 @@ def test_lookups_come_before_new_registers(server: Server, sources: Sources) -> 
     middle = {kind: sorted(found)[len(found) // 2] for kind, found in places.items()}
     assert middle["lookup"] < middle["register"], middle
     counters = counted(server)
-    # On a machine that has much else to do; a refresh has a time limit of its own.
-    late = counters["shed.late"] + counters["refresh.timed_out"]
-    assert 20 * PEERS - len(places["lookup"]) - len(places["refresh"]) <= late
-    assert len(places["register"]) >= PEERS - late, "of several of one peer the newest counts"
     assert not any(counters[f"shed.{kind}"] for kind in ("lookup", "later"))
 
 
@@ -126,12 +149,14 @@ def test_every_class_counts_what_it_sheds(server: Server, sources: Sources) -> N
             sources.send(flood, register(5, 1))  # known: a repetition as well
             sources.send(flood, register(5, 2 + again))
         sources.send(address(6), request("10.0.0.7/32"))
-    first = next(to for to, data in sources.heard(QUIET_S) if isinstance(decode(data), MapReply))
-    refreshed = [to for to, _ in sources.heard(QUIET_S)]
-    assert address(6) in (first, *refreshed)
+
+    def all_are_served_or_counted() -> bool:
+        counters = counted(server)
+        served = counters["refresh.received"] + counters["registration.received"] - PEERS
+        return served + counters["shed.later"] + counters["shed.late"] == 3 * sent
+
+    receive(sources, lambda answers: address(6) in dict(answers))
+    wait_until(all_are_served_or_counted, lambda: str(counted(server)))
     counters = counted(server)
     assert counters["shed.lookup"] == 0
     assert counters["shed.later"] > 0
-    served = counters["refresh.received"] + counters["registration.received"] - PEERS
-    shed = counters["shed.later"] + counters["shed.late"]  # the machine may have much else to do
-    assert served + shed == 3 * sent

@@ -79,7 +79,7 @@ async def test_without_descriptors_nothing_is_lost_and_afterwards_all_connect_ag
         await asyncio.gather(*(leader.propose(b"%d" % number) for number in range(20)))
         assert not leader.status().others[name].connected
     await eventually(lambda: leader.status().others[name].connected)
-    assert (await three.logs[name].propose(b"after", 10.0)).outcome is Outcome.APPLIED
+    assert (await three.logs[name].propose(b"after")).outcome is Outcome.APPLIED
     await three.settled()
     assert three.failures == {}
     assert three.machines[name].commands == _machine(three, leader).commands
@@ -111,7 +111,7 @@ async def test_a_follower_that_was_away_for_more_than_thirty_seconds_catches_up(
             for _ in range(31):
                 for _ in range(20):
                     await cluster.write(leader)
-                await asyncio.sleep(1.0)
+                await asyncio.sleep(1.0)  # The length of the absence is the fault.
         finally:
             away.signal(signal.SIGCONT)
         assert len(cluster.acknowledged) > 400

@@ -9,8 +9,14 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from support.builders.raft_cluster import Cluster, ListMachine, free_ports, loopback_members
-from support.waiting import eventually
+from support.builders.raft_cluster import (
+    Cluster,
+    ListMachine,
+    PatientLog,
+    free_ports,
+    loopback_members,
+)
+from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, LogError, Member, Outcome, RefusedError
 from wgmap_cluster.log.raft.disk import Disk, OutFile
 from wgmap_cluster.log.raft.log import RaftLog
@@ -111,7 +117,7 @@ async def test_another_server_takes_over_and_nothing_is_lost(three: Cluster) -> 
         assert (await leader.propose(b"%d" % number)).outcome is Outcome.APPLIED
     name = next(name for name, log in three.logs.items() if log is leader)
     await three.stop(name)
-    proposal = await three.follower().propose(b"after", 5.0)
+    proposal = await three.follower().propose(b"after")
     assert proposal.outcome is Outcome.APPLIED
     await three.start(name)
     await three.settled()
@@ -209,7 +215,7 @@ async def test_a_frame_that_makes_no_sense_costs_its_connection_and_nothing_else
     connection.flush()
     await eventually(lambda: leader.stats().get("malformed_frames") == 1)
     await eventually(lambda: leader.stats()["connected_servers"] == 2)
-    assert (await follower.propose(b"x", 10.0)).outcome is Outcome.APPLIED
+    assert (await follower.propose(b"x")).outcome is Outcome.APPLIED
     assert three.failures == {}
 
 
@@ -255,7 +261,7 @@ async def test_servers_of_two_versions_talk_where_there_is_one_that_both_read(
     writer.write(len(hello).to_bytes(4, "little") + hello)
     answered = b""
     with contextlib.suppress(ConnectionError):
-        answered = await asyncio.wait_for(reader.read(4), 5)
+        answered = await asyncio.wait_for(reader.read(4), TIMEOUT_S)
     assert bool(answered) == talks
     assert log.status().others[other.name].connected == talks
     writer.close()
@@ -275,7 +281,7 @@ async def test_a_server_that_knows_nothing_of_the_others_is_not_let_in(three: Cl
         reader, writer = await asyncio.open_connection(address, int(port))
         writer.write(len(greeting).to_bytes(4, "little") + greeting)
         with contextlib.suppress(ConnectionError):
-            assert await asyncio.wait_for(reader.read(100), 5) == b""
+            assert await asyncio.wait_for(reader.read(100), TIMEOUT_S) == b""
         writer.close()
     leader = await three.leader()
     assert (await leader.propose(b"x")).outcome is Outcome.APPLIED
@@ -311,7 +317,7 @@ async def test_a_failure_is_reported_once_and_nothing_hangs(tmp_path: Path) -> N
     failures: list[LogError] = []
     disk = FullDisk()
     member = loopback_members(1)
-    log = RaftLog("ms1", member, tmp_path, ListMachine(), disk=disk, on_fatal=failures.append)
+    log = PatientLog("ms1", member, tmp_path, ListMachine(), disk=disk, on_fatal=failures.append)
     await log.start()
     assert (await log.propose(b"kept")).outcome is Outcome.APPLIED
     disk.full = True
@@ -331,17 +337,17 @@ async def test_callers_are_not_left_waiting_by_a_stop(three: Cluster) -> None:
     leader = await three.leader()
     name = next(name for name, log in three.logs.items() if log is leader)
     await three.stop(*(other for other in list(three.logs) if other != name))
-    read = asyncio.ensure_future(leader.read_barrier(30.0))
-    proposal = asyncio.ensure_future(leader.propose(b"x", 30.0))
+    read = asyncio.ensure_future(leader.read_barrier(3600.0))
+    proposal = asyncio.ensure_future(leader.propose(b"x", 3600.0))
     await asyncio.sleep(0)
     await three.stop(name)
-    assert await asyncio.wait_for(read, 1) is None
-    assert (await asyncio.wait_for(proposal, 1)).outcome is not Outcome.APPLIED
+    assert await asyncio.wait_for(read, TIMEOUT_S) is None
+    assert (await asyncio.wait_for(proposal, TIMEOUT_S)).outcome is not Outcome.APPLIED
 
 
 async def test_ipv6_addresses_work(tmp_path: Path) -> None:
     (port,) = free_ports(1)
-    log = RaftLog("ms1", [Member("ms1", f"[::1]:{port}")], tmp_path, ListMachine())
+    log = PatientLog("ms1", [Member("ms1", f"[::1]:{port}")], tmp_path, ListMachine())
     await log.start()
     assert (await log.propose(b"x")).outcome is Outcome.APPLIED
     _, writer = await asyncio.open_connection("::1", port)
@@ -374,5 +380,5 @@ async def test_a_server_dials_again_when_its_device_was_gone(
             connection.abort("test")
         await eventually(lambda: len(attempts) >= 2)
     await eventually(lambda: all(o.connected for o in three.logs["ms3"].status().others.values()))
-    assert (await leader.propose(b"x", 10.0)).outcome is Outcome.APPLIED
+    assert (await leader.propose(b"x")).outcome is Outcome.APPLIED
     await three.settled()

@@ -68,36 +68,38 @@ async def test_kill_9_one_after_another_and_all_at_once(busy: ProcessCluster) ->
     assert len(busy.acknowledged) > 800
 
 
-# What is written at each moment, and the figure that rises once it is whole.
-MOMENTS = {
-    "snapshot": ("raft.snapshot.new", "snapshots_written"),
-    "compaction": ("raft.wal.new", "snapshots_written"),
-    "install": ("raft.snapshot.in", "snapshots_installed"),
-}
-HITS, ATTEMPTS = 3, 15
-
-
+@needs_strace
 @pytest.mark.slow
-@pytest.mark.timeout(180)
-@pytest.mark.parametrize("moment", MOMENTS)
-async def test_kill_9_in_the_middle_of(moment: str, tmp_path: Path) -> None:
-    """Under way for a short while only: who comes too late tries again."""
-    helper, figure = MOMENTS[moment]
-    small = {"chunk_bytes": 128, "window_bytes": 1024} if moment == "install" else {}
-    hits = attempts = 0
-    async with ProcessCluster(tmp_path, 3, **{**BUSY, **small}) as busy:
-        victim = busy.servers[1]
+@pytest.mark.parametrize(
+    ("file", "call"),
+    [
+        ("raft.snapshot.new", "write"),
+        ("raft.snapshot.new", "fdatasync"),
+        ("raft.wal.new", "write"),
+        ("raft.wal.new", "rename"),
+        ("raft.snapshot.in", "write"),
+        ("raft.snapshot.in", "fdatasync"),
+    ],
+)
+async def test_kill_9_in_the_middle_of(file: str, call: str, busy: ProcessCluster) -> None:
+    """A server is killed at a system call of a snapshot, a compaction or a snapshot's install."""
+    victim = busy.servers[1]
+    path = victim.state_dir / file
+    await victim.kill()
+    if file == "raft.snapshot.in":
         async with writing(busy):
-            while hits < HITS and attempts < ATTEMPTS:
-                attempts += 1
-                await victim.kill()
-                if moment == "install":
-                    await _logs_begin_behind(busy, victim)
-                hits += await _kill_while_writing(victim, victim.state_dir / helper, figure)
-                await more(busy, 50)
-                await victim.start()
-        await busy.require_nothing_lost()
-    assert hits == HITS, f"{hits} in {attempts}"
+            await _logs_begin_behind(busy, victim)
+    await victim.start(*STRACE, "-P", str(path), "-e", f"inject={call}:signal=KILL")
+    # The victim sets the pace, because a server that lags writes no snapshot of its own.
+    async with writing(busy, 12, only=victim):
+        code, _ = await victim.wait()
+    assert code == -signal.SIGKILL
+    assert path.exists(), "the file was left unfinished"
+
+    async with writing(busy):
+        await more(busy, 50)
+        await victim.start()
+    await busy.require_nothing_lost()
 
 
 async def _logs_begin_behind(cluster: ProcessCluster, down: ServerProcess) -> None:
@@ -111,24 +113,6 @@ async def _logs_begin_behind(cluster: ProcessCluster, down: ServerProcess) -> No
         for server in cluster.servers:
             while server is not down and (await server.call("stats"))["first_index"] <= has:
                 await more(cluster, 20)
-
-
-async def _kill_while_writing(victim: ServerProcess, helper: Path, figure: str) -> bool:
-    """Start a server and kill it while it writes a file; False where that came too late."""
-    helper.unlink(missing_ok=True)  # noqa: ASYNC240  # left by the one before
-    await victim.start()
-    written = asyncio.create_task(_rises(victim, figure))
-    async with asyncio.timeout(TIMEOUT_S):
-        while not helper.exists() and not written.done():  # noqa: ASYNC110, ASYNC240  # a moment
-            await asyncio.sleep(0)
-    written.cancel()
-    await victim.kill()
-    return helper.exists()  # noqa: ASYNC240
-
-
-async def _rises(server: ServerProcess, figure: str) -> None:
-    while not (await server.call("stats")).get(figure):  # noqa: ASYNC110  # another process
-        await asyncio.sleep(0.02)
 
 
 @pytest.mark.slow
@@ -225,10 +209,12 @@ async def test_a_leader_whose_disk_blocks_is_replaced_and_what_it_says_later_is_
         await cluster.leader()
         assert (await victim.call("hand_over", target=victim.name))["leader"] == victim.name
         others = [server for server in cluster.servers if server is not victim]
+
+        async def is_replaced() -> bool:
+            return await _leader_among(others) not in (None, victim.name)
+
         async with writing(cluster):
-            async with asyncio.timeout(TIMEOUT_S):
-                while await _leader_among(others) in (None, victim.name):  # noqa: ASYNC110
-                    await asyncio.sleep(0.05)
+            await eventually(is_replaced)
             await more(cluster, 100)
         await cluster.require_nothing_lost()
         fsyncs = (await victim.call("histograms"))["fsync"]
@@ -312,7 +298,7 @@ async def test_a_pickle_on_the_port_runs_nothing(busy: ProcessCluster, tmp_path:
             reader, writer = await asyncio.open_connection(host, int(port))
             writer.write(struct.pack("<I", len(payload)) + payload)
             with contextlib.suppress(ConnectionError):
-                assert await asyncio.wait_for(reader.read(), 5) == b""
+                assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
             writer.close()
     assert not trap.exists()
     assert await busy.write(await busy.leader()) == "applied"

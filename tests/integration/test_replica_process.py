@@ -14,7 +14,7 @@ import pytest
 
 from support.fakes.responder import Client, register
 from support.processes.replica import ReplicaProcess
-from support.waiting import TIMEOUT_S
+from support.waiting import eventually
 from wgmap.addresses import prefix_from_bytes
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import ResponderNote
@@ -106,15 +106,17 @@ async def test_operators_see_the_state_while_the_replica_restarts(
     replica.process.kill()
     await replica.wait()
     assert [peer["name"] for peer in await ask(replica, "GET", "peers")] == ["a1"]
-    async with asyncio.timeout(TIMEOUT_S):
-        # Its end has not been heard yet, and tells by no event.
-        while "try again" not in await problem(replica):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+
+    async def is_unavailable() -> bool:
+        return "try again" in await problem(replica)
+
+    async def is_available() -> bool:
+        return not await is_unavailable()
+
+    await eventually(is_unavailable, "the admin process notices that the replica is gone")
     replica.start_again()
     await (await replica.attach()).close()
-    async with asyncio.timeout(TIMEOUT_S):
-        while "try again" in await problem(replica):  # noqa: ASYNC110  # the admin process reconnects
-            await asyncio.sleep(0.01)
+    await eventually(is_available, "the admin process reconnects")
     await enrol(replica, "a2", "127.0.0.8", "10.66.2.0/24")
     assert [peer["name"] for peer in await ask(replica, "GET", "peers")] == ["a1", "a2"]
 

@@ -12,6 +12,7 @@ import pytest
 
 from support.builders.admin_cluster import WGMAP
 from support.processes.api_server import Api, serving
+from support.waiting import TIMEOUT_S
 from wgmap.wg import keyfile
 from wgmap_cluster.main import main as wgmap_server
 
@@ -48,7 +49,7 @@ def ask(api: Api, path: str, body: bytes | None = None) -> str:
     request.add_header("Authorization", f"Bearer {api.token}")
     context = api.files.trusting()
     try:
-        with urllib.request.urlopen(request, context=context, timeout=10) as answer:
+        with urllib.request.urlopen(request, context=context, timeout=TIMEOUT_S) as answer:
             text: str = answer.read().decode()
     except urllib.error.HTTPError as error:
         text = error.read().decode()

@@ -11,7 +11,7 @@ import pytest
 from support.builders import state_machine
 from support.builders.admin_cluster import config
 from support.builders.raft_cluster import loopback_members
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import prefix_from_bytes
 from wgmap.errors import ChangedError, UnavailableError
 from wgmap.wg.keys import PublicKey
@@ -44,7 +44,7 @@ class Trio:
             self.operations[member.name] = _operations(member.name, machine, log)
             await log.start()
         proposal = await self.logs[await self.leader()].propose(
-            encode(state_machine.bootstrap()), 5.0
+            encode(state_machine.bootstrap()), TIMEOUT_S
         )
         assert proposal.outcome is Outcome.APPLIED
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from support.builders.raft_cluster import loopback_members
 from support.builders.state_machine import bootstrap
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import LogError, Member, Outcome
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.replica.identity import FILE, ClusterIdentity
@@ -36,11 +36,9 @@ async def founded(members: Members, base: Path, cluster_id: bytes, *names: str) 
     make(base)
     started = [await start(name, members, base / name) for name in names]
     data = encode(replace(bootstrap(), cluster_id=cluster_id))
-    for log, _ in started:
-        await eventually(lambda log=log: log.status().leader is not None)  # type: ignore[misc]
-    assert (await started[0][0].propose(data, 5.0)).outcome is Outcome.APPLIED
-    for _, machine in started:
-        await eventually(lambda m=machine: m.state.cluster.id)  # type: ignore[misc]
+    await eventually(lambda: all(log.status().leader for log, _ in started))
+    assert (await started[0][0].propose(data, TIMEOUT_S)).outcome is Outcome.APPLIED
+    await eventually(lambda: all(machine.state.cluster.id for _, machine in started))
     return [log for log, _ in started]
 
 
@@ -58,7 +56,7 @@ async def test_servers_of_two_clusters_never_connect(
         stack.push_async_callback(back.stop)
         await eventually(lambda: caplog.text.count("ms3 belongs to another cluster") > 3)
         assert not any(log.status().others["ms3"].connected for log in new)
-        assert (await new[0].propose(b"\1still there", 5.0)).outcome is Outcome.APPLIED
+        assert (await new[0].propose(b"\1still there", TIMEOUT_S)).outcome is Outcome.APPLIED
         await back.stop()
         fresh, machine = await start("ms3", members, tmp_path / "new" / "ms3")
         stack.push_async_callback(fresh.stop)

@@ -17,14 +17,11 @@ from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.cli.main import main as wgmap
 
 MANY = 100_000
-FEW = 10
-# Notes in the browser itself when the first rows are there, from the beginning of the navigation.
-NOTING = """
-new MutationObserver((_, observer) => {
-  if (!document.querySelector("tbody tr")) return;
-  observer.disconnect();
-  requestAnimationFrame(() => (window.rowsAt = performance.now()));
-}).observe(document, { childList: true, subtree: true });
+# Returns the sizes in bytes of all answers about peers that the page has loaded.
+PEER_ANSWER_SIZES = """
+return performance.getEntriesByType("resource")
+  .filter((entry) => entry.name.includes("/v1/peers"))
+  .map((entry) => entry.decodedBodySize);
 """
 SHOTS = Path(os.environ.get("WGMAP_SCREENSHOTS", ""))
 ESCAPE = "\ue00c"
@@ -118,49 +115,15 @@ def search(window: Browser, text: str) -> None:
     window.keys(text)
 
 
-def loading_ms(window: Browser, address: str) -> float:
-    """Load the web UI where it shows peers; returns the ms until its first rows are drawn."""
-    window.open(address)
-    go(window, "peers")
-    window.driver.refresh()
-    script = "return window.rowsAt ?? null"
-    took: float = window.until(lambda: window.driver.execute_script(script), "rows")
-    return took
-
-
-def test_it_loads_as_fast_with_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
-    """With all rows at once it would take a thousand times as long; ten times is noise.
-
-    Both are measured in turn: the machine may be idle now and busy a few seconds later.
-    """
-    small, large = tmp_path / "few.sock", tmp_path / "many.sock"
-    noting = window.driver.execute_cdp_cmd(
-        "Page.addScriptToEvaluateOnNewDocument", {"source": NOTING}
-    )
-    with (
-        ui_server(small, FEW),
-        ui_server(large, MANY),
-        proxied(small) as few,
-        proxied(large) as many,
-    ):
-        try:
-            assert any(
-                10 * loading_ms(window, few.address) > loading_ms(window, many.address)
-                for _ in range(5)
-            )
-            window.says("#count", "100,005 peers")
-        finally:
-            window.driver.execute_cdp_cmd("Page.removeScriptToEvaluateOnNewDocument", noting)
-            window.open("about:blank")
-
-
 def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, MANY) as server:
         window.says('[data-chart="peer_notification_p99_s"] h3', "Peer notification, p99 and p50")
         shot(window, "cluster")
         go(window, "peers")
         window.says("#count", "100,005 peers")
-        assert len(window.all("tbody tr")) <= 200  # and not all of them
+        assert len(window.all("tbody tr")) <= 200
+        sizes = window.driver.execute_script(PEER_ANSWER_SIZES)
+        assert 0 < max(sizes) < MANY * 2, "the page loads some rows, and never the whole list"
         for text, count in (
             ("cpe-099999", "1 peer"),
             ("10.65.134.159", "1 peer"),

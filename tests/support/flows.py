@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from ipaddress import ip_address
 
 from support.netns import Namespace
+from support.waiting import TIMEOUT_S
 from wgmap_chaos.workloads.flow import Flow, FlowRecord
 
 PORT = 7777
@@ -43,8 +44,8 @@ async def exchange(
     return result
 
 
-async def transfer(source: Namespace, target: Namespace, address: str, megabytes: int = 1) -> float:
-    """Send zeros over a new connection; return how long the connection took to open."""
+async def transfer(source: Namespace, target: Namespace, address: str, megabytes: int = 1) -> None:
+    """Send zeros over a new connection, and wait until all have arrived."""
     size = megabytes * MEGABYTE
     loop = asyncio.get_running_loop()
     kind = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -56,10 +57,8 @@ async def transfer(source: Namespace, target: Namespace, address: str, megabytes
         listener.setblocking(False)
         client.setblocking(False)
         accepting = asyncio.create_task(loop.sock_accept(listener))
-        began = loop.time()
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(TIMEOUT_S):
             await loop.sock_connect(client, (address, PORT))
-            took = loop.time() - began
             connection, _ = await accepting
             with connection:
                 sending = asyncio.create_task(loop.sock_sendall(client, bytes(size)))
@@ -67,4 +66,3 @@ async def transfer(source: Namespace, target: Namespace, address: str, megabytes
                 while received < size:
                     received += len(await loop.sock_recv(connection, 1 << 16))
                 await sending
-    return took

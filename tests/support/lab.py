@@ -4,8 +4,8 @@
         source, target = lab.file.agents[:2]
         assert lab.ping(source, target) is not None
 
-The fixture ``lab`` lasts for the whole session, so leave it as you found it: set delay and loss
-back to 0, start what you ended. A test that needs a lab of its own takes ``running_lab``.
+The fixture ``lab`` is in ``support.shared_lab``. A test that needs a lab of its own uses
+``running_lab``.
 """
 
 import os
@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import TypeVar
 
 import psutil
-import pytest
 
 from support.diagnostics import agent_state, observed
 from wgmap_chaos.lab import observation, removal, topology
@@ -126,16 +125,3 @@ def bare_underlay(plan: Topology) -> Iterator[Underlay]:
         finally:
             removal.remove(plan.id, plan.paths)
         assert leftovers(plan.paths.directory) == []
-
-
-@pytest.fixture(scope="session")
-def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """One lab for the session: servers ms1 to ms3, agents a1 to a4.
-
-    ``WGMAP_LAB=DIR`` takes one that runs already, and leaves it running.
-    """
-    if "WGMAP_LAB" in os.environ:
-        yield Lab(Path(os.environ["WGMAP_LAB"]))
-        return
-    with running_lab(tmp_path_factory.mktemp("lab")) as running:
-        yield running

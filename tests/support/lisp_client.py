@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Self
 
 from support.lab import Lab
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.clock import now
 from wgmap.lisp.messages import (
@@ -110,7 +110,7 @@ class Voice:
             self._socket.sendto(datagram, (str(server.control), LISP_PORT))
 
     def register(
-        self, server: ServerEntry, datagram: bytes, wait_s: float = 5.0
+        self, server: ServerEntry, datagram: bytes, wait_s: float = TIMEOUT_S
     ) -> MapNotify | None:
         """Send a registration until this server answers it, or reports a newer one."""
         nonce = int.from_bytes(datagram[NONCE])

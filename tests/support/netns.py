@@ -24,12 +24,11 @@ from typing import Any, TypeVar
 import psutil
 
 from support.diagnostics import Host, observed
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap_chaos.lab.namespace import Namespace as Namespace  # noqa: PLC0414  # re-exported
 
 NAMESPACES = Path("/run/netns")
 WIREGUARD_SOCKETS = Path("/var/run/wireguard")
-TIME_SCALE = float(os.environ.get("WGMAP_TIME_SCALE", "1"))
 NAME_BYTES = 15  # IFNAMSIZ - 1
 T = TypeVar("T")
 
@@ -134,19 +133,15 @@ def room_for_devices(count: int) -> Iterator[None]:
         limit.write_text(str(before))
 
 
-def taken(take: Callable[[], T | None], what: str, deadline_s: float = 10) -> T:
-    """Return the first thing that ``take`` has, looking as ``wait_until`` does."""
-    found: list[T] = []
+def taken(take: Callable[[], T | None], what: str) -> T:
+    """Wait until a non-blocking read returns something, and return it."""
 
-    def look() -> bool:
+    def poll() -> T | None:
         with contextlib.suppress(BlockingIOError):
-            one = take()
-            if one is not None:
-                found.append(one)
-        return bool(found)
+            return take()
+        return None
 
-    wait_until(look, what, deadline_s)
-    return found[0]
+    return wait_until(poll, what)
 
 
 def alive(pid: int) -> bool:
@@ -177,11 +172,9 @@ def paused(*pids: int) -> Iterator[None]:
                 os.kill(pid, signal.SIGCONT)
 
 
-def command(*argv: str, timeout_s: float = 10) -> str:
+def command(*argv: str) -> str:
     """Run a command on this machine and return its output; AssertionError where it fails."""
-    done = subprocess.run(
-        argv, capture_output=True, text=True, timeout=timeout_s * TIME_SCALE, check=False
-    )
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert done.returncode == 0, f"{' '.join(argv)}: {done.stderr.strip()}"
     return done.stdout
 
@@ -208,7 +201,7 @@ def _remove_namespace(namespace: Namespace) -> None:
 def _end(process: subprocess.Popen[str]) -> None:
     if process.poll() is None:
         process.kill()
-    process.wait(timeout=10)
+    process.wait(timeout=TIMEOUT_S)
     for stream in (process.stdin, process.stdout, process.stderr):
         if stream is not None:
             stream.close()

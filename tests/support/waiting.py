@@ -4,12 +4,15 @@ The timeout only ends a test that hangs. It is no claim about speed, so tests ke
 """
 
 import asyncio
+import inspect
 import os
 import time
-from collections.abc import Callable, Iterator
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TypeAlias, TypeVar, overload
 
 T = TypeVar("T")
+# A function is called after the timeout, so it can describe the state at that time.
+Description: TypeAlias = str | Callable[[], str]
 
 # An emulated machine sets this factor to extend all timeouts.
 TIME_SCALE = float(os.environ.get("WGMAP_TIME_SCALE", "1"))
@@ -20,11 +23,11 @@ MAX_POLL_S = 0.05
 
 
 def wait_until(
-    condition: Callable[[], T | None], what: str = "", timeout_s: float = TIMEOUT_S
+    condition: Callable[[], T | None], what: Description = "", timeout_s: float = TIMEOUT_S
 ) -> T:
     """Poll ``condition`` and return its first true result.
 
-    Raises AssertionError after the timeout. ``what`` describes the condition in that message.
+    Raises AssertionError after the timeout, with ``what`` in the message.
     """
     intervals = _poll_intervals(what or repr(condition), timeout_s)
     while not (result := condition()):
@@ -32,19 +35,32 @@ def wait_until(
     return result
 
 
+@overload
 async def eventually(
-    condition: Callable[[], T | None], what: str = "", timeout_s: float = TIMEOUT_S
-) -> T:
-    """Like ``wait_until``, but other tasks run between the polls."""
+    condition: Callable[[], Awaitable[T | None]], what: Description = ..., timeout_s: float = ...
+) -> T: ...
+@overload
+async def eventually(
+    condition: Callable[[], T | None], what: Description = ..., timeout_s: float = ...
+) -> T: ...
+async def eventually(
+    condition: Callable[[], object], what: Description = "", timeout_s: float = TIMEOUT_S
+) -> object:
+    """Like ``wait_until``, but other tasks run between the polls. The condition may be async."""
     intervals = _poll_intervals(what or repr(condition), timeout_s)
-    while not (result := condition()):  # noqa: ASYNC110  # an arbitrary condition has no event
+    while True:
+        result = condition()
+        if inspect.iscoroutine(result):
+            result = await result
+        if result:
+            return result
         await asyncio.sleep(next(intervals))
-    return result
 
 
-def _poll_intervals(what: str, timeout_s: float) -> Iterator[float]:
+def _poll_intervals(what: Description, timeout_s: float) -> Iterator[float]:
     """Yield pauses of a tenth of the time waited: short waits end promptly, long ones are cheap."""
     start = time.monotonic()
     while (waited_s := time.monotonic() - start) < timeout_s:
         yield min(max(waited_s / 10, MIN_POLL_S), MAX_POLL_S)
-    raise AssertionError(f"timeout after {timeout_s:g} s: {what}")
+    description = what() if callable(what) else what
+    raise AssertionError(f"timeout after {timeout_s:g} s: {description}")

@@ -217,7 +217,7 @@ class Lab:
         source: AgentEntry,
         target: AgentEntry,
         eid: IPAddress | None = None,
-        wait_s: float = 5.0,
+        wait_s: float = 20.0,
     ) -> float | None:
         """Send one packet to an EID of the target; return its round trip in ms, None if lost."""
         return first_reply_ms(source.netns, str(eid or target.eids[0]), wait_s)

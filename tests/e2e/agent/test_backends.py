@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from support.flows import exchange
-from support.netns import TIME_SCALE
 from support.processes.fleet import fleet
+from support.waiting import TIME_SCALE
 from wgmap.wg import probe
 from wgmap.wg.device import Backend
 

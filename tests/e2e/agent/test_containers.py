@@ -8,7 +8,7 @@ import pytest
 
 from support.flows import PORT
 from support.processes.fleet import Fleet, fleet
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 # $0 is the LAN's namespace. Its host gets one more address of each family, outside of the overlay.
@@ -28,7 +28,7 @@ async def first_seen(bed: Fleet, target: str, *sources: str) -> tuple[str, str]:
         receiver = socket.socket(family, socket.SOCK_DGRAM)
     with receiver:
         receiver.bind((target, PORT))
-        receiver.settimeout(20)
+        receiver.settimeout(TIMEOUT_S)
         for source in sources:
             with bed.one.lan.entered(), socket.socket(family, socket.SOCK_DGRAM) as sender:
                 sender.bind((source, 0))

@@ -50,7 +50,7 @@ def filtered(lab: Lab, host: str, hook: str, rule: str) -> Iterator[None]:
         yield
     finally:
         lab.run(netns, "nft", "delete table inet t")
-        wait_until(partial(is_connected, lab.file.agents[0]), "the tunnel is back", 60)
+        wait_until(partial(is_connected, lab.file.agents[0]), "the tunnel is back")
 
 
 @contextmanager
@@ -94,8 +94,8 @@ def taken_port(lab: Lab) -> Iterator[None]:
     with other:
         other.bind(("", 51820))
         lab.start_agents(agent.name)
-        wait_until(lambda: lab.agent_status(agent)["problems"], "the agent knows", 60)
-        wait_until(partial(is_connected, agent), "the agent has its tunnels", 60)
+        wait_until(lambda: lab.agent_status(agent)["problems"], "the agent knows")
+        wait_until(partial(is_connected, agent), "the agent has its tunnels")
         yield
     wait_until(lambda: not lab.agent_status(agent)["problems"], "it has the port again", 90)
 
@@ -195,12 +195,12 @@ def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
 
     with other:
         lab.run(agent.netns, "kill", "-9", str(agent.pids["agent"]))
-        wait_until(is_taken, "another program has the port", 60)
+        wait_until(is_taken, "another program has the port")
         lab.start_agents(agent.name)
-        wait_until(partial(is_connected, agent), "the agent has its tunnels", 60)
+        wait_until(partial(is_connected, agent), "the agent has its tunnels")
         [one] = found(lab)
     lab.run(agent.netns, "kill", "-HUP", str(lab.file.agents[0].pids["agent"]))
-    wait_until(lambda: not (lab.agent_status(agent) or {})["problems"], "it has the port", 60)
+    wait_until(lambda: not (lab.agent_status(agent) or {})["problems"], "it has the port")
     assert "this host finds no peers by their names" in one.detail
 
 
@@ -215,7 +215,7 @@ def test_an_agent_that_does_not_run_and_ipv6_that_is_off(lab: Lab) -> None:
     assert "systemctl start wgmap-agent" in (checks["agent"] or "")
     assert "identity" not in checks, "nobody knows that"
     lab.start_agents(agent.name)
-    wait_until(lambda: (lab.agent_status(agent) or {}).get("registered"), "it is back", 60)
+    wait_until(lambda: (lab.agent_status(agent) or {}).get("registered"), "it is back")
 
 
 def test_a_revoked_host_learns_that(lab: Lab) -> None:
@@ -236,8 +236,8 @@ def test_a_cloned_host_learns_that(lab: Lab) -> None:
     two.config.write_text(tomli_w.dumps(config))
     shutil.copytree(one.state_dir, two.state_dir, dirs_exist_ok=True)
     lab.start_agents(two.name)
-    wait_until(lambda: (lab.agent_status(two) or {}).get("registered"), "the clone registers", 60)
+    wait_until(lambda: (lab.agent_status(two) or {}).get("registered"), "the clone registers")
     # The first one registers again, and hears of a number that it never used.
     lab.run(one.netns, "ip", "address", "add", "192.0.2.99/24", "dev", one.underlay_port)
-    wait_until(lambda: lab.agent_status(one)["problems"], "it knows", 60)
+    wait_until(lambda: lab.agent_status(one)["problems"], "it knows")
     assert CLONE in {each.detail for each in found(lab)}

@@ -14,7 +14,7 @@ from support.flows import exchange
 from support.lanes import slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.lisp import codec
 from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
 from wgmap.net import udp
@@ -32,10 +32,11 @@ async def test_senders_to_unknown_eids_get_an_icmp_error_at_once(tmp_path: Path)
             (bed.one.lan, "fd88:9::9"),
         ):
             text = await asyncio.to_thread(
-                source.run, "ping", "-n", "-c1", "-W5", target, timeout_s=15, check=False
+                source.run, "ping", "-n", "-c1", "-W30", target, timeout_s=TIMEOUT_S, check=False
             )
             assert "nreachable" in text, (target, text)  # ICMP: Host, ICMPv6: Address
             assert "+1 errors" in text
+        assert bed.one.counter("lookup_timed_out") == 0, "the errors come from negative answers"
 
 
 CONTACT = 3 << 62
@@ -73,7 +74,7 @@ async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) 
             for port in (LISP_PORT, LISP_PORT + 1):
                 sender.sendto(forged_push("10.66.9.9/32"), (str(peer.address), port))
             loop = asyncio.get_running_loop()
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(TIMEOUT_S):
                 assert await loop.sock_recv(witness, 2000) == forged_push("10.66.9.9/32")
         status = one.status()
         assert status["peers"] == []

@@ -9,13 +9,17 @@ from support.flows import exchange
 from support.lanes import slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import fleet
-from support.waiting import wait_until
+from support.waiting import eventually
 from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 COUNT = 50
-QUEUED = 1000  # of one destination
+QUEUED = 1000  # packets for one destination
+# The first byte of a WireGuard message is its type, and 1 is the handshake initiation.
+DROP_INITIATIONS = """table inet test {
+    chain input { type filter hook input priority 0; udp dport 51820 @th,64,8 1 drop; }
+}"""
 
 
 async def first_contact(one: AgentHost, other: AgentHost, kind: int) -> FlowRecord:
@@ -40,10 +44,22 @@ async def test_nothing_of_a_first_contact_is_lost(
         for kind, other in enumerate(others):
             first = await first_contact(one, other, kind)
             assert first.lost == [], (kind, told(one, other))
-            assert first.first_ms < 1000  # a handshake that was repeated takes 5 s
         for kind, other in enumerate(others):
             back = await first_contact(other, one, kind)
             assert back.lost == [], (kind, told(one, other))
+
+
+async def test_first_packets_do_not_wait_for_the_handshake(tmp_path: Path) -> None:
+    async with fleet(tmp_path, 20) as bed:
+        for agent in bed.agents:
+            agent.namespace.run("nft", DROP_INITIATIONS)
+        first = await first_contact(bed.one, bed.two, 0)
+        assert first.lost == [], told(bed.one, bed.two)
+        assert bed.one.counter("handshake_completed") == 0
+
+        for agent in bed.agents:
+            agent.namespace.run("nft", "delete table inet test")
+        await eventually(lambda: bed.one.counter("handshake_completed"), "the tunnel is up")
 
 
 @pytest.mark.slow
@@ -54,7 +70,6 @@ async def test_a_late_push_costs_nothing(tmp_path: Path, late_s: float) -> None:
         bed.server.push_delay_s = late_s
         first = await first_contact(bed.one, bed.two, 0)
         assert first.lost == [], told(bed.one, bed.two)
-        assert first.first_ms < 3000
         assert (await first_contact(bed.one, bed.two, 1)).lost == []
 
 
@@ -64,7 +79,6 @@ async def test_both_pulling_at_once_costs_nothing(tmp_path: Path) -> None:
         one, two = bed.one, bed.two
         flows = await asyncio.gather(first_contact(one, two, 0), first_contact(two, one, 1))
         assert [flow.lost for flow in flows] == [[], []], told(one, two)
-        assert max(flow.first_ms for flow in flows) < 2000
         assert (await first_contact(one, two, 0)).lost == []
 
 
@@ -76,11 +90,7 @@ async def test_so_many_packets_are_queued_and_more_are_dropped(tmp_path: Path) -
         held = asyncio.create_task(
             exchange(one.namespace, two.namespace, two.eids[0], QUEUED + 50, interval_s=0.001)
         )
-        await asyncio.to_thread(
-            wait_until,
-            lambda: one.counter("queue_dropped") == 50,
-            "all came out of the TUN",
-        )
+        await eventually(lambda: one.counter("queue_dropped") == 50, "the queue overflows")
         bed.server.silent = False
         flow = await held
         assert set(flow.lost) >= set(range(QUEUED, QUEUED + 50)), told(one, two)

@@ -18,7 +18,7 @@ from support.lanes import slow
 from support.netns import Namespace
 from support.processes.agents import AgentHost, Sections
 from support.processes.fleet import Fleet, fleet
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.packets import Tun
@@ -41,7 +41,7 @@ def udp_socket(namespace: Namespace, address: str, port: int = 0) -> socket.sock
         opened = socket.socket(family, socket.SOCK_DGRAM)
     opened.setsockopt(socket.IPPROTO_IP, IP_TRANSPARENT, 1)
     opened.bind((address, port))
-    opened.settimeout(20)
+    opened.settimeout(TIMEOUT_S)
     return opened
 
 
@@ -195,6 +195,7 @@ async def test_a_flood_leaves_room_for_the_messages_of_others(tmp_path: Path, ve
                     flooder.sendto(EARLY + bytes(60_000), (own, DATA_PORT))
                     for _ in range(FLOOD // len(flooders)):
                         flooder.sendto(EARLY, (own, DATA_PORT))
+            # The limit is a rate, so a slow machine only makes this bound more generous.
             share = MESSAGE_BURST + MESSAGES_PER_S * (time.monotonic() - began + 0.1)
             messages = read_all(port)
             assert set(messages) == {EARLY}, "only the short ones"

@@ -12,8 +12,9 @@ from support.flows import exchange, flow
 from support.lanes import slow
 from support.netns import WIREGUARD_SOCKETS
 from support.processes.agents import PROGRAM, AgentHost
-from support.processes.fleet import Fleet, fleet
-from support.waiting import eventually
+from support.processes.fleet import Fleet, fleet, keeps_flowing
+from support.waiting import TIMEOUT_S, eventually
+from wgmap.clock import now
 from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
@@ -50,7 +51,7 @@ async def test_a_killed_agent_takes_no_packet_with_it_and_a_new_one_adopts(
         async with flow_to_two(bed, family) as killed:
             bed.one.kill()
             bed.two.kill()
-            await asyncio.sleep(1.0)
+            await keeps_flowing(killed, 100)
         assert killed.lost == []
         async with flow_to_two(bed, family) as restarted:
             await asyncio.gather(*(asyncio.to_thread(a.start) for a in (bed.one, bed.two)))
@@ -72,7 +73,7 @@ async def test_an_upgrade_loses_no_packet(tmp_path: Path, family: int) -> None:
                 assert await asyncio.to_thread(agent.terminate) == 0
                 assert not agent.socket.exists()
                 await asyncio.to_thread(agent.start)
-            await asyncio.sleep(0.5)
+            await keeps_flowing(upgraded)
         assert upgraded.lost == []
         assert upgraded.refused == 0
 
@@ -104,7 +105,7 @@ async def test_a_second_agent_is_refused(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
         first = bed.one.process
         second = bed.one.spawn()
-        assert await asyncio.to_thread(second.wait, 20) == 1
+        assert await asyncio.to_thread(second.wait, TIMEOUT_S) == 1
         assert first is not None
         text = bed.one.logs[-1].read_text().strip()
         assert text.count("\n") == 0
@@ -120,19 +121,22 @@ async def test_a_change_of_address_is_registered_and_the_flow_continues(tmp_path
         one = bed.one
         peer = next(p for p in bed.server.peers.values() if p.prefixes == one.prefixes)
         assert bed.server.locators(peer) == set(one.underlay)
-        async with flow_to_two(bed) as moved:
+        async with flow(one.namespace, bed.two.namespace, bed.two.eids[0], late_s=0) as moved:
             one.namespace.ip("addr", "del", f"{one.underlay[0]}/24", "dev", one.port)
             one.namespace.ip("addr", "add", "192.0.2.99/24", "dev", one.port)
             await eventually(lambda: "192.0.2.99" in bed.server.locators(peer), "registered")
-            await asyncio.sleep(1.0)
+            await keeps_flowing(moved)
         assert bed.server.locators(peer) == {"192.0.2.99", one.underlay[1]}
-        assert len(moved.lost) < 60  # 100 a second: it was away for less than that
+        # The agent reacted to the change itself, before either end gave the session up.
+        assert one.counter("tunnel_event_moved") >= 1
+        assert [agent.counter("tunnel_event_lost") for agent in bed.agents] == [0, 0]
         back = await exchange(bed.two.namespace, one.namespace, one.eids[0], 10)
         assert back.lost == []
 
 
 @pytest.mark.slow
 async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
+    began = now()
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)
         one, two = bed.one, bed.two
@@ -148,7 +152,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
         assert set(peer) == {
             *("key", "eids", "endpoint", "path", "last_handshake_s", "rx", "tx", "state"),
         }
-        assert 0 <= peer["last_handshake_s"] < 60
+        assert 0 <= peer["last_handshake_s"] <= now() - began
         text = await asyncio.to_thread(one.ask, "status", "--all")
         assert "peer: " in text
         assert f"allowed ips: {two.eids[0]}/32" in text

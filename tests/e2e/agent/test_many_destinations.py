@@ -4,22 +4,20 @@ import asyncio
 import ipaddress
 import socket
 import struct
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from support.netns import TIME_SCALE
 from support.processes.agents import AgentHost
 from support.processes.fleet import fleet
+from support.waiting import wait_until
 from wgmap_chaos.lab.lab import forget
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
 
 DESTINATIONS, EACH = 50, 2
 PORT = 7878
-WAIT_S = 10.0
 _NUMBER = struct.Struct("!I")
 _SO_RCVBUFFORCE = 33
 
@@ -48,8 +46,8 @@ def opened(agent: AgentHost, kind: socket.AddressFamily, stack: ExitStack) -> so
     return receiver
 
 
-def burst(one: AgentHost, targets: list[AgentHost], family: int) -> set[int]:
-    """Send to every destination; return the numbers of the packets that do not arrive."""
+def burst(one: AgentHost, targets: list[AgentHost], family: int) -> None:
+    """Send to every destination, and wait until all packets have arrived."""
     kind = (socket.AF_INET, socket.AF_INET6)[family]
     missing = set(range(DESTINATIONS * EACH))
     with ExitStack() as stack:
@@ -60,11 +58,17 @@ def burst(one: AgentHost, targets: list[AgentHost], family: int) -> set[int]:
             index = number % DESTINATIONS
             address = behind(targets[index % len(targets)], family, index)
             sender.sendto(_NUMBER.pack(number) + bytes(1000), (address, PORT))
-        end = time.monotonic() + WAIT_S * TIME_SCALE
-        while missing and time.monotonic() < end:
-            missing -= {number for receiver in receivers for number in _arrived(receiver)}
-            time.sleep(0.01)
-    return missing
+
+        def all_arrived() -> bool:
+            for receiver in receivers:
+                missing.difference_update(_arrived(receiver))
+            return not missing
+
+        def describe() -> str:
+            hosts = [f"{host.status()['counters']}, {dropped(host)}" for host in (one, *targets)]
+            return f"{kind.name}: packets {sorted(missing)} arrive; {hosts}"
+
+        wait_until(all_arrived, describe)
 
 
 def _arrived(receiver: socket.socket) -> list[int]:
@@ -93,7 +97,5 @@ async def test_fifty_destinations_at_once_lose_nothing(tmp_path: Path, delay_ms:
             for targets in (others[:1], others):
                 for other in others:
                     forget(one, other)
-                missing = await asyncio.to_thread(burst, one, targets, family)
-                told = "; ".join(f"{a.status()['counters']}, {dropped(a)}" for a in (one, *targets))
-                assert not missing, f"{family}, {len(targets)}: {sorted(missing)}; {told}"
+                await asyncio.to_thread(burst, one, targets, family)
         assert one.counter("queue_dropped") == 0

@@ -17,11 +17,18 @@ from support.flows import transfer
 from support.lanes import slow
 from support.netns import Namespace
 from support.processes.agents import AgentHost, World, make_agent, make_server, world
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
-HEADERS = {4: 20 + 8, 6: 40 + 8}  # of an echo request
+HEADERS = {4: 20 + 8, 6: 40 + 8}  # bytes in an echo request
+# With this rule a connection opens only if its very first segment arrives.
+DROP_REPEATED_SYNS = """table inet test {
+    chain output {
+        type filter hook output priority 0
+        tcp flags == syn limit rate over 1/hour burst 1 packets drop
+    }
+}"""
 
 
 @contextlib.contextmanager
@@ -61,8 +68,10 @@ async def serving(server: MapServer, *agents: AgentHost):  # type: ignore[no-unt
 async def ping(source: Namespace, target: str, size: int) -> str:
     """Send one packet of that size that must not be fragmented; return what ping printed."""
     payload = size - HEADERS[6 if ":" in target else 4]
-    command = f"ping -n -M do -c 1 -W 5 -s {payload} {target} 2>&1"  # local errors go to stderr
-    return await asyncio.to_thread(source.run, "sh", "-c", command, timeout_s=15, check=False)
+    command = f"ping -n -M do -c 1 -W 30 -s {payload} {target} 2>&1"  # local errors go to stderr
+    return await asyncio.to_thread(
+        source.run, "sh", "-c", command, timeout_s=TIMEOUT_S, check=False
+    )
 
 
 async def too_big(source: Namespace, target: str, mtu: int) -> None:
@@ -122,8 +131,8 @@ async def test_a_connection_works_from_its_first_segment(
     """Its SYN is the first packet that is held; then a megabyte of full segments."""
     with two_agents(tmp_path, mtu, underlay_mtu, version) as (_, server, one, two):
         async with serving(server, one, two):
-            took = await transfer(one.lan, two.lan, two.lan_hosts[family])
-            assert took < 1.0  # a SYN that was lost is sent again after a second
+            one.lan.run("nft", DROP_REPEATED_SYNS)
+            await transfer(one.lan, two.lan, two.lan_hosts[family])
             assert one.counter("lookup_sent") >= 1
             check_underlay(one, version)
 

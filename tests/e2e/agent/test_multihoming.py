@@ -1,7 +1,6 @@
 """An agent with two ways to the underlay: which is taken, and what happens when it goes silent."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -11,7 +10,6 @@ import pytest
 
 from support.flows import exchange, flow
 from support.lanes import slow
-from support.netns import TIME_SCALE
 from support.processes.agents import (
     AgentHost,
     Sections,
@@ -21,6 +19,7 @@ from support.processes.agents import (
     make_server,
     world,
 )
+from support.processes.fleet import keeps_flowing
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
@@ -29,10 +28,6 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 # 2001:db8:6::c.
 NEAR = ("198.51.100.11/24", "2001:db8:7::b/64")
 FAR = ("198.51.100.12/24", "2001:db8:7::c/64")
-# silence, the probe inside the tunnel, two more ways on the dead link
-FAILOVER_S = 15.0 * TIME_SCALE
-LATE_S = 1.0  # an echo that is later counts as lost, and some always are
-BACK_S = 40.0 * TIME_SCALE  # tries after 2, 4, 8 and 16 s
 
 
 @dataclass
@@ -76,15 +71,6 @@ async def homes(directory: Path, delay_ms: float, sections: Sections) -> AsyncIt
             await server.close()
 
 
-async def until_endpoint(bed: Homes, wanted: str, within_s: float) -> float:
-    """Wait until the first agent sends there; returns how long (seconds) it took."""
-    began = time.monotonic()
-    while await asyncio.to_thread(bed.endpoint) != wanted:
-        assert time.monotonic() < began + within_s, bed.one.log() + str(bed.one.status())
-        await asyncio.sleep(0.1)
-    return time.monotonic() - began
-
-
 @pytest.mark.parametrize(
     ("endpoints", "expected"),
     [
@@ -114,22 +100,17 @@ async def test_a_silent_link_is_left_and_taken_again_when_it_returns(
         one, two = bed.one, bed.two
         await exchange(one.namespace, two.namespace, two.eids[family], 5)
         assert bed.endpoint() == "192.0.2.12"
-        async with flow(one.namespace, two.namespace, two.eids[family], late_s=LATE_S) as sent:
-            await asyncio.sleep(0.5)
+        async with flow(one.namespace, two.namespace, two.eids[family], late_s=0) as traffic:
+            await keeps_flowing(traffic)
             bed.first_link("down")
-            broken = len(sent.sent)
-            end = time.monotonic() + FAILOVER_S
-            while not any(number > broken + 100 for number in sent.round_trips):
-                assert time.monotonic() < end, one.log() + str(one.status())
-                await asyncio.sleep(0.05)
-        # Not at once: failback is tried now and then, and that moment may be now.
-        ways = {"198.51.100.12", "2001:db8:7::c"}
-        await eventually(lambda: bed.endpoint() in ways, one.log())
-        async with flow(one.namespace, two.namespace, two.eids[family], late_s=LATE_S) as back:
+            await keeps_flowing(traffic, 100)
+            # The agent probes the first link periodically, and may be doing so right now.
+            second_link = {"198.51.100.12", "2001:db8:7::c"}
+            await eventually(lambda: bed.endpoint() in second_link, one.log)
+
             bed.first_link("up")
-            await until_endpoint(bed, "192.0.2.12", BACK_S)
-            settled = len(back.sent)
-            await asyncio.sleep(1.0)
-        assert [number for number in back.lost if number > settled] == []
+            await eventually(lambda: bed.endpoint() == "192.0.2.12", one.log)
+            await keeps_flowing(traffic)
+        assert (await exchange(one.namespace, two.namespace, two.eids[family], 50)).lost == []
         # Each end has several ways to the other: the first of them to try takes both back.
         assert sum(end.counter("peer_failover") for end in (one, two)) >= 1

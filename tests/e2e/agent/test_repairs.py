@@ -3,6 +3,7 @@
 import itertools
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -97,14 +98,16 @@ async def test_what_others_remove_is_set_again(tmp_path: Path, each: bool) -> No
             await eventually(lambda: late <= host.state().keys(), "the tunnel is in use")
             before = host.state()
             assert {kind for kind, _ in before} == set(Kind), "a kind that nothing here removes"
+
+            def is_repaired(kind: Kind, times_before: int) -> bool:
+                # The count proves the removal, which may be repaired before the test can look.
+                return host.times_set(kind) > times_before and host.state() == before
+
             for entry, value in chosen(before, each=each):
-                done = host.times_set(entry[0])  # it may be back before anybody can look
+                kind = entry[0]
+                times_before = host.times_set(kind)
                 host.remove(entry, value)
-                await eventually(
-                    lambda e=entry, n=done: host.times_set(e[0]) > n and host.state() == before,  # type: ignore[misc]
-                    str(entry),
-                    NOTICED_S,
-                )
+                await eventually(partial(is_repaired, kind, times_before), str(entry), NOTICED_S)
             for script in CHANGES:
                 bed.one.namespace.run("sh", "-ec", script, host.names[Interface.DATA])
                 await eventually(lambda: host.state() == before, script, NOTICED_S)

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -11,14 +10,13 @@ import pytest
 
 from support.flows import exchange, flow
 from support.lanes import slow
-from support.netns import TIME_SCALE
 from support.processes.agents import AgentHost
-from support.processes.fleet import Fleet, fleet
+from support.processes.fleet import Fleet, fleet, keeps_flowing
+from support.waiting import eventually
 from wgmap_agent.host.store import DATA_KEY
+from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
-
-OVER_S = 30.0 * TIME_SCALE
 
 
 async def contact(bed: Fleet) -> None:
@@ -39,11 +37,12 @@ def data_key(agent: AgentHost) -> str:
 
 
 async def rotated(agent: AgentHost, key: str) -> None:
-    """Wait until the data interface has this key; the loop, which has flows, continues."""
-    end = time.monotonic() + OVER_S
-    while await asyncio.to_thread(data_key, agent) != key:
-        assert time.monotonic() < end, f"not rotated\n{agent.log()}"
-        await asyncio.sleep(0.2)
+    """Wait until the data interface has this key."""
+
+    async def has_key() -> bool:
+        return await asyncio.to_thread(data_key, agent) == key  # the flows need the event loop
+
+    await eventually(has_key, agent.log)
 
 
 def data_peer(agent: AgentHost) -> str:
@@ -53,17 +52,15 @@ def data_peer(agent: AgentHost) -> str:
 
 
 @asynccontextmanager
-async def flows(bed: Fleet, most: int = 0) -> AsyncIterator[None]:
-    """Have a flow each way, one of each family; neither loses more than ``most`` packets."""
-    one, two = bed.one, bed.two
+async def flows(bed: Fleet) -> AsyncIterator[tuple[FlowRecord, FlowRecord]]:
+    """Run an IPv4 flow in one direction and an IPv6 flow in the other, around the block."""
     async with (
-        flow(one.namespace, two.namespace, two.eids[0]) as there,
-        flow(two.namespace, one.namespace, one.eids[1]) as back,
+        flow(bed.one.namespace, bed.two.namespace, bed.two.eids[0]) as there,
+        flow(bed.two.namespace, bed.one.namespace, bed.one.eids[1]) as back,
     ):
-        await asyncio.sleep(0.5)
-        yield
-        await asyncio.sleep(0.5)
-    assert max(len(there.lost), len(back.lost)) <= most, (there.lost, back.lost)
+        await asyncio.gather(keeps_flowing(there), keeps_flowing(back))
+        yield there, back
+        await asyncio.gather(keeps_flowing(there), keeps_flowing(back))
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
@@ -71,9 +68,10 @@ async def test_an_established_flow_loses_nothing(tmp_path: Path, delay_ms: float
     async with fleet(tmp_path, delay_ms) as bed:
         await contact(bed)
         for _ in range(2):
-            async with flows(bed):
+            async with flows(bed) as (there, back):
                 key = await rotate(bed.one)
                 await rotated(bed.one, key)
+            assert (there.lost, back.lost) == ([], [])
             assert data_peer(bed.two) == key
 
 
@@ -82,12 +80,14 @@ async def test_an_established_flow_loses_nothing(tmp_path: Path, delay_ms: float
 async def test_both_ends_rotate_at_once(tmp_path: Path, delay_ms: float) -> None:
     async with fleet(tmp_path, delay_ms) as bed:
         await contact(bed)
-        # Each end removes the other's old key: what is on its way meanwhile is lost, a tenth of a
-        # second of it where the machine does other work.
-        async with flows(bed, most=10):
+        # Each end removes the other's old key, so packets in transit are lost. The simulator
+        # counts them (tests/sim/agent/test_sessions.py).
+        async with flows(bed):
             new = await asyncio.gather(rotate(bed.one), rotate(bed.two))
             await asyncio.gather(*map(rotated, (bed.one, bed.two), new))
         assert (data_peer(bed.two), data_peer(bed.one)) == tuple(new)
+        # Notifications brought the new keys: neither end had to notice a silent tunnel.
+        assert [agent.counter("tunnel_event_quiet") for agent in bed.agents] == [0, 0]
 
 
 STEPS_S = (0.0, 0.15)
@@ -128,10 +128,7 @@ async def test_a_key_that_changed_unannounced_is_found_by_silence(tmp_path: Path
         (two.directory / "state" / DATA_KEY).unlink()
         await asyncio.to_thread(two.start)
         peer.subscribers.clear()
-        async with flow(one.namespace, two.namespace, two.eids[0]) as found:
-            end = time.monotonic() + OVER_S
-            while not found.round_trips:
-                assert time.monotonic() < end, one.log()
-                await asyncio.sleep(0.05)
+        async with flow(one.namespace, two.namespace, two.eids[0], late_s=0) as traffic:
+            await keeps_flowing(traffic)
         assert data_peer(one) != before
         assert (await exchange(two.namespace, one.namespace, one.eids[1], 10)).lost == []

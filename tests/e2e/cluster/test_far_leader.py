@@ -8,37 +8,26 @@ import pytest
 
 from support.lab import Lab, running_lab
 from support.waiting import wait_until
-from wgmap import clock
 from wgmap_chaos.lab.observation import admin_get
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
 
-WATCH_S, WAIT_S = 6.0, 60.0
+LEASE_S = 1.0
+RENEWALS = 3
 
 
 @pytest.mark.parametrize("one_way_ms", [20, 150])
-def test_followers_stay_fresh_with_a_leader_that_is_far_away(three: Lab, one_way_ms: int) -> None:
-    """A lease of 1 s, and an answer of the leader takes four times the way.
+def test_leases_are_renewed_with_a_leader_that_is_far_away(three: Lab, one_way_ms: int) -> None:
+    """A renewal takes two round trips, and must not be restarted before its answer arrives.
 
-    Asked again before the answer had come, they were never fresh.
+    If another server is elected meanwhile, the old leader is a distant follower, with the same
+    need.
     """
-    looks = wait_until(lambda: _watched(three, one_way_ms), "a leader stays one", WAIT_S)
-    lost = [look for look in looks if not all(look.values())]
-    assert len(looks) > 10
-    assert len(lost) <= len(looks) // 4, lost  # a busy machine delays a renewal now and then
-
-
-def _watched(three: Lab, one_way_ms: int) -> list[dict[str, bool]]:
-    """Look at the servers for a while; nothing where another one leads by then (a busy machine)."""
-    wait_until(lambda: _fresh(three), "all servers authoritative")
-    leader, *_ = (s["name"] for s in three.status()["servers"] if s["state"] == "leader")
+    leader = wait_until(lambda: three.status()["leader"], "a leader is elected")
     with _far(three, leader, one_way_ms):
-        wait_until(lambda: _fresh(three), "all servers authoritative, far from the leader")
-        end, looks = clock.now() + WATCH_S, list[dict[str, bool]]()
-        while clock.now() < end:
-            looks.append(_fresh_by_name(three))
-            time.sleep(0.05)
-        return looks if three.status()["leader"] == leader else []
+        for _ in range(RENEWALS):
+            time.sleep(LEASE_S)  # Every lease from before has expired after this.
+            wait_until(lambda: _fresh(three), lambda: f"new leases: {_fresh_by_name(three)}")
 
 
 @pytest.fixture(scope="module")

@@ -36,8 +36,8 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
 
     move(old, NEW)
     try:
-        wait_until(lambda: known() == NEW, "the table has its new address", 60)
-        wait_until(is_asked_there, "an agent asks it there", 60)
+        wait_until(lambda: known() == NEW, "the table has its new address")
+        wait_until(is_asked_there, "an agent asks it there")
     finally:
         move(NEW, old)
-    wait_until(lambda: known() == old, "the table has its old address", 60)
+    wait_until(lambda: known() == old, "the table has its old address")

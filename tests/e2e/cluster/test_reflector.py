@@ -2,15 +2,14 @@
 
 import asyncio
 import socket
-import time
 from collections import Counter
 
 import pytest
 
+from support.waiting import eventually
 from wgmap.net import rawport
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey
-from wgmap_chaos.lab.waiting import until_true
 from wgmap_cluster.responder import reflector
 
 pytestmark = pytest.mark.netns
@@ -18,6 +17,7 @@ RATE, PROBES = 20, 200
 
 
 async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reflector, "now", lambda: 0.0)
     monkeypatch.setattr(reflector, "MAX_ANSWERS_PER_S", RATE)
     key, counters = PrivateKey.generate().public, Counter[str]()
     probe = nat_probe.probe(nat_probe.mac_key(key), bytes(nat_probe.NONCE_BYTES))
@@ -26,12 +26,11 @@ async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) ->
         address = udp.getsockname()
         with rawport.open_raw(socket.AF_INET, address[1], (nat_probe.PROBE,), 1 << 20) as raw:
             reflector.Reflector([raw], address[1], key, counters)
-            began = time.monotonic()
             for _ in range(PROBES):
                 udp.sendto(probe, address)
-            await until_true(lambda: counters.total() == PROBES, "all probes are read", 20)
+            await eventually(lambda: counters.total() == PROBES, "all probes are read")
             asyncio.get_running_loop().remove_reader(raw)
-    assert 0 < counters["probe.answered"] <= RATE * (0.1 + time.monotonic() - began)
+    assert 0 < counters["probe.answered"] <= RATE / 10, "the burst is a tenth of the rate"
 
 
 async def test_one_source_cannot_use_up_the_answers_of_others(
@@ -54,9 +53,9 @@ async def test_one_source_cannot_use_up_the_answers_of_others(
             reflector.Reflector([raw], address[1], key, counters)
             for _ in range(PROBES):
                 flood.sendto(probe, address)
-            await until_true(lambda: counters.total() == PROBES, "the flood is read", 20)
+            await eventually(lambda: counters.total() == PROBES, "the flood is read")
             answered = counters["probe.answered"]
             other.sendto(probe, address)
-            await until_true(lambda: counters.total() > PROBES, "the other probe is read", 20)
+            await eventually(lambda: counters.total() > PROBES, "the other probe is read")
             asyncio.get_running_loop().remove_reader(raw)
     assert counters["probe.answered"] == answered + 1

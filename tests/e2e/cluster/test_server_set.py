@@ -23,8 +23,6 @@ from wgmap_chaos.lab import observation, removal, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(300)]
-GONE_S, READY_S = 60.0, 60.0
-FOLLOW_S = 20.0  # usually two or three: a push, a tunnel, and a server that counts it
 
 
 @contextmanager
@@ -42,7 +40,7 @@ def lookups(lab: Lab) -> Iterator[None]:
     thread.start()
     try:
         yield
-        wait_until(lambda: len(found) > 2, "lookups", 30)
+        wait_until(lambda: len(found) > 2, "lookups")
     finally:
         stop.set()
         thread.join()
@@ -60,7 +58,7 @@ def end(*servers: ServerEntry) -> None:
     for pid in ended:
         with suppress(ProcessLookupError):  # a server that was removed ends by itself
             os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not any(map(removal.alive, ended)), "they are gone", GONE_S)
+    wait_until(lambda: not any(map(removal.alive, ended)), "they are gone")
 
 
 def wipe(server: ServerEntry) -> dict[str, str]:
@@ -88,7 +86,7 @@ def start(lab: Lab, server: ServerEntry) -> None:
     argv = [program("wgmap-server"), "run", "--config", str(server.config)]
     log = topology.paths(lab.directory).log(server.name)
     shell.Daemon(shell.inside(server.netns, argv), log)
-    wait_until(lambda: _answers(server), "it answers", READY_S)
+    wait_until(lambda: _answers(server), "it answers")
 
 
 def _answers(server: ServerEntry) -> bool:
@@ -145,9 +143,9 @@ def test_a_server_is_replaced_by_one_with_an_empty_disk_under_load(four: Lab) ->
     start(four, fourth)  # it runs, and nobody lets it in yet
     with lookups(four):
         add(four, fourth, keys, on=others[2])
-        wait_until(lambda: together(four, [*others, fourth]), "all four", READY_S)
+        wait_until(lambda: together(four, [*others, fourth]), "all four")
         # Nobody touched the agents: the server set brought them the new key.
-        wait_until(lambda: reachable(four, fourth) == 2, "their tunnels to it are up", FOLLOW_S)
+        wait_until(lambda: reachable(four, fourth) == 2, "their tunnels to it are up")
     assert shown(four, fourth)["ms4"]["mesh_key"] == keys["mesh_key"]
     with Namespace(four.file.agents[0].netns).entered():
         findings = doctor.check(four.file.agents[0].config)
@@ -175,7 +173,7 @@ def test_an_agent_that_starts_again_keeps_the_tunnels_to_servers_that_it_learnt(
     pid = agent.pids["agent"]
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: not removal.alive(pid), "it is dead", GONE_S)
+    wait_until(lambda: not removal.alive(pid), "it is dead")
     four.start_agents(agent.name)
     # A peer that was taken away and added again would count from nothing.
     assert control_peers(four, agent)[learnt] >= before
@@ -189,7 +187,7 @@ def test_all_servers_killed_at_once_come_back_with_the_server_that_was_added(fou
     servers = list(four.file.servers)
     end(*servers)
     four.start_servers()
-    wait_until(lambda: together(four, servers), "all four", READY_S)
+    wait_until(lambda: together(four, servers), "all four")
 
 
 def test_leadership_goes_to_the_server_that_an_operator_names(four: Lab) -> None:
@@ -206,7 +204,7 @@ def test_the_leader_is_removed_under_load(four: Lab) -> None:
     rest = [server for server in four.file.servers if server.name != leader]
     with lookups(four):
         four.wgmap("server", "remove", leader, server=rest[0])
-        wait_until(lambda: together(four, rest), "the others", READY_S)
+        wait_until(lambda: together(four, rest), "the others")
     refused = execute(
         *(program("wgmap"), "--socket", str(rest[0].admin_socket), "server", "remove"),
         rest[0].name,

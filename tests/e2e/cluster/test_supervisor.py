@@ -16,8 +16,8 @@ import pytest
 
 from support.builders.tables import key, request
 from support.netns import Namespace, Netbed, alive, netbed
-from support.processes.supervisor import DEADLINE_S, Server
-from support.waiting import wait_until
+from support.processes.supervisor import Server
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
@@ -168,7 +168,7 @@ def test_probes_are_answered_next_to_wireguard(site: Site) -> None:
         seen = site.probe(agent, server, site.key.public)
         assert seen is not None
         assert seen.endpoint == Endpoint(ipaddress.ip_address(agent), 51820)
-        assert abs(seen.time - time.clock_gettime(time.CLOCK_REALTIME)) < DEADLINE_S
+        assert abs(seen.time - time.clock_gettime(time.CLOCK_REALTIME)) < TIMEOUT_S
     with pytest.raises(TimeoutError):
         site.probe("192.0.2.11", "192.0.2.1", site.agent_key.public)
     wait_until(site.asks, "WireGuard has the port as before")
@@ -178,7 +178,7 @@ def test_the_tunnel_outlives_the_server_and_does_not_hold_its_lock(site: Site) -
     wait_until(site.asks, "answers")
     carrier = site.wireguard(site.server_ns, site.interface)
     site.server.process.terminate()
-    assert site.server.process.wait(DEADLINE_S) == 0
+    assert site.server.process.wait(TIMEOUT_S) == 0
     assert alive(carrier)
     site.server.process = site.server.start()
     site.server.told(b"STOPPING=1")  # of the former
@@ -198,7 +198,7 @@ def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
         unbound = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     with unbound:  # the kernel does take such packets: only the binding keeps them out
         unbound.bind((site.address, 4999))
-        unbound.settimeout(DEADLINE_S)
+        unbound.settimeout(TIMEOUT_S)
         site.forge(4999).close()
         assert unbound.recv(4096) == request("10.66.2.1/32")
     with site.forge(4342) as forged, pytest.raises(TimeoutError):

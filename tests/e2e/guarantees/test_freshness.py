@@ -76,11 +76,15 @@ def cut_off(watch: Watching, rng: random.Random) -> None:
     other = rng.choice([one for one in watch.servers if one != old])
     registered = watch.last[0]
     with watch.cut(old, other):
-        time.sleep(1.2)
+        cut_at = len(watch.history.answered)
+        time.sleep(STALENESS_S * 1.2)  # The cut outlasts every lease, and so does the pause.
         with stopped(old, *rng.choice(ROLES)):
-            time.sleep(1.2)
-        wait_until(lambda: watch.last[0] > registered + 2, "the other three continue without them")
-        time.sleep(0.6)
+            time.sleep(STALENESS_S * 1.2)
+        wait_until(lambda: watch.last[0] > registered + 20, "the other three continue without them")
+        wait_until(
+            lambda: sum(each.server == old.name for each in watch.history.answered[cut_at:]) > 40,
+            "the old leader answers lookups during the cut",
+        )
     wait_until(
         lambda: all(one["authoritative"] for one in watch.lab.status()["servers"]),
         "all are authoritative again",
@@ -100,6 +104,6 @@ def test_an_authoritative_answer_is_never_older_than_the_bound(five: Lab, base: 
         assert len(watch.history.cuts) == TURNS
         assert counts["registers"] > 20 * TURNS
         assert counts["answers of servers that were cut off"] > 20 * TURNS
-        assert counts["authoritative"] > counts["answers"] / 2
+        assert counts["authoritative"] > 20 * TURNS
         # The checker can tell: with a tenth of the bound the same history breaks the promise.
         assert watch.history.broken(STALENESS_S / 100)

@@ -19,7 +19,7 @@ import tomli_w
 from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import KEY, Voice, ports
 from support.netns import Namespace
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPNetwork, control_address, host_prefix
 from wgmap.lisp.messages import Locator
 from wgmap.net import rawport
@@ -181,7 +181,7 @@ def data_port(agent: AgentEntry) -> socket.socket:
 
 
 def next_message(receiver: socket.socket) -> bytes:
-    select.select([receiver], [], [], 10)
+    select.select([receiver], [], [], TIMEOUT_S)
     return rawport.receive(receiver).data
 
 
@@ -203,4 +203,4 @@ def change_and_trespass(
     assert voice.ask(server, twin.eids[0], instance=0) is None
     right = voice.register_bytes(base + 2, locator, prefixes=own, instance=INSTANCE)
     wait_until(lambda: voice.register(server, right), "it is right in its own network")
-    assert ports(voice.ask(server, twin.eids[0], wait_s=5, instance=INSTANCE)) == {51820}
+    assert ports(voice.ask(server, twin.eids[0], wait_s=TIMEOUT_S, instance=INSTANCE)) == {51820}

@@ -3,12 +3,13 @@
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
 from support.lab import Lab
 from support.lisp_client import Voice, ports, silenced
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.clock import now
 from wgmap.lisp.messages import MapNotify
 from wgmap_agent.host.store import STATE
@@ -17,7 +18,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def silent(lab: Lab) -> Iterator[AgentEntry]:
     with silenced(lab, "a4") as agent:
         yield agent
@@ -104,14 +105,19 @@ def test_registers_that_race_over_ways_of_unlike_length(
             datagram = voice.register_bytes(base + number, port=40_000 + number)
             # The newer, the nearer: so the order of their coming is nearly the reverse.
             voice.send(lab.file.servers[2 - number * 3 // count], datagram)
-        for _, message in voice.heard(now() + 1.5):
-            if isinstance(message, MapNotify) and message.nonce >= base:
-                told.setdefault(message.nonce - base, set()).update(ports(message))
+
+        def newest_is_acknowledged() -> bool:
+            # The window is longer than the longest path, so that older answers are seen too.
+            for _, message in voice.heard(now() + 1.0):
+                if isinstance(message, MapNotify) and message.nonce >= base:
+                    told.setdefault(message.nonce - base, set()).update(ports(message))
+            return count - 1 in told
+
+        wait_until(newest_is_acknowledged)
         last = voice.register_bytes(base + count - 1, port=40_000 + count - 1)
         for server in reversed(lab.file.servers):
             assert ports(voice.register(server, last)) == {40_000 + count - 1}
         assert served(lab, voice, silent) == 3 * [{40_000 + count - 1}]
-    assert count - 1 in told, "the newest was there first"
     assert all(found == {40_000 + number} for number, found in told.items()), told
 
 
@@ -119,20 +125,21 @@ def test_a_version_that_one_server_served_never_goes_back(
     lab: Lab, silent: AgentEntry, base: int
 ) -> None:
     newest = dict.fromkeys((server.name for server in lab.file.servers), 0)
-    start = now()
     with Voice(silent) as sender, Voice(silent) as asker:
         for number in range(60):
             datagram = sender.register_bytes(base + number, port=30_000 + number)
             for server in lab.file.servers:
                 sender.send(server, datagram)
+            if number % 20 == 10:  # Even on a slow machine, several versions are committed.
+                for server in lab.file.servers:
+                    wait_until(partial(sender.register, server, datagram))
             for server in lab.file.servers:
-                reply = asker.ask(server, silent.eids[0])
+                reply = asker.ask(server, silent.eids[0], wait_s=TIMEOUT_S)
                 seen = max((port for port in ports(reply) if port >= 30_000), default=0)
                 if seen < 40_000:  # one of the test before, until the first of these came
                     assert seen >= newest[server.name], f"{server.name} went back"
                     newest[server.name] = seen
     assert min(newest.values()) > 30_000
-    assert now() - start < 60
 
 
 def test_an_agent_that_lost_its_counter_recovers_by_itself(lab: Lab, base: int) -> None:

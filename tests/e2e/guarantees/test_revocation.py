@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import socket
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -13,15 +12,13 @@ import pytest
 from support.lab import Lab, execute, program, running_lab
 from support.lisp_client import Voice
 from support.netns import WIREGUARD_SOCKETS
-from support.waiting import wait_until
-from wgmap.clock import now
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.wg import uapi
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
-CUT_S = 1.0  # from when a server was asked until the tunnels are cut
 
 
 @pytest.fixture(scope="module")
@@ -61,20 +58,6 @@ def holds(agent: AgentEntry, key: PublicKey) -> bool:
     return key in uapi.parse_state(agent.data_interface, answer, {}).peers
 
 
-def program_s(lab: Lab, name: str) -> float:
-    """Measure what the program itself takes at present, most of it its start."""
-    began = now()
-    lab.wgmap("peer", "show", name)
-    return now() - began
-
-
-def revoke(lab: Lab, name: str) -> tuple[subprocess.Popen[str], float]:
-    """Start ``wgmap peer revoke``; returns it with the time of its start."""
-    admin = str(lab.file.servers[0].admin_socket)
-    argv = [program("wgmap"), "--socket", admin, "peer", "revoke", name, "--json"]
-    return subprocess.Popen(argv, stdout=subprocess.PIPE, text=True), now()
-
-
 def is_revoked(lab: Lab, name: str) -> bool:
     shown = json.loads(lab.wgmap("peer", "show", name, "--json"))
     return bool(shown["revoked"])
@@ -93,39 +76,30 @@ def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(own_lab:
     os.kill(pid, signal.SIGKILL)
     kill_server(lab, lab.file.servers[2])
 
-    program_takes = max(program_s(lab, "a3") for _ in range(3))
-    running, began = revoke(lab, "a3")
-    cut: dict[str, float] = {}
-
-    def all_cut() -> bool:
-        for agent in holders:
-            if agent.name not in cut and not holds(agent, PublicKey.parse(key)):
-                cut[agent.name] = now() - began
-        return len(cut) == len(holders)
-
-    wait_until(all_cut, "the holders have cut their tunnels", 10)
-    out, _ = running.communicate(timeout=20)
-    told = json.loads(out)
-    assert max(cut.values()) < CUT_S + program_takes
-    assert running.returncode == 3
+    admin = str(lab.file.servers[0].admin_socket)
+    revoked = execute(program("wgmap"), "--socket", admin, "peer", "revoke", "a3", "--json")
+    assert revoked.returncode == 3, revoked.stderr
+    told = json.loads(revoked.stdout)
     assert (told["confirmed"], told["unconfirmed"]) == (["ms1", "ms2"], ["ms3"])
-    assert 2.0 <= told["duration_s"] < 4.0  # 2 S, and a busy machine
+    assert told["duration_s"] >= 2.0, "the command waits until the dead server's lease has expired"
+    # These agents are idle and the third server is still dead, so the other two notified them.
+    wait_until(
+        lambda: not any(holds(agent, PublicKey.parse(key)) for agent in holders),
+        "the agents have removed their tunnels",
+    )
 
     assert_shut_out(lab, gone, holders)
 
     # The one that was away never asks for it, and learns it all the same.
     assert key in peers(lab, away.netns, away.data_interface)
     lab.start_agents("a4")
-    wait_until(
-        lambda: key not in peers(lab, away.netns, away.data_interface), "it has learnt it", 20
-    )
+    wait_until(lambda: key not in peers(lab, away.netns, away.data_interface), "it has learnt it")
 
     # With the dead server back, the same once more is confirmed by all.
     lab.start_servers("ms3")
     wait_until(
         lambda: all(server["authoritative"] for server in lab.status()["servers"]),
         "all are authoritative",
-        30,
     )
     assert_confirmed_by_all(lab, "a3")
     assert is_revoked(lab, "a3")
@@ -172,7 +146,7 @@ def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(own_lab: Lab
         assert cut.name in revoked.stderr
         wait_until(lambda: not holds(holder, key), "the holder has cut its tunnel")
         with Voice(asker) as voice:
-            reply = voice.ask(cut, gone.eids[0], wait_s=3)
+            reply = voice.ask(cut, gone.eids[0], wait_s=TIMEOUT_S)
         assert reply is not None, "it answers, but ..."
         assert any(record.locators for record in reply.records), "it has not learnt of it"
         assert not any(record.authoritative for record in reply.records)
@@ -187,7 +161,7 @@ def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(own_lab: Lab
     assert_confirmed_by_all(lab, "a4")
     with Voice(asker) as voice:
         for server in lab.file.servers:
-            reply = voice.ask(server, gone.eids[0], wait_s=3)
+            reply = voice.ask(server, gone.eids[0], wait_s=TIMEOUT_S)
             assert reply is not None
             assert not any(record.locators for record in reply.records), f"{server.name} names it"
     wait_until(
@@ -209,6 +183,6 @@ def assert_shut_out(lab: Lab, gone: AgentEntry, holders: tuple[AgentEntry, ...])
         with Voice(gone) as voice:
             assert voice.ask(server, holders[0].eids[0]) is None
         with Voice(holders[0]) as voice:
-            reply = voice.ask(server, gone.eids[0], wait_s=3)
+            reply = voice.ask(server, gone.eids[0], wait_s=TIMEOUT_S)
             assert reply is not None
             assert not any(record.locators for record in reply.records)

@@ -7,6 +7,7 @@ from ipaddress import ip_address
 import pytest
 
 from support.netns import Namespace, netbed, taken
+from support.waiting import TIMEOUT_S
 from wgmap.addresses import Endpoint
 from wgmap_agent.host.dataport import DataPort
 
@@ -44,7 +45,7 @@ def test_only_our_messages_arrive_and_wireguard_gets_all(
         receiver = DataPort(family, PORT, mark=0)
         wireguard = socket.socket(family, socket.SOCK_DGRAM)
     wireguard.bind((str(there.address), PORT))
-    wireguard.settimeout(5)
+    wireguard.settimeout(TIMEOUT_S)
     small, large = b"\xe1\0\0\0first", b"\xe2" + bytes(1600)  # in two fragments
     for message in (small, b"\x01\0\0\0handshake", large):
         sender.send(there, message)

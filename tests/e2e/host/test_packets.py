@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from support.netns import Namespace, Netbed, netbed, taken
+from support.waiting import TIMEOUT_S
 from wgmap.errors import UnavailableError
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.types import Refusal
@@ -48,7 +49,7 @@ def test_a_senders_packet_comes_out_and_it_hears_why_it_is_rejected(
         )
         sender = PacketSocket(name)
     client.connect((peer, 9))
-    client.settimeout(5)
+    client.settimeout(TIMEOUT_S)
     client.send(b"first")
     packet = taken(device.take, "a packet")
     assert packet.endswith(b"first")

@@ -14,7 +14,8 @@ from dataclasses import dataclass
 import pytest
 import pytest_asyncio
 
-from support.netns import TIME_SCALE, Namespace, Netbed, netbed
+from support.netns import Namespace, Netbed, netbed
+from support.waiting import eventually
 from wgmap.addresses import Endpoint
 from wgmap.wg.device import Backend, DeviceError, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
@@ -71,16 +72,14 @@ async def ends(backend: Backend) -> AsyncIterator[tuple[End, End]]:
             yield left, right
 
 
-async def seen(
-    one: End, other: End, condition: Callable[[PeerState], bool], deadline_s: float = 10
-) -> PeerState:
-    """Wait until a device says this of its peer."""
-    async with asyncio.timeout(deadline_s * TIME_SCALE):
-        while True:
-            state = await one.sees(other)
-            if state and condition(state):
-                return state
-            await asyncio.sleep(0.01)
+async def seen(end: End, other: End, condition: Callable[[PeerState], bool]) -> PeerState:
+    """Wait until a device's state of its peer meets a condition, and return that state."""
+
+    async def matching_state() -> PeerState | None:
+        state = await end.sees(other)
+        return state if state and condition(state) else None
+
+    return await eventually(matching_state)
 
 
 async def shaken(one: End, other: End, after: float = 0.0) -> float:
@@ -99,9 +98,9 @@ async def test_a_keepalive_starts_a_handshake_and_a_reset_the_next_one(
     first = await shaken(left, right)
     await asyncio.sleep(0.1)  # of two initiations within 20 ms the second one is ignored
     await left.set(right, right.peer(25), right.peer(25, reset=1))
-    assert await shaken(left, right, first) - first < 5  # WireGuard itself waits this long
+    await shaken(left, right, first)  # Without a reset, the session would last for two minutes.
     await left.set(right, right.peer(25, 1), right.peer(0, 1))
-    assert "1 received" in left.namespace.run("ping", "-c1", "-W3", "10.5.0.2")
+    assert "1 received" in left.namespace.run("ping", "-c1", "-W9", "10.5.0.2")
     await left.set(right, right.peer(0, 1), None)
     assert await left.sees(right) is None
 
@@ -110,18 +109,19 @@ async def test_the_endpoint_stays_the_devices_own(ends: tuple[End, End]) -> None
     """Other changes leave it alone, and whoever is woken learns where we are now."""
     left, right = ends
     await right.set(left, None, left.peer())
-    await left.set(right, None, right.peer(keepalive_s=25))
+    # With so long an interval, only waking the peer sends a packet from the new address.
+    await left.set(right, None, right.peer(keepalive_s=3600))
     await shaken(right, left)
     port = left.namespace.run("sh", "-c", "ls /sys/class/net | grep v0").strip()
     left.namespace.ip("addr", "flush", "dev", port)
     left.namespace.ip("addr", "add", "192.0.2.9/24", "dev", port)
     await left.devices.wake([(DATA, right.key)])
     moved = f"192.0.2.9:{PORT}"
-    await seen(right, left, lambda peer: str(peer.endpoint) == moved, 5)
+    await seen(right, left, lambda peer: str(peer.endpoint) == moved)
     await right.set(left, left.peer(), left.peer(keepalive_s=9))
     state = await seen(right, left, lambda peer: peer.keepalive_s == 9)
     assert str(state.endpoint) == moved
-    await seen(left, right, lambda peer: peer.keepalive_s == 25)
+    await seen(left, right, lambda peer: peer.keepalive_s == 3600)
 
 
 async def test_a_port_that_another_program_has_is_refused_until_it_is_free(

@@ -19,11 +19,11 @@ from pathlib import Path
 import pytest
 
 from support.builders.initiation import RESPONSE, initiation
-from support.netns import TIME_SCALE, Namespace, Netbed, netbed
+from support.netns import Namespace, Netbed, netbed
+from support.waiting import TIME_SCALE, TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint, control_address
-from wgmap.clock import now
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
+from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig, PeerState
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_cluster.interfaces import control
@@ -40,7 +40,6 @@ CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
 OWN = ipaddress.IPv6Address("fd77:676d:6170::1")
 SERVER = Endpoint(ipaddress.ip_address("192.0.2.1"), 51822)
 DAY_S = 86_400
-REFUSED_S = 12.0  # two initiations of an agent: WireGuard repeats them every 5 s
 NEVER_S = 1e9
 INITIATION_BYTES = 148
 
@@ -60,15 +59,23 @@ def take_tomorrow(agent: Namespace, key: PrivateKey, server: PrivateKey) -> None
     pytest.fail("the server does not take the initiation")
 
 
-async def handshake(device: Device, within_s: float) -> bool:
-    """Wait for a handshake of the device's peer."""
-    end = now() + within_s
-    while now() < end:
-        (peer,) = (await device.read()).peers.values()
-        if peer.last_handshake is not None:
-            return True
-        await asyncio.sleep(0.05)
-    return False
+async def peer_state(device: Device) -> PeerState:
+    (peer,) = (await device.read()).peers.values()
+    return peer
+
+
+async def has_peers(device: Device) -> bool:
+    return bool((await device.read()).peers)
+
+
+async def has_repeated_its_initiation(device: Device) -> bool:
+    peer = await peer_state(device)
+    assert peer.last_handshake is None, "the server accepted an older timestamp"
+    return peer.tx_bytes >= 2 * INITIATION_BYTES
+
+
+async def has_handshake(device: Device) -> bool:
+    return (await peer_state(device)).last_handshake is not None
 
 
 @contextlib.asynccontextmanager
@@ -89,9 +96,7 @@ async def server(
 
     task = asyncio.create_task(ControlPeers(opened, machine, Path(os.devnull) / "none").run())
     try:
-        async with asyncio.timeout(10 * TIME_SCALE):
-            while not (await device.read()).peers:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await eventually(lambda: has_peers(device))
         yield
     finally:
         task.cancel()
@@ -125,10 +130,8 @@ async def test_an_agent_whose_clock_went_back_is_accepted_again(
             await device.configure(DeviceConfig(agent, 51_822, peers=(peer,)))
             agents.ip("link", "set", device.name, "up")
 
-            assert not await handshake(device, REFUSED_S), "what is from yesterday is refused"
-            (state,) = (await device.read()).peers.values()
-            assert state.tx_bytes >= 2 * INITIATION_BYTES, "it was tried"
+            await eventually(lambda: has_repeated_its_initiation(device))
             if not LONG:
                 monkeypatch.setattr(control, "SESSION_TIMEOUT_S", silent_s)
-            within_s = silent_s + check_s + REFUSED_S
-            assert await handshake(device, within_s * TIME_SCALE), "it is accepted again"
+            timeout_s = silent_s + check_s + TIMEOUT_S
+            await eventually(lambda: has_handshake(device), "the agent is accepted", timeout_s)

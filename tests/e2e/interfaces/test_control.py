@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from support.netns import netbed
-from support.waiting import wait_until
+from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, control_address
 from wgmap.net.iproute import Network
 from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
@@ -54,8 +54,11 @@ async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(
             peers = ControlPeers(opened, machine, tmp_path / "endpoints")
             running = asyncio.create_task(peers.run())
             tunnels = ControlTunnels(opened)
-            while not (await device.read()).peers:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+
+            async def has_peers() -> bool:
+                return bool((await device.read()).peers)
+
+            await eventually(has_peers)
 
             endpoint = Endpoint(ipaddress.ip_address("192.0.2.1"), 51822)
             to_server = PeerConfig(server_key.public, endpoint, (ipaddress.ip_network(CONTROL),))

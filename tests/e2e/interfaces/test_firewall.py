@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, eventually, wait_until
 from wgmap.addresses import (
     Endpoint,
     IPAddress,
@@ -37,7 +37,7 @@ from wgmap_cluster.supervisor import sockets as supervisor_sockets
 pytestmark = pytest.mark.netns
 CONTROL = ControlSection()
 DATA_PORT, LISP_PORT = 51820, 4342
-DEADLINE_S, SILENCE_S = 10.0, 0.3
+SILENCE_S = 0.3  # how long a test listens for a datagram that must not arrive
 MEGABYTE = 1 << 20
 
 
@@ -64,7 +64,7 @@ def passes(
     sender: socket.socket,
     receiver: socket.socket,
     data: bytes = b"!",
-    wait_s: float = DEADLINE_S,
+    wait_s: float = TIMEOUT_S,
 ) -> bool:
     sender.sendto(data, receiver.getsockname())
     receiver.settimeout(wait_s)
@@ -201,6 +201,7 @@ async def test_one_sender_cannot_fill_the_relay(site: Site, limit: str) -> None:
             for _ in range(500):
                 sender.sendto(bytes(1200), (str(b.relay), DATA_PORT))
     _, size = site.counted("relayed")
+    # The limit is a rate, so a slow machine only makes this bound more generous.
     assert 0 < size < (1 + time.monotonic() - began) * MEGABYTE
     firewall.close()
 
@@ -225,9 +226,7 @@ async def test_removed_rules_come_back_without_waiting_for_the_next_comparison(
                 saved,  # An operator's saved rules must load, although they double ours.
             ):
                 subprocess.run(["nft", "-f", "-"], input=change, text=True, check=True)  # noqa: ASYNC221
-                async with asyncio.timeout(DEADLINE_S):
-                    while site.server.run("nft", "-s", "list", "ruleset") != wanted:  # noqa: ASYNC110
-                        await asyncio.sleep(0.02)
+                await eventually(lambda: site.server.run("nft", "-s", "list", "ruleset") == wanted)
             keeping.cancel()
     firewall.close()
 

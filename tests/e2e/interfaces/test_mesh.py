@@ -6,7 +6,8 @@
 import asyncio
 import contextlib
 import ipaddress
-from collections.abc import AsyncIterator, Callable
+import json
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,14 +15,15 @@ import pytest
 import pytest_asyncio
 
 from support.builders.wire import wire
-from support.netns import TIME_SCALE, Namespace, Netbed, netbed
-from support.waiting import eventually
+from support.netns import Namespace, Netbed, netbed
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import IPAddress
 from wgmap.net.iproute import Network
-from wgmap.wg.device import Backend, Device, DeviceConfig
+from wgmap.wg.device import Backend, Device
 from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab.netem import Quality, RelayControl
-from wgmap_cluster.interfaces.mesh import MeshPeers, peer_config
+from wgmap_cluster.interfaces import mesh as mesh_module
+from wgmap_cluster.interfaces.mesh import MeshPeers
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.machine import Copy
@@ -29,8 +31,15 @@ from wgmap_cluster.state.machine import Copy
 pytestmark = pytest.mark.netns
 
 PORT = 51821
-# Half a second for a loaded machine; two crossing initiations would take 5 s.
-PROMPT_S = 2.0 * TIME_SCALE
+INITIATION_BYTES = 148
+# The first byte of a WireGuard message is its type, and 1 is the handshake initiation.
+COUNT_INITIATIONS = f"""table inet test {{
+    counter initiations {{}}
+    chain output {{
+        type filter hook output priority 0
+        udp dport {PORT} @th,64,8 1 counter name initiations
+    }}
+}}"""
 
 
 @dataclass
@@ -93,7 +102,12 @@ class Server:
         found = self.peers and self.peers.plan.state.peers.get(other.spec.key.public)
         return found.last_handshake if found else None
 
-    async def answers(self, other: "Server", within_s: float) -> bool:
+    def initiations(self) -> int:
+        """Return the number of handshake initiations that this host has sent."""
+        listed = json.loads(self.namespace.run("nft", "-j", "list counter inet test initiations"))
+        return int(listed["nftables"][-1]["counter"]["packets"])
+
+    async def answers(self, other: "Server", within_s: float = TIMEOUT_S) -> bool:
         """Ping the other through the tunnel until it answers."""
         script = f"until ping -c1 -W1 {other.spec.address}; do sleep 0.05; done"
         process = await asyncio.create_subprocess_exec(
@@ -119,19 +133,13 @@ class Mesh:
         return bool(self.low.handshake(self.high) and self.high.handshake(self.low))
 
 
-async def within(seconds: float, condition: Callable[[], bool]) -> float:
-    loop = asyncio.get_running_loop()
-    began = loop.time()
-    await eventually(condition, timeout_s=seconds * TIME_SCALE)
-    return loop.time() - began
-
-
 @contextlib.asynccontextmanager
 async def server(
     bed: Netbed, backend: Backend, number: int, key: PrivateKey
 ) -> AsyncIterator[Server]:
     label = "lh"[number - 1]
     namespace = bed.namespace(label)
+    namespace.run("nft", COUNT_INITIATIONS)
     address = ipaddress.ip_address(f"fd77:6d65::{number}")
     spec = TunnelSpec(bed.name(f"{label}m"), key, PORT, address)
     underlay = ipaddress.ip_address(f"192.0.2.{number}")
@@ -157,93 +165,95 @@ async def mesh(tmp_path: Path, backend: Backend) -> AsyncIterator[Mesh]:
                 yield Mesh(low, high, relay)
 
 
-@pytest.mark.parametrize("first", ["low", "high", "both"])
-async def test_it_is_up_promptly_whoever_comes_first(mesh: Mesh, first: str) -> None:
-    order = [mesh.low, mesh.high] if first != "high" else [mesh.high, mesh.low]
-    await order[0].start(*mesh.table)
-    if first != "both":
-        await asyncio.sleep(0.3)
-    # Raft knocks at once, from both sides: its packets must not make initiations cross.
-    knocks = [
-        asyncio.create_task(one.answers(other, 10))
-        for one, other in ((mesh.low, mesh.high), (mesh.high, mesh.low))
-    ]
-    await order[1].start(*mesh.table)
-    took = await within(8, mesh.is_established)
-    assert took < PROMPT_S
-    assert await asyncio.gather(*knocks) == [True, True]
+async def test_only_the_lower_key_initiates(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two initiations that cross destroy each other, which costs 5 s."""
+    monkeypatch.setattr(mesh_module, "HANDSHAKE_S", 3600.0)  # The higher key never loses patience.
+    await mesh.high.start(*mesh.table)
+    # Raft sends at once, and its packets must not start a handshake.
+    assert not await mesh.high.answers(mesh.low, 0.5)
+    pinging = asyncio.create_task(mesh.high.answers(mesh.low))
+    await mesh.low.start(*mesh.table)
+    await eventually(mesh.is_established)
+    assert await pinging
+    assert mesh.low.initiations() >= 1
+    assert mesh.high.initiations() == 0
+
+
+async def test_an_unanswered_initiation_is_repeated_by_a_reset(mesh: Mesh) -> None:
+    """WireGuard's own retry would take 5 s, and would keep the peer's byte counters."""
+    await mesh.low.start(*mesh.table)
+    device = await mesh.low.opened()
+
+    async def was_reset() -> bool:
+        sent = mesh.low.initiations()
+        peer = (await device.read()).peers.get(mesh.high.spec.key.public)
+        return peer is not None and 0 < peer.tx_bytes < sent * INITIATION_BYTES
+
+    await eventually(was_reset)
+    await device.close()
+    await mesh.high.start(*mesh.table)
+    assert await mesh.low.answers(mesh.high)
 
 
 async def test_a_restarted_daemon_adopts_the_tunnel_as_it_is(mesh: Mesh) -> None:
     for one in (mesh.low, mesh.high):
         await one.start(*mesh.table)
-    await within(8, mesh.is_established)
+    await eventually(mesh.is_established)
     before = mesh.low.handshake(mesh.high)
     await mesh.low.stop()
-    assert await mesh.high.answers(mesh.low, 2), "the tunnel outlives the daemon"
+    assert await mesh.high.answers(mesh.low), "the tunnel outlives the daemon"
     await mesh.low.start(*mesh.table)
-    await within(2, mesh.is_established)
+    await eventually(mesh.is_established)
     assert mesh.low.handshake(mesh.high) == before
 
 
 @pytest.mark.parametrize("which", ["low", "high"])
-async def test_a_rebooted_server_is_back_promptly(mesh: Mesh, which: str) -> None:
+async def test_a_rebooted_server_starts_the_handshake_itself(mesh: Mesh, which: str) -> None:
     for one in (mesh.low, mesh.high):
         await one.start(*mesh.table)
-    await within(8, mesh.is_established)
+    await eventually(mesh.is_established)
     rebooted, other = (mesh.low, mesh.high) if which == "low" else (mesh.high, mesh.low)
     await rebooted.reboot()
+    before = rebooted.initiations()
     await rebooted.start(*mesh.table)
-    began = asyncio.get_running_loop().time()
-    assert await other.answers(rebooted, 8)
-    assert asyncio.get_running_loop().time() - began < PROMPT_S + 1
-
-
-async def test_crossed_initiations_are_repeated_by_the_lower_key(mesh: Mesh) -> None:
-    """Both are made to initiate at once; without a reset this takes 5 s or 10."""
-    devices = [await mesh.low.opened(), await mesh.high.opened()]
-    to_low, to_high = peer_config(mesh.low.row), peer_config(mesh.high.row)
-    for device, peer in zip(devices, (to_high, to_low), strict=True):
-        await device.configure(DeviceConfig(peers=(peer,)))
-    for one in (mesh.low, mesh.high):
-        await one.start(*mesh.table)
-    assert await within(10, mesh.is_established) < 4
-    assert await mesh.low.answers(mesh.high, 2)
-    for device in devices:
-        await device.close()
+    # The other server still trusts the old session, so it would not initiate.
+    await eventually(lambda: rebooted.initiations() > before)
+    assert await other.answers(rebooted)
 
 
 async def test_a_server_whose_address_changes_keeps_sending(mesh: Mesh) -> None:
     """wireguard-go alone would keep sending from the address that is gone, for 15 s."""
     for one in (mesh.low, mesh.high):
         await one.start(*mesh.table)
-    await within(8, mesh.is_established)
-    assert await mesh.low.answers(mesh.high, 5)
+    await eventually(mesh.is_established)
+    assert await mesh.low.answers(mesh.high)
     port = mesh.low.namespace.run("ip", "-o", "-4", "route", "get", "192.0.2.2").split("dev ")[1]
     port = port.split()[0]
+    before = mesh.low.initiations()
     mesh.low.namespace.run("ip", "address", "add", "192.0.2.77/24", "dev", port)
     mesh.low.namespace.run("ip", "address", "delete", "192.0.2.1/24", "dev", port)
-    assert await mesh.low.answers(mesh.high, 5)
+    assert await mesh.low.answers(mesh.high)
+    assert mesh.low.initiations() == before, "the session continues"
 
 
 async def test_what_other_programs_take_away_is_there_again(mesh: Mesh) -> None:
     for one in (mesh.low, mesh.high):
         await one.start(*mesh.table)
-    await within(8, mesh.is_established)
+    await eventually(mesh.is_established)
     name = mesh.low.spec.interface
     for taken in (("address", "flush"), ("route", "flush"), ("link", "set", "down")):
         mesh.low.namespace.ip("-6", *taken, "dev", name)
-        assert await mesh.low.answers(mesh.high, 5), taken
+        assert await mesh.low.answers(mesh.high), taken
 
 
 async def test_a_server_that_leaves_the_table_is_cut_off(mesh: Mesh) -> None:
     for one in (mesh.low, mesh.high):
         await one.start(*mesh.table)
-    await within(8, mesh.is_established)
+    await eventually(mesh.is_established)
     await mesh.low.stop()
     await mesh.low.start(mesh.low.row)
     assert mesh.low.peers is not None
     plan = mesh.low.peers.plan
-    await within(4, lambda: bool(plan.state.name) and not plan.state.peers)
+    await eventually(lambda: bool(plan.state.name) and not plan.state.peers)
     assert not await mesh.high.answers(mesh.low, 1)
     assert await mesh.low.network.routes(mesh.low.spec.interface) == []

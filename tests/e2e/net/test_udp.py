@@ -11,6 +11,7 @@ import socket
 import pytest
 
 from support.netns import netbed
+from support.waiting import TIMEOUT_S
 from wgmap.net.udp import SocketAddress, UdpEndpoint, open_socket
 
 pytestmark = pytest.mark.netns
@@ -57,7 +58,7 @@ async def test_a_neighbour_cannot_reach_it(inner: str, underlay: str, neighbour:
         # In this order: when the last has come, the first would have come before it.
         for udp_port, text in ((4342, "forged"), (4344, "open"), (4345, "outer")):
             other.run("python3", "-c", SEND, str(address), str(udp_port), text)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(TIMEOUT_S):
             while len(heard) < 2:
                 came.clear()
                 await came.wait()
@@ -96,6 +97,6 @@ def test_a_local_user_cannot_pose_as_a_neighbour(listen: str, destination: str) 
 
 def first_datagram(receiver: socket.socket) -> tuple[bytes, str]:
     """Wait for a datagram; return its payload and source address."""
-    select.select([receiver], [], [], 10)
+    select.select([receiver], [], [], TIMEOUT_S)
     data, source = receiver.recvfrom(100)
     return data, source[0]

@@ -3,9 +3,9 @@
 [l: wg 10.5.0.1] 192.0.2.1 ---- veth ---- 192.0.2.2 [r: wg 10.5.0.2]
 """
 
+import asyncio
 import errno
 import ipaddress
-import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
@@ -13,7 +13,6 @@ import pytest
 import pytest_asyncio
 
 from support.netns import Namespace, Netbed, netbed
-from support.waiting import wait_until
 from wgmap.addresses import Endpoint
 from wgmap.wg.device import (
     Backend,
@@ -47,7 +46,7 @@ class End:
         self.namespace.ip("link", "set", self.device.name, "up", "mtu", "1420")
 
     def reaches(self, address: str) -> bool:
-        return "1 received" in self.namespace.run("ping", "-c1", "-W3", address, check=False)
+        return "1 received" in self.namespace.run("ping", "-c1", "-W9", address, check=False)
 
 
 @dataclass
@@ -200,9 +199,8 @@ async def test_the_handshake_reset_drops_the_handshake_in_one_request(pair: Pair
     await pair.tunnel()
     assert pair.left.reaches("10.5.0.2")
     key = pair.right.key.public
-    handshake = (await pair.left.device.read()).peers[key].last_handshake or 0.0
     # A responder drops an initiation that comes within 20 ms of the last one (flood limit).
-    wait_until(lambda: time.clock_gettime(time.CLOCK_REALTIME) > handshake + 0.1, "100 ms")
+    await asyncio.sleep(0.1)
     reset = (PeerConfig(key, remove=True), pair.right_peer())
     await pair.left.device.configure(DeviceConfig(peers=reset))
     peer = (await pair.left.device.read()).peers[key]

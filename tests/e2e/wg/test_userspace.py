@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 
 from support.netns import Namespace, Netbed, alive, netbed, paused
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap.wg.process import OUTPUT_BYTES, UserspaceBackend, exists
@@ -71,7 +71,7 @@ async def test_tunnels_outlive_a_killed_owner(bed: Netbed, namespace: Namespace)
     assert owner.stdout is not None
     carrier = int(owner.stdout.readline())
     owner.kill()
-    owner.wait(timeout=10)
+    owner.wait(timeout=TIMEOUT_S)
     with namespace.entered():
         device = await UserspaceBackend().open(name)
     assert device.carrier_pid == carrier

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgpack
 
-from support.waiting import eventually
-from wgmap_cluster.log.interface import LogError, Member, Role
+from support.waiting import TIMEOUT_S, eventually
+from wgmap_cluster.log.interface import LogError, Member, Proposal, Role
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.settings import Settings
 
@@ -53,6 +53,19 @@ def loopback_members(count: int) -> tuple[Member, ...]:
     return tuple(Member(f"ms{i + 1}", f"127.0.0.1:{port}") for i, port in enumerate(ports))
 
 
+class PatientLog(RaftLog):
+    """A log whose default deadlines are so long that a slow disk fails no test."""
+
+    async def propose(self, command: bytes, deadline_s: float = TIMEOUT_S) -> Proposal:
+        return await super().propose(command, deadline_s)
+
+    async def read_barrier(self, deadline_s: float = TIMEOUT_S) -> int | None:
+        return await super().read_barrier(deadline_s)
+
+    async def ask(self, name: str, request: bytes, deadline_s: float = TIMEOUT_S) -> bytes | None:
+        return await super().ask(name, request, deadline_s)
+
+
 class Cluster:
     """Servers on loopback; ``machines`` and ``logs`` by name."""
 
@@ -71,10 +84,14 @@ class Cluster:
         state_dir = self.base / name
         state_dir.mkdir(exist_ok=True)
         machine = self.machines[name] = ListMachine()
-        log = RaftLog(
-            name, self.members, state_dir, machine, settings=self.settings,
+        log = PatientLog(
+            name,
+            self.members,
+            state_dir,
+            machine,
+            settings=self.settings,
             on_fatal=lambda error: self.failures.update({name: error}),
-        )  # fmt: skip
+        )
         await log.start()
         self.logs[name] = log
 

@@ -15,7 +15,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-DEADLINE_S = 60.0 * float(os.environ.get("WGMAP_TIME_SCALE", "1"))
+from support.waiting import TIMEOUT_S
+
 PROGRAMS = Path(sys.executable).parent
 SUBSTITUTES = Path(__file__).with_name("bin")
 _OWN_FILES = """
@@ -40,7 +41,7 @@ class Shell:
         self._process = process
         self._count = 0
 
-    def run(self, command: str, deadline_s: float = DEADLINE_S) -> tuple[int, str]:
+    def run(self, command: str, deadline_s: float = TIMEOUT_S) -> tuple[int, str]:
         """Return exit code and all that was printed; AssertionError after the deadline."""
         assert self._process.stdin is not None
         self._count += 1

@@ -24,6 +24,7 @@ import socket
 from types import TracebackType
 from typing import Self
 
+from support.waiting import TIMEOUT_S
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.clock import now
 from wgmap.lisp.codec import decode, encode
@@ -87,7 +88,9 @@ class Xtr:
 
     # ------------------------------------------------------------------------------ registers
 
-    def register(self, *locators: Locator, ttl_minutes: int = 1440, wait_s: float = 10.0) -> bool:
+    def register(
+        self, *locators: Locator, ttl_minutes: int = 1440, wait_s: float = TIMEOUT_S
+    ) -> bool:
         """Register until notified; False where that does not come in time."""
         record = Record(Eid(self.eid), locators or (locator(self.address),), ttl_minutes)
         end = now() + wait_s
@@ -116,7 +119,7 @@ class Xtr:
 
     # -------------------------------------------------------------------------------- lookups
 
-    def look_up(self, eid: IPAddress, wait_s: float = 10.0) -> Record | None:
+    def look_up(self, eid: IPAddress, wait_s: float = TIMEOUT_S) -> Record | None:
         """Return the mapping of an EID from the cache, or ask for it."""
         end = now() + wait_s
         while (found := self._cached(eid)) is None and now() < end:
@@ -185,7 +188,7 @@ class Xtr:
 
     # ----------------------------------------------------------------------------- the socket
 
-    def until_solicited(self, wait_s: float = 10.0) -> bool:
+    def until_solicited(self, wait_s: float = TIMEOUT_S) -> bool:
         """Wait for an SMR, and for what follows from it."""
         return self._hear(now() + wait_s, MapRequest)
 

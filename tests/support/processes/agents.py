@@ -25,7 +25,7 @@ import tomli_w
 from support.diagnostics import agent_state
 from support.fakes.map_server import CONTROL_PREFIX, MapServer
 from support.netns import Namespace, Netbed, alive, netbed
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.errors import UnavailableError
 from wgmap.wg.keys import PublicKey
@@ -35,7 +35,6 @@ from wgmap_chaos.lab.netem import RelayControl
 
 PROGRAM = Path(sys.executable).with_name("wgmap-agent")
 OVERLAY = ("10.66.0.0/16", "10.77.0.0/16", "fd66::/64", "fd88::/16")
-START_S = 60.0
 Sections: TypeAlias = Mapping[str, Mapping[str, Any]]  # of a configuration file
 
 
@@ -132,7 +131,7 @@ class AgentHost:
     def start(self) -> None:
         """Start the agent and wait until it is registered."""
         self.spawn()
-        wait_until(self.registered, f"agent {self.number} registered", START_S)
+        wait_until(self.registered, f"agent {self.number} registered")
 
     def spawn(self) -> subprocess.Popen[str]:
         """Start the agent."""
@@ -152,13 +151,13 @@ class AgentHost:
         """End the agent as a crash does."""
         assert self.process is not None
         self.process.kill()
-        self.process.wait(10)
+        self.process.wait(TIMEOUT_S)
 
     def terminate(self) -> int:
         """Stop the agent as a service manager does; returns its exit code."""
         assert self.process is not None
         self.process.terminate()
-        return self.process.wait(10)
+        return self.process.wait(TIMEOUT_S)
 
     def registered(self) -> bool:
         """Tell whether the agent says that it is registered."""
@@ -182,7 +181,7 @@ class AgentHost:
     def ask(self, *arguments: str, check: bool = True) -> str:
         """Run a command of ``wgmap-agent`` against this agent."""
         program = (str(PROGRAM), "--socket", str(self.socket), *arguments)
-        return self.namespace.run(*program, timeout_s=30, check=check)
+        return self.namespace.run(*program, timeout_s=TIMEOUT_S, check=check)
 
     def log(self) -> str:
         """Return what the agent wrote."""

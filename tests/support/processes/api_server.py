@@ -10,7 +10,7 @@ from pathlib import Path
 
 from support.builders import tls
 from support.processes.supervisor import Server
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap_cluster.admin.http import tokens
 from wgmap_cluster.admin.http.tokens import Role
 
@@ -28,7 +28,7 @@ class Api:
         request = urllib.request.Request(self.url + "/v1/openapi.json")
         request.add_header("Authorization", f"Bearer {self.token}")
         context = ssl.create_default_context(cafile=str(self.files.certificate))
-        with urllib.request.urlopen(request, context=context, timeout=10) as answer:
+        with urllib.request.urlopen(request, context=context, timeout=TIMEOUT_S) as answer:
             data: bytes = answer.read()
             return data
 

@@ -1,6 +1,5 @@
 """A headless browser, and what a person sees of the web UI in it."""
 
-import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,13 +8,12 @@ from typing import TypeVar
 
 import pytest
 from selenium import webdriver
-from selenium.common.exceptions import TimeoutException
 from selenium.webdriver import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
-from selenium.webdriver.support.ui import WebDriverWait
 
-DEADLINE_S = 60 * float(os.environ.get("WGMAP_TIME_SCALE", "1"))
+from support.waiting import wait_until
+
 T = TypeVar("T")
 NEEDED = ("chromium", "chromedriver")
 needs_browser = pytest.mark.skipif(
@@ -52,14 +50,11 @@ class Browser:
 
     def until(self, condition: Callable[[], T | None], what: str) -> T:
         """Wait for a condition and return its value."""
-        wait = WebDriverWait(self.driver, DEADLINE_S, poll_frequency=0.05)
-        try:
-            value = wait.until(lambda _: condition())
-        except TimeoutException:
-            page = self.text("body")[:300]
-            pytest.fail(f"not in time: {what}\npage: {page}\nconsole: {self.troubles()[-10:]}")
-        assert value is not None, "it was waited for"
-        return value
+
+        def describe() -> str:
+            return f"{what}\npage: {self.text('body')[:300]}\nconsole: {self.troubles()[-10:]}"
+
+        return wait_until(condition, describe)
 
     def keys(self, text: str) -> None:
         """Press keys where the focus is."""

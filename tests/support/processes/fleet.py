@@ -16,7 +16,9 @@ from support.processes.agents import (
     make_server,
     world,
 )
+from support.waiting import eventually
 from wgmap_chaos.lab.netem import RelayControl
+from wgmap_chaos.workloads.flow import FlowRecord
 
 
 @dataclass
@@ -62,3 +64,9 @@ async def fleet(
             yield Fleet(net, server, agents, relay)
         finally:
             await server.close()
+
+
+async def keeps_flowing(flow: FlowRecord, count: int = 50) -> None:
+    """Wait until a flow has sent ``count`` more datagrams, and a later datagram is echoed."""
+    goal = len(flow.sent) + count
+    await eventually(lambda: max(flow.returned, default=0) >= goal, "the flow continues")

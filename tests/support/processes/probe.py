@@ -11,6 +11,8 @@ from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
+from support.waiting import TIMEOUT_S
+
 
 class Probe:
     """Asks one unix socket."""
@@ -19,9 +21,9 @@ class Probe:
         self.path = path
 
     def get(self, path: str) -> tuple[int, bytes]:
-        connection = http.client.HTTPConnection("localhost", timeout=5)
+        connection = http.client.HTTPConnection("localhost", timeout=TIMEOUT_S)
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection.sock:
-            connection.sock.settimeout(5)
+            connection.sock.settimeout(TIMEOUT_S)
             connection.sock.connect(str(self.path))
             connection.request("GET", path)
             answer = connection.getresponse()

@@ -10,11 +10,9 @@ from pathlib import Path
 from typing import Any, Self
 
 from support.builders.raft_cluster import loopback_members
-from support.waiting import TIMEOUT_S
-from wgmap import clock
+from support.waiting import TIMEOUT_S, eventually
 
 TESTS = Path(__file__).resolve().parents[2]
-LEADER_S = 60.0  # three starts of Python, and disks of a shared machine that stall for seconds
 
 
 class ServerProcess:
@@ -32,10 +30,13 @@ class ServerProcess:
     async def start(self, *prefix: str) -> None:
         command = (*prefix, sys.executable, "-m", "support.processes.raft_server", *self._arguments)
         self._process = await asyncio.create_subprocess_exec(
-            *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE, limit=1 << 24,
+            *command,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            limit=1 << 24,
             env={**os.environ, "PYTHONPATH": str(TESTS)},
-        )  # fmt: skip
+        )
         self._reading = asyncio.create_task(self._read(self._process))
 
     async def _read(self, process: asyncio.subprocess.Process) -> None:
@@ -55,7 +56,7 @@ class ServerProcess:
     def running(self) -> bool:
         return self._process is not None
 
-    async def call(self, op: str, timeout_s: float = 10.0, **fields: Any) -> dict[str, Any]:
+    async def call(self, op: str, timeout_s: float = TIMEOUT_S, **fields: Any) -> dict[str, Any]:
         """Ask the process; raises ConnectionError when it ends, TimeoutError."""
         process = self._process
         if process is None or process.stdin is None or self._reading is None:
@@ -132,19 +133,17 @@ class ProcessCluster:
             if server.running:
                 await server.kill()
 
-    async def leader(self, timeout_s: float = LEADER_S) -> ServerProcess:
-        """Wait until all running servers follow one leader; says what each of them did instead."""
-        end = clock.now() + timeout_s
-        while True:
-            running = [server for server in self.servers if server.running]
-            answers = [await server.tell() for server in running]
-            names = {answer.get("leader") for answer in answers}
-            if len(names) == 1 and None not in names:
-                (name,) = names
-                return next(server for server in running if server.name == name)
-            if clock.now() > end:
-                raise AssertionError(f"no leader for all within {timeout_s} s: {answers}")
-            await asyncio.sleep(0.05)
+    async def leader(self) -> ServerProcess:
+        """Wait until all running servers follow the same running leader, and return it."""
+        reports: list[dict[str, Any]] = []
+
+        async def common_leader() -> ServerProcess | None:
+            running = {server.name: server for server in self.servers if server.running}
+            reports[:] = [await server.tell() for server in running.values()]
+            names = {report.get("leader", "") for report in reports}
+            return running.get(names.pop()) if len(names) == 1 else None
+
+        return await eventually(common_leader, lambda: f"a common leader: {reports}")
 
     async def ready(self) -> None:
         await self.leader()
@@ -154,7 +153,7 @@ class ProcessCluster:
         self.sequence += 1
         command = f"{self.sequence}:{server.name}"
         try:
-            reply = await server.call("propose", command=command)
+            reply = await server.call("propose", 10.0, command=command)
         except (ConnectionError, TimeoutError):
             return "unknown"
         if reply["outcome"] == "applied":
@@ -173,14 +172,10 @@ class ProcessCluster:
         states: list[list[str]] = []
 
         async def fetch() -> bool:
-            states[:] = [
-                (await s.call("dump"))["commands"] for s in self.servers if s.running
-            ]  # fmt: skip
+            states[:] = [(await s.call("dump"))["commands"] for s in self.servers if s.running]
             return all(state == states[0] for state in states)
 
-        async with asyncio.timeout(TIMEOUT_S):
-            while not await fetch():  # noqa: ASYNC110  # other processes
-                await asyncio.sleep(0.05)
+        await eventually(fetch, "all servers have the same commands")
         missing = set(self.acknowledged) - set(states[0])
         if missing:
             raise AssertionError(f"lost: {sorted(missing)[:5]} of {len(self.acknowledged)}")

@@ -1,14 +1,14 @@
 """A replica and its admin process, with an unprotected listener in their configuration."""
 
 import asyncio
-import contextlib
 import signal
+import socket as sockets
 import subprocess
 import sys
 from pathlib import Path
 
 from support.fakes.responder import Client
-from support.waiting import TIMEOUT_S
+from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
 CONFIG = """
@@ -60,20 +60,16 @@ class ReplicaProcess:
         """Attach, and wait until answers are authoritative, and operators can ask."""
         client = await Client.attach(self.socket, index, cluster)
         await client.until(lambda: client.lease)
-        async with asyncio.timeout(TIMEOUT_S):
-            while True:
-                with contextlib.suppress(OSError):
-                    _, writer = await asyncio.open_unix_connection(self.admin)
-                    writer.close()
-                    return client
-                await asyncio.sleep(0.01)  # it tells by no event
+        await eventually(self._admin_listens)
+        return client
+
+    def _admin_listens(self) -> bool:
+        with sockets.socket(sockets.AF_UNIX) as probe:
+            return probe.connect_ex(str(self.admin)) == 0
 
     async def wait(self) -> int:
         assert self.process is not None
-        async with asyncio.timeout(TIMEOUT_S):
-            while (code := self.process.poll()) is None:  # noqa: ASYNC110  # tells by no event
-                await asyncio.sleep(0.01)
-        return code
+        return await asyncio.to_thread(self.process.wait, TIMEOUT_S)
 
     async def terminate(self) -> int:
         assert self.process is not None

@@ -10,11 +10,10 @@ from pathlib import Path
 
 from support.builders.tables import key, request
 from support.netns import alive
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 
-DEADLINE_S = 60.0 * float(os.environ.get("WGMAP_TIME_SCALE", "1"))
 ROLES = ("supervisor", "replica", "responder", "admin")
 PROGRAM = """
 import sys
@@ -56,7 +55,7 @@ class Server:
         self.log = (folder / "log").open("w+b")
         self.notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.notify.bind(str(folder / "notify"))
-        self.notify.settimeout(DEADLINE_S)
+        self.notify.settimeout(TIMEOUT_S)
         self.process = self.start()
 
     def start(self) -> subprocess.Popen[bytes]:
@@ -97,7 +96,7 @@ class Server:
         return self.log.read().decode()
 
     def wait(self) -> int:
-        return self.process.wait(DEADLINE_S)
+        return self.process.wait(TIMEOUT_S)
 
     def close(self) -> None:
         children = []

@@ -10,7 +10,8 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-DEADLINE_S = 60.0 * float(os.environ.get("WGMAP_TIME_SCALE", "1"))
+from support.waiting import TIMEOUT_S
+
 ERASE_LINE = "\033[2K"
 CONTROL_SEQUENCE = re.compile(r"\033\[[0-9;?]*[A-Za-z]")
 PROGRAMS = Path(sys.executable).parent
@@ -38,7 +39,7 @@ class Terminal:
 
     async def shows(self, text: str) -> None:
         """Wait until something was drawn; TimeoutError after the deadline."""
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while text not in self.text:
                 self._changed.clear()
                 await self._changed.wait()
@@ -49,7 +50,7 @@ class Terminal:
 
     async def ends(self) -> tuple[int, str]:
         """Wait for the end; returns the exit code and the standard output."""
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             out, _ = await self._process.communicate()
         self.read_rest()
         assert self._process.returncode is not None

@@ -12,8 +12,8 @@ from urllib.parse import urljoin, urlsplit
 from urllib.request import ProxyHandler, Request, build_opener
 
 from support.builders.admin_cluster import WGMAP
+from support.waiting import TIMEOUT_S
 
-DEADLINE_S = 20
 SERVER = """
 import asyncio, pathlib, sys
 from support.builders.admin_cluster import serving
@@ -40,7 +40,7 @@ class UiProxy:
         """Exchange the code for the token, as the page does."""
         url = urljoin(self.address, "/session")
         request = Request(url, method="POST", headers={"Authorization": f"Bearer {self.code}"})
-        with build_opener(ProxyHandler({})).open(request, timeout=DEADLINE_S) as answer:
+        with build_opener(ProxyHandler({})).open(request, timeout=TIMEOUT_S) as answer:
             assert "Set-Cookie" not in answer.headers, "other ports of the host would get it"
             token: str = json.load(answer)["token"]
             return token
@@ -51,7 +51,7 @@ class UiProxy:
     def ask(
         self, method: str, path: str, headers: dict[str, str] | None = None
     ) -> tuple[int, dict[str, str]]:
-        connection = http.client.HTTPConnection(urlsplit(self.address).netloc, timeout=DEADLINE_S)
+        connection = http.client.HTTPConnection(urlsplit(self.address).netloc, timeout=TIMEOUT_S)
         try:
             connection.request(method, path, headers=headers or {})
             answer = connection.getresponse()

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from support.builders.tables import key, request
-from support.processes.supervisor import DEADLINE_S, Server
-from support.waiting import wait_until
+from support.processes.supervisor import Server
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
     Eid,
@@ -38,7 +38,7 @@ class Peer:
         self.server = server
         self.sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.sock.bind((self.address, 4342))
-        self.sock.settimeout(DEADLINE_S)
+        self.sock.settimeout(TIMEOUT_S)
 
     def enrol(self, admin: list[str]) -> None:
         command = ["peer", "add", self.name, "--prefix", str(self.prefix)]
@@ -71,7 +71,7 @@ class Peer:
 
         self.sock.settimeout(1.0)
         wait_until(is_answered, "a registration is answered")
-        self.sock.settimeout(DEADLINE_S)
+        self.sock.settimeout(TIMEOUT_S)
 
     def ask(self, eid: str, *, refresh: bool = False) -> MapReply:
         self.sock.sendto(request(eid, refresh=refresh), self.server.address)

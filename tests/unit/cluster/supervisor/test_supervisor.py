@@ -10,8 +10,8 @@ import pytest
 
 from support.builders.tables import request
 from support.netns import alive, paused
-from support.processes.supervisor import DEADLINE_S, ROLES, Server
-from support.waiting import wait_until
+from support.processes.supervisor import ROLES, Server
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
 
@@ -55,7 +55,7 @@ def test_requests_that_come_while_the_responder_restarts_are_answered(server: Se
     with paused(responder), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as agent:
         agent.bind(("127.0.0.22", 4342))
         agent.connect(server.address)  # servers of other tests notify a peer at this address too
-        agent.settimeout(DEADLINE_S)
+        agent.settimeout(TIMEOUT_S)
         agent.send(request("10.66.1.1/32", nonce=99))
         os.kill(responder, signal.SIGKILL)
         reply = decode(agent.recv(4096))
@@ -129,6 +129,6 @@ def test_a_child_that_keeps_ending_is_started_ever_more_slowly(server: Server) -
 def test_a_second_daemon_is_refused_and_the_first_continues(server: Server) -> None:
     server.ready()
     second = server.start()
-    assert second.wait(DEADLINE_S) == 1
+    assert second.wait(TIMEOUT_S) == 1
     assert f"in use by process {server.process.pid}" in server.output()
     assert server.answers()

@@ -1,0 +1,108 @@
+"""The lab that most end-to-end tests share: servers ms1 to ms3 and agents a1 to a4.
+
+After each test, faults are reset and the lab's health is checked. If the lab stays unhealthy, that
+test fails and the next one gets a new lab. A test must itself restart the daemons that it kills,
+and restore the addresses and peers that it changes.
+"""
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from support.lab import Lab, running_lab
+from support.waiting import wait_until
+from wgmap.errors import WgmapError
+from wgmap_chaos.lab import commands, observation, topology
+from wgmap_chaos.lab.netem import RelayControl, RelayError
+from wgmap_chaos.lab.underlay import RELAY_NAME
+
+OWN_TABLES = " wgmap"  # The names of the product's nftables tables begin like this.
+
+
+class SharedLab:
+    """Starts the lab on first use, and again after a test has broken it."""
+
+    def __init__(self, folders: pytest.TempPathFactory, stack: ExitStack) -> None:
+        self._folders = folders
+        self._stack = stack
+        self._lab: Lab | None = None
+
+    def acquire(self) -> Lab:
+        """Return the lab. ``WGMAP_LAB=DIR`` names a lab that runs already, and keeps running."""
+        if "WGMAP_LAB" in os.environ:
+            return Lab(Path(os.environ["WGMAP_LAB"]))
+        if self._lab is None:
+            self._lab = self._stack.enter_context(running_lab(self._folders.mktemp("lab")))
+        return self._lab
+
+    def release(self, lab: Lab) -> None:
+        """Reset faults and wait for health; raises AssertionError after taking the lab down."""
+        try:
+            reset_faults(lab)
+            wait_until(lambda: not problems(lab), lambda: f"the lab is healthy: {problems(lab)}")
+        except BaseException:
+            self._lab = None
+            with self._stack.pop_all():  # The failure report then has the hosts' last messages.
+                raise
+
+
+def reset_faults(lab: Lab) -> None:
+    """Remove delay, loss and added firewall tables, and resume paused daemons."""
+    with suppress(RelayError):  # Without delay or loss no relay runs.
+        RelayControl(topology.paths(lab.directory).socket(RELAY_NAME)).divert([])
+        commands.set_quality(lab.directory, 0, 0, 0, 0)
+
+    inventory = lab.file
+    for host in inventory.members:
+        for table in lab.run(host.netns, "nft", "list tables").splitlines():
+            if OWN_TABLES not in table:
+                lab.run(host.netns, "nft", f"delete {table}")
+
+    pids = [agent.pids["agent"] for agent in inventory.agents]
+    for server in inventory.servers:
+        pids += observation.server_pids(server.netns, server.state_dir).values()
+    for pid in filter(None, pids):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+
+
+def problems(lab: Lab) -> list[str]:
+    """Return the differences between the lab and a healthy one."""
+    inventory = lab.file
+    try:
+        servers = lab.status()["servers"]
+        mappings = [lab.resolve(agent.eids[0]) for agent in inventory.agents]
+    except WgmapError as error:
+        return [f"{inventory.servers[0].name} does not answer: {error}"]
+
+    messages = [
+        f"{server['name']} is not authoritative ({server['state']})"
+        for server in servers
+        if not server["authoritative"]
+    ]
+    for agent, mapping in zip(inventory.agents, mappings, strict=True):
+        status = lab.agent_status(agent)
+        addresses = [endpoint["address"] for endpoint in mapping["endpoints"]]
+        if status is None:
+            messages.append(f"{agent.name} does not answer")
+        elif not status["registered"] or str(agent.underlay[0]) not in addresses:
+            messages.append(f"{agent.name} is not registered at {agent.underlay[0]}")
+    return messages
+
+
+@pytest.fixture(scope="session")
+def shared_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedLab]:
+    with ExitStack() as stack:
+        yield SharedLab(tmp_path_factory, stack)
+
+
+@pytest.fixture
+def lab(shared_lab: SharedLab) -> Iterator[Lab]:
+    """The shared lab, which is checked after the test."""
+    running = shared_lab.acquire()
+    yield running
+    shared_lab.release(running)
