@@ -30,9 +30,8 @@ from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.types import Status
 from wgmap_agent.host import metrics as agent_metrics
 from wgmap_cluster import main as server_main
-from wgmap_cluster.admin import api as admin_api
 from wgmap_cluster.admin import metrics as server_metrics
-from wgmap_cluster.admin.operations import Operations
+from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.cli import main as cli_main
 from wgmap_cluster.config import ServerConfig, ServerSection
@@ -197,9 +196,9 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 def api() -> str:
     """Describe the routes of the admin API."""
     config = ServerConfig(server=ServerSection(name="ms1", state_dir=Path()))
-    operations = Operations(config, Machine(), None, None)  # type: ignore[arg-type]  # never asked
+    admin_api = AdminApi(config, Machine(), None, None)  # type: ignore[arg-type]  # never asked
     rows = []
-    for route in admin_api.table(operations):
+    for route in admin_api.routes():
         summary = " ".join((route.function.__doc__ or "").partition("\n")[0].split())
         query = ", ".join(
             f"`{name}`" for name in route.parameters.model_fields if f"{{{name}}}" not in route.path

@@ -15,8 +15,9 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import prefix_from_bytes
 from wgmap.errors import ChangedError, UnavailableError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.operations import Operations
-from wgmap_cluster.admin.requests import Enrolment, Import, PeerChange, Pieces
+from wgmap_cluster.admin.api.peers import Enrolment, Import, PeerChange
+from wgmap_cluster.admin.api.root import AdminApi
+from wgmap_cluster.admin.api.route import Pieces
 from wgmap_cluster.log.interface import Outcome
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.state.commands import Origin, encode
@@ -28,11 +29,11 @@ WHO = Origin("ms1", "root", "now")
 
 @dataclass
 class Trio:
-    """Three servers with their operations, by name."""
+    """Three servers with their admin APIs, by name."""
 
     machines: dict[str, Machine] = field(default_factory=dict)
     logs: dict[str, RaftLog] = field(default_factory=dict)
-    operations: dict[str, Operations] = field(default_factory=dict)
+    apis: dict[str, AdminApi] = field(default_factory=dict)
 
     async def start(self, base: Path) -> None:
         members = loopback_members(3)
@@ -41,7 +42,7 @@ class Trio:
             make(directory)
             machine = self.machines[member.name] = Machine()
             log = self.logs[member.name] = RaftLog(member.name, members, directory, machine)
-            self.operations[member.name] = _operations(member.name, machine, log)
+            self.apis[member.name] = _api(member.name, machine, log)
             await log.start()
         proposal = await self.logs[await self.leader()].propose(
             encode(state_machine.bootstrap()), TIMEOUT_S
@@ -79,10 +80,8 @@ def make(directory: Path) -> None:
     directory.mkdir(parents=True)
 
 
-def _operations(name: str, machine: Machine, log: RaftLog) -> Operations:
-    return Operations(
-        config(name, 1.0), machine, log, lambda: ServerNote(machine.index, True, None)
-    )
+def _api(name: str, machine: Machine, log: RaftLog) -> AdminApi:
+    return AdminApi(config(name, 1.0), machine, log, lambda: ServerNote(machine.index, True, None))
 
 
 @pytest.fixture
@@ -119,14 +118,14 @@ async def imported(trio: Trio, name: str, count: int) -> None:
         batch = Import(peers=tuple(many[start : start + 100]))
         while True:
             try:
-                await trio.operations[name].import_peers(batch, WHO)
+                await trio.apis[name].peers.import_peers(batch, WHO)
                 break
             except UnavailableError:
                 await trio.leader()
 
 
-async def backup_of(operations: Operations) -> list[bytes]:
-    return [piece async for piece in operations.archive.backup(WHO)]
+async def backup_of(api: AdminApi) -> list[bytes]:
+    return [piece async for piece in api.backups.take_backup(WHO)]
 
 
 async def body(pieces: list[bytes], *revoked: str, half: asyncio.Event | None = None) -> Pieces:
@@ -140,31 +139,33 @@ async def body(pieces: list[bytes], *revoked: str, half: asyncio.Event | None = 
 
 async def test_a_backup_from_a_follower_has_what_the_leader_acknowledged(trio: Trio) -> None:
     await imported(trio, await trio.leader(), 300)
-    backup = await backup_of(trio.operations[await trio.follower()])
+    backup = await backup_of(trio.apis[await trio.follower()])
     assert sum(piece.count(b"\xa4p299") for piece in backup) > 0
 
 
 async def test_a_follower_without_a_quorum_reports_no_leader(trio: Trio) -> None:
     last = await trio.follower()
     await trio.stop(*(name for name in list(trio.logs) if name != last))
-    await eventually(lambda: trio.operations[last].status()["health"]["state"] == "unavailable")
+    await eventually(
+        lambda: trio.apis[last].status.show_status()["health"]["state"] == "unavailable"
+    )
 
 
 async def test_no_backup_without_a_quorum(trio: Trio) -> None:
     last = await trio.follower()
     await trio.stop(*(name for name in list(trio.logs) if name != last))
     with pytest.raises(UnavailableError, match="quorum"):
-        await backup_of(trio.operations[last])
+        await backup_of(trio.apis[last])
 
 
 # Six servers in one process: 3 s, half a minute at a load of 27 on two processors.
 @pytest.mark.timeout(180)
 async def test_a_restore_survives_the_death_of_the_leader(trio: Trio, other: Trio) -> None:
     await imported(trio, await trio.follower(), 2000)
-    backup = await backup_of(trio.operations[await trio.follower()])
+    backup = await backup_of(trio.apis[await trio.follower()])
     via, doomed = await other.follower(), await other.leader()
     half = asyncio.Event()
-    archive = other.operations[via].archive
+    archive = other.apis[via].backups
     restoring = asyncio.create_task(
         archive.restore(body(backup, "p7", half=half), Origin(via, "root", "now"))
     )
@@ -176,20 +177,18 @@ async def test_a_restore_survives_the_death_of_the_leader(trio: Trio, other: Tri
     state = other.machines[via].state
     assert state.names == trio.machines[await trio.leader()].state.names
     assert state.peers[state.names["p7"]].revoked
-    rows = other.operations[await other.leader()].audit(None, 1)
+    rows = other.apis[await other.leader()].audit_trail.list_audit(None, 1)
     assert [(row["action"], row["server"]) for row in rows] == [("restore", via)]
 
 
 async def test_two_who_restore_the_same_at_once(trio: Trio, other: Trio) -> None:
     await imported(trio, await trio.leader(), 1000)
-    backup = await backup_of(trio.operations[await trio.leader()])
+    backup = await backup_of(trio.apis[await trio.leader()])
     names = [await other.leader(), await other.follower()]
-    views = await asyncio.gather(
-        *(other.operations[n].archive.restore(body(backup), WHO) for n in names)
-    )
+    views = await asyncio.gather(*(other.apis[n].backups.restore(body(backup), WHO) for n in names))
     assert [view["peers"] for view in views] == [1000, 1000]
     await other.agree()
-    actions = [row["action"] for row in other.operations[names[0]].audit(None, 2)]
+    actions = [row["action"] for row in other.apis[names[0]].audit_trail.list_audit(None, 2)]
     assert actions == ["backup", "restore"], "it is restored once"
 
 
@@ -198,7 +197,7 @@ async def test_changes_on_condition_from_two_servers(trio: Trio) -> None:
 
     async def change(name: str, limit: int) -> bool:
         try:
-            await trio.operations[name].set_peer("p0", PeerChange(limit=limit), WHO, 1)
+            await trio.apis[name].peers.set_peer("p0", PeerChange(limit=limit), WHO, 1)
         except ChangedError:
             return False
         return True

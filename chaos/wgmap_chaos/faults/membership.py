@@ -17,7 +17,7 @@ from wgmap_chaos.lab.inventory import ServerEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES
 from wgmap_chaos.lab.waiting import until
-from wgmap_cluster.admin.views import ServerSetView
+from wgmap_cluster.admin.api.servers import ServerSetView
 
 
 @asynccontextmanager

@@ -1,1 +1,1 @@
-"""The admin API: HTTP with JSON on a unix socket, which only root and its like can open."""
+"""The admin process of a server: the HTTP API, the web UI and the metrics."""

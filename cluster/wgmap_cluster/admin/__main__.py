@@ -16,8 +16,8 @@ from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError, first_error
 from wgmap_cluster import watchdog
 from wgmap_cluster.admin import metrics
+from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.stream.messages import SOCKET_NAME
@@ -55,13 +55,11 @@ async def _run(config: ServerConfig) -> None:
             tasks.create_task(replica.run())
             tasks.create_task(watchdog.heartbeat())
             tasks.create_task(collector.collect(full_every=FULL_GC_EVERY))
-            operations = Operations(
-                config, replica.machine, replica, replica.note, replica.counters
-            )
+            api = AdminApi(config, replica.machine, replica, replica.note, replica.counters)
             if (listen := config.metrics.listen) is not None:
-                tasks.create_task(metrics.serve(listen, replica, operations.drill, config.control))
+                tasks.create_task(metrics.serve(listen, replica, api.test_alert, config.control))
             await replica.whole.wait()
-            server = AdminServer(operations, config.server.admin_socket, config.admin)
+            server = AdminServer(api, config.server.admin_socket, config.admin)
             await server.start()
             try:
                 watchdog.notify(watchdog.READY)

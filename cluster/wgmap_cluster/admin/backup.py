@@ -4,7 +4,7 @@ It is a magic line, then frames, the last of which proves that all is there.
 
     frame: length u32 | CRC-32 of the payload u32 | payload (a Frame as msgpack)
 
-Integers are big-endian. Peers come before what refers to them: see ``Restoring``.
+Integers are big-endian. Peers come before what refers to them: see ``RowConverter``.
 """
 
 import hashlib
@@ -61,7 +61,7 @@ KEPT: Final = (
     Registration,
     Mapping,
 )
-AHEAD: Final = 1024  # see Restoring, for both
+AHEAD: Final = 1024  # see RowConverter, for both
 REVOCATION_GAP: Final = 1 << 20
 _FRAME = struct.Struct(">II")
 _INFO = b"wgmap backup: keys of a server, format 1"
@@ -267,7 +267,7 @@ def _ahead(row: VersionFloor | Allocation) -> Row:
     return replace(row, last=row.last + AHEAD)  # hosts that joined since have the next addresses
 
 
-class Restoring:
+class RowConverter:
     """Turns the rows of a backup, in its order, into those to be put in.
 
     A backup is older than the cluster that was lost. Three kinds of number would go back, and
@@ -295,11 +295,11 @@ class Restoring:
         self._last = REVOCATION_GAP  # revocation
         self._peers: list[Peer] = []
         self._keys: dict[int, bytes] = {}  # data keys of those that are revoked now
-        self.met: set[str] = set()  # which of ``revoked`` the backup knows
+        self.revoked_names: set[str] = set()  # which of ``revoked`` the backup knows
 
-    def rows(self, found: Iterable[Row]) -> Iterator[Row]:
+    def convert(self, rows: Iterable[Row]) -> Iterator[Row]:
         """Yield what becomes of rows."""
-        for row in found:
+        for row in rows:
             match row:
                 case Cluster():
                     self._last += row.last_revocation
@@ -308,7 +308,7 @@ class Restoring:
                 case Peer(number, name):
                     self._peers.append(row)
                     if name in self._revoke:
-                        self.met.add(name)
+                        self.revoked_names.add(name)
                         self._keys[number] = b""
                 case VersionFloor() | Allocation():
                     yield _ahead(row)

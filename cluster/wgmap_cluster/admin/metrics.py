@@ -1,35 +1,25 @@
-"""A server's numbers: its page for Prometheus, whether it is ready, and its last hour."""
+"""A server's Prometheus metrics and its readiness check."""
 
 import asyncio
-import secrets
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from datetime import UTC, datetime
-from typing import NoReturn
 
 from prometheus_client.core import Metric
-from typing_extensions import TypedDict
 
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.config import Listen
 from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
-from wgmap.daemon.metrics.histogram import increase, quantile, total
 from wgmap.daemon.metrics.listener import Health, MetricsServer
-from wgmap.errors import ConflictError
+from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.replica import Replica
-from wgmap_cluster.admin.requests import Number
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
-from wgmap_cluster.stream.messages import CountersView, no_counters
 
 PREFIX = "wgmap_server"
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
 MAX_INSTANCES = 256  # those with the most peers have series of their own
-DRILL_S = 420.0  # longer than Alertmanager may hold an alert back (group_interval: 5 min)
-SAMPLE_S = 5.0  # between two samples of the history
-MAX_SAMPLES = 720
 
 # What the counters mean: the source of the metrics' help and of their reference.
 REPLICA = (
@@ -143,53 +133,15 @@ RAFT = (
 )
 
 
-class DrillView(TypedDict):
-    """A test alert."""
-
-    test: str  # the value of its label "test": Alertmanager does not repeat an identical alert
-    scraped: bool  # whether the metrics were fetched since it was raised
-    left_s: float  # 0: it is over, or there was none
-
-
-class AlertDrill:
-    """The alert of ``wgmap test-alert``; a new one replaces it.
-
-    It is a metric of this server, so it takes a real alert's route.
-    """
-
-    def __init__(self, *, has_metrics: bool) -> None:
-        self._has_metrics = has_metrics
-        self._test, self._until, self._scraped = "", 0.0, False
-
-    def start(self) -> DrillView:
-        """Raise the alert WgmapTestAlert on this server for seven minutes."""
-        if not self._has_metrics:
-            raise ConflictError("this server exports no metrics: set metrics.listen, and reload it")
-        self._test, self._until, self._scraped = secrets.token_hex(4), now() + DRILL_S, False
-        return self.show()
-
-    def show(self) -> DrillView:
-        """Show this server's test alert."""
-        left_s = max(0.0, self._until - now())
-        return {"test": self._test, "scraped": self._scraped, "left_s": left_s}
-
-    def scrape(self) -> dict[str, float]:
-        """Return the values of the metric by label, and note that they were fetched."""
-        if now() >= self._until:
-            return {}
-        self._scraped = True
-        return {self._test: 1}
-
-
 async def serve(
-    listen: Listen, replica: Replica, drill: AlertDrill, control: ControlSection
+    listen: Listen, replica: Replica, test_alert: TestAlert, control: ControlSection
 ) -> None:
     """Serve metrics and readiness until cancelled; raises ConfigError, ConflictError."""
     relays = control.relay and not control.insecure_listen
     relay_limit = control.relay_total << 20 if relays else None  # bytes per second, as nft counts
     relay: dict[str, int] = {}
     server = MetricsServer(
-        listen, lambda: families(replica, relay, relay_limit, drill), lambda: ready(replica)
+        listen, lambda: families(replica, relay, relay_limit, test_alert), lambda: ready(replica)
     )
     await server.start()
     try:
@@ -219,7 +171,7 @@ def families(
     replica: Replica,
     relay: Mapping[str, int],
     relay_limit: int | None = None,
-    drill: AlertDrill | None = None,
+    test_alert: TestAlert | None = None,
 ) -> Iterator[Metric]:
     """Return all families; ``relay``: what its rules have counted."""
     counters, glance, state = replica.counters(), replica.glance, replica.machine.state
@@ -239,7 +191,7 @@ def families(
         ("disk_free_bytes", "Free space in the state directory.", replica.free_bytes()),
     ):
         yield gauge(f"{PREFIX}_{name}", text, value)
-    tests = drill.scrape() if drill else {}
+    tests = test_alert.scrape() if test_alert else {}
     yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
     instances = [one for one, peers in state.members.most_common(MAX_INSTANCES) if peers]
     for what, text, sizes in (  # "instance" is what Prometheus calls the server
@@ -275,92 +227,3 @@ def _sum(counters: Iterable[Mapping[str, int]]) -> Counter[str]:
     for one in counters:
         summed.update(one)
     return summed
-
-
-class Sample(TypedDict):
-    """Some seconds of a server; latencies are upper bounds, null where nothing was timed."""
-
-    number: int  # rises, also over restarts of the process, until the host boots again
-    time: str
-    lookups_per_s: float
-    lookup_p50_s: float | None
-    lookup_p99_s: float | None
-    peer_notifications_per_s: float  # acknowledged by the destination of a lookup
-    peer_notifications_timed_out_per_s: float  # given up: it never did
-    peer_notification_p50_s: float | None  # from the answer to that acknowledgement
-    peer_notification_p99_s: float | None
-    registrations_per_s: float
-    fsync_p99_s: float | None
-    shed_per_s: float
-
-
-class History:
-    """The last hour for the web UI: rates and latencies, from the differences of the counters."""
-
-    def __init__(self, counters: Callable[[], CountersView]) -> None:
-        """``counters``: what the server counted so far."""
-        self._counters = counters
-        self._samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
-        self._before = no_counters()
-        self._at = now()
-
-    def samples(self, after: Number | None = None) -> list[Sample]:
-        """Show rates and latencies of this server's last hour, or what came behind a sample.
-
-        All of it where that number is ahead: the host has booted since it was given.
-        """
-        newest = self._samples[-1]["number"] if self._samples else 0
-        if after is None or after > newest:
-            return list(self._samples)
-        return [one for one in self._samples if one["number"] > after]
-
-    async def run(self) -> NoReturn:
-        """Take samples until cancelled."""
-        self._before = self._counters()
-        self._at = now()
-        while True:
-            await asyncio.sleep(SAMPLE_S)
-            self.take()
-
-    def take(self) -> None:
-        """Take a sample of the time since the last one."""
-        view = self._counters()
-        at = now()
-        duration_s = max(at - self._at, 0.001)
-        before = _sum_of_processes(self._before)
-        after = _sum_of_processes(view)
-        timed = {
-            name: increase(self._before["histograms"].get(name), buckets)
-            for name, buckets in view["histograms"].items()
-        }
-        self._before = view
-        self._at = at
-        new = {name: n - before[name] for name, n in after.items()}
-        # A process that was restarted counts from 0.
-        new = {name: n if n >= 0 else after[name] for name, n in new.items()}
-
-        def rate(count: int) -> float:
-            return round(count / duration_s, 2)
-
-        self._samples.append(
-            {
-                "number": round(at * 1000),
-                "time": datetime.now(UTC).isoformat(timespec="seconds"),
-                "lookups_per_s": rate(new.get("lookup.received", 0)),
-                "lookup_p50_s": quantile(timed.get("lookup"), 0.5),
-                "lookup_p99_s": quantile(timed.get("lookup"), 0.99),
-                "peer_notifications_per_s": rate(total(timed.get("peer_notification"))),
-                "peer_notifications_timed_out_per_s": rate(
-                    new.get("peer_notification.timed_out", 0)
-                ),
-                "peer_notification_p50_s": quantile(timed.get("peer_notification"), 0.5),
-                "peer_notification_p99_s": quantile(timed.get("peer_notification"), 0.99),
-                "registrations_per_s": rate(new.get("registration.received", 0)),
-                "fsync_p99_s": quantile(timed.get("fsync"), 0.99),
-                "shed_per_s": rate(sum(n for name, n in new.items() if name.startswith("shed."))),
-            }
-        )
-
-
-def _sum_of_processes(view: CountersView) -> Counter[str]:
-    return _sum([view["replica"], view["log"], *view["responders"]])

@@ -11,7 +11,7 @@ from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, given, with_client
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.views import RestoredView
+    from wgmap_cluster.admin.api.backup import RestoredView
 
 NO_KEYS_NOTICE = (
     "the servers' private keys are NOT in this backup: if all servers are lost, every agent must"

@@ -23,7 +23,7 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.views import StatusView
+    from wgmap_cluster.admin.api.status import StatusView
 
 EARLIEST_VALID_TIME = datetime(2026, 1, 1, tzinfo=UTC)  # before this program was written
 STA_UNSYNC = 0x40  # linux/timex.h

@@ -9,7 +9,7 @@ from wgmap_cluster.cli.command import Report, clear_list, given, require_change,
 from wgmap_cluster.cli.tables import Row, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.views import InstanceView
+    from wgmap_cluster.admin.api.instances import InstanceView
 
 COLUMNS = {
     "instance": "instance",

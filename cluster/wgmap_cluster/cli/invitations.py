@@ -11,7 +11,7 @@ from wgmap_cluster.cli.peers import shared_settings
 from wgmap_cluster.cli.tables import Row, format_duration, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.invitations import InvitedView
+    from wgmap_cluster.admin.api.invitations import InvitedView
 
 COLUMNS = {
     "id": "id",

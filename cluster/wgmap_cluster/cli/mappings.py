@@ -13,7 +13,7 @@ from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.views import MappingView, ResolveView
+    from wgmap_cluster.admin.api.mappings import MappingView, ResolveView
 
 MAX_PAGE_ROWS = 1000  # the API's largest limit, apart from 0, which means all rows
 # A name has a letter, unlike an IPv4 address, and no colon or slash, unlike IPv6 and prefixes.

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.errors import ConfigError, WgmapError
-from wgmap_cluster.admin.requests import MAX_BODY_BYTES, Enrolment, parse
+from wgmap_cluster.admin.api.peers import Enrolment
+from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, parse
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
 from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, Origin, encode

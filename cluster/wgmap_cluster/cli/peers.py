@@ -22,7 +22,8 @@ from wgmap_cluster.cli.command import (
 from wgmap_cluster.cli.tables import format_fields, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.views import AddedView, PeerDetailView, PeerView, RevokedView, SetView
+    from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
+    from wgmap_cluster.admin.api.revocations import RevokedView
 
 Decorator: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 

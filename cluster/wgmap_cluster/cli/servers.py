@@ -11,7 +11,7 @@ from wgmap_cluster.cli.command import Report, given, with_client
 from wgmap_cluster.cli.tables import format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.views import ServerSetView
+    from wgmap_cluster.admin.api.servers import ServerSetView
 
 PROGRESS_TIMEOUT_S = 1.0  # for each request about a new server's progress
 COLUMNS = {

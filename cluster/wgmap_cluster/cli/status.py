@@ -11,7 +11,7 @@ from wgmap_cluster.cli.command import Report, with_client
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.views import StatusView
+    from wgmap_cluster.admin.api.status import StatusView
 
 CLUSTER_FIELDS = {
     "cluster": "cluster_id",

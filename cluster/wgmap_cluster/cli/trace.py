@@ -23,8 +23,9 @@ from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.tables import Row, format_duration, format_value
 
 if TYPE_CHECKING:
-    from wgmap_cluster.admin.contacts import ContactsView, ContactView, NotificationView
-    from wgmap_cluster.admin.views import PeerView, ResolveView
+    from wgmap_cluster.admin.api.contacts import ContactsView, ContactView, NotificationView
+    from wgmap_cluster.admin.api.mappings import ResolveView
+    from wgmap_cluster.admin.api.peers import PeerView
 
 AGENT_TIMEOUT_S = 30.0
 MAX_AGENT_RESPONSE_BYTES = 1 << 20

@@ -21,7 +21,7 @@ from aiohttp import web
 
 from wgmap.cli.output import echo
 from wgmap.errors import ConfigError
-from wgmap_cluster.admin import ui_files
+from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.tokens import ROLE_HEADER, Role, bearer_token
 
 HOST = "127.0.0.1"

@@ -13,8 +13,8 @@ from unittest import mock
 from support.builders import state_machine
 from support.fakes.cluster_log import ClusterLog
 from support.fakes.contacts import Responders
+from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.admin.operations import Operations
 from wgmap_cluster.cli.main import main
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.log.interface import Role
@@ -33,7 +33,7 @@ class Cluster:
 
     machine: Machine
     log: ClusterLog
-    operations: Operations
+    api: AdminApi
     socket: Path
     fresh: bool = True
     agents: int | None = 4
@@ -77,8 +77,8 @@ async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -
         make_keys(state_dir)
     responders = Responders()
     log.neighbours["ms1"] = responders.contacts
-    operations = Operations(config("ms1", STALENESS_S, state_dir), machine, log, note)
-    cluster = Cluster(machine, log, operations, socket, responders=responders)
+    api = AdminApi(config("ms1", STALENESS_S, state_dir), machine, log, note)
+    cluster = Cluster(machine, log, api, socket, responders=responders)
     for number in range(2, servers + 1):
         log.followers.add(f"ms{number}")
     await cluster.apply(state_machine.bootstrap(servers))
@@ -91,7 +91,7 @@ async def serving(
 ) -> AsyncIterator[Cluster]:
     """Serve a cluster's operations on ``socket``."""
     cluster = await found(socket, servers, state_dir)
-    server = AdminServer(cluster.operations, socket)
+    server = AdminServer(cluster.api, socket)
     await server.start()
     try:
         yield cluster

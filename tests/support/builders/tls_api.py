@@ -78,7 +78,7 @@ async def opening(folder: Path) -> AsyncIterator[Opened]:
         tokens.add(folder / "tokens", holder)
         made[holder.name] = token
     cluster = await found(folder / "admin.sock")
-    server = AdminServer(cluster.operations, cluster.socket, section(folder, files, port))
+    server = AdminServer(cluster.api, cluster.socket, section(folder, files, port))
     await server.start()
     try:
         url = f"https://127.0.0.1:{port}"

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
 from support.fakes.contacts import Responders
-from wgmap_cluster.admin.metrics import SAMPLE_S, Sample
+from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Registration
 from wgmap_cluster.state.state import State
@@ -99,7 +99,7 @@ def talk(responders: Responders) -> None:
 async def run(socket: Path, count: int) -> None:
     """Serve until the standard input ends."""
     async with serving(socket) as cluster:
-        cluster.operations.history._samples.extend(past())
+        cluster.api.history._samples.extend(past())
         for number, name in enumerate(BY_HAND, 1):
             own = f"10.66.{number}.0/24"
             at = f"192.0.2.{20 + number}"

@@ -1,6 +1,6 @@
 """Who sends a request over TCP: bearer tokens, and limits for requests with and without one.
 
-The guard only finds the caller's role. ``Route.handle`` decides whether that role is enough.
+The guard only finds the caller's role. ``routing`` decides whether that role is enough.
 """
 
 from http import HTTPStatus
@@ -11,7 +11,7 @@ from aiohttp.typedefs import Handler
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError
-from wgmap_cluster.admin import ui_files
+from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TOKEN, Connections, source_of
 from wgmap_cluster.admin.http.routing import CALLER, ROLE, problem
 from wgmap_cluster.admin.http.tokens import TokenFile, bearer_token

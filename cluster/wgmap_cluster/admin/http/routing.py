@@ -1,10 +1,6 @@
-"""What the API consists of: a table of operations, from which server, checks and description come.
+"""Calls a route's handler for an HTTP request, and turns its result or error into a response.
 
-An operation is a function that knows nothing of HTTP; what it returns is the answer: a JSON value,
-rows of one, a page of them, or bytes that are sent as they come. Its parameters say what it takes:
-``body`` is what was sent, ``pieces`` the same as it comes, ``origin`` who asks, ``revision`` what
-If-Match says (RFC 9110, 13.1.1). All others are in the path or the query. What it raises becomes
-application/problem+json (RFC 9457).
+``api.route`` describes the parameters and results that handlers can have.
 """
 
 import asyncio
@@ -14,135 +10,97 @@ import pwd
 import socket
 import struct
 import traceback
-import typing
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing
-from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import cached_property
 from http import HTTPStatus
 from itertools import islice
-from typing import Any, NotRequired
+from typing import Any
 from urllib.parse import urlencode
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
-from pydantic import ValidationError, create_model
-from typing_extensions import TypedDict
+from pydantic import ValidationError
 
-from wgmap.config import Section, describe_validation_error
+from wgmap.config import describe_validation_error
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
-from wgmap_cluster.admin.browsing import Page
+from wgmap_cluster.admin.api.paging import Page
+from wgmap_cluster.admin.api.route import Pieces, Route, parse
+from wgmap_cluster.admin.http.openapi import PROBLEM_JSON, Problem
 from wgmap_cluster.admin.http.tokens import Role
-from wgmap_cluster.admin.requests import Pieces, parse
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 
-JSON = "application/json"
-JSON_LINES = "application/jsonl"
-PROBLEM_JSON = "application/problem+json"
-BYTES = "application/octet-stream"
-GIVEN = frozenset({"body", "pieces", "origin", "revision", "return"})
-ROWS = 200  # written before other work gets its turn
-WRITE_S = 30.0  # for one piece, to a client that does not read
+ROWS = 200  # of a long array, written before the event loop serves other requests
+WRITE_S = 30.0  # timeout for writing one piece of a response
 READ_BYTES = 64 * 1024
-READ_S = 60.0  # for one piece of what a client sends
-TOTAL = "Total-Count"
-CALLER = web.RequestKey("caller", str)  # of a request whose token is known
-ROLE = web.RequestKey("role", Role)  # the caller's; no operation runs without it
-SERVER = web.AppKey("server", str)  # the name of this one
-_CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
+READ_S = 60.0  # timeout for reading one piece of a request
+MAX_ETAG_DIGITS = 18  # so that the number fits 63 bits
+CALLER = web.RequestKey("caller", str)  # set if the request has a valid token
+ROLE = web.RequestKey("role", Role)  # the caller's role; no handler runs without it
+SERVER = web.AppKey("server", str)  # the name of this server
+_CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _LOG = Log("admin")
 
 
-@dataclass(frozen=True)
-class Route:
-    """One operation. Its function's docstring is its summary.
+def make_handler(route: Route) -> Handler:
+    """Return the aiohttp handler of a route, which lets WgmapErrors pass to ``problems``.
 
-    ``answer`` is the type of what it returns, where its signature doesn't say that.
+    It is the only way to the route's function, and the only check of roles on any listener.
     """
 
-    method: str
-    path: str
-    function: Callable[..., Any]
-    role: Role
-    answer: Any = None
-    tag: Callable[[Any], int] | None = None  # of an answer: its ETag
-    creates: bool = False  # 201 where the answer says that something changed
-    media: str = JSON
+    async def handle(request: web.Request) -> web.StreamResponse:
+        if request[ROLE] < route.role:
+            return _forbidden(route, request)
+        arguments = _url_arguments(route, request)
+        arguments |= await _special_arguments(route, request)
+        result = route.function(**arguments)
+        if inspect.isawaitable(result):
+            result = await result
+        return await _respond(route, request, result)
 
-    @cached_property
-    def hints(self) -> dict[str, Any]:
-        """The types of what the function takes and returns."""
-        return typing.get_type_hints(self.function, include_extras=True)
-
-    @cached_property
-    def parameters(self) -> type[Section]:
-        """What is in the path and the query."""
-        fields: dict[str, Any] = {
-            name: (self.hints[name], ... if each.default is each.empty else each.default)
-            for name, each in inspect.signature(self.function).parameters.items()
-            if name not in GIVEN
-        }
-        return create_model("Parameters", __base__=Section, **fields)
-
-    async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Answer a request if the caller's role allows it; raises WgmapErrors.
-
-        This is the only way to the function, and the only check of roles for all listeners.
-        """
-        if request[ROLE] < self.role:
-            return self._forbidden(request)
-        answer = self.function(**self._found(request), **await self._given(request))
-        if inspect.isawaitable(answer):
-            answer = await answer
-        if isinstance(answer, Iterator):
-            answer = _array(answer)
-        if isinstance(answer, AsyncGenerator):
-            return await _send(request, self.media, answer)
-        headers = {"ETag": f'"{self.tag(answer)}"'} if self.tag else {}
-        if isinstance(answer, Page):
-            headers = _links(request, answer)
-            answer = answer.rows
-        status = HTTPStatus.CREATED if self.creates and answer["changed"] else HTTPStatus.OK
-        return web.json_response(answer, headers=headers, status=status)
-
-    def _forbidden(self, request: web.Request) -> web.Response:
-        _LOG.warning("refused", caller=_operator(request), method=self.method, path=self.path)
-        needed = self.role.name.lower()
-        held = request[ROLE].name.lower()
-        return problem(HTTPStatus.FORBIDDEN, f"needs the role {needed}, not {held}")
-
-    def _found(self, request: web.Request) -> dict[str, Any]:
-        values: dict[str, str] = {}
-        for name, value in (*request.match_info.items(), *request.query.items()):
-            if name in values:
-                raise ConfigError(f"{name}: more than once")
-            values[name] = value
-        try:
-            return dict(self.parameters.model_validate(values))
-        except ValidationError as error:
-            raise ConfigError(describe_validation_error(error, "the query")) from None
-
-    async def _given(self, request: web.Request) -> dict[str, Any]:
-        given: dict[str, Any] = {}
-        if "pieces" in self.hints:
-            given["pieces"] = _pieces(request)
-        if "revision" in self.hints:
-            given["revision"] = _revision(request.headers.get("If-Match", "*"))
-        if "body" in self.hints:
-            given["body"] = parse(await request.read(), self.hints["body"])
-        if "origin" in self.hints:
-            wall = datetime.now(UTC).isoformat(timespec="seconds")
-            given["origin"] = Origin(request.app[SERVER], _operator(request), wall)
-        return given
+    return handle
 
 
-def _operator(request: web.Request) -> str:
-    """Name who asks, for the audit trail alone; "" once it hung up.
+def _forbidden(route: Route, request: web.Request) -> web.Response:
+    _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
+    needed = route.role.name.lower()
+    held = request[ROLE].name.lower()
+    return problem(HTTPStatus.FORBIDDEN, f"needs the role {needed}, not {held}")
 
-    Over TCP it is the token's name, else who the socket's credentials say.
+
+def _url_arguments(route: Route, request: web.Request) -> dict[str, Any]:
+    """Validate the path and the query; raises ConfigError."""
+    values: dict[str, Any] = {}
+    for name, value in (*request.match_info.items(), *request.query.items()):
+        if name in values:
+            raise ConfigError(f"{name}: more than once")
+        values[name] = value
+    try:
+        return dict(route.parameters.model_validate(values))
+    except ValidationError as error:
+        raise ConfigError(describe_validation_error(error, "the query")) from None
+
+
+async def _special_arguments(route: Route, request: web.Request) -> dict[str, Any]:
+    arguments: dict[str, Any] = {}
+    if "pieces" in route.hints:
+        arguments["pieces"] = _stream_body(request)
+    if "revision" in route.hints:
+        arguments["revision"] = _parse_if_match(request.headers.get("If-Match", "*"))
+    if "body" in route.hints:
+        arguments["body"] = parse(await request.read(), route.hints["body"])
+    if "origin" in route.hints:
+        wall = datetime.now(UTC).isoformat(timespec="seconds")
+        arguments["origin"] = Origin(request.app[SERVER], _caller_name(request), wall)
+    return arguments
+
+
+def _caller_name(request: web.Request) -> str:
+    """Return the token's name over TCP, or the client's user on the unix socket.
+
+    The name is for the audit trail and grants nothing. It is empty if the client has hung up.
     """
     caller: str | None = request.get(CALLER)
     if caller is not None:
@@ -150,25 +108,25 @@ def _operator(request: web.Request) -> str:
     connection = request.get_extra_info("socket")
     if connection is None:
         return ""
-    raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, uid, _ = _CREDENTIALS.unpack(raw)
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _, uid, _ = _CREDENTIALS.unpack(credentials)
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return f"uid {uid}"
 
 
-def _revision(text: str) -> int | None:
-    number = text.strip().strip('"')
+def _parse_if_match(header: str) -> int | None:
+    number = header.strip().strip('"')
     if number == "*":
         return None
-    if not (number.isascii() and number.isdigit() and len(number) < 19):
-        raise ConfigError(f"If-Match: {text!r} is not a valid ETag")
+    if not (number.isascii() and number.isdigit() and len(number) <= MAX_ETAG_DIGITS):
+        raise ConfigError(f"If-Match: {header!r} is not a valid ETag")
     return int(number)
 
 
-async def _pieces(request: web.Request) -> Pieces:
-    """Yield the body as it comes; raises UnavailableError where it breaks off or stalls."""
+async def _stream_body(request: web.Request) -> Pieces:
+    """Yield the body as it arrives; raises UnavailableError if it breaks off or stalls."""
     while True:
         try:
             async with asyncio.timeout(READ_S):
@@ -180,21 +138,34 @@ async def _pieces(request: web.Request) -> Pieces:
         yield piece
 
 
-async def _array(rows: Iterator[object]) -> Pieces:
-    """Write an array of a hundred thousand rows, say."""
-    before = "["
-    while piece := list(islice(rows, ROWS)):
-        yield (before + ", ".join(map(json.dumps, piece))).encode()
-        before = ", "
-    yield b"[]" if before == "[" else b"]"
+async def _respond(route: Route, request: web.Request, result: Any) -> web.StreamResponse:
+    if isinstance(result, Iterator):
+        return await _stream_response(request, route.media, _encode_array(result))
+    if isinstance(result, AsyncGenerator):
+        return await _stream_response(request, route.media, result)
+    if isinstance(result, Page):
+        return web.json_response(result.rows, headers=_page_headers(request, result))
+    headers = {"ETag": f'"{route.etag(result)}"'} if route.etag else {}
+    status = HTTPStatus.CREATED if route.creates and result["changed"] else HTTPStatus.OK
+    return web.json_response(result, headers=headers, status=status)
 
 
-async def _send(request: web.Request, media: str, pieces: Pieces) -> web.StreamResponse:
-    """Send pieces as they come, while the client reads; the log must beat meanwhile."""
+async def _encode_array(rows: Iterator[object]) -> Pieces:
+    """Encode a JSON array piece by piece, because it may have a hundred thousand rows."""
+    separator = "["
+    while batch := list(islice(rows, ROWS)):
+        yield (separator + ", ".join(map(json.dumps, batch))).encode()
+        separator = ", "
+    yield b"[]" if separator == "[" else b"]"
+
+
+async def _stream_response(request: web.Request, media: str, pieces: Pieces) -> web.StreamResponse:
+    """Send pieces as fast as the client reads, and yield to the event loop between them."""
     response = web.StreamResponse()
     response.content_type = media
     async with aclosing(pieces):
-        piece = await anext(pieces, None)  # what cannot be done is a problem before the first one
+        # The headers wait for the first piece, so that an early error still gets its status.
+        piece = await anext(pieces, None)
         await response.prepare(request)
         while piece is not None:
             try:
@@ -202,34 +173,26 @@ async def _send(request: web.Request, media: str, pieces: Pieces) -> web.StreamR
                     await response.write(piece)
             except (TimeoutError, ConnectionError):
                 if request.transport is not None:
-                    request.transport.abort()  # else what it got would end as if it were whole
+                    # A normal close would make the truncated response look complete.
+                    request.transport.abort()
                 break
             await asyncio.sleep(0)
             piece = await anext(pieces, None)
     return response
 
 
-def _links(request: web.Request, page: Page[Any]) -> dict[str, str]:
-    """Say how many rows there are, and where the next page is (RFC 8288)."""
-    headers = {TOTAL: str(page.total)}
+def _page_headers(request: web.Request, page: Page[Any]) -> dict[str, str]:
+    """Return the total number of rows, and the link to the next page (RFC 8288)."""
+    headers = {"Total-Count": str(page.total)}
     if page.after is not None:
-        query = urlencode({**request.query, "after": page.after})
-        headers["Link"] = f'<{request.path}?{query}>; rel="next"'
+        query = [(name, value) for name, value in request.query.items() if name != "after"]
+        query.append(("after", page.after))
+        headers["Link"] = f'<{request.path}?{urlencode(query)}>; rel="next"'
     return headers
 
 
-class Problem(TypedDict):
-    """What went wrong (RFC 9457)."""
-
-    type: str
-    title: str
-    status: int
-    detail: str
-    position: NotRequired[int]  # of the item of several that is at fault, from 0
-
-
 def problem(status: int, detail: str, position: int | None = None) -> web.Response:
-    """Make an answer that says what went wrong, and with which item of several."""
+    """Return an error response (RFC 9457); ``position`` is the invalid item of a batch."""
     title = HTTPStatus(status).phrase
     body = Problem(type="about:blank", title=title, status=int(status), detail=detail)
     if position is not None:
@@ -239,20 +202,20 @@ def problem(status: int, detail: str, position: int | None = None) -> web.Respon
 
 @web.middleware
 async def problems(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Turn the errors of handlers and of aiohttp itself into problem answers."""
+    """Turn the errors of handlers, and of aiohttp itself, into error responses."""
     try:
         return await handler(request)
     except WgmapError as error:
         return problem(error.http_status, str(error), error.position)
-    except LogError as error:  # this server ends, and has logged it
+    except LogError as error:  # The replica has logged the cause, and this server is stopping.
         detail = f"this server's Raft log failed; ask another whether the change was made: {error}"
         return problem(HTTPStatus.SERVICE_UNAVAILABLE, detail)
     except web.HTTPError as error:
-        answer = problem(error.status, f"{request.method} {request.path}: {error.reason}")
+        response = problem(error.status, f"{request.method} {request.path}: {error.reason}")
         if "Allow" in error.headers:
-            answer.headers["Allow"] = error.headers["Allow"]
-        return answer
-    except Exception:  # noqa: BLE001  # the boundary: what it is, is in the log alone
+            response.headers["Allow"] = error.headers["Allow"]
+        return response
+    except Exception:  # noqa: BLE001  # The details go to the journal, never to the client.
         path = request.match_info.route.resource
         _LOG.error(
             "a request failed", method=request.method, path=path, reason=traceback.format_exc()

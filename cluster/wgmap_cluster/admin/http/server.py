@@ -1,6 +1,6 @@
 """The HTTP server of the admin API: a unix socket, and where an operator opens it TLS over TCP.
 
-It serves the table of ``api``, described at ``/v1/openapi.json``, and the files of the web UI.
+It serves the routes of ``api.root`` and the files of the web UI.
 """
 
 import asyncio
@@ -17,13 +17,13 @@ from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError
 from wgmap.net import unix
-from wgmap_cluster.admin import api, ui_files
+from wgmap_cluster.admin.api.root import AdminApi
+from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, Route
+from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
 from wgmap_cluster.admin.http.connections import Connections
-from wgmap_cluster.admin.http.routing import ROLE, SERVER, Route, problems
+from wgmap_cluster.admin.http.routing import ROLE, SERVER, make_handler, problems
 from wgmap_cluster.admin.http.tokens import ROLE_HEADER, ROLES, TokenFile
-from wgmap_cluster.admin.operations import Operations
-from wgmap_cluster.admin.requests import MAX_BODY_BYTES
 from wgmap_cluster.config import AdminSection
 
 SHUTDOWN_S = 3.0
@@ -43,12 +43,12 @@ _HTTP_LOG.addFilter(_is_server_fault)
 
 
 class AdminServer:
-    """Serves Operations."""
+    """Serves the admin API on its listeners, and runs the API's background tasks."""
 
-    def __init__(self, operations: Operations, path: Path, tcp: AdminSection | None = None) -> None:
+    def __init__(self, api: AdminApi, path: Path, tcp: AdminSection | None = None) -> None:
         """Listen on the unix socket ``path``, and where ``tcp`` says so."""
-        self._operations = operations
-        self._routes = api.table(operations)
+        self._api = api
+        self._routes = api.routes()
         self._path = path
         self._tcp = tcp
         self._open = AsyncExitStack()  # ends what was started, the last first
@@ -64,9 +64,9 @@ class AdminServer:
             tcp_listener.set_backlog([listener])
             if self._tcp is not None and self._tcp.listen is not None:
                 await self._open_tcp(opening, self._tcp)
-            for job in (self._operations.events, self._operations.history, self._operations.health):
+            for job in (self._api.events, self._api.history, self._api.status.health):
                 opening.callback(asyncio.create_task(job.run()).cancel)
-            opening.callback(self._operations.events.close)
+            opening.callback(self._api.events.close)
             self._open = opening.pop_all()
 
     async def stop(self) -> None:
@@ -96,7 +96,7 @@ class AdminServer:
 
     async def _run(self, opening: AsyncExitStack, guard: Guard | None) -> web.AppRunner:
         runner = web.AppRunner(
-            make_app(self._routes, self._operations.name, guard),
+            make_app(self._routes, self._api.name, guard),
             access_log=None,
             logger=_HTTP_LOG,
             auto_decompress=False,  # a small body must not become much work
@@ -115,7 +115,7 @@ def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> 
     app[SERVER] = name
     # Unlike add_get and add_routes, add_route adds no HEAD: only what is listed is served.
     for route in routes:
-        app.router.add_route(route.method, route.path, route.handle)
+        app.router.add_route(route.method, route.path, make_handler(route))
     for path in ui_files.FILES:
         app.router.add_route("GET", path, ui_files.send)
     app.on_response_prepare.append(_harden)

@@ -16,7 +16,6 @@ from aiohttp import ClientSession, TCPConnector, UnixConnector
 from support.builders import state_machine
 from support.builders.tls_api import Opened, opening
 from support.processes.ui_proxy import proxied
-from wgmap_cluster.admin import api
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.http.server import make_app
 from wgmap_cluster.admin.http.tokens import Role
@@ -83,7 +82,7 @@ async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 def routed(opened: Opened) -> set[tuple[str, str]]:
     """Return method and path of all that the router knows, whoever added it."""
-    router = make_app(api.table(opened.cluster.operations), "ms1").router
+    router = make_app(opened.cluster.api.routes(), "ms1").router
     return {(route.method, route.resource.canonical) for route in router.routes() if route.resource}
 
 

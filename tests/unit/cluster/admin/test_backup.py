@@ -11,7 +11,7 @@ from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix, r
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup
-from wgmap_cluster.admin.backup import AHEAD, REVOCATION_GAP, Restoring, ahead
+from wgmap_cluster.admin.backup import AHEAD, REVOCATION_GAP, RowConverter, ahead
 from wgmap_cluster.state.commands import (
     RestoreBegin,
     RestoreEnd,
@@ -148,11 +148,11 @@ def test_versions_are_newer_than_all_that_can_have_been_served(
     assert is_newer(restored, held)
 
 
-def restored(driver: Driver, *revoked: str) -> tuple[Restoring, dict[tuple[type, object], Row]]:
-    restoring = Restoring(123.0, revoked)
-    first = list(restoring.rows(rows(pieces(driver))))
+def restored(driver: Driver, *revoked: str) -> tuple[RowConverter, dict[tuple[type, object], Row]]:
+    converter = RowConverter(123.0, revoked)
+    first = list(converter.convert(rows(pieces(driver))))
     assert not any(isinstance(row, Peer) for row in first), "they are last"
-    return restoring, {(type(row), row.key): row for row in (*first, *restoring.finish())}
+    return converter, {(type(row), row.key): row for row in (*first, *converter.finish())}
 
 
 def test_rows_come_back_with_numbers_that_continue() -> None:
@@ -185,12 +185,12 @@ def test_the_new_cluster_keeps_its_id_and_its_clock() -> None:
 
 
 def test_a_server_that_is_added_meanwhile_stays_in_the_audit_trail() -> None:
-    restoring, new, digest = Restoring(0.0, ()), Driver(), b"d" * 32
+    converter, new, digest = RowConverter(0.0, ()), Driver(), b"d" * 32
     new.done(RestoreBegin(digest, new.machine.state.cluster.control_prefix, ORIGIN))
-    first, *others = pack(restoring.rows(rows(pieces(cluster()))), 100)
+    first, *others = pack(converter.convert(rows(pieces(cluster()))), 100)
     new.done(RestoreRows(digest, 1, first))
     new.done(SetServer(server(4), ORIGIN))
-    others += pack(restoring.finish(), 100)
+    others += pack(converter.finish(), 100)
     for number, data in enumerate(others, 2):
         new.done(RestoreRows(digest, number, data))
     new.done(RestoreEnd(digest, 1 + len(others), "", ORIGIN))
@@ -200,8 +200,8 @@ def test_a_server_that_is_added_meanwhile_stays_in_the_audit_trail() -> None:
 
 def test_who_was_revoked_since_does_not_come_back() -> None:
     driver = cluster()
-    state, (restoring, table) = driver.machine.state, restored(driver, "a2", "a3", "a9")
-    assert restoring.met == {"a2", "a3"}
+    state, (converter, table) = driver.machine.state, restored(driver, "a2", "a3", "a9")
+    assert converter.revoked_names == {"a2", "a3"}
     assert table[Peer, 2] == replace(state.peers[2], revoked=True, revision=2)
     assert (Mapping, (0, prefix("10.66.2.2/32"))) not in table
     assert (Registration, 2) not in table

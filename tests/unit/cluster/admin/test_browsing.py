@@ -12,7 +12,7 @@ import pytest
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.browsing import Page
+from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.rows import Mapping, Peer
 
@@ -83,7 +83,7 @@ async def test_search(cluster: Cluster, query: str, found: str) -> None:
 
 
 async def test_search_by_key_and_control_address(cluster: Cluster) -> None:
-    view = cluster.operations.peer("cpe-6")
+    view = cluster.api.peers.show_peer("cpe-6")
     key = str(PublicKey(state_machine.key(6))).replace("+", "%2B")
     assert await names(cluster, f"search={key}") == ["6"]
     assert await names(cluster, f"search={view['control_address']}") == ["6"]
@@ -135,8 +135,8 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
 
     task = asyncio.create_task(beat())
     try:
-        peers = await cluster.operations.browser.peers("x19999")
-        mappings = await cluster.operations.browser.mappings("0.0.78.31")
+        peers = await cluster.api.peers.list_peers("x19999")
+        mappings = await cluster.api.mappings.list_mappings("0.0.78.31")
     finally:
         task.cancel()
     assert isinstance(peers, Page)
@@ -147,8 +147,8 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
 
 async def test_long_lists_are_made_while_they_are_sent(cluster: Cluster) -> None:
     """Others have their turn meanwhile: each customer may have a virtual network of its own."""
-    assert next(cluster.operations.instances())["instance"] == 0
-    mappings = await cluster.operations.browser.mappings(limit=0)
+    assert next(cluster.api.instances.list_instances())["instance"] == 0
+    mappings = await cluster.api.mappings.list_mappings(limit=0)
     assert isinstance(mappings, Iterator)
     assert [one["peer"] for one in mappings] == ["cpe-2", "cpe-3", "cpe-2"]
 

@@ -15,8 +15,8 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.events import MAX_RECENT
-from wgmap_cluster.admin.operations import MAX_REVOCATIONS
+from wgmap_cluster.admin.api.events import MAX_RECENT
+from wgmap_cluster.admin.api.revocations import MAX_REVOCATIONS
 from wgmap_cluster.state.commands import Enrol, Revoke
 
 Http = aiohttp.ClientSession
@@ -163,7 +163,7 @@ async def test_what_was_revoked_since(cluster: Cluster, http: Http) -> None:
             view = await response.json()
         assert (view["last"], view["more"]) == (1, False)
         assert [each["number"] for each in view["revocations"]] == numbers
-    shown = cluster.operations.revocations(0)["revocations"][0]
+    shown = cluster.api.revocations.list_revocations(0)["revocations"][0]
     assert shown == {
         "number": 1,
         "peer": "a1",
@@ -180,7 +180,7 @@ async def test_revocations_in_bounded_answers(cluster: Cluster) -> None:
     seen: list[int] = []
     more = True
     while more:
-        view = cluster.operations.revocations(seen[-1] if seen else 0, limit=2)
+        view = cluster.api.revocations.list_revocations(seen[-1] if seen else 0, limit=2)
         seen += [each["number"] for each in view["revocations"]]
         more = view["more"]
     assert seen == [1, 2, 3, 4, 5]
@@ -191,7 +191,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
     cluster: Cluster, http: Http
 ) -> None:
     async with http.get("/v1/events?follow=1") as response:
-        await eventually(lambda: cluster.operations.events.followers.total() == 1)
+        await eventually(lambda: cluster.api.events.followers.total() == 1)
         for nonce in range(1, 9 * MAX_RECENT):
             await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
         async with asyncio.timeout(TIMEOUT_S):
@@ -199,7 +199,7 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
     last = json.loads(lines[-1])
     assert (last["event"], str(MAX_RECENT) in last["detail"]) == ("dropped", True)
     assert 1 < len(lines) < 9 * MAX_RECENT
-    await eventually(lambda: cluster.operations.events.followers.total() == 0)
+    await eventually(lambda: cluster.api.events.followers.total() == 0)
 
 
 async def test_a_client_that_reads_nothing_is_cut_off(

@@ -15,10 +15,9 @@ import pytest
 
 from support.builders.tls_api import Opened, opening
 from support.waiting import TIMEOUT_S, eventually
-from wgmap_cluster.admin import api, operations
-from wgmap_cluster.admin.http import connections
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.http import connections, openapi
 from wgmap_cluster.admin.http.connections import MAX_ANONYMOUS, MAX_PER_TOKEN, source_of
-from wgmap_cluster.admin.http.routing import Route
 
 OPERATOR = "127.0.0.1"
 STRANGER = "127.0.0.2"
@@ -206,7 +205,7 @@ async def test_a_token_that_hangs_up_cannot_pile_up_work(
         release.wait(TIMEOUT_S)
         return bytes(32)
 
-    monkeypatch.setattr(operations, "digest", slow_digest)
+    monkeypatch.setattr("wgmap_cluster.admin.api.status.digest", slow_digest)
     other = await site.connect()
     try:
         for _ in range(MAX_PER_TOKEN):
@@ -230,7 +229,7 @@ async def test_the_description_is_made_once(site: Site, monkeypatch: pytest.Monk
         calls.append(routes)
         return {}
 
-    monkeypatch.setattr(api, "openapi", describe)
+    monkeypatch.setattr(openapi, "document", describe)
     client = await site.connect()
     for _ in range(2):
         assert await client.get(site.opened.tokens["read"], "/v1/openapi.json") == 200

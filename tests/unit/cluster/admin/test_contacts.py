@@ -3,7 +3,7 @@
 from support.builders.state_machine import Driver, enrol
 from support.fakes.cluster_log import ClusterLog
 from support.fakes.contacts import Responders
-from wgmap_cluster.admin.contacts import Contacts
+from wgmap_cluster.admin.api.contacts import Contacts
 from wgmap_cluster.stream.messages import Contact
 
 
@@ -23,7 +23,7 @@ async def test_each_server_knows_its_own_and_together_they_know_all() -> None:
     log.neighbours["ms2"] = other.contacts
     log.hear("ms2", 1)
     log.hear("ms3", 1)
-    view = await contacts.show(limit=10)
+    view = await contacts.list_contacts(limit=10)
     assert (view["servers"], view["unreachable_servers"]) == (["ms1", "ms2"], ["ms3"])
     pairs = [(one["peer"], one["notified_about"]) for one in view["contacts"]]
     assert pairs == [("a1", "a2"), ("a3", "a1")]
@@ -31,10 +31,10 @@ async def test_each_server_knows_its_own_and_together_they_know_all() -> None:
         (one["server"], one["age_s"], one["state"]) for one in view["contacts"][0]["notifications"]
     ]
     assert both == [("ms2", 2.0, "pending"), ("ms1", 5.0, "acknowledged")]
-    assert len((await contacts.show(limit=1))["contacts"]) == 1
-    between = await contacts.show("a3", "a1")
+    assert len((await contacts.list_contacts(limit=1))["contacts"]) == 1
+    between = await contacts.list_contacts("a3", "a1")
     assert [one["peer"] for one in between["contacts"]] == ["a3"]
-    assert (await contacts.show("a9"))["contacts"] == [], "there is no such peer"
+    assert (await contacts.list_contacts("a9"))["contacts"] == [], "there is no such peer"
 
 
 async def test_servers_without_a_responder_or_a_connection_are_named() -> None:
@@ -43,8 +43,8 @@ async def test_servers_without_a_responder_or_a_connection_are_named() -> None:
     log.neighbours["ms2"] = others.contacts
     log.hear("ms2", 1)
     responders.known = others.known = None
-    assert (await contacts.show())["unreachable_servers"] == ["ms1", "ms2"]
+    assert (await contacts.list_contacts())["unreachable_servers"] == ["ms1", "ms2"]
     others.known = []
-    assert (await contacts.show())["servers"] == ["ms2"]
+    assert (await contacts.list_contacts())["servers"] == ["ms2"]
     log.lose("ms2")
-    assert (await contacts.show())["unreachable_servers"] == ["ms1", "ms2"]
+    assert (await contacts.list_contacts())["unreachable_servers"] == ["ms1", "ms2"]

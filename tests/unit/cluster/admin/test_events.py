@@ -13,8 +13,8 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.errors import UnavailableError
-from wgmap_cluster.admin.events import MAX_CLIENTS, MAX_EACH, MAX_RECENT
-from wgmap_cluster.admin.requests import Pieces
+from wgmap_cluster.admin.api.events import MAX_CLIENTS, MAX_PER_CALLER, MAX_RECENT
+from wgmap_cluster.admin.api.route import Pieces
 from wgmap_cluster.state.commands import Expire, Origin, Renew, SetPeer
 
 READER = Origin("ms1", "token grafana", "")
@@ -29,8 +29,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 def events_of(cluster: Cluster) -> list[tuple[str, str, str]]:
     return [
-        (event["event"], event["subject"], event["detail"])
-        for event in cluster.operations.events.recent
+        (event["event"], event["subject"], event["detail"]) for event in cluster.api.events.recent
     ]
 
 
@@ -64,12 +63,12 @@ async def test_who_leads(cluster: Cluster) -> None:
 async def test_what_is_kept_is_bounded(cluster: Cluster) -> None:
     for nonce in range(1, MAX_RECENT + 10):
         await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
-    await eventually(lambda: len(cluster.operations.events.recent) == MAX_RECENT)
+    await eventually(lambda: len(cluster.api.events.recent) == MAX_RECENT)
 
 
 async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluster) -> None:
-    hub = cluster.operations.events
-    slow = hub.show(READER, follow=True)
+    hub = cluster.api.events
+    slow = hub.stream_events(READER, follow=True)
     assert await anext(slow) == b""
     for nonce in range(1, MAX_RECENT + 50):
         await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
@@ -82,17 +81,19 @@ async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluste
 
 
 async def test_streams_are_limited_for_each_caller_and_in_all(cluster: Cluster) -> None:
-    hub = cluster.operations.events
+    hub = cluster.api.events
     async with AsyncExitStack() as held:
-        for number in range(MAX_CLIENTS // MAX_EACH):
+        for number in range(MAX_CLIENTS // MAX_PER_CALLER):
             caller = Origin("ms1", f"token {number}", "")
-            for _ in range(MAX_EACH):
-                one = await held.enter_async_context(aclosing(hub.show(caller, follow=True)))
+            for _ in range(MAX_PER_CALLER):
+                one = await held.enter_async_context(
+                    aclosing(hub.stream_events(caller, follow=True))
+                )
                 assert await anext(one) == b""
             with pytest.raises(UnavailableError, match="close one"):
-                await anext(hub.show(caller, follow=True))
+                await anext(hub.stream_events(caller, follow=True))
         with pytest.raises(UnavailableError, match=f"{MAX_CLIENTS} clients"):
-            await anext(hub.show(READER, follow=True))
+            await anext(hub.stream_events(READER, follow=True))
     assert hub.followers.total() == 0
 
 
@@ -102,7 +103,7 @@ async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path:
         session = aiohttp.ClientSession("http://localhost", connector=connector)
         response = await session.get("/v1/events?follow=1")
         assert response.content_type == "application/jsonl"
-        await eventually(lambda: cluster.operations.events.followers.total() == 1)
+        await eventually(lambda: cluster.api.events.followers.total() == 1)
         await cluster.apply(state_machine.enrol("a1", 1, "10.66.1.0/24"))
         lines: list[dict[str, str]] = []
         while not any(line.get("event") == "enrolled" for line in lines):
@@ -110,11 +111,11 @@ async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path:
     async with asyncio.timeout(TIMEOUT_S), session:
         await response.content.read()
         response.close()
-    assert cluster.operations.events.followers.total() == 0
+    assert cluster.api.events.followers.total() == 0
 
 
 async def test_restored_rows_are_no_events(cluster: Cluster, tmp_path: Path) -> None:
-    pieces = [piece async for piece in cluster.operations.archive.backup(state_machine.ORIGIN)]
+    pieces = [piece async for piece in cluster.api.backups.take_backup(state_machine.ORIGIN)]
 
     async def body() -> Pieces:
         yield json.dumps({"digest": "d" * 64}).encode() + b"\n"
@@ -122,7 +123,7 @@ async def test_restored_rows_are_no_events(cluster: Cluster, tmp_path: Path) -> 
             yield piece
 
     async with serving(tmp_path / "other.sock") as other:
-        await other.operations.archive.restore(body(), state_machine.ORIGIN)
+        await other.api.backups.restore(body(), state_machine.ORIGIN)
         await eventually(lambda: events_of(other)[-1][0] == "restored")
         told = [event for event, _, _ in events_of(other) if event != "leader elected"]
         assert told == ["cluster created", "restored"]

@@ -5,14 +5,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from wgmap_cluster.admin.health import Cluster, Health, summary
-from wgmap_cluster.admin.views import ServerView
+from wgmap_cluster.admin.health import ClusterFacts, HealthMonitor, ServerView, summarize
 from wgmap_cluster.stream.proposer import ServerNote
 
 HEALTHY = ServerNote(90, True, 4, free_bytes=1 << 30, wall_s=5000)
 
 
-def cluster(state: str = "follower", **of_ms5: Any) -> Cluster:
+def cluster(state: str = "follower", **of_ms5: Any) -> ClusterFacts:
     notes = {f"ms{number}": HEALTHY for number in range(1, 5)} | {"ms5": replace(HEALTHY, **of_ms5)}
     servers = [
         ServerView(
@@ -25,7 +24,7 @@ def cluster(state: str = "follower", **of_ms5: Any) -> Cluster:
         )
         for name, note in notes.items()
     ]
-    return Cluster("ms1", servers, notes, restoring=False, clones={})
+    return ClusterFacts("ms1", servers, notes, restoring=False, clones={})
 
 
 @pytest.mark.parametrize(
@@ -41,18 +40,18 @@ def cluster(state: str = "follower", **of_ms5: Any) -> Cluster:
         (cluster()._replace(restoring=True), "a backup is being restored"),
     ],
 )
-def test_the_summary_names_the_problem(seen: Cluster, text: str) -> None:
-    assert text in summary(seen, Health(cluster).problems(seen))["text"]
+def test_the_summary_names_the_problem(seen: ClusterFacts, text: str) -> None:
+    assert text in summarize(seen, HealthMonitor(cluster).find_problems(seen))["text"]
 
 
 def test_the_last_note_of_a_lost_server_counts_for_its_disk_but_not_its_clock() -> None:
-    problems = Health(cluster).problems(cluster("unreachable", free_bytes=0, wall_s=0))
+    problems = HealthMonitor(cluster).find_problems(cluster("unreachable", free_bytes=0, wall_s=0))
     assert [one["what"] for one in problems] == ["ms5 is unreachable", "the disk of ms5 is full"]
 
 
 def test_a_problem_ages_until_it_is_solved() -> None:
-    health = Health(cluster)
-    health.problems(cluster(free_bytes=9 << 20))
-    assert health.problems(cluster(free_bytes=0))[0]["since_s"] > 0
-    assert health.problems(cluster()) == []
-    assert health.problems(cluster(free_bytes=0))[0]["since_s"] == 0
+    health = HealthMonitor(cluster)
+    health.find_problems(cluster(free_bytes=9 << 20))
+    assert health.find_problems(cluster(free_bytes=0))[0]["since_s"] > 0
+    assert health.find_problems(cluster()) == []
+    assert health.find_problems(cluster(free_bytes=0))[0]["since_s"] == 0

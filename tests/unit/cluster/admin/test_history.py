@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from wgmap.daemon.metrics.histogram import Histogram
-from wgmap_cluster.admin.metrics import MAX_SAMPLES, History
+from wgmap_cluster.admin.api.history import MAX_SAMPLES, History
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.log.interface import LogStatus, Role
 from wgmap_cluster.stream.messages import CountersView, ReplicaStatus, no_counters
@@ -15,7 +15,7 @@ from wgmap_cluster.stream.messages import CountersView, ReplicaStatus, no_counte
 @pytest.fixture(autouse=True)
 def _five_seconds_between_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     times = count(10.0, 5.0)
-    monkeypatch.setattr("wgmap_cluster.admin.metrics.now", lambda: next(times))
+    monkeypatch.setattr("wgmap_cluster.admin.api.history.now", lambda: next(times))
 
 
 class Counting:
@@ -38,9 +38,9 @@ def test_peer_notifications_are_those_since_the_last_sample() -> None:
     for seconds in (0.004, 0.015, 0.016, 0.04):
         counting.took.observe(seconds)
     counting.values["peer_notification.timed_out"] = 3
-    history.take()
-    history.take()
-    first, second = history.samples()
+    history.take_sample()
+    history.take_sample()
+    first, second = history.list_samples()
     assert (first["peer_notification_p50_s"], first["peer_notification_p99_s"]) == (0.02, 0.05)
     assert (first["peer_notifications_per_s"], first["peer_notifications_timed_out_per_s"]) == (
         0.8,
@@ -53,10 +53,10 @@ def test_a_responder_that_was_restarted_counts_from_nothing() -> None:
     counting = Counting()
     history = History(counting)
     counting.values = {"lookup.received": 1000}
-    history.take()
+    history.take_sample()
     counting.values = {"lookup.received": 10}
-    history.take()
-    assert [one["lookups_per_s"] for one in history.samples()] == [200.0, 2.0]
+    history.take_sample()
+    assert [one["lookups_per_s"] for one in history.list_samples()] == [200.0, 2.0]
 
 
 def test_a_responder_is_not_counted_again_with_each_replica() -> None:
@@ -68,27 +68,27 @@ def test_a_responder_is_not_counted_again_with_each_replica() -> None:
     for reported in reports:
         counters = no_counters() | {"responders": reported}
         replica._take(ReplicaStatus(LogStatus(Role.LEADER, None, 1, 1), (), b"", 1, counters))
-        history.take()
+        history.take_sample()
         replica.glance = None  # its connection ended
-        history.take()
-    rates = [one["lookups_per_s"] for one in history.samples()]
+        history.take_sample()
+    rates = [one["lookups_per_s"] for one in history.list_samples()]
     assert rates == [200.0, 0.0, 0.0, 0.0, 0.0, 0.0, 2.0, 0.0]
 
 
 def test_it_keeps_an_hour() -> None:
     history = History(Counting())
     for _ in range(MAX_SAMPLES + 1):
-        history.take()
-    assert len(history.samples()) == MAX_SAMPLES
+        history.take_sample()
+    assert len(history.list_samples()) == MAX_SAMPLES
 
 
 def test_only_what_came_since_is_reported() -> None:
     history = History(Counting())
-    assert history.samples(7) == []
+    assert history.list_samples(7) == []
     for _ in range(3):
-        history.take()
-    numbers = [one["number"] for one in history.samples()]
+        history.take_sample()
+    numbers = [one["number"] for one in history.list_samples()]
     assert numbers == [15_000, 20_000, 25_000]
-    assert [one["number"] for one in history.samples(15_000)] == numbers[1:]
-    assert history.samples(25_000) == []
-    assert history.samples(25_001) == history.samples(), "the host was booted"
+    assert [one["number"] for one in history.list_samples(15_000)] == numbers[1:]
+    assert history.list_samples(25_000) == []
+    assert history.list_samples(25_001) == history.list_samples(), "the host was booted"

@@ -9,8 +9,7 @@ import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
-from wgmap_cluster.admin import api
-from wgmap_cluster.admin.http.routing import Route
+from wgmap_cluster.admin.api.route import Route
 
 BODIES = {
     "nothing": b"",
@@ -65,7 +64,7 @@ async def refused(
 async def test_every_body_that_makes_no_sense(
     cluster: Cluster, http: aiohttp.ClientSession, body: bytes
 ) -> None:
-    routes = api.table(cluster.operations)
+    routes = cluster.api.routes()
     wanting = [one for one in routes if one.hints.keys() & {"body", "pieces"}]
     assert len(wanting) >= 6
     for route in wanting:
@@ -78,6 +77,6 @@ async def test_every_body_that_makes_no_sense(
 async def test_every_query_that_makes_no_sense(
     cluster: Cluster, http: aiohttp.ClientSession, query: str
 ) -> None:
-    for route in api.table(cluster.operations):
+    for route in cluster.api.routes():
         if route.method == "GET" and route.path != "/v1/openapi.json":
             await refused(cluster, http, "GET", f"{path(route)}?{query}", None)

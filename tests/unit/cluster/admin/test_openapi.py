@@ -7,8 +7,8 @@ import pytest
 from aiohttp import web
 
 from support.builders.admin_cluster import found
-from wgmap_cluster.admin import api, ui_files
-from wgmap_cluster.admin.http.routing import Route
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.http import openapi, ui_files
 from wgmap_cluster.admin.http.server import make_app
 from wgmap_cluster.admin.http.tokens import Role
 
@@ -16,7 +16,7 @@ from wgmap_cluster.admin.http.tokens import Role
 @pytest.fixture
 async def routes(tmp_path: Path) -> list[Route]:
     cluster = await found(tmp_path / "admin.sock")
-    return api.table(cluster.operations)
+    return cluster.api.routes()
 
 
 async def test_what_is_served_is_described_and_the_other_way_round(routes: list[Route]) -> None:
@@ -25,7 +25,7 @@ async def test_what_is_served_is_described_and_the_other_way_round(routes: list[
         for route in make_app(routes, "ms1").router.routes()
         if route.resource is not None and route.resource.canonical not in ui_files.FILES
     }
-    document = api.openapi(routes)
+    document = openapi.document(routes)
     described = {
         (method.upper(), path) for path, item in document["paths"].items() for method in item
     }
@@ -40,7 +40,7 @@ async def _nothing(_request: web.Request) -> web.Response:
 
 
 async def test_every_reference_leads_somewhere(routes: list[Route]) -> None:
-    document = api.openapi(routes)
+    document = openapi.document(routes)
     text = str(document)
     named = set(re.findall(r"#/components/schemas/(\w+)", text))
     assert named <= set(document["components"]["schemas"])

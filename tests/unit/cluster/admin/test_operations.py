@@ -14,8 +14,8 @@ from support.waiting import eventually
 from wgmap import __version__
 from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError, WgmapError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.operations import Operations
-from wgmap_cluster.admin.requests import Enrolment
+from wgmap_cluster.admin.api.peers import Enrolment
+from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.log.interface import LogStatus, Proposal, Role
 from wgmap_cluster.state.commands import Origin, RestoreBegin, RestoreRows
 from wgmap_cluster.state.machine import Machine
@@ -42,7 +42,7 @@ async def cluster(tmp_path: Path) -> Cluster:
 
 
 async def add(cluster: Cluster, enrolment: Enrolment = A1) -> bool:
-    return (await cluster.operations.add_peer(enrolment, ORIGIN))["changed"]
+    return (await cluster.api.peers.add_peer(enrolment, ORIGIN))["changed"]
 
 
 async def test_same_enrolment_again_changes_nothing(cluster: Cluster) -> None:
@@ -137,7 +137,7 @@ async def test_without_a_quorum_nothing_is_promised(cluster: Cluster, fault: str
     with pytest.raises(UnavailableError, match="try again"):
         await add(cluster)
     with pytest.raises(UnavailableError, match="try again"):
-        await cluster.operations.revoke_peer("a1", ORIGIN)
+        await cluster.api.revocations.revoke_peer("a1", ORIGIN)
 
 
 async def test_repeating_after_an_unknown_end_succeeds(cluster: Cluster) -> None:
@@ -151,31 +151,31 @@ async def test_repeating_after_an_unknown_end_succeeds(cluster: Cluster) -> None
 
 async def test_peers_are_shown_with_what_they_registered(cluster: Cluster) -> None:
     await add(cluster)
-    enrolled = cluster.operations.peer("a1")
+    enrolled = cluster.api.peers.show_peer("a1")
     assert (enrolled["registered"], enrolled["last_seen_s"]) == (False, None)
 
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
-    registered = cluster.operations.peer("a1")
+    registered = cluster.api.peers.show_peer("a1")
     assert (registered["registered"], registered["last_seen_s"]) == (True, 0.0)
-    (mapping,) = cluster.operations.peer("a1")["mappings"]
+    (mapping,) = cluster.api.peers.show_peer("a1")["mappings"]
     assert mapping["prefix"] == "10.66.1.1/32"
 
-    await cluster.operations.revoke_peer("a1", ORIGIN)
-    revoked = cluster.operations.peer("a1")
+    await cluster.api.revocations.revoke_peer("a1", ORIGIN)
+    revoked = cluster.api.peers.show_peer("a1")
     assert (revoked["registered"], revoked["revoked"]) == (False, True)
 
 
 async def test_unknown_peers(cluster: Cluster) -> None:
     with pytest.raises(NotFoundError, match="a9"):
-        cluster.operations.peer("a9")
+        cluster.api.peers.show_peer("a9")
     with pytest.raises(NotFoundError, match="a9"):
-        await cluster.operations.revoke_peer("a9", ORIGIN)
+        await cluster.api.revocations.revoke_peer("a9", ORIGIN)
 
 
 async def test_revocation_is_confirmed_by_all(cluster: Cluster) -> None:
     await add(cluster)
     async with asyncio.timeout(STALENESS_S):
-        revoked = await cluster.operations.revoke_peer("a1", ORIGIN)
+        revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
 
     assert (revoked["confirmed"], revoked["unconfirmed"]) == (["ms1", "ms2", "ms3"], [])
     assert 0 <= revoked["duration_s"] < STALENESS_S
@@ -184,7 +184,7 @@ async def test_revocation_is_confirmed_by_all(cluster: Cluster) -> None:
 async def test_revocation_waits_for_a_slow_server(cluster: Cluster) -> None:
     await add(cluster)
     cluster.log.followers.discard("ms3")
-    revoking = asyncio.create_task(cluster.operations.revoke_peer("a1", ORIGIN))
+    revoking = asyncio.create_task(cluster.api.revocations.revoke_peer("a1", ORIGIN))
     await eventually(lambda: bool(cluster.machine.state.revocations))
     assert not revoking.done()
 
@@ -197,12 +197,12 @@ async def test_revocation_names_who_did_not_confirm(cluster: Cluster) -> None:
     cluster.log.lose("ms2")
     loop = asyncio.get_running_loop()
     start = loop.time()
-    revoked = await cluster.operations.revoke_peer("a1", ORIGIN)
+    revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
 
     assert revoked["unconfirmed"] == ["ms2"]
     assert revoked["confirmed"] == ["ms1", "ms3"]
     assert loop.time() - start >= 2 * STALENESS_S
-    again = await cluster.operations.revoke_peer("a1", ORIGIN)
+    again = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
     assert again["unconfirmed"] == ["ms2"]
 
 
@@ -221,7 +221,7 @@ async def test_a_revocation_is_reported_while_the_replica_starts_again(
         raise UnavailableError("this server's replica is being started")
 
     monkeypatch.setattr(cluster.log, "propose", dying)
-    revoked = await cluster.operations.revoke_peer("a1", ORIGIN)
+    revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
     assert (revoked["confirmed"], revoked["unconfirmed"]) == ([], ["ms1", "ms2", "ms3"])
 
 
@@ -229,12 +229,12 @@ async def test_a_responder_that_has_not_applied_it_has_not_confirmed(cluster: Cl
     await add(cluster)
     cluster.log.followers.discard("ms3")
     cluster.log.hear("ms3", 99, served=1)
-    revoked = await cluster.operations.revoke_peer("a1", ORIGIN)
+    revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
     assert revoked["unconfirmed"] == ["ms3"]
 
     cluster.log.hear("ms3", 99)
     cluster.answers = False  # none is attached here: one that lives may still have a lease
-    revoked = await cluster.operations.revoke_peer("a1", ORIGIN)
+    revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
     assert revoked["unconfirmed"] == ["ms1"]
 
 
@@ -243,7 +243,7 @@ async def test_server_that_never_responded_has_not_confirmed(cluster: Cluster) -
     del cluster.log.others["ms3"]
     cluster.log.followers.discard("ms3")
 
-    revoked = await cluster.operations.revoke_peer("a1", ORIGIN)
+    revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
     assert revoked["unconfirmed"] == ["ms3"]
 
 
@@ -252,7 +252,7 @@ async def test_status_of_all_servers(cluster: Cluster) -> None:
     cluster.log.hear("ms2", 1, fresh=False, agents=2)
     cluster.log.lose("ms3")
 
-    status = cluster.operations.status()
+    status = cluster.api.status.show_status()
     assert (status["leader"], status["term"], status["cluster_id"]) == ("ms1", 3, (b"c" * 16).hex())
     assert (status["peers"], status["mappings"]) == (1, 0)
     assert [tuple(server.values()) for server in status["servers"]] == [
@@ -266,7 +266,7 @@ async def test_status_without_a_leader(cluster: Cluster) -> None:
     cluster.log.role, cluster.log.leader = Role.CANDIDATE, None
     cluster.fresh, cluster.agents = False, None
 
-    status = cluster.operations.status()
+    status = cluster.api.status.show_status()
     assert status["leader"] is None
     own = status["servers"][0]
     assert tuple(own.values()) == ("ms1", "candidate", 1, False, None, __version__)
@@ -274,17 +274,15 @@ async def test_status_without_a_leader(cluster: Cluster) -> None:
 
     note = ServerNote(1, False, None, candidate=True)
     cluster.log.others["ms2"] = replace(cluster.log.others["ms2"], note=note.encode())
-    assert cluster.operations.status()["servers"][1]["state"] == "candidate"
+    assert cluster.api.status.show_status()["servers"][1]["state"] == "candidate"
 
 
 def test_status_before_the_bootstrap(tmp_path: Path) -> None:
     machine = Machine()
     log = ClusterLog(machine)
-    operations = Operations(
-        config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None)
-    )
+    api = AdminApi(config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None))
 
-    status = operations.status()
+    status = api.status.show_status()
     assert status["cluster_id"] is None
     assert [server["name"] for server in status["servers"]] == ["ms1"]
 
@@ -292,18 +290,16 @@ def test_status_before_the_bootstrap(tmp_path: Path) -> None:
 async def test_enrolment_before_the_bootstrap(tmp_path: Path) -> None:
     machine = Machine()
     log = ClusterLog(machine)
-    operations = Operations(
-        config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None)
-    )
+    api = AdminApi(config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None))
 
     with pytest.raises(UnavailableError, match="not bootstrapped"):
-        await operations.add_peer(A1, ORIGIN)
+        await api.peers.add_peer(A1, ORIGIN)
 
 
 async def test_longest_prefix_of_the_instance_is_found(cluster: Cluster) -> None:
     await add(cluster, like_a1(prefixes=(ipaddress.ip_network("10.66.0.0/16"),)))
     await cluster.apply(state_machine.register(1, 1, "10.66.0.0/16", "10.66.5.0/24"))
-    resolve = cluster.operations.resolve
+    resolve = cluster.api.mappings.resolve
 
     inner = await resolve(ipaddress.ip_network("10.66.5.9"))
     assert (inner["found"], inner["prefix"], inner["peer"]) == (True, "10.66.5.0/24", "a1")
@@ -317,10 +313,10 @@ async def test_longest_prefix_of_the_instance_is_found(cluster: Cluster) -> None
 
 async def test_resolving_without_a_quorum_is_not_authoritative(cluster: Cluster) -> None:
     eid = ipaddress.ip_network("10.66.1.1")
-    assert (await cluster.operations.resolve(eid))["authoritative"]
+    assert (await cluster.api.mappings.resolve(eid))["authoritative"]
 
     cluster.log.quorum = False
-    assert not (await cluster.operations.resolve(eid))["authoritative"]
+    assert not (await cluster.api.mappings.resolve(eid))["authoritative"]
 
 
 def test_notes_round_trip_and_ignore_what_they_do_not_know() -> None:
@@ -351,12 +347,12 @@ async def test_what_is_restored_without_its_peer_yet_is_named(cluster: Cluster) 
     mapping = Mapping(0, own, 1, state_machine.key(9), (state_machine.locator(),), 60, 1)
     (data,) = pack([mapping, Revocation(1, 1, 0, (own,), b"")], 1 << 20)
     await cluster.apply(RestoreRows(b"d" * 32, 1, data))
-    operations, address = cluster.operations, ipaddress.ip_address("10.66.1.1")
+    api, address = cluster.api, ipaddress.ip_address("10.66.1.1")
     with pytest.raises(UnavailableError, match="being restored"):
-        await operations.browser.mappings()
+        await api.mappings.list_mappings()
     with pytest.raises(UnavailableError, match="being restored"):
-        await operations.resolve(ipaddress.ip_network(address))
+        await api.mappings.resolve(ipaddress.ip_network(address))
     with pytest.raises(UnavailableError, match="being restored"):
-        operations.mapping(0, address, 32)
+        api.mappings.show_mapping(0, address, 32)
     with pytest.raises(UnavailableError, match="being restored"):
-        operations.revocations()
+        api.revocations.list_revocations()

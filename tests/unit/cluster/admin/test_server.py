@@ -17,9 +17,9 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, found, serving
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.api.route import MAX_BODY_BYTES
 from wgmap_cluster.admin.http.routing import ROWS
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.admin.requests import MAX_BODY_BYTES
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Enrol
 
@@ -241,7 +241,7 @@ async def test_stale_socket_is_replaced_and_removed_at_the_end(tmp_path: Path) -
 
 async def test_socket_in_use_is_left_alone(cluster: Cluster, http: aiohttp.ClientSession) -> None:
     with pytest.raises(ConflictError, match="another process listens"):
-        await AdminServer(cluster.operations, cluster.socket).start()
+        await AdminServer(cluster.api, cluster.socket).start()
     async with http.get("/v1/status") as response:
         assert response.status == 200
 
@@ -251,7 +251,7 @@ async def test_other_files_are_left_alone(tmp_path: Path) -> None:
     path.write_text("precious")
     cluster = await found(path)
     with pytest.raises(ConfigError, match="not a socket"):
-        await AdminServer(cluster.operations, path).start()
+        await AdminServer(cluster.api, path).start()
     assert path.read_text() == "precious"
 
 
@@ -260,12 +260,12 @@ async def test_socket_that_cannot_be_made(tmp_path: Path) -> None:
     for path in (tmp_path / "file" / "admin.sock", tmp_path / ("x" * 120)):
         cluster = await found(path)
         with pytest.raises(ConfigError, match=str(path.name)):
-            await AdminServer(cluster.operations, path).start()
+            await AdminServer(cluster.api, path).start()
 
 
 async def test_stop_twice(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "run" / "admin.sock")
-    server = AdminServer(cluster.operations, cluster.socket)
+    server = AdminServer(cluster.api, cluster.socket)
     await server.start()
     await server.stop()
     await server.stop()

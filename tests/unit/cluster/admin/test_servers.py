@@ -7,7 +7,7 @@ from support.fakes.log import MemoryLog
 from wgmap.config import parse
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.servers import Servers
+from wgmap_cluster.admin.api.servers import Servers
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.interface import Member
 from wgmap_cluster.state.commands import Command, Done
@@ -43,8 +43,8 @@ async def test_nobody_joins_a_server_that_got_its_mesh_later() -> None:
     ms2 = config.own.model_copy(update={"name": "ms2"})
     log.servers["ms1"] = Member("ms1", "127.0.0.1:4343")
     with pytest.raises(ConfigError, match=r"founded without \[mesh\]"):
-        await servers.add(ms2, ORIGIN)
+        await servers.add_server(ms2, ORIGIN)
     assert (done, set(log.servers)) == ([], {"ms1"})
     log.servers["ms1"] = Member("ms1", "[fd77:6d65::1]:4343")
-    await servers.add(ms2, ORIGIN)
+    await servers.add_server(ms2, ORIGIN)
     assert set(log.servers) == {"ms1", "ms2"}

@@ -17,8 +17,7 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin import ui_files
-from wgmap_cluster.admin.http import server, tokens
+from wgmap_cluster.admin.http import server, tokens, ui_files
 from wgmap_cluster.admin.http.auth import FAILURES, REQUESTS
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.http.tokens import Role
@@ -140,12 +139,12 @@ async def test_a_port_that_is_taken_and_files_that_are_not_there(tmp_path: Path)
         port = int(opened.url.rpartition(":")[2])
         cluster = await found(tmp_path / "other.sock")
         files = tls.Files(tmp_path / "tls.crt", tmp_path / "tls.key")
-        server = AdminServer(cluster.operations, cluster.socket, section(tmp_path, files, port))
+        server = AdminServer(cluster.api, cluster.socket, section(tmp_path, files, port))
         with pytest.raises(ConfigError, match=str(port)):
             await server.start()
         assert not cluster.socket.exists()  # nothing is left of it
         for bad in (tls.Files(tmp_path / "none", files.key), tls.Files(files.key, files.key)):
-            server = AdminServer(cluster.operations, cluster.socket, section(tmp_path, bad, 1))
+            server = AdminServer(cluster.api, cluster.socket, section(tmp_path, bad, 1))
             with pytest.raises(ConfigError, match="certificate"):
                 await server.start()
 
@@ -156,14 +155,14 @@ async def test_it_listens_at_an_address_that_comes_later(tmp_path: Path) -> None
     later = section(tmp_path, files, 1).model_copy(
         update={"listen": Endpoint.parse("192.0.2.77:8443")}
     )
-    server = AdminServer(cluster.operations, cluster.socket, later)
+    server = AdminServer(cluster.api, cluster.socket, later)
     await server.start()
     await server.stop()
 
 
 async def test_without_the_section_nothing_but_the_socket_listens(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "admin.sock")
-    server = AdminServer(cluster.operations, cluster.socket, AdminSection())
+    server = AdminServer(cluster.api, cluster.socket, AdminSection())
     before = _listening()
     await server.start()
     await eventually(cluster.socket.exists)

@@ -15,7 +15,7 @@ from support.waiting import TIMEOUT_S
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup
-from wgmap_cluster.admin.requests import InstanceChange
+from wgmap_cluster.admin.api.instances import InstanceChange
 
 KEY = str(PublicKey(state_machine.key(1)))
 
@@ -257,11 +257,11 @@ async def test_events_of_before_and_those_that_come(cluster: Cluster) -> None:
     )
     assert process.stdout is not None
     try:
-        hub = cluster.operations.events
+        hub = cluster.api.events
         async with asyncio.timeout(TIMEOUT_S):
             while not hub.followers:  # noqa: ASYNC110  # tells by no event
                 await asyncio.sleep(0.01)
-            await cluster.operations.revoke_peer("a1", state_machine.ORIGIN)
+            await cluster.api.revocations.revoke_peer("a1", state_machine.ORIGIN)
             event = json.loads(await process.stdout.readline())
     finally:
         process.terminate()
@@ -284,7 +284,7 @@ async def test_a_backup_comes_back_in_an_empty_cluster(cluster: Cluster, tmp_pat
     await wgmap(cluster, "peer", "set", "a1", "--limit", "9")
 
     async with serving(tmp_path / "new.sock") as other:
-        await other.operations.set_instance(0, InstanceChange(), state_machine.ORIGIN)
+        await other.api.instances.set_instance(0, InstanceChange(), state_machine.ORIGIN)
         restored = await wgmap(other, "restore", str(file), "--json")
         assert restored.code == 0, restored.err
         assert "is not known here" in restored.err

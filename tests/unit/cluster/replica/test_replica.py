@@ -20,7 +20,7 @@ from wgmap.config import parse
 from wgmap.errors import UnavailableError
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.operations import Operations
+from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.replica import Replica as Remote
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
@@ -116,16 +116,16 @@ async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> 
         await eventually(lambda: list(whole.device.peers) == [key(1)])
 
 
-def operations(whole: Whole) -> Operations:
+def admin_api(whole: Whole) -> AdminApi:
     replica = whole.replica
-    return Operations(config("ms1", 1.0), replica.machine, replica.log, replica.note)
+    return AdminApi(config("ms1", 1.0), replica.machine, replica.log, replica.note)
 
 
 async def test_a_revocation_takes_the_control_tunnel(whole: Whole) -> None:
     whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"), enrol("a2", 2, "10.66.2.0/24"))
     async with whole.running():
         await eventually(lambda: len(whole.device.peers) == 2)
-        await operations(whole).revoke_peer("a1", ORIGIN)
+        await admin_api(whole).revocations.revoke_peer("a1", ORIGIN)
         await eventually(lambda: list(whole.device.peers) == [key(2)])
 
 

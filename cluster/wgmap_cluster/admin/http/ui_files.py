@@ -4,7 +4,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-FOLDER = Path(__file__).parent / "web"
+FOLDER = Path(__file__).parent.parent / "web"
 FILES = {f"/{file.name}": file for file in FOLDER.iterdir()} | {"/": FOLDER / "index.html"}
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 HEADERS = {

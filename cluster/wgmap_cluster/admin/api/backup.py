@@ -1,0 +1,217 @@
+"""Backups: take one from any server, and restore it into an empty cluster.
+
+``admin.backup`` has the file format, and ``state.restore`` the commands of a restore.
+"""
+
+import asyncio
+import ipaddress
+from collections.abc import Iterable
+from typing import Annotated
+
+from pydantic import StringConstraints
+from typing_extensions import TypedDict
+
+from wgmap.addresses import prefix_to_bytes
+from wgmap.config import KeyField, NameField, Section
+from wgmap.daemon.log import Log
+from wgmap.errors import ConfigError, UnavailableError
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin import backup
+from wgmap_cluster.admin.api.executor import Execute, require_complete
+from wgmap_cluster.admin.api.route import BYTES, Pieces, Route, parse
+from wgmap_cluster.admin.backup import Head, Keys, Rows
+from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.config import ServerSection
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.commands import (
+    Command,
+    Done,
+    Note,
+    Origin,
+    RestoreBegin,
+    RestoreEnd,
+    RestoreRows,
+)
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Row, pack
+from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
+from wgmap_cluster.stream.proposer import UpgradeRequiredError
+
+MAX_BACKUPS = 2  # at one time, because each holds a copy of the tables until its client is done
+BARRIER_TIMEOUT_S = 2.0
+MAX_ATTEMPTS = 10  # for each command of a restore; an attempt takes up to 1.5 s
+RETRY_S = 0.2
+MAX_OPTIONS_BYTES = 1 << 20
+_LOG = Log("replica.archive")
+
+
+class RestoreOptions(Section):
+    """The first line of the body of a restore."""
+
+    # The SHA-256 of all that is restored, by which an interrupted restore is recognised.
+    digest: Annotated[str, StringConstraints(strict=True, pattern=r"^[0-9a-f]{64}$")]
+    revoke: tuple[NameField, ...] = ()  # peers that were revoked after the backup was taken
+
+
+class RestoredView(TypedDict):
+    """The result of ``wgmap restore``."""
+
+    cluster_id: str  # of this cluster
+    backup_of: str  # the ID of the cluster from which the backup was taken
+    backup_time: str
+    backup_index: int
+    peers: int
+    mappings: int
+    revoked: list[str]  # the names of the option "revoke" that are in the backup
+    not_in_backup: list[str]  # the other names of that option
+    servers_missing: list[str]  # in the backup, but not in this cluster
+    servers_rekeyed: list[str]  # in both, with different control keys; agents need the new key
+
+
+class Backups:
+    """The handlers of /v1/backup and /v1/restore."""
+
+    def __init__(
+        self, server: ServerSection, machine: Machine, log: OperatorsLog, execute: Execute
+    ) -> None:
+        self._name = server.name
+        self._state_dir = server.state_dir
+        self._machine = machine
+        self._log = log
+        self._execute = execute
+        self._running_backups = 0
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [
+            Route("GET", "/v1/backup", self.take_backup, Role.ADMIN, media=BYTES),
+            Route("POST", "/v1/restore", self.restore, Role.ADMIN),
+        ]
+
+    async def take_backup(self, origin: Origin, encrypt_to: KeyField | None = None) -> Pieces:
+        """Take a backup. With ``encrypt_to`` it includes this server's private keys, encrypted.
+
+        The backup has every change that was acknowledged before the request, including the secrets
+        of plain LISP clients. The audit trail, also the one in the backup, records who took it.
+        """
+        if self._running_backups >= MAX_BACKUPS:
+            raise UnavailableError(f"{MAX_BACKUPS} backups are being taken already")
+        self._running_backups += 1
+        try:
+            if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
+                raise UnavailableError(
+                    "no quorum of servers: a backup might lack what was acknowledged"
+                )
+            require_complete(self._machine.state)
+            keys = None if encrypt_to is None else self._seal_keys(encrypt_to)
+            await self._audit_backup(origin, encrypt_to)
+            machine = self._machine
+            for piece in backup.write(machine.state, machine.index, origin.wall, self._name, keys):
+                yield piece
+        finally:
+            self._running_backups -= 1
+
+    async def _audit_backup(self, origin: Origin, encrypt_to: PublicKey | None) -> None:
+        if encrypt_to is None:
+            detail = "without the servers' keys"
+        else:
+            detail = f"with the keys of {self._name}, sealed to {encrypt_to}"
+        try:
+            await self._execute(Note("backup", self._name, detail, origin))
+        except UpgradeRequiredError as error:
+            # During an upgrade, or while a server is down, the backup matters more than its entry.
+            _LOG.warning(
+                "a backup is not in the audit trail", operator=origin.operator, reason=error
+            )
+
+    def _seal_keys(self, recipient: PublicKey) -> Keys:
+        private_keys = {
+            name: load_key(self._state_dir, name).reveal() for name in (CONTROL_KEY, MESH_KEY)
+        }
+        cluster_id = self._machine.state.cluster.id
+        return Keys(self._name, backup.seal(private_keys, recipient, cluster_id, self._name))
+
+    async def restore(self, pieces: Pieces, origin: Origin) -> RestoredView:
+        """Restore a backup into an empty cluster. The body is a line of JSON, then the backup.
+
+        Repeating an interrupted request continues the restore. The status is 409 if the cluster is
+        not empty, and 400 if the backup is damaged or incomplete. A part of it may then have been
+        restored, and agents cannot register until a restore has finished.
+        """
+        line, data = await _split_first_line(pieces)
+        options = parse(line, RestoreOptions)
+        digest = bytes.fromhex(options.digest)
+        reader = backup.Reader()
+        converter = backup.RowConverter(self._machine.state.cluster.clock, options.revoke)
+        last_piece = 0  # Rows are proposed in numbered pieces.
+        already_restored = 0  # the number of pieces that an earlier request has applied
+
+        async def propose_rows(rows: Iterable[Row]) -> None:
+            nonlocal last_piece
+            for packed in pack(rows, backup.ROWS_BYTES):
+                last_piece += 1
+                if last_piece > already_restored:
+                    await self._execute_with_retry(RestoreRows(digest, last_piece, packed))
+
+        while data:
+            for frame in reader.feed(data):
+                if isinstance(frame, Head):
+                    begin = RestoreBegin(digest, _control_prefix(frame), origin)
+                    already_restored = (await self._execute_with_retry(begin)).count
+                elif isinstance(frame, Rows):
+                    await propose_rows(converter.convert(frame.rows()))
+            data = await anext(pieces, b"")
+        head = reader.finish()
+        await propose_rows(converter.finish())
+        detail = f"backup of {head.cluster_id.hex()} at {head.index} of {head.wall}"
+        await self._execute_with_retry(RestoreEnd(digest, last_piece, detail[:256], origin))
+        unknown = set(options.revoke) - converter.revoked_names
+        return self._restored_view(head, converter.revoked_names, unknown)
+
+    async def _execute_with_retry(self, command: Command) -> Done:
+        """Retry while there is no quorum. Each command of a restore takes effect only once."""
+        for _ in range(MAX_ATTEMPTS - 1):
+            try:
+                return await self._execute(command)
+            except UnavailableError:
+                await asyncio.sleep(RETRY_S)
+        return await self._execute(command)
+
+    def _restored_view(self, head: Head, revoked: set[str], unknown: set[str]) -> RestoredView:
+        state = self._machine.state
+        control_keys = {name: row.control_key for name, row in state.servers.items()}
+        counts = state.counts()
+        return {
+            "cluster_id": state.cluster.id.hex(),
+            "backup_of": head.cluster_id.hex(),
+            "backup_time": head.wall,
+            "backup_index": head.index,
+            "peers": counts.peers,
+            "mappings": counts.mappings,
+            "revoked": sorted(revoked),
+            "not_in_backup": sorted(unknown),
+            "servers_missing": [name for name, _ in head.servers if name not in control_keys],
+            "servers_rekeyed": [
+                name for name, key in head.servers if control_keys.get(name, key) != key
+            ],
+        }
+
+
+async def _split_first_line(pieces: Pieces) -> tuple[bytes, bytes]:
+    """Return the first line and the bytes that follow, which are empty only at the body's end."""
+    data = b""
+    async for piece in pieces:
+        data += piece
+        line, newline, rest = data.partition(b"\n")
+        if newline:
+            return line, rest or await anext(pieces, b"")
+        if len(data) > MAX_OPTIONS_BYTES:
+            break
+    raise ConfigError("a restore begins with a line of JSON")
+
+
+def _control_prefix(head: Head) -> bytes:
+    try:
+        return prefix_to_bytes(ipaddress.IPv6Network(head.control_prefix))
+    except ValueError as error:
+        raise backup.BackupError(f"the control prefix of the backup: {error}") from error

@@ -1,0 +1,121 @@
+"""Contacts: which peer was notified about which other peer.
+
+Each server knows only the notifications that it sent, so a request asks all servers and merges
+their reports.
+"""
+
+import asyncio
+import contextlib
+from operator import itemgetter
+from typing import Annotated, TypeAlias
+
+import msgspec
+from pydantic import Field
+from typing_extensions import TypedDict
+
+from wgmap.errors import ConfigError
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.stream.messages import Contact
+
+MAX_PAIRS = 500  # in one response
+REPORT_TIMEOUT_S = 1.0  # for each server, which gives its responder half of it
+ANY_PEER = 0  # in a request to a server, matches every peer
+UNKNOWN_PEER = -1  # matches no peer
+_REPORT = msgspec.msgpack.Decoder(list[Contact])
+PeerName: TypeAlias = Annotated[str, Field(max_length=63, description="Name of a peer.")]
+Pairs: TypeAlias = Annotated[int, Field(ge=0, le=MAX_PAIRS, description="Maximum number of pairs.")]
+
+
+class NotificationView(TypedDict):
+    """One server's notification of an agent about a peer."""
+
+    server: str
+    age_s: float
+    state: str  # acknowledged | pending | timed_out
+
+
+class ContactView(TypedDict):
+    """A peer that was notified about another, because one of the two looked the other up."""
+
+    peer: str
+    notified_about: str
+    notifications: list[NotificationView]  # the newest first
+
+
+class ContactsView(TypedDict):
+    """Notifications between peers, newest first, for ``wgmap trace --from`` and the web UI."""
+
+    servers: list[str]  # the servers that answered
+    unreachable_servers: list[str]  # their notifications are missing here
+    contacts: list[ContactView]
+
+
+class Contacts:
+    """The handler of /v1/contacts."""
+
+    def __init__(self, server_name: str, machine: Machine, log: OperatorsLog) -> None:
+        self._name = server_name
+        self._machine = machine
+        self._log = log
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [Route("GET", "/v1/contacts", self.list_contacts, Role.READ)]
+
+    async def list_contacts(
+        self, peer: PeerName = "", other: PeerName = "", limit: Pairs = 100
+    ) -> ContactsView:
+        """Show which peer was notified about which: the newest pairs, those of a peer, or one pair.
+
+        A lookup informs both the initiator and the destination about each other.
+        Each server knows the notifications that it sent within the TTL; servers that do not answer
+        within a second are named.
+        """
+        if other and not peer:
+            raise ConfigError("other: requires peer")
+        request = msgspec.msgpack.encode((self._peer_number(peer), self._peer_number(other), limit))
+        others = self._log.status().others
+        servers = [self._name, *(name for name, status in others.items() if status.connected)]
+        answers = await asyncio.gather(
+            *(self._log.ask(server, request, REPORT_TIMEOUT_S) for server in servers)
+        )
+        reports = {}
+        for server, answer in zip(servers, answers, strict=True):
+            # The server may not have answered, or may run a version with another format.
+            with contextlib.suppress(msgspec.DecodeError):
+                reports[server] = _REPORT.decode(answer or b"")
+        return {
+            "servers": sorted(reports),
+            "unreachable_servers": sorted({self._name, *others} - reports.keys()),
+            "contacts": self._merge(reports)[:limit],
+        }
+
+    def _peer_number(self, name: str) -> int:
+        return self._machine.state.names.get(name, UNKNOWN_PEER) if name else ANY_PEER
+
+    def _merge(self, reports: dict[str, list[Contact]]) -> list[ContactView]:
+        """Merge the servers' reports by pair of peers, the newest pair first."""
+        pairs: dict[tuple[int, int], list[NotificationView]] = {}
+        for server, contacts in reports.items():
+            for contact in contacts:
+                notification: NotificationView = {
+                    "server": server,
+                    "age_s": round(contact.at, 3),
+                    "state": contact.state,
+                }
+                pairs.setdefault((contact.agent, contact.subject), []).append(notification)
+        peers = self._machine.state.peers
+        views: list[ContactView] = [
+            {
+                "peer": peers[agent].name,
+                "notified_about": peers[subject].name,
+                "notifications": sorted(notifications, key=itemgetter("age_s")),
+            }
+            for (agent, subject), notifications in pairs.items()
+            # This server may lag behind the one that sent the notification.
+            if agent in peers and subject in peers
+        ]
+        return sorted(views, key=lambda view: view["notifications"][0]["age_s"])

@@ -1,0 +1,129 @@
+"""Invitations, with which hosts enrol themselves: create, list and withdraw them."""
+
+import secrets
+import time
+from typing import Annotated
+
+from pydantic import Field, StrictBool, StringConstraints
+from typing_extensions import TypedDict
+
+from wgmap.config import NameField, Section
+from wgmap.protocol import joining
+from wgmap_cluster.admin.api.executor import Execute
+from wgmap_cluster.admin.api.fields import InstanceField, Prefixes, format_prefixes, pack_prefixes
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
+from wgmap_cluster.state.joining import why_over
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Server
+
+MAX_VALID_S = 366 * 86400
+MAX_USES = 1 << 20
+NAME_PATTERN = r"^([A-Za-z0-9]|\{host\}|\{n\})([A-Za-z0-9_.-]|\{host\}|\{n\}){0,39}$"
+_RANDOM = secrets.SystemRandom()
+_STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "expired"}
+
+
+class Invitation(Section):
+    """An invitation. In the name, {host} is the host's name and {n} the number in its addresses."""
+
+    name: Annotated[str, StringConstraints(strict=True, pattern=NAME_PATTERN)] = "{host}"
+    prefixes: Prefixes = ()
+    instance: InstanceField = 0
+    uses: Annotated[int, Field(strict=True, ge=1, le=MAX_USES)] = 1
+    valid_s: Annotated[int, Field(strict=True, ge=1, le=MAX_VALID_S)] = 3600
+    replace: StrictBool = False  # the peer of this name gets the host's key and keeps its settings
+
+
+class InvitationView(TypedDict):
+    """An invitation in ``wgmap invitation list``. The servers do not store its secret."""
+
+    id: str
+    name: str
+    instance: int
+    prefixes: list[str]  # if empty, each host gets the next free addresses
+    state: str  # open | used | expired | withdrawn
+    uses: int
+    joined: int
+    last: str | None  # the peer that joined last
+    expires_s: float | None  # null unless the invitation is open
+
+
+class InvitedView(TypedDict):
+    """The result of ``wgmap invite``."""
+
+    id: str
+    invitation: str  # the secret text for the host, which is shown only this once
+
+
+class Invitations:
+    """The handlers of /v1/invitations."""
+
+    def __init__(self, machine: Machine, execute: Execute) -> None:
+        self._machine = machine
+        self._execute = execute
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [
+            Route("GET", "/v1/invitations", self.list_invitations, Role.READ),
+            Route("POST", "/v1/invitations", self.invite, Role.OPERATE),
+            Route("DELETE", "/v1/invitations/{invitation}", self.withdraw_invitation, Role.OPERATE),
+        ]
+
+    async def invite(self, body: Invitation, origin: Origin) -> InvitedView:
+        """Create an invitation. The response is the only copy of its secret."""
+        state = self._machine.state
+        servers = list(state.servers.values())
+        chosen = _RANDOM.sample(servers, min(joining.MAX_SERVERS, len(servers)))
+        secret = secrets.token_bytes(16)
+        expires_at = int(time.clock_gettime(time.CLOCK_REALTIME)) + body.valid_s
+        tunnels = min(body.uses, MAX_TUNNELS)
+        control_network = int.from_bytes(state.cluster.control_prefix[1:9])
+        invitation = joining.Invitation(
+            secret, expires_at, tunnels, control_network, tuple(map(_invited_server, chosen))
+        )
+        command = Invite(
+            id=secrets.token_hex(4),
+            name=body.name,
+            instance=body.instance,
+            prefixes=pack_prefixes(body.prefixes),
+            keys=tuple(bytes(key.public) for key in invitation.private_keys()),
+            valid_s=body.valid_s,
+            uses=body.uses,
+            replaces=body.replace,
+            origin=origin,
+        )
+        await self._execute(command)
+        return {"id": command.id, "invitation": invitation.write()}
+
+    def list_invitations(self) -> list[InvitationView]:
+        """List the open invitations, and those that ended within the last day."""
+        return [self._view(invitation_id) for invitation_id in self._machine.state.invitations]
+
+    async def withdraw_invitation(self, invitation: NameField, origin: Origin) -> InvitationView:
+        """Withdraw an invitation. Hosts that have joined with it stay enrolled."""
+        await self._execute(Withdraw(invitation, origin))
+        return self._view(invitation)
+
+    def _view(self, invitation_id: str) -> InvitationView:
+        state = self._machine.state
+        row = state.invitations[invitation_id]
+        closed = why_over(state, row)
+        return {
+            "id": row.id,
+            "name": row.name,
+            "instance": row.instance,
+            "prefixes": format_prefixes(row.prefixes),
+            "state": _STATES[closed[0]] if closed else "open",
+            "uses": row.uses,
+            "joined": row.joined,
+            "last": row.last or None,
+            "expires_s": None if closed else row.expires - state.cluster.clock,
+        }
+
+
+def _invited_server(row: Server) -> joining.InvitedServer:
+    interface_id = int.from_bytes(row.control_address[8:])
+    return joining.InvitedServer(row.control_key, row.underlay, row.control_port, interface_id)

@@ -1,0 +1,187 @@
+"""Mappings: list and search them, and resolve an address as an agent would.
+
+Only agents change mappings, by registering, so this resource is read-only.
+"""
+
+import ipaddress
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
+from typing import Annotated, TypeAlias
+
+from pydantic import Field
+from typing_extensions import TypedDict
+
+from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
+from wgmap.config import AddressField, NetworkField
+from wgmap.errors import ConfigError, NotFoundError
+from wgmap_cluster.admin.api.fields import InstanceNumber, format_key, peer_name
+from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, Cursor, Page, Search, SearchTerm, scan
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Locator, Mapping, Place
+from wgmap_cluster.state.state import State
+
+PrefixLength: TypeAlias = Annotated[int, Field(ge=0, le=128)]
+MappingLimit: TypeAlias = Annotated[
+    int, Field(ge=0, le=1000, description="Maximum number of rows; 0: all.")
+]
+
+
+class LocatorView(TypedDict):
+    """An endpoint of a mapping."""
+
+    address: str
+    port: int
+    priority: int
+    weight: int
+
+
+class MappingView(TypedDict):
+    """A mapping, with its instance and the peer that registered it."""
+
+    instance: int
+    peer: str
+    prefix: str
+    key: str | None
+    version: int
+    ttl_s: int
+    endpoints: list[LocatorView]
+
+
+class ResolveView(TypedDict):
+    """The result of ``wgmap resolve``. ``prefix`` is the mapping's, and ``peer`` its owner."""
+
+    instance: int
+    eid: str
+    found: bool
+    authoritative: bool
+    version: int | None
+    ttl_s: int | None
+    key: str | None
+    endpoints: list[LocatorView]
+    prefix: str | None
+    peer: str | None
+
+
+def mapping_view(row: Mapping, state: State) -> MappingView:
+    """Convert a mapping to JSON; raises UnavailableError if its peer is not restored yet."""
+    return {
+        "instance": row.instance,
+        "peer": peer_name(state, row.peer),
+        "prefix": str(prefix_from_bytes(row.prefix)),
+        "key": format_key(row.data_key),
+        "version": row.version,
+        "ttl_s": 60 * row.ttl_minutes,
+        "endpoints": _locator_views(row.locators),
+    }
+
+
+def _locator_views(locators: Iterable[Locator]) -> list[LocatorView]:
+    return [
+        {
+            "address": str(ipaddress.ip_address(locator.address)),
+            "port": locator.port,
+            "priority": locator.priority,
+            "weight": locator.weight,
+        }
+        for locator in locators
+    ]
+
+
+class Mappings:
+    """The handlers of /v1/mappings and /v1/resolve."""
+
+    def __init__(self, machine: Machine, log: OperatorsLog, staleness_s: float) -> None:
+        self._machine = machine
+        self._log = log
+        self._staleness_s = staleness_s
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        path = "/v1/mappings/{instance}/{address}/{length}"
+        return [
+            Route("GET", "/v1/mappings", self.list_mappings, Role.READ, list[MappingView]),
+            Route("GET", path, self.show_mapping, Role.READ, etag=itemgetter("version")),
+            Route("GET", "/v1/resolve", self.resolve, Role.READ),
+        ]
+
+    async def list_mappings(
+        self,
+        search: Search = "",
+        instance: InstanceNumber | None = None,
+        after: Cursor | None = None,
+        limit: MappingLimit = DEFAULT_PAGE_SIZE,
+    ) -> Page[MappingView] | Iterator[MappingView]:
+        """List mappings by address: one page, or all of them."""
+        state = self._machine.state
+        term = SearchTerm(search)
+
+        def matches(row: Mapping) -> bool:
+            addresses = [locator.address for locator in row.locators]
+            return instance in (None, row.instance) and term.matches(
+                peer_name(state, row.peer), (row.prefix,), row.data_key, addresses
+            )
+
+        matching, total = await scan(
+            state.mappings.values(),
+            matches,
+            sort_key=lambda row: _sort_key(row.key),
+            after=None if after is None else _sort_key(_parse_cursor(after)),
+            limit=limit or len(state.mappings),
+        )
+        if not limit:
+            return (mapping_view(row, state) for row in matching)
+        views = [mapping_view(row, state) for row in matching[:limit]]
+        cursor = f"{views[-1]['instance']},{views[-1]['prefix']}" if len(matching) > limit else None
+        return Page(views, total, cursor)
+
+    def show_mapping(
+        self, instance: InstanceNumber, address: AddressField, length: PrefixLength
+    ) -> MappingView:
+        """Show the mapping of exactly this prefix. The ETag is its version."""
+        try:
+            prefix = ipaddress.ip_network((address, length))
+        except ValueError as error:
+            raise ConfigError(f"prefix: {error}") from error
+        state = self._machine.state
+        row = state.mappings.get((instance, prefix_to_bytes(prefix)))
+        if row is None:
+            raise NotFoundError(f"no mapping of {prefix} in instance {instance}")
+        return mapping_view(row, state)
+
+    async def resolve(self, eid: NetworkField, instance: InstanceNumber = 0) -> ResolveView:
+        """Show the most specific mapping that covers an address or prefix, as a lookup would."""
+        authoritative = await self._log.read_barrier(self._staleness_s) is not None
+        state = self._machine.state
+        place = (instance, prefix_to_bytes(eid))
+        row = state.match(place)
+        owner = row.peer if row else state.owner(place)[1]
+        return {
+            "instance": instance,
+            "eid": str(eid if eid.num_addresses > 1 else eid.network_address),
+            "found": row is not None,
+            "authoritative": authoritative,
+            "version": row.version if row else None,
+            "ttl_s": 60 * row.ttl_minutes if row else None,
+            "key": format_key(row.data_key) if row else None,
+            "endpoints": _locator_views(row.locators) if row else [],
+            "prefix": str(prefix_from_bytes(row.prefix)) if row else None,
+            "peer": peer_name(state, owner) if owner else None,
+        }
+
+
+def _parse_cursor(cursor: str) -> Place:
+    """Parse ``INSTANCE,PREFIX``; raises ConfigError."""
+    instance, _, prefix = cursor.partition(",")
+    try:
+        return int(instance), prefix_to_bytes(ipaddress.ip_network(prefix))
+    except ValueError as error:
+        raise ConfigError(f"after: {error}") from error
+
+
+def _sort_key(place: Place) -> tuple[int, int, bytes, int]:
+    """Order mappings by instance, address family, address and prefix length."""
+    instance, prefix = place
+    return instance, len(prefix), prefix[1:], prefix[0]

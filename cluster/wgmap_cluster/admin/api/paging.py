@@ -1,0 +1,86 @@
+"""Search and paging in tables of a hundred thousand rows.
+
+Each page scans the whole table, and yields to the event loop every few hundred rows so that other
+requests are served meanwhile. A page may or may not reflect changes made during its scan.
+"""
+
+import asyncio
+import contextlib
+import ipaddress
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterable
+from itertools import islice
+from typing import Annotated, Any, Generic, NamedTuple, TypeAlias, TypeVar
+
+from pydantic import Field
+
+from wgmap.addresses import prefix_to_bytes
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.state.prefixes import overlaps
+
+DEFAULT_PAGE_SIZE = 100
+ROWS_PER_TURN = 500  # about a millisecond of scanning
+RowT = TypeVar("RowT")
+
+Search: TypeAlias = Annotated[
+    str, Field(max_length=100, description="A part of a name, an address or prefix, or a key.")
+]
+Cursor: TypeAlias = Annotated[
+    str, Field(max_length=200, description="The last row of the previous page.")
+]
+PageSize: TypeAlias = Annotated[int, Field(ge=1, le=1000, description="Maximum number of rows.")]
+
+
+class Page(NamedTuple, Generic[RowT]):
+    """One page of a list."""
+
+    rows: list[RowT]
+    total: int  # the number of rows in all pages together
+    after: str | None = None  # the cursor for the next page; None on the last page
+
+
+class SearchTerm:
+    """A search text, interpreted as a part of a name and, if possible, as a prefix or a key."""
+
+    def __init__(self, text: str) -> None:
+        text = text.strip()
+        self._text = text.lower()
+        self._prefix: bytes | None = None
+        self._address: bytes | None = None
+        self._key: bytes | None = None
+        with contextlib.suppress(ValueError):
+            network = ipaddress.ip_network(text, strict=False)
+            self._prefix = prefix_to_bytes(network)
+            self._address = None if "/" in text else network.network_address.packed
+        with contextlib.suppress(ValueError):
+            self._key = bytes(PublicKey.parse(text))
+
+    def matches(
+        self, text: str, prefixes: Iterable[bytes], key: bytes, addresses: Collection[bytes | None]
+    ) -> bool:
+        """Return whether the term is part of a row's text, or matches one of its other values."""
+        if self._text in text.lower() or self._key == key or self._address in addresses:
+            return True
+        wanted = self._prefix
+        return wanted is not None and any(overlaps(wanted, prefix) for prefix in prefixes)
+
+
+async def scan(
+    table: Iterable[RowT],
+    matches: Callable[[RowT], bool],
+    sort_key: Callable[[RowT], Any],
+    after: Any,
+    limit: int,
+) -> tuple[list[RowT], int]:
+    """Return the first matching rows whose sort key is above ``after``, and the count of matches.
+
+    Up to ``limit + 1`` rows are returned: the extra row shows that another page follows.
+    """
+    rows = iter(list(table))
+    matching: list[RowT] = []
+    while batch := list(islice(rows, ROWS_PER_TURN)):
+        matching += filter(matches, batch)
+        await asyncio.sleep(0)
+    matching.sort(key=sort_key)
+    first = 0 if after is None else bisect_right(matching, after, key=sort_key)
+    return matching[first : first + limit + 1], len(matching)

@@ -1,0 +1,331 @@
+"""Peers: enrol, import, change, show and search them. ``revocations`` revokes them."""
+
+import ipaddress
+from collections.abc import Iterator
+from operator import attrgetter, itemgetter
+from typing import Annotated, Literal, Self, TypeAlias
+
+from pydantic import AfterValidator, Field, StringConstraints, model_validator
+from typing_extensions import TypedDict
+
+from wgmap.config import AddressField, KeyField, NameField, NetworkField, Section
+from wgmap.errors import ConfigError, NotFoundError, WgmapError
+from wgmap.lisp.messages import AuthAlgorithm
+from wgmap_cluster import agent_config
+from wgmap_cluster.admin.api.executor import Execute
+from wgmap_cluster.admin.api.fields import (
+    InstanceField,
+    InstanceNumber,
+    Prefixes,
+    format_key,
+    format_prefixes,
+    pack_prefixes,
+)
+from wgmap_cluster.admin.api.mappings import MappingView, mapping_view
+from wgmap_cluster.admin.api.paging import (
+    DEFAULT_PAGE_SIZE,
+    Cursor,
+    Page,
+    PageSize,
+    Search,
+    SearchTerm,
+    scan,
+)
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.config import check_unicast
+from wgmap_cluster.state.audit import clones
+from wgmap_cluster.state.commands import MAX_ENROLLED, MAX_PREFIXES, Enrol, NewPeer, Origin, SetPeer
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peers import peer_limit
+from wgmap_cluster.state.registration import standing
+from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.state.state import State
+
+MAX_SECRET_BYTES = 128
+LISP_AUTH = {"sha256": AuthAlgorithm.HMAC_SHA256_128, "sha1": AuthAlgorithm.HMAC_SHA1}
+LISP_AUTH_NAMES = {int(algorithm): name for name, algorithm in LISP_AUTH.items()}
+
+
+# Requests.
+
+
+def _check_secret(text: str) -> str:
+    if len(text.encode()) > MAX_SECRET_BYTES:
+        raise ValueError(f"over {MAX_SECRET_BYTES} bytes")
+    return text
+
+
+Limit: TypeAlias = Annotated[int, Field(strict=True, ge=0, le=MAX_PREFIXES)]
+Secret: TypeAlias = Annotated[
+    str,
+    StringConstraints(strict=True, min_length=1, max_length=MAX_SECRET_BYTES),
+    AfterValidator(_check_secret),
+]
+OwnPrefixes: TypeAlias = Annotated[
+    tuple[NetworkField, ...], Field(min_length=1, max_length=MAX_PREFIXES)
+]
+LispAuth: TypeAlias = Literal["sha256", "sha1"]
+PeerState: TypeAlias = Literal["registered", "enrolled", "revoked"]
+
+
+class Enrolment(Section):
+    """A peer to enrol: an agent by its control key, or a plain LISP client by its address."""
+
+    name: NameField
+    prefixes: OwnPrefixes
+    control_key: KeyField | None = None
+    control_address: AddressField | None = None
+    allowed_endpoints: Prefixes = ()
+    instance: InstanceField = 0
+    lisp_key: Annotated[Secret | None, Field(repr=False)] = None
+    lisp_auth: LispAuth | None = None
+    limit: Limit = 0  # of prefixes and mappings; 0: the default
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if (self.control_key is None) == (self.control_address is None):
+            raise ValueError("give either control_key or control_address")
+        if self.lisp_auth is not None and self.lisp_key is None:
+            raise ValueError("lisp_auth without lisp_key")
+        if self.control_address is not None:
+            check_unicast(self.control_address)
+        return self
+
+    def peer(self) -> NewPeer:
+        """Return the peer as an Enrol command carries it."""
+        return NewPeer(
+            self.name,
+            self.instance,
+            pack_prefixes(self.prefixes),
+            control_key=bytes(self.control_key or b""),
+            control_address=self.control_address.packed if self.control_address else b"",
+            allowed_endpoints=pack_prefixes(self.allowed_endpoints),
+            lisp_key=(self.lisp_key or "").encode(),
+            lisp_auth=LISP_AUTH[self.lisp_auth or "sha256"] if self.lisp_key else 0,
+            limit=self.limit,
+        )
+
+
+class PeerChange(Section):
+    """Changes to a peer. Absent fields keep their values."""
+
+    name: NameField | None = None
+    prefixes: OwnPrefixes | None = None
+    allowed_endpoints: Prefixes | None = None
+    control_key: KeyField | None = None
+    lisp_key: Annotated[Secret | None, Field(repr=False)] = None
+    lisp_auth: LispAuth | None = None
+    limit: Limit | None = None
+
+    def command(self, name: str, revision: int | None, origin: Origin) -> SetPeer:
+        """Return the command that changes a peer, if given only at ``revision``."""
+        endpoints = self.allowed_endpoints
+        return SetPeer(
+            name,
+            origin,
+            prefixes=None if self.prefixes is None else pack_prefixes(self.prefixes),
+            allowed_endpoints=None if endpoints is None else pack_prefixes(endpoints),
+            control_key=None if self.control_key is None else bytes(self.control_key),
+            lisp_key=None if self.lisp_key is None else self.lisp_key.encode(),
+            lisp_auth=None if self.lisp_auth is None else LISP_AUTH[self.lisp_auth],
+            new_name=self.name,
+            limit=self.limit,
+            if_match=revision,
+        )
+
+
+class Import(Section):
+    """A batch of peers, of which all or none are enrolled."""
+
+    peers: Annotated[tuple[Enrolment, ...], Field(min_length=1, max_length=MAX_ENROLLED)]
+
+
+# Responses.
+
+
+class PeerView(TypedDict):
+    """A peer in ``wgmap peer list``."""
+
+    name: str
+    instance: int
+    control_key: str | None  # null for a plain LISP client
+    control_address: str
+    prefixes: list[str]
+    allowed_endpoints: list[str]
+    registered: bool
+    last_seen_s: float | None  # by the replicated clock; null if it never registered
+    revoked: bool
+
+
+class PeerDetailView(PeerView):
+    """A peer in ``wgmap peer show``. Its LISP key is never shown."""
+
+    lisp_auth: str | None
+    limit: int  # the maximum number of prefixes, and of mappings
+    revision: int  # rises with every change by an operator
+    revocation: int | None  # the number of its revocation
+    cloned: str | None  # if two hosts use its keys, a description of both
+    mappings: list[MappingView]
+
+
+class AddedView(TypedDict):
+    """The result of ``wgmap peer add``."""
+
+    peer: PeerView
+    config: str  # the agent's configuration file
+    changed: bool  # false if the peer was already enrolled with these values
+
+
+class SetView(TypedDict):
+    """The result of ``wgmap peer set``."""
+
+    peer: PeerDetailView
+    changed: bool  # false if the peer already had these values
+
+
+class ImportedView(TypedDict):
+    """The result of one batch of ``wgmap peer import``."""
+
+    enrolled: int
+    unchanged: int
+
+
+def _peer_view(peer: Peer, state: State) -> PeerView:
+    last_seen_s = None
+    if (registration := state.registrations.get(peer.number)) is not None:
+        last_seen_s = round(max(0.0, state.cluster.clock - registration.seen), 3)
+    return {
+        "name": peer.name,
+        "instance": peer.instance,
+        "control_key": format_key(peer.control_key),
+        "control_address": str(ipaddress.ip_address(peer.control_address)),
+        "prefixes": format_prefixes(peer.prefixes),
+        "allowed_endpoints": format_prefixes(peer.allowed_endpoints),
+        "registered": _peer_state(peer, state) == "registered",
+        "last_seen_s": last_seen_s,
+        "revoked": peer.revoked,
+    }
+
+
+def _peer_state(peer: Peer, state: State) -> PeerState:
+    if peer.revoked:
+        return "revoked"
+    registration = state.registrations.get(peer.number)
+    has_mappings = registration is not None and registration.ttl_minutes > 0
+    return "registered" if has_mappings else "enrolled"
+
+
+# Handlers.
+
+
+class Peers:
+    """The handlers of /v1/peers and /v1/imports."""
+
+    def __init__(self, machine: Machine, execute: Execute) -> None:
+        self._machine = machine
+        self._execute = execute
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [
+            Route("GET", "/v1/peers", self.list_peers, Role.READ, list[PeerView]),
+            Route("POST", "/v1/peers", self.add_peer, Role.OPERATE, creates=True),
+            Route("POST", "/v1/imports", self.import_peers, Role.OPERATE),
+            Route(
+                "GET", "/v1/peers/{name}", self.show_peer, Role.READ, etag=itemgetter("revision")
+            ),
+            Route(
+                "PATCH",
+                "/v1/peers/{name}",
+                self.set_peer,
+                Role.OPERATE,
+                etag=lambda response: response["peer"]["revision"],
+            ),
+        ]
+
+    async def list_peers(
+        self,
+        search: Search = "",
+        state: PeerState | None = None,
+        instance: InstanceNumber | None = None,
+        after: Cursor | None = None,
+        limit: PageSize | None = None,
+    ) -> Page[PeerView] | Iterator[PeerView]:
+        """List peers by name: all of them, or one page if any parameter is given."""
+        peers = self._machine.state.peers.values()
+        by_name = attrgetter("name")
+        if not search and all(value is None for value in (state, instance, after, limit)):
+            # Each view is built when it is sent. Changes in the meantime do no harm.
+            return (_peer_view(peer, self._machine.state) for peer in sorted(peers, key=by_name))
+        term = SearchTerm(search)
+        limit = limit or DEFAULT_PAGE_SIZE
+
+        def matches(peer: Peer) -> bool:
+            addresses = (peer.control_address,)
+            return (
+                instance in (None, peer.instance)
+                and (state is None or _peer_state(peer, self._machine.state) == state)
+                and term.matches(peer.name, peer.prefixes, peer.control_key, addresses)
+            )
+
+        matching, total = await scan(peers, matches, by_name, after, limit)
+        views = [_peer_view(peer, self._machine.state) for peer in matching[:limit]]
+        cursor = views[-1]["name"] if len(matching) > limit else None
+        return Page(views, total, cursor)
+
+    def show_peer(self, name: NameField) -> PeerDetailView:
+        """Show a peer with its mappings. The ETag is its revision."""
+        peer = self._find(name)
+        state = self._machine.state
+        revocations = (row.number for row in state.revocations.values() if row.peer == peer.number)
+        return {
+            **_peer_view(peer, state),
+            "lisp_auth": LISP_AUTH_NAMES[peer.lisp_auth] if peer.lisp_key else None,
+            "limit": peer_limit(peer),
+            "revision": peer.revision,
+            "revocation": next(revocations, None),
+            "cloned": clones(state).get(name),
+            "mappings": [mapping_view(row, state) for row in standing(state, peer.number)],
+        }
+
+    async def add_peer(self, body: Enrolment, origin: Origin) -> AddedView:
+        """Enrol a peer and return its agent's configuration: 201, or 200 if it already exists."""
+        try:
+            done = await self._execute(Enrol((body.peer(),), origin))
+        except WgmapError as error:
+            error.position = None  # A position makes sense only in a batch.
+            raise
+        peer = self._find(body.name)
+        return {
+            "peer": _peer_view(peer, self._machine.state),
+            "config": agent_config.render(peer, self._machine.state),
+            "changed": done.count > 0,
+        }
+
+    async def import_peers(self, body: Import, origin: Origin) -> ImportedView:
+        """Enrol all peers of a batch, or none. An error has the position of the invalid peer."""
+        peers = tuple(enrolment.peer() for enrolment in body.peers)
+        done = await self._execute(Enrol(peers, origin))
+        return {"enrolled": done.count, "unchanged": len(peers) - done.count}
+
+    async def set_peer(
+        self, name: NameField, body: PeerChange, origin: Origin, revision: int | None = None
+    ) -> SetView:
+        """Change a peer. Absent fields keep their values.
+
+        Mappings outside its new prefixes are removed at once. A new control key removes all of its
+        mappings.
+        """
+        if (body.lisp_key or body.lisp_auth) and not self._find(name).lisp_key:
+            if body.lisp_key is None:
+                raise ConfigError("lisp_auth: the peer has no LISP key")
+            body = body.model_copy(update={"lisp_auth": body.lisp_auth or "sha256"})
+        done = await self._execute(body.command(name, revision, origin))
+        return {"peer": self.show_peer(body.name or name), "changed": done.count > 0}
+
+    def _find(self, name: str) -> Peer:
+        peer = self._machine.state.peer(name)
+        if peer is None:
+            raise NotFoundError(f"no peer named {name!r}")
+        return peer

@@ -1,0 +1,75 @@
+"""The whole admin API of one server. A new resource is added here."""
+
+from collections.abc import Callable
+
+from wgmap_cluster.admin.api.alerts import TestAlert
+from wgmap_cluster.admin.api.audit import AuditTrail
+from wgmap_cluster.admin.api.backup import Backups
+from wgmap_cluster.admin.api.contacts import Contacts
+from wgmap_cluster.admin.api.events import EventHub
+from wgmap_cluster.admin.api.executor import Executor
+from wgmap_cluster.admin.api.history import History
+from wgmap_cluster.admin.api.instances import Instances
+from wgmap_cluster.admin.api.invitations import Invitations
+from wgmap_cluster.admin.api.mappings import Mappings
+from wgmap_cluster.admin.api.peers import Peers
+from wgmap_cluster.admin.api.revocations import Revocations
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.api.servers import Servers
+from wgmap_cluster.admin.api.status import Status
+from wgmap_cluster.admin.http import openapi
+from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.stream.messages import CountersView, no_counters
+from wgmap_cluster.stream.proposer import ServerNote
+
+
+class AdminApi:
+    """All resources, connected to the state machine and the log of one server."""
+
+    def __init__(
+        self,
+        config: ServerConfig,
+        machine: Machine,
+        log: OperatorsLog,
+        note: Callable[[], ServerNote],
+        counters: Callable[[], CountersView] = no_counters,
+    ) -> None:
+        """``note`` returns the status that this server publishes, ``counters`` its counters."""
+        self.name = config.server.name
+        staleness_s = config.server.staleness_s
+        execute = Executor(self.name, log).execute
+        self.status = Status(self.name, machine, log, note, counters)
+        self.peers = Peers(machine, execute)
+        self.revocations = Revocations(machine, execute, self.status.collect_notes, staleness_s)
+        self.mappings = Mappings(machine, log, staleness_s)
+        self.instances = Instances(machine, execute)
+        self.invitations = Invitations(machine, execute)
+        self.servers = Servers(config, machine, log, execute)
+        self.backups = Backups(config.server, machine, log, execute)
+        self.audit_trail = AuditTrail(machine)
+        self.contacts = Contacts(self.name, machine, log)
+        self.events = EventHub(machine, log)
+        self.history = History(counters)
+        self.test_alert = TestAlert(has_metrics=config.metrics.listen is not None)
+
+    def routes(self) -> list[Route]:
+        """Return the routes of all resources, and that of the OpenAPI document."""
+        return openapi.with_document(
+            [
+                *self.status.routes(),
+                *self.peers.routes(),
+                *self.revocations.routes(),
+                *self.mappings.routes(),
+                *self.instances.routes(),
+                *self.invitations.routes(),
+                *self.servers.routes(),
+                *self.backups.routes(),
+                *self.audit_trail.routes(),
+                *self.contacts.routes(),
+                *self.events.routes(),
+                *self.history.routes(),
+                *self.test_alert.routes(),
+            ]
+        )

@@ -1,0 +1,74 @@
+"""The declaration of a route, from which dispatch, validation and the OpenAPI document derive.
+
+A handler is a function that knows nothing of HTTP. Its docstring is its description in the API, and
+the names of its parameters say where their values come from:
+
+- ``body``: the request's JSON, validated by the parameter's type;
+- ``pieces``: the request's body as a stream of bytes;
+- ``origin``: the caller, for the audit trail;
+- ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
+- any other name: the path or the query.
+
+It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, or ``Pieces``.
+A WgmapError that it raises becomes application/problem+json (RFC 9457).
+
+The command line imports request models, so this module must not import aiohttp, which loads slowly.
+"""
+
+import inspect
+import typing
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, TypeAlias
+
+from pydantic import ValidationError, create_model
+
+from wgmap.config import Section, SectionT, describe_validation_error
+from wgmap.errors import ConfigError
+from wgmap_cluster.admin.http.tokens import Role
+
+JSON = "application/json"
+JSON_LINES = "application/jsonl"
+BYTES = "application/octet-stream"
+MAX_BODY_BYTES = 64 * 1024
+_SPECIAL_PARAMETERS = frozenset({"body", "pieces", "origin", "revision"})
+
+Pieces: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
+
+
+@dataclass(frozen=True)
+class Route:
+    """A method and a path, their handler, and the lowest role that may call it."""
+
+    method: str
+    path: str
+    function: Callable[..., Any]
+    role: Role
+    response_type: Any = None  # for OpenAPI, if it differs from the handler's return type
+    etag: Callable[[Any], int] | None = None  # computes the ETag from the response
+    creates: bool = False  # whether the status is 201 if the response has "changed": true
+    media: str = JSON
+
+    @cached_property
+    def hints(self) -> dict[str, Any]:
+        """The types of the handler's parameters and of its result."""
+        return typing.get_type_hints(self.function, include_extras=True)
+
+    @cached_property
+    def parameters(self) -> type[Section]:
+        """The model that validates the path and the query."""
+        fields: dict[str, Any] = {}
+        for name, parameter in inspect.signature(self.function).parameters.items():
+            if name not in _SPECIAL_PARAMETERS:
+                is_required = parameter.default is parameter.empty
+                fields[name] = (self.hints[name], ... if is_required else parameter.default)
+        return create_model("Parameters", __base__=Section, **fields)
+
+
+def parse(data: bytes, model: type[SectionT]) -> SectionT:
+    """Validate a JSON body; raises ConfigError that names the invalid field."""
+    try:
+        return model.model_validate_json(data)
+    except ValidationError as error:
+        raise ConfigError(describe_validation_error(error, "the body")) from None

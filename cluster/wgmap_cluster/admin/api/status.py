@@ -1,0 +1,146 @@
+"""The status of the cluster as this server sees it, its counters, and the digest of its state."""
+
+import asyncio
+from collections.abc import Callable
+
+from typing_extensions import TypedDict
+
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.health import (
+    ClusterFacts,
+    HealthMonitor,
+    HealthView,
+    ProblemView,
+    ServerView,
+    summarize,
+)
+from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.log.interface import LogStatus, OperatorsLog
+from wgmap_cluster.state.audit import clones
+from wgmap_cluster.state.machine import Machine, digest
+from wgmap_cluster.stream.messages import CountersView
+from wgmap_cluster.stream.proposer import ServerNote
+
+
+class StatusView(TypedDict):
+    """The result of ``wgmap status``."""
+
+    health: HealthView
+    problems: list[ProblemView]  # the most urgent first
+    leader: str | None
+    term: int
+    cluster_id: str | None
+    servers: list[ServerView]
+    peers: int
+    revoked: int
+    last_revocation: int  # its number; 0 if there is none
+    mappings: int
+    restoring: bool  # while a backup is being restored, agents cannot register
+
+
+class DigestView(TypedDict):
+    """A hash of the replicated state. Servers at the same index must have the same digest."""
+
+    applied_index: int
+    digest: str  # hexadecimal
+
+
+class Status:
+    """The handlers of /v1/status, /v1/counters and /v1/digest."""
+
+    def __init__(
+        self,
+        server_name: str,
+        machine: Machine,
+        log: OperatorsLog,
+        note: Callable[[], ServerNote],
+        counters: Callable[[], CountersView],
+    ) -> None:
+        """``note`` returns the status that this server publishes, ``counters`` its counters."""
+        self._name = server_name
+        self._machine = machine
+        self._log = log
+        self._note = note
+        self._counters = counters
+        self._digest_lock = asyncio.Lock()
+        self.health = HealthMonitor(self._collect_facts)
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [
+            Route("GET", "/v1/status", self.show_status, Role.READ),
+            Route("GET", "/v1/counters", self.show_counters, Role.READ),
+            Route("GET", "/v1/digest", self.show_digest, Role.READ),
+        ]
+
+    def show_status(self) -> StatusView:
+        """Show the cluster as this server sees it."""
+        facts = self._collect_facts()
+        problems = self.health.find_problems(facts)
+        log_status = self._log.status()
+        state = self._machine.state
+        counts = state.counts()
+        return {
+            "health": summarize(facts, problems),
+            "problems": problems,
+            "leader": log_status.leader,
+            "term": log_status.term,
+            "cluster_id": state.cluster.id.hex() or None,
+            "servers": facts.servers,
+            "peers": counts.peers,
+            "revoked": counts.revoked,
+            "last_revocation": state.cluster.last_revocation,
+            "mappings": counts.mappings,
+            "restoring": facts.restoring,
+        }
+
+    def show_counters(self) -> CountersView:
+        """Show this server's counters, which start at 0 with each of its processes."""
+        return self._counters()
+
+    async def show_digest(self) -> DigestView:
+        """Compute a hash of this server's whole state, for comparison with other servers."""
+        # Only one runs at a time: it holds a copy of the tables, and its thread slows the loop.
+        async with self._digest_lock:
+            applied_index = self._machine.index
+            value = await asyncio.to_thread(digest, self._machine.copies())
+        return {"applied_index": applied_index, "digest": value.hex()}
+
+    def collect_notes(self) -> dict[str, ServerNote | None]:
+        """Return the last note of each server, or None, in the order of their names.
+
+        Raises UnavailableError while this server's replica is starting.
+        """
+        others = self._log.status().others
+        notes = {name: ServerNote.decode(other.note) for name, other in others.items()}
+        notes[self._name] = self._note()
+        names = sorted({*self._machine.state.servers, *notes})
+        return {name: notes.get(name) for name in names}
+
+    def _collect_facts(self) -> ClusterFacts:
+        log_status = self._log.status()
+        state = self._machine.state
+        notes = self.collect_notes()
+        servers = [self._server_view(name, note, log_status) for name, note in notes.items()]
+        restoring = bool(state.cluster.restoring)
+        return ClusterFacts(log_status.leader, servers, notes, restoring, clones(state))
+
+    def _server_view(self, name: str, note: ServerNote | None, log_status: LogStatus) -> ServerView:
+        other = log_status.others.get(name)
+        if name != self._name and (other is None or not other.connected):
+            state = "unreachable"
+            note = None  # Its last note is out of date.
+        elif name == log_status.leader:
+            state = "leader"
+        elif note is not None and note.candidate:
+            state = "candidate"
+        else:
+            state = "follower"
+        return {
+            "name": name,
+            "state": state,
+            "applied_index": note.applied if note else None,
+            "authoritative": note.authoritative if note else None,
+            "reachable_agents": note.reachable_agents if note else None,
+            "version": note.release if note else None,
+        }

@@ -1,0 +1,158 @@
+"""Generates the OpenAPI 3.1 document from the routes: their handlers' docstrings and types."""
+
+import inspect
+from collections.abc import Iterable
+from functools import cache
+from http import HTTPStatus
+from typing import Any, Literal, NotRequired, TypeAlias
+
+from pydantic import TypeAdapter
+from typing_extensions import TypedDict
+
+from wgmap import __version__
+from wgmap_cluster.admin.api.route import BYTES, JSON, Route
+from wgmap_cluster.admin.http.tokens import Role
+
+Json: TypeAlias = dict[str, Any]
+PROBLEM_JSON = "application/problem+json"
+# Any request can fail with these statuses, though some occur only over TCP.
+COMMON_ERRORS = (
+    HTTPStatus.BAD_REQUEST,
+    HTTPStatus.UNAUTHORIZED,
+    HTTPStatus.FORBIDDEN,
+    HTTPStatus.NOT_FOUND,
+    HTTPStatus.TOO_MANY_REQUESTS,
+    HTTPStatus.SERVICE_UNAVAILABLE,
+)
+WRITE_ERRORS = (HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+
+
+class Problem(TypedDict):
+    """The body of an error response (RFC 9457)."""
+
+    type: str
+    title: str
+    status: int
+    detail: str
+    position: NotRequired[int]  # of the invalid item in a batch, from 0
+
+
+def with_document(routes: Iterable[Route]) -> list[Route]:
+    """Return the routes, and one more that serves the document of all of them."""
+
+    @cache  # Generating the document blocks the process for a tenth of a second.
+    def show_openapi() -> dict[str, object]:
+        """Show the OpenAPI description of this API."""
+        return document(all_routes)
+
+    all_routes = [*routes, Route("GET", "/v1/openapi.json", show_openapi, Role.READ)]
+    return all_routes
+
+
+def document(routes: Iterable[Route]) -> Json:
+    """Return the OpenAPI document that describes these routes."""
+    schemas: Json = {}
+    paths: Json = {}
+    for route in routes:
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, schemas)
+    return {
+        "openapi": "3.1.0",
+        "info": {
+            "title": "wgmap admin API",
+            "version": __version__,
+            "summary": "Operate a wgmap cluster through any of its servers.",
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "servers": [{"url": "/"}],
+        "security": [{"token": []}],
+        "paths": paths,
+        "components": {
+            "schemas": dict(sorted(schemas.items())),
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+    }
+
+
+def _operation(route: Route, schemas: Json) -> Json:
+    docstring = inspect.cleandoc(route.function.__doc__ or "").replace("``", "`")
+    summary, _, description = docstring.partition("\n")
+    operation: Json = {
+        "operationId": route.function.__name__,
+        "summary": summary,
+        "x-role": route.role.name.lower(),
+        "parameters": [*_parameters(route), *_headers(route)],
+        "responses": _responses(route, schemas),
+    }
+    if description.strip():
+        operation["description"] = " ".join(description.split())
+    if "body" in route.hints:
+        schema = _schema(route.hints["body"], schemas, "validation")
+        operation["requestBody"] = {"required": True, "content": {JSON: {"schema": schema}}}
+    elif "pieces" in route.hints:
+        operation["requestBody"] = {"required": True, "content": {BYTES: {"schema": {}}}}
+    return operation
+
+
+def _parameters(route: Route) -> list[Json]:
+    model = route.parameters.model_json_schema()
+    return [
+        {
+            "name": name,
+            "in": "path" if f"{{{name}}}" in route.path else "query",
+            "description": schema.pop("description", ""),
+            "required": name in model.get("required", ()),
+            "schema": _parameter_schema(schema),
+        }
+        for name, schema in model.get("properties", {}).items()
+    ]
+
+
+def _parameter_schema(schema: Json) -> Json:
+    """Remove null, which a query cannot express, and the title, which repeats the name."""
+    choices = [choice for choice in schema.pop("anyOf", ()) if choice.get("type") != "null"]
+    result = {key: value for key, value in schema.items() if key not in ("title", "default")}
+    if len(choices) == 1:
+        result.update(choices[0])
+    elif choices:
+        result["anyOf"] = choices
+    return result
+
+
+def _headers(route: Route) -> list[Json]:
+    if "revision" not in route.hints:
+        return []
+    schema = {"type": "string", "pattern": '^("[0-9]{1,18}"|\\*)$'}
+    text = "Only if its ETag is still this one."
+    return [{"name": "If-Match", "in": "header", "description": text, "schema": schema}]
+
+
+def _responses(route: Route, schemas: Json) -> Json:
+    response_type = route.response_type or route.hints["return"]
+    schema = _schema(response_type, schemas, "serialization") if route.media == JSON else {}
+    successes = [HTTPStatus.CREATED, HTTPStatus.OK] if route.creates else [HTTPStatus.OK]
+    errors = list(COMMON_ERRORS)
+    if route.method != "GET":
+        errors += WRITE_ERRORS
+    if "revision" in route.hints:
+        errors.append(HTTPStatus.PRECONDITION_FAILED)
+    success = {route.media: {"schema": schema}}
+    problem = {PROBLEM_JSON: {"schema": _schema(Problem, schemas, "serialization")}}
+    return {
+        str(int(status)): {
+            "description": status.phrase,
+            "content": success if status in successes else problem,
+        }
+        for status in (*successes, *sorted(errors))
+    }
+
+
+def _schema(annotation: Any, schemas: Json, mode: Literal["validation", "serialization"]) -> Json:
+    """Return the schema of a type, and add the named types that it uses to ``schemas``."""
+    template = "#/components/schemas/{model}"
+    schema = TypeAdapter(annotation).json_schema(ref_template=template, mode=mode)
+    schemas.update(schema.pop("$defs", {}))
+    if schema.get("type") != "object" or "title" not in schema:
+        return schema
+    title = schema["title"]
+    schemas[title] = schema
+    return {"$ref": template.format(model=title)}
