@@ -1,197 +1,168 @@
-"""Servers that die: what first contacts feel of it, and what is left without any server.
+"""The effect of failing servers on lookups, registrations and first packets.
 
-Exit code 0 only if nothing was lost and every bound held. Needs root. Prints Markdown, and writes
-CSV and PNG.
+The cluster has three servers, and the underlay a one-way delay of 20 ms.
 """
 
-import argparse
 import asyncio
-import os
-import sys
-import tempfile
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from pathlib import Path
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import TypeAlias
 
-import results
-from failover_trials import FAULTS, Alone, Ground, Measured
-from matplotlib.figure import Figure
+from bench.runner import Benchmark, Run
+from bench.samples import Sample, Target, first_reply_sample
+from bench.support.clients import FleetProcess, simulated_clients
+from bench.support.clients.client import Client
+from bench.support.clients.fleet import Fleet
+from wgmap.clock import now
+from wgmap_chaos.faults import networks, servers
+from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.workloads.first_packet import cold_pings_ms
 
-from wgmap.errors import ExitCode, WgmapError
-from wgmap_chaos.lab import commands
-from wgmap_chaos.lab.netem import Quality
-from wgmap_chaos.lab.priority import favour, of_lab
-
-# A detour needs the relay: without one at 0 ms, the way itself would be another one afterwards.
-RELAYED_MS = 0.01
-FLOW_S = 13.0
-UNANSWERED_S = 10.0  # the agents' default
-
-
-@dataclass
-class Found:
-    """All that was measured so far."""
-
-    measured: list[Measured] = field(default_factory=list)
-    alone: list[Alone] = field(default_factory=list)
-
-    @property
-    def held(self) -> bool:
-        """Say whether what is promised was kept."""
-        grew = any(not one.held for one in self.measured if one.fault != "two killed")
-        lost = any(one.lost for one in self.measured) or any(one.flow_lost for one in self.alone)
-        refused = all(one.refused_after_s is not None for one in self.alone)
-        return refused and not grew and not lost
+DELAY_MS = 20
+PERIOD_S = 0.02  # between two requests of a client
+RETRY_S = 0.1
+Fault: TypeAlias = Callable[[Lab, str], AbstractAsyncContextManager[object]]
 
 
-def measure(ground: Ground, options: argparse.Namespace, found: Found) -> None:
-    """Let everything befall; what was measured is written after each case."""
-    for delay in options.delay:
-        for fault in FAULTS:
-            underlay = max(delay, RELAYED_MS) if fault == "slow" else delay
-            _prepare(ground, underlay)
-            _keep(options, found, ground.measure(fault, delay, options.contacts))
-        _prepare(ground, delay)
-        _keep(options, found, ground.measure_two(delay, options.contacts))
-    commands.set_quality(ground.directory, 0.0, 0.0)
-    for family in options.families:
-        found.alone.append(asyncio.run(ground.without_any(family, FLOW_S, UNANSWERED_S)))
+def measure_pauses(run: Run) -> Iterator[Sample]:
+    """Kill servers and start them again, while simulated clients keep asking all of them.
 
-
-def _prepare(ground: Ground, delay_ms: float) -> None:
-    commands.set_quality(ground.directory, delay_ms, 0.0)
-    favour([os.getpid(), *of_lab(ground.lab)])
-
-
-def _keep(options: argparse.Namespace, found: Found, one: Measured) -> None:
-    found.measured.append(one)
-    print(table([one]).splitlines()[-1], file=sys.stderr, flush=True)
-    results.keep(options, found, write_csv)
-
-
-def text(found: Found, contacts: int) -> str:
-    """Write everything as Markdown."""
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    conditions = (
-        f"{contacts} first contacts before each fault and as many from its first moment on, IPv4"
-        " and IPv6 in turns, between agents over real WireGuard in network namespaces of one"
-        f" machine with {os.cpu_count()} processors, with one priority above other work (load at"
-        f" the end: {load})."
-    )
-    return "\n\n".join([conditions, table(found.measured), without_any(found.alone)])
-
-
-def table(measured: Sequence[Measured]) -> str:
-    """Write the first contacts before and after as a Markdown table."""
-    head = (
-        "the preferred server is | one-way delay | it led | median before | after | growth |"
-        " hedge delay | worst before | after | lost | heard, as the status says"
-    )
-    return results.markdown(head, map(_cells, measured))
-
-
-def _cells(one: Measured) -> tuple[str, ...]:
-    heard = (
-        ""
-        if one.response_age_s is None
-        else f"{one.response_age_s[0]:.1f} s, then {one.response_age_s[1]:.1f} s"
-    )
-    return (
-        one.fault if one.held else f"{one.fault} **(beyond)**",
-        f"{one.delay_ms:g} ms",
-        "yes" if one.led else "no",
-        *(_ms(value) for value in (one.median_ms[0], one.median_ms[1], one.growth_ms)),
-        _ms(one.hedge_ms),
-        *(_ms(value) for value in one.worst_ms),
-        f"{one.lost} of {len(one.before) + len(one.after)}",
-        heard,
-    )
-
-
-def without_any(alone: Sequence[Alone]) -> str:
-    """Write what continued without any server as a Markdown table."""
-    head = (
-        "all three killed | established flow, 100 packets per second | a new contact is refused"
-        " (ICMP) | configured"
-    )
-    rows = (
-        (
-            f"IPv{one.family}",
-            f"{one.flow_lost} of {one.flow_sent} lost",
-            "never" if one.refused_after_s is None else f"after {one.refused_after_s:.1f} s",
-            f"{one.configured_s:g} s",
-        )
-        for one in alone
-    )
-    return results.markdown(head, rows)
-
-
-def write_csv(path: Path, found: Found) -> None:
-    """Write one line a first contact, in their order; empty: no reply came."""
-    rows = (
-        [one.fault, one.delay_ms, int(one.led), f"{one.hedge_ms:.1f}", when,
-         "" if took is None else f"{took:.2f}"]
-        for one in found.measured
-        for when, contacts in (("before", one.before), ("after", one.after))
-        for took in contacts
-    )  # fmt: skip
-    results.write_rows(path, ["fault", "delay_ms", "led", "hedge_ms", "when", "took_ms"], rows)
-
-
-def draw(path: Path, found: Found) -> None:
-    """Write the picture as PNG: every contact a point, in the order in which they were made."""
-    measured = found.measured
-    figure = Figure(figsize=(11, 2.1 * len(measured)), layout="constrained")
-    for axes, one in zip(
-        figure.subplots(len(measured), 1, squeeze=False)[:, 0], measured, strict=True
+    A pause is the longest time without an answer from any server, because an agent asks the other
+    servers too.
+    """
+    with (
+        run.lab(agents=0, delay_ms=DELAY_MS) as lab,
+        simulated_clients(run, lab) as fleet,
     ):
-        contacts = [*one.before, *one.after]
-        known = [(number, value) for number, value in enumerate(contacts) if value is not None]
-        lost = [number for number, value in enumerate(contacts) if value is None]
-        axes.plot([n for n, _ in known], [value for _, value in known], "o", markersize=4)
-        for number in lost:
-            axes.axvline(number, color="tab:red")
-        axes.axvline(len(one.before) - 0.5, color="tab:gray", linewidth=1)
-        median, hedge = one.median_ms[0], one.hedge_ms
-        axes.axhspan(median, median + hedge, color="tab:green", alpha=0.15)
-        axes.set_ylim(bottom=0)
-        axes.set_ylabel("ms")
-        axes.set_title(f"{one.fault}, {one.delay_ms:g} ms one-way delay", fontsize=9, loc="left")
-        axes.grid(visible=True, alpha=0.2)
-    figure.suptitle(
-        "First contacts before and after (grey line); green: the median and one hedge delay more"
+        fleet.add(1 + len(lab.server_names))
+        fleet.call(watch, 1.0)  # The handshakes with all servers are not to be measured.
+        for _ in range(run.size(3, short=1)):
+            for case in ("nobody", "a follower", "the leader", "a majority"):
+                victims = choose_victims(lab, case)
+                run.prioritize(lab)
+                pauses = asyncio.run(kill_and_watch(run, lab, fleet, victims))
+                for service, pause_s in pauses.items():
+                    yield Sample(case, f"pause in {service}", 1e3 * pause_s, "ms")
+
+
+def choose_victims(lab: Lab, case: str) -> list[str]:
+    """Wait until the cluster is healthy, and return the servers to kill."""
+    leader = lab.wait_until_healthy()
+    follower = next(name for name in lab.server_names if name != leader)
+    return {
+        "nobody": [],
+        "a follower": [follower],
+        "the leader": [leader],
+        "a majority": [leader, follower],
+    }[case]
+
+
+async def kill_and_watch(
+    run: Run, lab: Lab, fleet: FleetProcess, victims: Sequence[str]
+) -> dict[str, float]:
+    """Keep servers down for a while, and return the longest pause of each service in seconds."""
+    before_s, down_s, after_s = run.size((1.5, 3.0, 7.0), short=(0.5, 0.5, 0.5))
+    watching = asyncio.create_task(
+        asyncio.to_thread(fleet.call, watch, before_s + down_s + after_s)
     )
-    figure.savefig(path, dpi=90)
+    await asyncio.sleep(before_s)
+    killed_at = now()
+    if victims:
+        async with servers.killed(lab, victims):
+            await asyncio.sleep(down_s)
+    answers, ended_at = await watching
+    return {
+        service: longest_pause_s(times, killed_at, ended_at) for service, times in answers.items()
+    }
 
 
-def _ms(value: float) -> str:
-    return f"{value:.0f} ms" if value >= 10 else f"{value:.1f} ms"
+def longest_pause_s(answer_times: Sequence[float], start: float, end: float) -> float:
+    """Return the longest time without an answer that ends after ``start``.
+
+    A pause that lasts until ``end`` counts too, so a service that never recovers cannot look good.
+    """
+    last_before = max((time for time in answer_times if time <= start), default=start)
+    edges = [last_before, *sorted(time for time in answer_times if time > start), end]
+    return max(later - earlier for earlier, later in itertools.pairwise(edges))
 
 
-def main() -> int:
-    """Bring a lab up, measure, write the results, take the lab down."""
-    parser = results.parser(__doc__, "failover")
-    parser.add_argument("--contacts", type=int, default=20, help="before each fault, and after")
-    parser.add_argument("--delay", type=float, nargs="+", default=[0.0, 20.0], metavar="MS")
-    parser.add_argument("--short", action="store_true", help="few contacts, 20 ms: does it work?")
-    parser.set_defaults(families=(0, 1))
-    options = parser.parse_args()
-    if options.short:
-        options.contacts, options.delay, options.families = 4, [20.0], (0,)
-    found = Found()
-    with tempfile.TemporaryDirectory(prefix="wgmap-failover-") as name:
-        directory = Path(name)
-        try:
-            commands.up(directory, servers=3, agents=3, quality=Quality())
-            measure(Ground(directory), options, found)
-        except WgmapError as error:
-            print(f"the measurement broke off: {error}", file=sys.stderr)
-            return error.exit_code
-        finally:
-            commands.down(directory)
-    results.publish(options, text(found, options.contacts), found, write_csv, draw)
-    return int(ExitCode.OK if found.held else ExitCode.FAILED)
+async def watch(fleet: Fleet, seconds: float) -> tuple[dict[str, list[float]], float]:
+    """Send lookups and registrations to every server; runs in the fleet's process.
+
+    Returns the times of the answers by service, and the time at which the watch ended.
+    """
+    asker, *registrants = fleet.clients
+    asker.answers.clear()
+    acknowledged: list[float] = []
+
+    async def keep_registering(client: Client, server: str) -> None:
+        while True:
+            await client.register(server, retry_s=RETRY_S)
+            acknowledged.append(now())
+            await asyncio.sleep(PERIOD_S)
+
+    tasks = [
+        asyncio.create_task(keep_registering(client, server))
+        for client, server in zip(registrants, asker.tunnels, strict=True)
+    ]
+    end = now() + seconds
+    while now() < end:
+        for server in asker.tunnels:
+            asker.look_up(server)
+        await asyncio.sleep(PERIOD_S)
+    for task in tasks:
+        task.cancel()
+    answers = {
+        "lookups": [answer.time for answer in asker.answers],
+        "authoritative lookups": [answer.time for answer in asker.answers if answer.authoritative],
+        "registrations": acknowledged,
+    }
+    return answers, now()
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def killed_with_another(lab: Lab, name: str) -> AbstractAsyncContextManager[object]:
+    """Kill a server and a second one, which leaves no quorum."""
+    other = next(other for other in lab.server_names if other != name)
+    return servers.killed(lab, [name, other])
+
+
+FAULTS: dict[str, Fault] = {
+    "killed": servers.one_killed,
+    "unreachable": networks.black_holed,
+    "stopped": servers.paused,
+    "slow": networks.slowed,
+    "killed with a second server": killed_with_another,
+}
+
+
+def measure_first_replies(run: Run) -> Iterator[Sample]:
+    """Ping a new peer repeatedly, before and during a fault of the agent's preferred server."""
+    count = run.size(20, short=2)
+    with run.lab(agents=2, delay_ms=DELAY_MS) as lab:
+        source, target = lab.file.agents
+
+        async def ping_during(fault: Fault) -> list[float | None]:
+            async with fault(lab, lab.preferred_server(source).name):
+                return await asyncio.to_thread(cold_pings_ms, source, target, count)
+
+        for name, fault in FAULTS.items():
+            lab.wait_until_healthy()
+            run.prioritize(lab)
+            before = cold_pings_ms(source, target, count)
+            during = asyncio.run(ping_during(fault))
+            for case, replies in ((f"{name}/before", before), (f"{name}/during", during)):
+                yield from (first_reply_sample(case, reply_ms) for reply_ms in replies)
+                yield Sample(case, "lost", replies.count(None), "packets")
+
+
+BENCHMARK = Benchmark(
+    "Pauses in service and first replies while servers fail",
+    cases={"pauses": measure_pauses, "first reply": measure_first_replies},
+    # An agent asks the other servers after two round trips, as long as a first reply takes.
+    targets=[
+        Target(f"first reply/{name}/during", f"first reply/{name}/before", metric, max_ratio=2.0)
+        for name in FAULTS
+        for metric in ("first reply", "lost")
+    ],
+)

@@ -1,8 +1,10 @@
 """Generated sections of hand-written pages, between ``<!-- NAME -->`` and ``<!-- /NAME -->``."""
 
-import csv
+import math
 import re
+import sys
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -10,82 +12,148 @@ from wgmap_agent.config import DataSection
 from wgmap_cluster.config import ControlSection, MeshSection
 
 ROOT = Path(__file__).resolve().parent.parent
-Row = dict[str, str]
+sys.path.append(str(ROOT))  # The package bench is not installed.
+
+from bench import sizing  # noqa: E402
+from bench.samples import group, read_published  # noqa: E402
 
 
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    """Write a table; bars in cells are escaped."""
+    """Return a Markdown table; bars in cells are escaped."""
     lines = [head, tuple("---" for _ in head), *rows]
     return "".join("| " + " | ".join(c.replace("|", "\\|") for c in row) + " |\n" for row in lines)
 
 
-def _measured(name: str, **wanted: str | int) -> list[Row]:
-    """Return the rows of ``bench/results/NAME.csv`` that have these values."""
-    with (ROOT / f"bench/results/{name}.csv").open() as file:
-        return [
-            row
-            for row in csv.DictReader(file)
-            if all(row[key].removesuffix(".0") == str(value) for key, value in wanted.items())
-        ]
+class _Results:
+    """The published samples of a benchmark whose cases start with a prefix, without the prefix."""
+
+    def __init__(self, benchmark: str, prefix: str = "") -> None:
+        published = read_published(benchmark)
+        self._records = [record for record in published if record.sample.case.startswith(prefix)]
+        self._prefix = prefix
+        self._series = group(self._records)
+        self.cases = list(dict.fromkeys(case.removeprefix(prefix) for case, _ in self._series))
+        self.groups = list(dict.fromkeys(case.partition("/")[0] for case in self.cases))
+
+    def values(self, case: str, metric: str) -> list[float]:
+        return self._series[self._prefix + case, metric]
+
+    def median(self, case: str, metric: str) -> float:
+        return median(self.values(case, metric))
+
+    def table(self, head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
+        """Return a table, followed by the date, commit and machine of its figures."""
+        origins = dict.fromkeys(
+            f"{origin.date} (commit {origin.commit}; {origin.machine})"
+            for _, origin in self._records
+        )
+        return f"{table(head, rows)}\nMeasured on {' and '.join(origins)}.\n"
 
 
-def _grouped(rows: list[Row], by: str, column: str) -> dict[str, list[float]]:
-    groups: dict[str, list[float]] = {}
-    for row in rows:
-        if row[column]:  # empty: the packet was lost
-            groups.setdefault(row[by], []).append(float(row[column]))
-    return groups
-
-
-def _first_reply() -> str:
+def _first_reply(prefix: str) -> str:
+    results = _Results("first_reply", prefix)
     rows = []
-    for delay in (0, 20):
-        found = _measured("first-contact-speed", delay_ms=delay, family=4)
-        systems = _grouped(found, "system", "took_ms")
-        for system, ms in systems.items():
-            ratio = median(ms) / median(systems["by hand"])
-            times = f"{median(ms):.1f} ms", f"{ratio:.2f}", f"{max(ms):.1f} ms"
-            rows.append((f"{delay} ms", system, *times, str(len(ms))))
-    return table(("one-way delay", "system", "median", "ratio", "worst", "samples"), rows)
+    for delay in results.groups:
+        baseline = results.median(f"{delay}/by hand", "first reply")
+        for case in results.cases:
+            if case.startswith(f"{delay}/"):
+                values = results.values(case, "first reply")
+                answered = [value for value in values if math.isfinite(value)]
+                typical = f"{median(answered):.1f} ms"
+                ratio = f"{median(answered) / baseline:.2f}"
+                worst = f"{max(answered):,.1f} ms"
+                lost = f"{len(values) - len(answered)} of {len(values)}"
+                rows.append((*case.split("/"), typical, ratio, worst, lost))
+    return results.table(("one-way delay", "system", "median", "ratio", "worst", "lost"), rows)
+
+
+def _nat_pairs() -> str:
+    results = _Results("first_reply", "nat/")
+    kinds = list(dict.fromkeys(case.partition(" to ")[0] for case in results.cases))
+
+    def cell(case: str) -> str:
+        suffix = ", relay" if any(results.values(case, "relayed")) else ""
+        return f"{results.median(case, 'first reply'):.0f} ms{suffix}"
+
+    rows = ((source, *(cell(f"{source} to {target}") for target in kinds)) for source in kinds)
+    return results.table(("from", *(f"to {kind}" for kind in kinds)), rows)
 
 
 def _failures() -> str:
-    columns = "lookups_gap_ms", "sure_gap_ms", "registers_gap_ms"
-    gaps = [_grouped(_measured("gaps", delay_ms=20), "killed", column) for column in columns]
-    rows = ((killed, *(f"{max(gap[killed]):,.0f} ms" for gap in gaps)) for killed in gaps[0])
-    return table(("killed", "lookups", "authoritative lookups", "registrations"), rows)
+    results = _Results("failover", "pauses/")
+    services = ("lookups", "authoritative lookups", "registrations")
+    rows = []
+    for case in results.cases:
+        pauses = (max(results.values(case, f"pause in {service}")) for service in services)
+        rows.append((case, *(f"{pause:,.0f} ms" for pause in pauses)))
+    return results.table(("killed", *services), rows)
 
 
 def _moves() -> str:
-    scenarios = _grouped(_measured("moves", delay_ms=20), "scenario", "wgmap_s")
-    rows = ((name, f"{median(s):.2f} s", f"{max(s):.2f} s") for name, s in scenarios.items())
-    return table(("scenario", "median", "worst"), rows)
+    results = _Results("roaming", "moves/")
+    rows = []
+    for scenario in results.groups:
+        pauses = results.values(f"{scenario}/wgmap", "pause")
+        rows.append((scenario, f"{median(pauses):.2f} s", f"{max(pauses):.2f} s"))
+    return results.table(("scenario", "median", "worst"), rows)
+
+
+def _nat_changes() -> str:
+    results = _Results("roaming", "nat/")
+    peers = list(dict.fromkeys(case.partition("/")[2] for case in results.cases))
+    rows = []
+    for change in results.groups:
+        pauses = (results.median(f"{change}/{peer}", "pause") for peer in peers)
+        rows.append((change, *(f"{pause:.2f} s" for pause in pauses)))
+    return results.table(("change", *(f"peer: {peer}" for peer in peers)), rows)
 
 
 def _lookups() -> str:
-    def rate(server: str, mappings: int) -> float:
-        runs = _measured("scalability", server=server, mappings=mappings, keys=1, window=64)
-        return median(float(run["answered"]) / float(run["server_cpu_s"]) for run in runs)
-
+    results = _Results("lookups", "rate/with keys/")
     rows = []
-    for mappings in (10, 1_000, 1_000_000):
-        ours, plain = rate("wgmap", mappings), rate("plain", mappings)
-        rows.append((f"{mappings:,}", f"{ours:,.0f}", f"{plain:,.0f}", f"{ours / plain:.2f}"))
-    return table(("mappings", "wgmap", "C", "ratio"), rows)
+    for size in results.groups:
+        ours = results.median(f"{size}/wgmap", "answers")
+        in_c = results.median(f"{size}/C", "answers")
+        mappings = size.removesuffix(" mappings")
+        rows.append((mappings, f"{ours:,.0f}", f"{in_c:,.0f}", f"{ours / in_c:.2f}"))
+    return results.table(("mappings", "wgmap", "C", "ratio"), rows)
 
 
-def _throughput() -> str:
-    tunnels = _grouped(_measured("data-plane", family=4), "tunnel", "megabits")
-    rows = ((name, f"{median(rates):.0f} Mbit/s") for name, rates in tunnels.items())
-    return table(("tunnel", "median"), rows)
+def _protocols() -> str:
+    results = _Results("lookups", "protocols/")
+    rows = []
+    for protocol in dict.fromkeys(case.partition("/")[2] for case in results.cases):
+        latencies = (results.median(f"{delay}/{protocol}", "latency") for delay in results.groups)
+        rows.append((protocol, *(f"{latency:.1f} ms" for latency in latencies)))
+    return results.table(("protocol", *(f"{delay} one way" for delay in results.groups)), rows)
+
+
+def _hostile() -> str:
+    results = _Results("hostile")
+    rows = []
+    for attack in results.groups:
+        cells = []
+        for metric in ("median latency", "99th percentile"):
+            latency = results.median(f"{attack}/attacked", metric)
+            ratio = latency / results.median(f"{attack}/quiet", metric)
+            cells += [f"{latency:,.0f} µs", f"{ratio:.2f}" if ratio <= 2 else f"**{ratio:.2f}**"]
+        lost = results.median(f"{attack}/attacked", "lost")
+        load = results.median(f"{attack}/attacked", "extra processor load")
+        rows.append((attack, *cells, f"{lost:.0f}", f"{load:+.1f} %"))
+    head = ("the hostile peer sends", "median", "ratio", "99 %", "ratio", "lost", "processor")
+    return results.table(head, rows)
+
+
+def _throughput(prefix: str) -> str:
+    results = _Results("throughput", prefix)
+    rows = ((case, f"{results.median(case, 'throughput'):.0f} Mbit/s") for case in results.cases)
+    return results.table(("tunnel", "median"), rows)
 
 
 def _sizing() -> str:
     rows = []
     for agents in (10_000, 100_000):
-        [row] = _measured("scale", agents=agents)
-        cores = sum(float(row[process]) for process in ("responder", "replica", "wireguard"))
-        memory, traffic = float(row["memory"]) / 1e9, float(row["bits_out"]) / 1e6
+        cores, memory, traffic = sizing.estimate(agents)
         rows.append((f"{agents:,}", f"{cores:.1f}", f"{memory:.1f} GB", f"{traffic:.0f} Mbit/s"))
     return table(("agents", "busy cores", "memory", "outgoing traffic"), rows)
 
@@ -108,11 +176,17 @@ def _decisions() -> str:
 
 
 SECTIONS: dict[str, Callable[[], str]] = {
-    "first-reply": _first_reply,
+    "new-peer": partial(_first_reply, "new peer/"),
+    "known-peer": partial(_first_reply, "known peer/"),
+    "nat-pairs": _nat_pairs,
     "failures": _failures,
     "moves": _moves,
+    "nat-changes": _nat_changes,
     "lookups": _lookups,
-    "throughput": _throughput,
+    "protocols": _protocols,
+    "hostile": _hostile,
+    "throughput": partial(_throughput, "direct/"),
+    "relay": partial(_throughput, "relay/"),
     "sizing": _sizing,
     "ports": _ports,
     "decisions": _decisions,
@@ -123,6 +197,6 @@ def filled(text: str) -> str:
     """Return a page with its sections up to date."""
     return re.sub(
         rf"(?s)(<!-- ({'|'.join(SECTIONS)}) -->).*?(<!-- /\2 -->)",
-        lambda found: f"{found[1]}\n\n{SECTIONS[found[2]]()}\n{found[3]}",
+        lambda match: f"{match[1]}\n\n{SECTIONS[match[2]]()}\n{match[3]}",
         text,
     )

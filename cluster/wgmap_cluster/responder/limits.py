@@ -2,7 +2,7 @@
 
 The unit of work is one usual lookup, or one packet that is sent. A peer pays for what it causes.
 Work in which another peer has a say is on an account of its own, so that nobody can spend what a
-peer needs for its lookups and registrations. ``bench/hostile.py`` checks the prices.
+peer needs for its lookups and registrations. ``bench/hostile`` checks the prices.
 """
 
 from dataclasses import dataclass

@@ -13,9 +13,9 @@ import signal
 import sys
 from pathlib import Path
 
-from lookups.replica import Responder, fill, listening
 from msgspec.structs import replace
 
+from bench.support.fake_replica import Responder, fill, listening
 from support.builders.tables import CLUSTER, enrolled, mapped, packed
 from wgmap.config import load
 from wgmap_cluster.config import ServerConfig

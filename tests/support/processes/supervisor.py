@@ -61,7 +61,7 @@ class Server:
     def start(self) -> subprocess.Popen[bytes]:
         """Start it; a ``replica`` of somebody else's is found by PYTHONPATH."""
         root = Path(__file__).parents[3]
-        folders = (str(root / "tests"), str(root / "bench"), os.environ.get("PYTHONPATH", ""))
+        folders = (str(root / "tests"), str(root), os.environ.get("PYTHONPATH", ""))
         path = os.pathsep.join(filter(None, folders))
         environment = os.environ | {"PYTHONPATH": path, "NOTIFY_SOCKET": self.notify.getsockname()}
         command = [*self.prefix, sys.executable, "-c", PROGRAM, str(self.config), self._replica]

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
-from lookups.replica import fill, listening
 
+from bench.support.fake_replica import fill, listening
 from support.builders.admin_cluster import config
 from support.builders.state_machine import CONTROL, ORIGIN, bootstrap, enrol, key, prefix, register
 from support.fakes.device import MemoryDevice

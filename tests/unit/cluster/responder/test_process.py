@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from lookups.replica import Responder, fill, listening
 from msgspec.structs import replace
 
+from bench.support.fake_replica import Responder, fill, listening
 from support.builders.tables import CLUSTER, Network, enrolled, key, mapped, packed, request
 from support.fakes.responder import map_register
 from support.waiting import TIMEOUT_S

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from lookups.replica import Responder, listening
 
+from bench.support.fake_replica import Responder, listening
 from wgmap_cluster.state.rows import Instance
 from wgmap_cluster.stream.messages import (
     MAX_BATCH_BYTES,

@@ -1,1 +1,0 @@
-"""Parts of the bench of one agent with many data peers."""

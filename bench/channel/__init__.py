@@ -1,1 +1,0 @@
-"""The same lookup over three protocols in one control tunnel."""

@@ -1,0 +1,177 @@
+"""The time from the first packet to a destination without a session until its reply.
+
+The baseline is WireGuard configured by hand, which has only its handshake left to do. The systems
+take turns over the same underlay. Nebula takes part if it is installed.
+"""
+
+import asyncio
+import itertools
+import signal
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
+
+from pyroute2.conntrack import Conntrack
+
+from bench.runner import Benchmark, Run
+from bench.samples import Sample, Target, first_reply_sample
+from bench.support import nebula
+from bench.support.by_hand import TunnelByHand
+from wgmap_chaos.faults import processes
+from wgmap_chaos.lab import removal
+from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.lab.lab import Lab, forget
+from wgmap_chaos.lab.namespace import Namespace
+from wgmap_chaos.lab.topology import Nat
+from wgmap_chaos.lab.waiting import Deadline
+from wgmap_chaos.workloads import nat_paths
+from wgmap_cluster.config import CONTROL_PORT
+
+DELAYS_MS = (0, 20)  # one way
+NAT_DELAY_MS = 20
+WARM_UP_TURNS = 4
+IDLE_TIMEOUT_S = 300.0  # An unused tunnel becomes idle after 170 s.
+Pair = tuple[AgentEntry, AgentEntry]
+
+
+def transit_s(delay_ms: float) -> float:
+    """Return the time after which no message of the previous contact is still in transit."""
+    return 0.05 + 4 * delay_ms / 1e3
+
+
+def measure_new_peer(run: Run) -> Iterator[Sample]:
+    """Ping between two hosts that know nothing of each other, in alternating directions."""
+    with run.lab(agents=2) as lab, ExitStack() as stack:
+        by_hand = TunnelByHand(lab)
+        run.prioritize(pids=by_hand.pids)
+        rival = None
+        if nebula.is_installed():
+            rival = nebula.Nebula(lab, on_start=lambda pid: run.prioritize(pids=[pid]))
+            stack.callback(rival.close)
+        directions = itertools.cycle(itertools.permutations(lab.file.agents, 2))
+        warm_up = run.size(WARM_UP_TURNS, short=0)
+        for delay_ms in DELAYS_MS:
+            with lab.underlay(delay_ms=delay_ms):
+                for turn in range(warm_up + run.size(100, short=2)):
+                    samples = list(ping_each(lab, by_hand, rival, next(directions), delay_ms))
+                    if turn >= warm_up:
+                        yield from samples
+
+
+def ping_each(
+    lab: Lab, by_hand: TunnelByHand, rival: nebula.Nebula | None, pair: Pair, delay_ms: float
+) -> Iterator[Sample]:
+    """Send one first packet through each system."""
+    source, target = pair
+    yield ping_by_hand(lab, by_hand, delay_ms)
+    forget(source, target, transit_s(delay_ms))
+    yield first_reply_sample(f"{delay_ms} ms/wgmap", lab.ping(source, target))
+    if rival is not None:
+        rival.restart(source)
+        time.sleep(transit_s(delay_ms))
+        reply_ms = lab.ping(source, target, rival.address(target))
+        yield first_reply_sample(f"{delay_ms} ms/Nebula", reply_ms)
+
+
+def ping_by_hand(lab: Lab, by_hand: TunnelByHand, delay_ms: float) -> Sample:
+    """Send one first packet through the tunnel that was configured by hand."""
+    source, target = lab.file.agents[:2]
+    by_hand.reset()
+    time.sleep(transit_s(delay_ms))
+    reply_ms = lab.ping(source, target, by_hand.address(target))
+    return first_reply_sample(f"{delay_ms} ms/by hand", reply_ms)
+
+
+def measure_known_peer(run: Run) -> Iterator[Sample]:
+    """Ping peers whose sessions have expired, with and without a restart of the sender's agent.
+
+    Each pair of agents gives one sample, because the wait takes three minutes. A short run skips
+    the wait, so its tunnels are still up.
+    """
+    with run.lab(agents=run.size(8, short=4)) as lab:
+        by_hand = TunnelByHand(lab)
+        run.prioritize(pids=by_hand.pids)
+        agents = lab.file.agents
+        for source, target in itertools.combinations(agents, 2):
+            lab.ping(source, target)
+        if not run.short:
+            Deadline(IDLE_TIMEOUT_S).wait(lambda: are_all_idle(lab), lambda: "idle tunnels", 1.0)
+        restarted = agents[:2]
+        others = agents[2:]
+        yield from ping_pairs(lab, by_hand, "wgmap", list(itertools.combinations(others, 2)))
+        restart(lab, restarted)
+        run.prioritize(lab)
+        pairs = list(itertools.product(restarted, others))
+        yield from ping_pairs(lab, by_hand, "wgmap after a restart", pairs)
+
+
+def are_all_idle(lab: Lab) -> bool:
+    """Return whether each agent has an idle tunnel to every other."""
+    agents = lab.file.agents
+    states = [peer["state"] for agent in agents for peer in lab.agent_status(agent)["peers"]]
+    return states.count("idle") == len(agents) * (len(agents) - 1)
+
+
+def restart(lab: Lab, agents: Sequence[AgentEntry]) -> None:
+    """Stop agents as systemd does, start them, and wait until they are registered."""
+    pids = [pid for agent in agents for pid in agent.pids.values() if pid is not None]
+    processes.send(pids, signal.SIGTERM)
+    Deadline(30.0).wait(lambda: not any(map(removal.alive, pids)), lambda: "the agents exit")
+    lab.start_agents()
+    for agent in agents:
+        asyncio.run(lab.wait_until_registered(agent.name))
+
+
+def ping_pairs(
+    lab: Lab, by_hand: TunnelByHand, system: str, pairs: Sequence[Pair]
+) -> Iterator[Sample]:
+    """Ping each pair once, with an equal share of the pairs at each delay."""
+    for number, delay_ms in enumerate(DELAYS_MS):
+        with lab.underlay(delay_ms=delay_ms):
+            for source, target in pairs[number :: len(DELAYS_MS)]:
+                yield ping_by_hand(lab, by_hand, delay_ms)
+                # The ARP entry has expired too, and only in the lab does ARP take a round trip.
+                lab.ping(source, target, target.underlay[0])
+                yield first_reply_sample(f"{delay_ms} ms/{system}", lab.ping(source, target))
+
+
+def measure_nats(run: Run) -> Iterator[Sample]:
+    """Ping between every two kinds of NAT, and note whether the tunnel goes through a relay."""
+    kinds: list[Nat | None] = run.size([None, *Nat], short=[None, Nat.KEEP, Nat.SYMMETRIC])
+    with run.lab(agents=kinds * 2, delay_ms=NAT_DELAY_MS) as lab:
+        agents = lab.file.agents
+        for source, target in itertools.product(agents[: len(kinds)], agents[len(kinds) :]):
+            case = f"{source.nat or 'none'} to {target.nat or 'none'}"
+            for _ in range(run.size(5, short=1)):
+                close_nats(lab, source, target)
+                yield first_reply_sample(case, lab.ping(source, target))
+                yield Sample(case, "relayed", int(wait_for_path(source, target) == "relay"), "0/1")
+                forget(source, target, transit_s(NAT_DELAY_MS))
+
+
+def close_nats(lab: Lab, *agents: AgentEntry) -> None:
+    """Make the NATs and firewalls of agents forget all connections except those to servers."""
+    names = {agent.name for agent in agents if agent.nat}
+    hosts = [host for host in lab.plan.agents if host.name in names]
+    for netns in {box.netns for host in hosts for box in (host.router or host, host.entrance)}:
+        with Namespace(netns).entered(), closing(Conntrack()) as table:
+            for entry in list(table.dump_entries()):
+                if entry.tuple_orig.dport not in {None, CONTROL_PORT}:
+                    table.delete(entry)
+
+
+def wait_for_path(source: AgentEntry, target: AgentEntry) -> str:
+    """Wait until a new tunnel has settled, and return "direct" or "relay"."""
+    time.sleep(3 * transit_s(NAT_DELAY_MS))
+    tunnel = Deadline(20.0).wait(lambda: nat_paths.tunnel(source, target), lambda: "a tunnel")
+    return str(tunnel["path"])
+
+
+BENCHMARK = Benchmark(
+    "The first reply from a peer, compared with WireGuard configured by hand and with Nebula",
+    cases={"new peer": measure_new_peer, "known peer": measure_known_peer, "nat": measure_nats},
+    targets=[
+        Target("new peer/0 ms/wgmap", "new peer/0 ms/by hand", "first reply", max_ratio=1.25),
+        Target("new peer/20 ms/wgmap", "new peer/20 ms/by hand", "first reply", max_ratio=1.05),
+    ],
+)

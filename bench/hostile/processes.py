@@ -1,0 +1,102 @@
+"""The processes around the honest peer: responders, replicas, other agents and the attacker.
+
+Each ``run_*`` function runs in a child process until it is killed. All use loopback addresses.
+"""
+
+import asyncio
+import gc
+import ipaddress
+import logging
+import os
+import random
+import signal
+import socket
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from bench.hostile.attacks import OFFLINE, SERVER_KEY, Attack, address
+from bench.support import fake_replica
+from wgmap.lisp.codec import MAX_DATAGRAM, TYPE_MAP_NOTIFY, acknowledgement
+from wgmap.lisp.messages import LISP_PORT
+from wgmap.net import rawport
+from wgmap.net.udp import RECEIVE_BUFFER_BYTES, open_socket
+from wgmap.protocol import nat_probe
+from wgmap.protocol.dns import DNS_PORT
+from wgmap_cluster.interfaces.endpoints import ControlTunnels
+from wgmap_cluster.responder.__main__ import NICE
+from wgmap_cluster.responder.dns import DnsServer
+from wgmap_cluster.responder.limits import Settings
+from wgmap_cluster.responder.reflector import Reflector
+from wgmap_cluster.responder.runner import Responder
+from wgmap_cluster.responder.service import Service
+from wgmap_cluster.state.rows import Row
+from wgmap_cluster.state.state import State
+
+ATTACKED = "127.0.0.2"
+QUIET = "127.0.0.3"
+PORTS = {"lisp": 14342, "dns": DNS_PORT, "probe": 51822}
+IP_PKTINFO = 8  # linux/in.h
+
+
+def run_responder(server: str, state_dir: Path) -> None:
+    """Run a responder with the limits that it has behind control tunnels."""
+
+    async def run() -> None:
+        own = ipaddress.ip_address(server)
+        service = Service(Settings(own), random.SystemRandom(), ControlTunnels(None))
+        dns = open_socket(own, PORTS["dns"])
+        DnsServer(dns, service.follower, service.counters, service.budget).start()
+        # A raw socket of the quiet responder would receive the attacker's probes too.
+        if server == ATTACKED:
+            port = PORTS["probe"]
+            raw = rawport.open_raw(socket.AF_INET, port, (nat_probe.PROBE,), RECEIVE_BUFFER_BYTES)
+            Reflector([raw], port, SERVER_KEY, service.counters)
+        await Responder(service, open_socket(own, PORTS["lisp"]), state_dir).run()
+
+    # The responder would warn when its replica is killed at the end.
+    logging.disable(logging.WARNING)
+    # A real responder does not have to collect the objects that this one inherited.
+    gc.freeze()
+    os.nice(NICE)
+    asyncio.run(run())
+
+
+def run_replica(state_dir: Path, rows: Sequence[Row]) -> None:
+    """Feed a responder with these rows, and commit its registrations at once."""
+    state = State()
+    for row in rows:
+        state.put(row)
+    fake_replica.serve(state_dir, rows, state)
+
+
+def run_agents() -> None:
+    """Acknowledge the notifications to every host that is not offline."""
+    offline = {socket.inet_aton(address(peer)) for peer in OFFLINE}
+    udp = open_socket(ipaddress.IPv4Address(0), LISP_PORT)
+    udp.setblocking(True)
+    udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
+    while True:
+        data, [(_, _, packet_info)], _, _ = udp.recvmsg(MAX_DATAGRAM, 64)
+        destination = packet_info[8:12]  # ipi_addr, see ip(7)
+        message_type = data[0] >> 4
+        if message_type == TYPE_MAP_NOTIFY and destination not in offline:
+            send_from(udp, destination, acknowledgement(data))
+
+
+def run_attacker(attack: Attack) -> None:
+    """Send the datagrams of an attack at its rate."""
+    udp = socket.socket(type=socket.SOCK_DGRAM)
+    udp.bind((address(attack.sender), 0))
+    started = time.monotonic()
+    for count, data in enumerate(attack.datagrams()):
+        if count % attack.burst == 0:
+            time.sleep(max(0.0, started + count / attack.per_second - time.monotonic()))
+        udp.sendto(data, (ATTACKED, PORTS[attack.port]))
+    signal.pause()
+
+
+def send_from(udp: socket.socket, source: bytes, data: bytes) -> None:
+    """Send to the attacked responder from any packed loopback address."""
+    packet_info = (socket.IPPROTO_IP, IP_PKTINFO, bytes(4) + source + bytes(4))
+    udp.sendmsg([data], [packet_info], 0, (ATTACKED, PORTS["lisp"]))

@@ -1,1 +1,0 @@
-"""What a fleet of any size needs, computed from what was measured of small ones."""

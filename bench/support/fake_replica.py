@@ -1,0 +1,92 @@
+"""A fake replica, so that a responder can be measured and tested without Raft or a disk."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from itertools import islice
+from pathlib import Path
+from typing import TypeAlias
+
+from wgmap.clock import now
+from wgmap.net import unix
+from wgmap_cluster.state import registration
+from wgmap_cluster.state.commands import Register
+from wgmap_cluster.state.rows import Row
+from wgmap_cluster.state.state import State
+from wgmap_cluster.stream.messages import (
+    MAX_BUFFERED_BYTES,
+    SOCKET_NAME,
+    TO_REPLICA,
+    Barrier,
+    BarrierDone,
+    Frame,
+    Lease,
+    Link,
+    Propose,
+    ProposeResult,
+    ToFollower,
+    ToReplica,
+)
+
+Responder: TypeAlias = Link[ToFollower, ToReplica]
+ROWS_PER_FRAME = 500
+LEASE_S = 3600.0  # longer than any measurement
+
+
+def serve(state_dir: Path, rows: Iterable[Row], state: State) -> None:
+    """Send the rows to the first responder that connects, then serve it until killed.
+
+    Barriers succeed at once. Registrations are applied to ``state``, which may be empty if the
+    responder will receive none.
+    """
+    asyncio.run(_serve(state_dir, rows, state))
+
+
+async def _serve(state_dir: Path, rows: Iterable[Row], state: State) -> None:
+    async with listening(state_dir) as links:
+        link = await links.get()
+        index = 1
+        await fill(link, rows, index, LEASE_S)
+        while True:
+            for message in await link.receive():
+                if isinstance(message, Barrier):
+                    link.send(BarrierDone(message.number, ok=True))
+                elif isinstance(message, Propose):
+                    index += 1
+                    link.send(_commit(state, message, index), ProposeResult(message.number, True))
+
+
+@asynccontextmanager
+async def listening(state_dir: Path) -> AsyncIterator[asyncio.Queue[Responder]]:
+    """Listen on the replica's socket, and yield a queue of the responders that connect."""
+    links: asyncio.Queue[Responder] = asyncio.Queue()
+
+    def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        links.put_nowait(Link(reader, writer, TO_REPLICA))
+
+    listener = unix.listen(state_dir / SOCKET_NAME)
+    server = await asyncio.start_unix_server(on_connection, sock=listener, limit=MAX_BUFFERED_BYTES)
+    try:
+        yield links
+    finally:
+        server.close()
+
+
+async def fill(link: Responder, rows: Iterable[Row], index: int, lease_s: float) -> None:
+    """Send a responder a full copy of the tables as of a log index, and a lease."""
+    remaining = iter(rows)
+    link.send(Frame(index, begins=True))
+    while chunk := tuple(islice(remaining, ROWS_PER_FRAME)):
+        link.send(Frame(index, chunk))
+        await link.drain()
+    link.send(Frame(index, ends=True), Lease(now() + lease_s))
+
+
+def _commit(state: State, proposal: Propose, index: int) -> Frame:
+    """Apply a registration, and return the rows that it changes."""
+    if not isinstance(proposal.command, Register):
+        return Frame(index)
+    rows = registration.register(state, proposal.command).rows
+    for row in rows:
+        state.put(row)
+    return Frame(index, rows)

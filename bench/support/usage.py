@@ -1,0 +1,40 @@
+"""Processor time and memory of the processes that a benchmark watches."""
+
+from collections.abc import Iterable, Mapping
+
+import psutil
+
+from wgmap.clock import now
+
+
+class Meter:
+    """Measures groups of processes, such as all replicas, from the moment of its creation.
+
+    The kernel counts processor time in steps of 10 ms, so measure for a second or longer. All
+    methods raise psutil.NoSuchProcess if a process has ended.
+    """
+
+    def __init__(self, groups: Mapping[str, Iterable[int | None]]) -> None:
+        """Start measuring. ``groups`` maps a name to process IDs; None is skipped."""
+        self.groups = {
+            name: [psutil.Process(pid) for pid in pids if pid is not None]
+            for name, pids in groups.items()
+        }
+        self._started_at = now()
+        self._cpu_at_start = {name: self._total_cpu_s(name) for name in groups}
+
+    def cpu_s(self, name: str) -> float:
+        """Return the processor time of a group since the start, in seconds."""
+        return self._total_cpu_s(name) - self._cpu_at_start[name]
+
+    def cpu_percent(self, name: str) -> float:
+        """Return the mean load of a group since the start; 100 is one core."""
+        return 100 * self.cpu_s(name) / (now() - self._started_at)
+
+    def memory_mb(self, name: str) -> float:
+        """Return the current resident memory of a group."""
+        return sum(process.memory_info().rss for process in self.groups[name]) / 1e6
+
+    def _total_cpu_s(self, name: str) -> float:
+        times = (process.cpu_times() for process in self.groups[name])
+        return sum(time.user + time.system for time in times)
