@@ -1,7 +1,7 @@
-"""The agent's configuration file (TOML), and the identity that a host gets when it joins.
+"""The agent's configuration file (TOML), and the identity file that a host gets when it joins.
 
-The file belongs to people: it may be absent once the host has joined, and where both say the same
-thing the file counts.
+The configuration file belongs to the operator. It is optional once the host has joined, and its
+values override those of the identity.
 """
 
 import ipaddress
@@ -33,14 +33,15 @@ from wgmap_agent.core.records import is_inside
 from wgmap_agent.paths import SOCKET
 
 IDENTITY = "identity.toml"  # in the state directory
-# What a map server may have routed into tunnels by itself; of IPv6 RFC 4193.
-ROUTED: tuple[IPNetwork, ...] = (*PRIVATE, ipaddress.IPv6Network("fc00::/7"))
+# The ranges that a map server may route into tunnels without the operator's consent: private IPv4
+# addresses, and unique local IPv6 addresses (RFC 4193).
+PRIVATE_RANGES: tuple[IPNetwork, ...] = (*PRIVATE, ipaddress.IPv6Network("fc00::/7"))
 Port = Annotated[int, Field(gt=0, lt=65536)]
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 DomainField = Annotated[str, Field(max_length=180, pattern=rf"^{_LABEL}(\.{_LABEL})*$")]
 
 
-def _pattern(text: str) -> str:
+def _check_pattern(text: str) -> str:
     try:
         re.compile(text)
     except re.error as error:
@@ -48,11 +49,11 @@ def _pattern(text: str) -> str:
     return text
 
 
-PatternField = Annotated[str, Field(max_length=1024), AfterValidator(_pattern)]
+PatternField = Annotated[str, Field(max_length=1024), AfterValidator(_check_pattern)]
 
 
 class AgentSection(DocumentedSection):
-    """``[agent]``: who this agent is, what it registers and what it routes."""
+    """``[agent]``: the agent's identity, prefixes and timeouts."""
 
     name: NameField
     """Name of this peer, as enrolled."""
@@ -63,15 +64,15 @@ class AgentSection(DocumentedSection):
     overlay: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     """Prefixes whose packets go through tunnels."""
     state_dir: Path = Path("/var/lib/wgmap-agent")
-    """Folder of the private keys and of what the agent keeps between runs."""
+    """Directory for the private keys and the agent's saved state."""
     socket: Path = SOCKET
-    """Unix socket on which the agent answers `wgmap-agent status` and its like."""
+    """Unix socket for `wgmap-agent status` and the other subcommands."""
     ttl_minutes: int = Field(default=60, gt=0, le=1440)
     """TTL of this host's mapping; servers cap it at 60. It expires after three unrenewed TTLs."""
     early_packets: bool = True
     """Send the first packets to a peer sealed, without waiting for the tunnel. They have no forward
     secrecy against a later theft of a data key."""
-    idle_timeout_s: float = Field(default=900.0, ge=180)  # so long WireGuard has a session
+    idle_timeout_s: float = Field(default=900.0, ge=180)  # a WireGuard session lasts 180 s
     """Remove a tunnel after this many seconds without data."""
     handshake_timeout_s: float = Field(default=90.0, gt=0)  # when WireGuard stops trying
     """Remove a peer that answers no handshake for this long."""
@@ -88,7 +89,7 @@ class TunSection(DocumentedSection):
     interface: InterfaceField = "wgm-tun"
     """Name of the interface."""
     mtu: int = Field(default=1420, ge=1280, le=65535)
-    """MTU of all interfaces of the agent; less where the underlay's is less."""
+    """MTU of all interfaces of the agent. It is lowered if the underlay requires that."""
     masquerade: PatternField = "docker0|br-[0-9a-f]{12}|podman[0-9]+"
     """Regular expression for the interfaces of containers. Their packets reach the overlay with the
     address of this host; empty: none."""
@@ -133,10 +134,10 @@ class MetricsSection(DocumentedSection):
 
 
 class LocatorEntry(DocumentedSection):
-    """``[[underlay.locator]]``: how own addresses in a prefix are registered (RFC 9301, 5.4)."""
+    """``[[underlay.locator]]``: priority and weight of local addresses (RFC 9301, 5.4)."""
 
     prefix: NetworkField
-    """Prefix of own underlay addresses; the first entry that matches counts."""
+    """Prefix of this host's underlay addresses. The first matching entry applies."""
     priority: int = Field(default=1, ge=0, le=255)
     """Peers use the endpoint with the lowest priority; 255: not registered."""
     weight: int = Field(default=100, ge=0, le=100)
@@ -147,7 +148,7 @@ class UnderlaySection(DocumentedSection):
     """``[underlay]``: the network that carries the tunnels."""
 
     locator: tuple[LocatorEntry, ...] = Field(default=(), max_length=64)
-    """Without one the first address of each family has priority 1, the others 2."""
+    """Without entries, the first address of each family has priority 1, and the others 2."""
     failback_interval_s: float = Field(default=60.0, ge=1, le=3600)
     """After a failover, try a peer's best endpoint again after this many seconds; the interval
     doubles each time."""
@@ -155,7 +156,7 @@ class UnderlaySection(DocumentedSection):
     """Mark of the tunnels' own packets. Needed where the overlay covers underlay addresses; 0: the
     overlay's routes are in the main table."""
     table: int = Field(default=4342, gt=255, lt=1 << 31)
-    """Routing table of the overlay with a mark."""
+    """Routing table of the overlay, if `fwmark` is set."""
 
 
 class CacheSection(DocumentedSection):
@@ -194,19 +195,19 @@ class AgentConfig(DocumentedSection):
     names: NamesSection = NamesSection()
     metrics: MetricsSection = MetricsSection()
     server: tuple[ServerEntry, ...] = Field(min_length=1, max_length=32)
-    """Map servers to begin with; they name the others."""
+    """Initial map servers. The agent learns the others from them."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
         overlay = self.agent.overlay
         for prefix in self.agent.prefixes:
-            if not any(is_inside(prefix, one) for one in overlay):
+            if not any(is_inside(prefix, network) for network in overlay):
                 raise ValueError(f"prefix {prefix} is not inside the overlay")
         for server in self.server:
             address = server.endpoint.address
-            if not self.underlay.fwmark and any(address in one for one in overlay):
-                why = f"server {server.name} at {address} is inside the overlay"
-                raise ValueError(f"{why}: set underlay.fwmark")
+            if not self.underlay.fwmark and any(address in network for network in overlay):
+                problem = f"server {server.name} at {address} is inside the overlay"
+                raise ValueError(f"{problem}: set underlay.fwmark")
         return self
 
     @property
@@ -216,7 +217,7 @@ class AgentConfig(DocumentedSection):
 
 
 class IdentityAgent(Section):
-    """Who a host is."""
+    """The ``[agent]`` section of an identity."""
 
     name: NameField
     instance: int = Field(ge=0, lt=1 << 32)
@@ -225,13 +226,13 @@ class IdentityAgent(Section):
 
 
 class IdentityControl(Section):
-    """Where control addresses are."""
+    """The ``[control]`` section of an identity."""
 
     prefix: Network6Field
 
 
 class Identity(Section):
-    """What a map server tells a host that joins: nothing else is taken from it."""
+    """The settings that a map server gives a joining host. No other settings are accepted."""
 
     agent: IdentityAgent
     control: IdentityControl
@@ -239,7 +240,7 @@ class Identity(Section):
 
 
 class Place(NamedTuple):
-    """What a host has before it has an identity."""
+    """The paths and names that a host needs before it has an identity."""
 
     state_dir: Path
     socket: Path
@@ -247,51 +248,53 @@ class Place(NamedTuple):
 
 
 def load(path: Path) -> AgentConfig:
-    """Read a configuration file, with this host's identity under it; raises ConfigError."""
-    values = _own(path)
-    identity = _place(values).state_dir / IDENTITY
-    if identity.exists():
-        known = read(identity)
-        told = check(known, Identity, str(identity))
+    """Load the configuration file on top of the host's identity, if any. Raises ConfigError."""
+    values = _read_operator_file(path)
+    identity_path = _place(values).state_dir / IDENTITY
+    if identity_path.exists():
+        identity_values = read(identity_path)
+        identity = check(identity_values, Identity, str(identity_path))
         if "overlay" not in values.get("agent", {}):
-            _check_private(told.agent.overlay, "agent.overlay", path)
+            _check_private(identity.agent.overlay, "agent.overlay", path)
         if "prefix" not in values.get("control", {}):
-            _check_private((told.control.prefix,), "control.prefix", path)
+            _check_private((identity.control.prefix,), "control.prefix", path)
         for name in ("agent", "control"):
-            values[name] = {**known[name], **values.get(name, {})}
-        values.setdefault("server", known["server"])
+            values[name] = {**identity_values[name], **values.get(name, {})}
+        values.setdefault("server", identity_values["server"])
     elif not path.exists():
         raise ConfigError(f"{path}: no such file, and this host has not joined: wgmap-agent join")
     return check(values, AgentConfig, str(path))
 
 
 def _check_private(prefixes: Iterable[IPNetwork], key: str, path: Path) -> None:
-    """See to it that no map server takes over a host's other traffic; raises ConfigError."""
-    for one in prefixes:
-        if not any(is_inside(one, wide) for wide in ROUTED):
+    """Raise ConfigError for a public prefix: a server must not capture the host's other traffic."""
+    for prefix in prefixes:
+        if not any(is_inside(prefix, private) for private in PRIVATE_RANGES):
             advice = f"If that is right, set {key} in {path}"
-            raise ConfigError(f"the map servers want {one} in tunnels, which is public. {advice}")
+            raise ConfigError(
+                f"the map servers want {prefix} in tunnels, which is public. {advice}"
+            )
 
 
 def place(path: Path) -> Place:
-    """Return where a host that has no identity yet keeps its state; raises ConfigError."""
-    return _place(_own(path))
+    """Return the configured paths of a host that may have no identity. Raises ConfigError."""
+    return _place(_read_operator_file(path))
 
 
 def fixed_identity(path: Path) -> list[str]:
-    """Return the keys of a file that would override a new identity; raises ConfigError."""
-    own = _own(path).get("agent", {})
-    return [f"agent.{name}" for name in ("name", "instance", "prefixes") if name in own]
+    """Return the configured keys that would override a new identity. Raises ConfigError."""
+    section = _read_operator_file(path).get("agent", {})
+    return [f"agent.{name}" for name in ("name", "instance", "prefixes") if name in section]
 
 
 def control_port(path: Path) -> int | None:
     """Return ``agent.control_port`` of a host that may have no identity; raises ConfigError."""
-    port = _own(path).get("agent", {}).get("control_port")
+    port = _read_operator_file(path).get("agent", {}).get("control_port")
     return port if isinstance(port, int) else None
 
 
-def _own(path: Path) -> dict[str, Any]:
-    """Read what people wrote; raises ConfigError."""
+def _read_operator_file(path: Path) -> dict[str, Any]:
+    """Read the configuration file, which may be absent, without validation. Raises ConfigError."""
     values = read(path) if path.exists() else {}
     for name in ("agent", "control"):
         if not isinstance(values.get(name, {}), dict):

@@ -1,4 +1,4 @@
-"""Default paths. They are apart from ``config``, which is slow to import."""
+"""Default paths of the agent. They are not in ``config``, because that is slow to import."""
 
 from pathlib import Path
 

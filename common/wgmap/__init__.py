@@ -1,3 +1,3 @@
-"""What map servers and agents share: the wire format, WireGuard devices, routes, configuration."""
+"""Code that map servers and agents share: LISP, WireGuard, netlink and configuration."""
 
 __version__ = "0.1.0"

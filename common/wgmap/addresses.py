@@ -1,4 +1,4 @@
-"""Addresses, prefixes and endpoints, and how they become bytes."""
+"""IP addresses, prefixes and endpoints; and the addresses that wgmap derives from keys."""
 
 import hashlib
 import ipaddress
@@ -10,7 +10,7 @@ IPAddress: TypeAlias = IPv4Address | IPv6Address
 IPNetwork: TypeAlias = IPv4Network | IPv6Network
 
 CONTROL_PREFIX_LENGTH = 64
-# What hosts behind NATs have: RFC 1918, and of a carrier RFC 6598.
+# Address ranges behind NATs: RFC 1918, and RFC 6598 for carrier-grade NAT.
 PRIVATE = tuple(
     map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
 )
@@ -23,14 +23,14 @@ class Endpoint(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        """Write it as WireGuard does: ``192.0.2.1:51820`` or ``[2001:db8::1]:51820``."""
+        """Format it as WireGuard does: ``192.0.2.1:51820`` or ``[2001:db8::1]:51820``."""
         if self.address.version == 4:
             return f"{self.address}:{self.port}"
         return f"[{self.address}]:{self.port}"
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read what ``str`` writes; raises ValueError (names are not resolved)."""
+        """Parse the format of ``str``. Host names are not resolved. Raises ValueError."""
         host, colon, port = text.rpartition(":")
         if not colon or not port.isascii() or not port.isdigit():
             msg = f"{text!r} is not ADDRESS:PORT"
@@ -44,7 +44,7 @@ class Endpoint(NamedTuple):
 
 
 def parse_address(text: str) -> IPAddress:
-    """Read an address; raises ValueError, also for one with a zone: it means nothing elsewhere."""
+    """Parse an address. Raises ValueError, also for a zone, which is valid on one host only."""
     address = ipaddress.ip_address(text)
     if address.version == 6 and address.scope_id is not None:
         msg = f"{text!r} has a zone"
@@ -53,7 +53,7 @@ def parse_address(text: str) -> IPAddress:
 
 
 def parse_network(text: str) -> IPNetwork:
-    """Read a prefix without host bits, or an address; raises ValueError, also for a zone."""
+    """Parse a prefix without host bits, or an address. Raises ValueError, also for a zone."""
     if "%" in text:
         msg = f"{text!r} has a zone"
         raise ValueError(msg)
@@ -61,12 +61,12 @@ def parse_network(text: str) -> IPNetwork:
 
 
 def prefix_to_bytes(prefix: IPNetwork) -> bytes:
-    """Key of a prefix: one byte of length, then the packed address (5 or 17 bytes in all)."""
+    """Encode a prefix as one byte of length and the packed address: 5 or 17 bytes in all."""
     return bytes((prefix.prefixlen,)) + prefix.network_address.packed
 
 
 def prefix_from_bytes(data: bytes) -> IPNetwork:
-    """Invert prefix_to_bytes; raises ValueError."""
+    """Decode the result of ``prefix_to_bytes``. Raises ValueError."""
     if len(data) not in (5, 17):
         msg = f"a prefix key has 5 or 17 bytes, not {len(data)}"
         raise ValueError(msg)
@@ -76,7 +76,8 @@ def prefix_from_bytes(data: bytes) -> IPNetwork:
 @lru_cache(1024)
 def host_prefix(address: IPAddress) -> IPNetwork:
     """Return the /32 or /128 of one address."""
-    if isinstance(address, IPv4Address):  # from integers: ip_network() writes and reads text
+    # Integers are faster: given an address, ipaddress formats it as text and parses that.
+    if isinstance(address, IPv4Address):
         return IPv4Network((int(address), 32))
     return IPv6Network((int(address), 128))
 
@@ -84,7 +85,7 @@ def host_prefix(address: IPAddress) -> IPNetwork:
 def control_address(prefix: IPv6Network, control_key: bytes) -> IPv6Address:
     """Derive a peer's address in the control tunnel from its public control key.
 
-    The cluster's /64 followed by the first 8 bytes of SHA-256(key).
+    The address is the cluster's /64 followed by the first 8 bytes of SHA-256(key).
     """
     if prefix.prefixlen != CONTROL_PREFIX_LENGTH:
         msg = f"the control prefix must be a /64, not {prefix}"
@@ -113,9 +114,9 @@ def relay_prefix(server_key: bytes, instance: int = 0) -> IPv6Network:
 def relay_address(
     server_key: bytes, control_address: IPv6Address, instance: int = 0
 ) -> IPv6Address:
-    """Return where a map server relays to the agent that has this control address.
+    """Return the address at which a map server relays to the agent with this control address.
 
-    Everyone can compute it: nothing is allocated.
+    Any agent can compute it, so nothing is allocated.
     """
     prefix = relay_prefix(server_key, instance)
     return IPv6Address(prefix.network_address.packed[:8] + control_address.packed[8:])

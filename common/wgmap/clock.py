@@ -1,12 +1,12 @@
-"""Time as everything here takes it: seconds that never go back.
+"""The monotonic clock of all wgmap programs.
 
-Nothing that decides reads a clock itself: it is handed ``now``. Runners read it here.
-CLOCK_BOOTTIME, because a suspended machine must see its leases and timers as passed.
+Decision logic never reads a clock: its runner reads this one and passes ``now``. It is
+CLOCK_BOOTTIME, so that leases and timers also expire while a machine is suspended.
 """
 
 import time
 
 
 def now() -> float:
-    """Seconds since boot, suspended time included; comparable between processes of a host."""
+    """Return the seconds since boot, including suspension. All processes of a host agree on it."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -1,4 +1,7 @@
-"""Strict TOML configuration: an unknown key or a wrong value is one line that names it."""
+"""Strict loading of TOML configuration, and the pydantic field types for addresses and keys.
+
+An unknown key or an invalid value raises a one-line error that names the key.
+"""
 
 import ipaddress
 import tomllib
@@ -23,7 +26,9 @@ MAX_FILE_BYTES = 1 << 20
 T = TypeVar("T")
 
 
-def _text(parse: Callable[[str], T], kind: type | tuple[type, ...]) -> PlainValidator:
+def _parsed_with(parse: Callable[[str], T], kind: type | tuple[type, ...]) -> PlainValidator:
+    """Return a validator that parses a string, and accepts an instance of ``kind`` as it is."""
+
     def convert(value: Any) -> T:
         if isinstance(value, kind):
             return value  # type: ignore[return-value]  # built in Python, not read from a file
@@ -39,74 +44,75 @@ _ADDRESSES = (ipaddress.IPv4Address, ipaddress.IPv6Address)
 _NETWORKS = (ipaddress.IPv4Network, ipaddress.IPv6Network)
 
 
-def _schema(what: str, **more: Any) -> WithJsonSchema:
-    """Describe a text for the API's description: JSON Schema knows none of these formats."""
-    return WithJsonSchema({"type": "string", "description": what, **more})
+def _schema(description: str, **keywords: Any) -> WithJsonSchema:
+    """Describe a string for the OpenAPI document, where JSON Schema has no format for it."""
+    return WithJsonSchema({"type": "string", "description": description, **keywords})
 
 
 AddressField = Annotated[
     IPAddress,
-    _text(parse_address, _ADDRESSES),
+    _parsed_with(parse_address, _ADDRESSES),
     _schema("An IPv4 or IPv6 address.", anyOf=[{"format": "ipv4"}, {"format": "ipv6"}]),
 ]
 Address6Field = Annotated[
     ipaddress.IPv6Address,
-    _text(ipaddress.IPv6Address, ipaddress.IPv6Address),
+    _parsed_with(ipaddress.IPv6Address, ipaddress.IPv6Address),
     _schema("An IPv6 address.", format="ipv6"),
 ]
 NetworkField = Annotated[
     IPNetwork,
-    _text(parse_network, _NETWORKS),
+    _parsed_with(parse_network, _NETWORKS),
     _schema(
         "A prefix without host bits, or an address.",
         anyOf=[{"format": "ipv4"}, {"format": "ipv6"}, {"pattern": "^[0-9A-Fa-f.:]+/[0-9]{1,3}$"}],
     ),
 ]
 Network6Field = Annotated[
-    ipaddress.IPv6Network, _text(ipaddress.IPv6Network, ipaddress.IPv6Network)
+    ipaddress.IPv6Network, _parsed_with(ipaddress.IPv6Network, ipaddress.IPv6Network)
 ]
 KeyField = Annotated[
     PublicKey,
-    _text(PublicKey.parse, PublicKey),
+    _parsed_with(PublicKey.parse, PublicKey),
     _schema("A public key in base64.", pattern="^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$"),
 ]
 EndpointField = Annotated[
     Endpoint,
-    _text(Endpoint.parse, Endpoint),
+    _parsed_with(Endpoint.parse, Endpoint),
     _schema("ADDRESS:PORT, IPv6 in brackets.", pattern="^[^ ]+:[0-9]{1,5}$"),
 ]
 Listen: TypeAlias = Path | Endpoint
 
 
-def _listen(text: str) -> Listen:
+def _parse_listen(text: str) -> Listen:
     return Path(text) if text.startswith("/") else Endpoint.parse(text)
 
 
-ListenField = Annotated[Listen, _text(_listen, (Path, Endpoint))]  # "/path.sock", "ADDRESS:PORT"
+# The absolute path of a unix socket, or an address with a port.
+ListenField = Annotated[Listen, _parsed_with(_parse_listen, (Path, Endpoint))]
 InterfaceField = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.=+-]{1,15}$")]
 NameField = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$")]
 
 
 class Section(BaseModel):
-    """Base of every section of a configuration file: frozen, unknown keys refused."""
+    """Base class of the sections of a configuration file: frozen, and without unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, arbitrary_types_allowed=True)
 
 
 class DocumentedSection(Section, use_attribute_docstrings=True):
-    """A section whose keys are described below each of them; docs/reference is made of that."""
+    """A section with a docstring below each key, from which docs/reference is generated."""
 
 
 SectionT = TypeVar("SectionT", bound=Section)
 
 
 def load(path: Path, kind: type[SectionT]) -> SectionT:
-    """Read a TOML file as ``kind``; raises ConfigError naming file, key and reason."""
+    """Load a TOML file as ``kind``. Raises ConfigError, which names file, key and reason."""
     return check(read(path), kind, str(path))
 
 
 def read(path: Path) -> dict[str, Any]:
-    """Read a TOML file; raises ConfigError."""
+    """Read a TOML file without validating it. Raises ConfigError."""
     try:
         with path.open("rb") as file:
             data = file.read(MAX_FILE_BYTES + 1)
@@ -120,7 +126,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def parse(data: bytes, kind: type[SectionT], name: str) -> SectionT:
-    """Read TOML as ``kind``; ``name`` stands for the file in errors. Raises ConfigError."""
+    """Parse TOML as ``kind``. Raises ConfigError, in which ``name`` stands for the file."""
     return check(_decode(data, name), kind, name)
 
 
@@ -133,7 +139,7 @@ def _decode(data: bytes, name: str) -> dict[str, Any]:
 
 
 def check(values: dict[str, Any], kind: type[SectionT], name: str) -> SectionT:
-    """Take what was read as ``kind``; raises ConfigError."""
+    """Validate parsed TOML as ``kind``. Raises ConfigError, in which ``name`` is the file."""
     try:
         return kind.model_validate(values)
     except ValidationError as error:
@@ -141,10 +147,10 @@ def check(values: dict[str, Any], kind: type[SectionT], name: str) -> SectionT:
         raise ConfigError(msg) from None
 
 
-def describe_validation_error(error: ValidationError, whole: str) -> str:
-    """Say in one line which key is wrong and why; ``whole`` names all of it together."""
+def describe_validation_error(error: ValidationError, root_name: str) -> str:
+    """Return the first error as ``KEY: REASON``. ``root_name`` is used if it has no key."""
     first = error.errors(include_url=False)[0]
-    # A field that may be one of several things has the name of a reader in brackets behind its own.
-    where = ".".join(str(part) for part in first["loc"] if "[" not in str(part)) or whole
+    # For a union, pydantic adds the validator's name to the path. Those parts have brackets.
+    key = ".".join(str(part) for part in first["loc"] if "[" not in str(part)) or root_name
     reason = "unknown key" if first["type"] == "extra_forbidden" else first["msg"]
-    return f"{where}: {reason.removeprefix('Value error, ')}"
+    return f"{key}: {reason.removeprefix('Value error, ')}"

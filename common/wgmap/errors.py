@@ -1,4 +1,4 @@
-"""The errors of wgmap, and the exit codes and HTTP statuses that operators see."""
+"""The exception hierarchy of wgmap, with the exit code and HTTP status of each error."""
 
 from enum import IntEnum
 from typing import TypeVar
@@ -12,39 +12,39 @@ class ExitCode(IntEnum):
     OK = 0
     FAILED = 1  # failed or not found
     USAGE = 2  # usage or configuration
-    UNCONFIRMED = 3  # done, but not yet confirmed by all
-    LOG_FAILED = 74  # a server's disk or log: another start finds the same (EX_IOERR)
+    UNCONFIRMED = 3  # done, but not yet confirmed by all servers
+    LOG_FAILED = 74  # a server's disk or log failed, and a restart will not help (EX_IOERR)
 
 
 class WgmapError(Exception):
-    """Base of every error that is shown to people as one line."""
+    """Base class of errors that are shown to the user as one line, without a traceback."""
 
     exit_code = ExitCode.FAILED
     http_status = 500
-    position: int | None = None  # which of several items is at fault, from 0
+    position: int | None = None  # in a request with several items: the index of the invalid one
 
 
 class ConfigError(WgmapError):
-    """A configuration file, key file or command line is wrong; the text names which and why."""
+    """A configuration file, key file or command line is invalid. The message says where and why."""
 
     exit_code = ExitCode.USAGE
     http_status = 400
 
 
 class NotFoundError(WgmapError):
-    """What was asked for does not exist."""
+    """The requested object does not exist."""
 
     http_status = 404
 
 
 class ConflictError(WgmapError):
-    """The request contradicts what is there (a name taken, prefixes that overlap)."""
+    """The request conflicts with the current state, such as a taken name or prefix."""
 
     http_status = 409
 
 
 class LimitError(ConflictError):
-    """A configured limit would be passed; an operator can raise it."""
+    """The request would exceed a configured limit, which an operator can raise."""
 
 
 class ChangedError(ConflictError):
@@ -54,7 +54,7 @@ class ChangedError(ConflictError):
 
 
 class UnavailableError(WgmapError):
-    """No quorum, no answer in time; the same request may succeed later."""
+    """There is no quorum, or a timeout expired. The same request may succeed later."""
 
     http_status = 503
 

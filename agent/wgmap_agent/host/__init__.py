@@ -1,1 +1,1 @@
-"""The agent on its host: all I/O, a file for each thing that is talked to. It decides nothing."""
+"""The agent's I/O: sockets, netlink, WireGuard and files. All decisions are made in ``core``."""

@@ -8,16 +8,19 @@ from wgmap.errors import ConfigError, ExitCode, UnavailableError, WgmapError
 from wgmap.net import unix
 
 Json: TypeAlias = dict[str, Any]
-MAX_ANSWER = 64 << 20  # bytes
+MAX_ANSWER_BYTES = 64 << 20
 ANSWER_S = 30.0
 
 
 def request(path: Path, query: Json, timeout_s: float = ANSWER_S) -> Json:
-    """Ask a running agent; raises UnavailableError, or a WgmapError with the agent's message."""
+    """Send a request to the running agent, and return its result.
+
+    Raises UnavailableError if no agent answers, or a WgmapError with the agent's own message.
+    """
     try:
         with unix.connect(path, timeout_s) as client, client.makefile("rb") as file:
             client.sendall(json.dumps(query).encode() + b"\n")
-            line = file.readline(MAX_ANSWER)
+            line = file.readline(MAX_ANSWER_BYTES)
     except OSError as error:
         reason = error.strerror or error
         fix = "as root" if isinstance(error, PermissionError) else "systemctl status wgmap-agent"
@@ -34,7 +37,7 @@ def request(path: Path, query: Json, timeout_s: float = ANSWER_S) -> Json:
 
 
 def parse(line: bytes) -> Json:
-    """Read one line; raises ConfigError where it is no JSON object."""
+    """Parse one line. Raises ConfigError unless it is a JSON object."""
     try:
         value = json.loads(line)
     except (ValueError, RecursionError):

@@ -1,7 +1,8 @@
-"""The local socket of ``wgmap-agent status`` and its like.
+"""The agent's control socket, which serves ``wgmap-agent status`` and the other subcommands.
 
-A unix stream socket, 0600. A request is one line of JSON (``{"op": "status"}``), the answer is one
-line too: ``{"ok": ...}`` or ``{"error": TEXT, "code": EXIT-CODE}``; then it is closed.
+It is a unix stream socket with mode 0600. A request is one line of JSON, such as ``{"op":
+"status"}``. The response is one line too, ``{"ok": ...}`` or ``{"error": TEXT, "code":
+EXIT-CODE}``, after which the connection is closed.
 """
 
 import asyncio
@@ -27,24 +28,25 @@ from wgmap_agent.host.service import Service
 
 MAX_REQUEST = 4096  # bytes
 MAX_CLIENTS = 16  # more are closed at once
-REQUEST_S = 2.0  # a client that is slower than this is closed
-RESOLVE_S = 12.0  # longer than lookups are repeated
-TRACE_S = 2.0  # servers report within 1.6 s
-POLL_S = 0.005
-TRACED = "name", "answered_s", "authoritative", "index", "notified_s", "acknowledged_s"
+REQUEST_S = 2.0  # slower clients are disconnected
+RESOLVE_TIMEOUT_S = 12.0  # longer than the core retries a lookup
+TRACE_TIMEOUT_S = 2.0  # servers report within 1.6 s
+POLL_INTERVAL_S = 0.005
+TRACE_FIELDS = "name", "answered_s", "authoritative", "index", "notified_s", "acknowledged_s"
 _STATES = {
     "idle": "the next packet starts a handshake",
     "pending": "the handshake is in progress",
     "up": "packets go through it",
     "silent": "packets are sent and nothing comes back",
 }
-Step: TypeAlias = tuple[str, bool, str]  # of a trace: its name, whether packets get past it, why
+# A step of a trace: its name, whether a packet passes it, and an explanation.
+Step: TypeAlias = tuple[str, bool, str]
 
 log = Log("agent.operator")
 
 
 class ControlSocket:
-    """Answers requests, also while the agent waits for something that it needs."""
+    """Serves requests, even while the agent is still waiting to start."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -52,7 +54,7 @@ class ControlSocket:
         self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_REQUEST, log)
 
     async def start(self) -> None:
-        """Listen; raises ConflictError where another agent does, ConfigError."""
+        """Start listening. Raises ConflictError if another agent does, or ConfigError."""
         await self._server.start(unix.listen(self._path))
 
     async def close(self) -> None:
@@ -64,128 +66,133 @@ class ControlSocket:
         async with asyncio.timeout(REQUEST_S):
             line = await reader.readline()
         try:
-            answer: Json = {"ok": await self._answer(control_client.parse(line))}
+            answer: Json = {"ok": await self._dispatch(control_client.parse(line))}
         except WgmapError as error:
             answer = {"error": str(error), "code": int(error.exit_code)}
         writer.write(json.dumps(answer, default=str).encode() + b"\n")
         async with asyncio.timeout(REQUEST_S):
             await writer.drain()
 
-    async def _answer(self, request: Json) -> Json:
+    async def _dispatch(self, request: Json) -> Json:
         match request.get("op"):
             case "status":
                 return {"version": __version__, **asdict(self._service.status())}
             case "resolve" | "trace" | "forget" as op:
-                about = {"resolve": self._resolve, "trace": self._trace, "forget": self._forget}
-                return await about[op](await self._eid(request))
+                handlers = {"resolve": self._resolve, "trace": self._trace, "forget": self._forget}
+                return await handlers[op](await self._requested_address(request))
             case "rotate":
                 return {"key": (await self._service.rotate()).public}
             case "stop":
                 self._service.stop()
-                return await asyncio.Future()  # without an answer: the connection ends with us
+                return await asyncio.Future()  # The client waits until our exit closes the socket.
             case other:
                 raise ConfigError(f"{other!r} is no request")
 
-    async def _eid(self, request: Json) -> IPAddress:
-        """Return the address that is asked for, also by the name of a peer."""
-        given = str(request.get("eid"))
+    async def _requested_address(self, request: Json) -> IPAddress:
+        """Return the request's ``eid``, which is an address or the name of a peer."""
+        text = str(request.get("eid"))
         try:
-            return ipaddress.ip_address(given)
+            return ipaddress.ip_address(text)
         except ValueError:
-            found = await self._service.running().names.address(given)
-        if found is None:
-            raise ConfigError(f"{given!r} is not an address or the name of a peer")
-        return found
+            address = await self._service.running().names.address(text)
+        if address is None:
+            raise ConfigError(f"{text!r} is not an address or the name of a peer")
+        return address
 
     async def _forget(self, eid: IPAddress) -> Json:
-        """Remove the tunnel of an address; it is gone from the device when this returns."""
+        """Remove the tunnel to an address. It is gone from the device when this returns."""
         loop = self._service.running()
-        found = loop.agent.peer(now(), eid) is not None
+        had_tunnel = loop.agent.peer(now(), eid) is not None
         loop.agent.forget(now(), eid)
         loop.flush()
         await loop.apply()
-        return {"eid": eid, "found": found}
+        return {"eid": eid, "found": had_tunnel}
 
     async def _resolve(self, eid: IPAddress) -> Json:
-        who = self._service.running().agent.identity
-        if not any(eid in prefix for prefix in who.overlay):
+        identity = self._service.running().agent.identity
+        if not any(eid in prefix for prefix in identity.overlay):
             raise ConfigError(f"{eid} is not inside the overlay")
-        end = now() + RESOLVE_S
+        deadline = now() + RESOLVE_TIMEOUT_S
         while True:
-            traces = await self._ask(eid, REFRESH)
-            if now() > end or any(one.records for one in traces):
-                return {"instance": who.instance, **_mapping(eid, traces)}
+            traces = await self._query_servers(eid, REFRESH)
+            if now() > deadline or any(trace.records for trace in traces):
+                return {"instance": identity.instance, **_best_mapping(eid, traces)}
 
     async def _trace(self, eid: IPAddress) -> Json:
-        """Follow a packet to an address, step by step, to where it stops."""
-        who = self._service.running().agent.identity
-        own = [prefix for prefix in who.prefixes if eid in prefix]
-        inside = [prefix for prefix in who.overlay if eid in prefix]
+        """Report each step that a packet to an address would take, up to the one that stops it."""
+        identity = self._service.running().agent.identity
+        own = [prefix for prefix in identity.prefixes if eid in prefix]
+        inside = [prefix for prefix in identity.overlay if eid in prefix]
         traces: tuple[Trace, ...] = ()
         if own:
             steps = [("overlay", False, f"{own[0]} is this host's own")]
         elif not inside:
             steps = [("overlay", False, "not inside the overlay")]
         else:
-            traces = await self._ask(eid, CONTACT)
+            traces = await self._query_servers(eid, CONTACT)
             steps = [("overlay", True, f"in {inside[0]}"), _mapping_step(eid, traces)]
             steps += _tunnel_steps(self._service.running().agent.peer(now(), eid))
         return {
             "eid": eid,
             "found": all(is_passed for _, is_passed, _ in steps),
-            "steps": [dict(zip(("step", "ok", "detail"), one, strict=True)) for one in steps],
-            "servers": [{name: getattr(one, name) for name in TRACED} for one in traces],
+            "steps": [{"step": name, "ok": ok, "detail": detail} for name, ok, detail in steps],
+            "servers": [{name: getattr(trace, name) for name in TRACE_FIELDS} for trace in traces],
         }
 
-    async def _ask(self, eid: IPAddress, why: int) -> tuple[Trace, ...]:
-        """Ask all map servers for an address, and wait for their answers, but not for long."""
-        loop, end = self._service.running(), now() + TRACE_S
-        traces = loop.agent.trace(now(), eid, why)
+    async def _query_servers(self, eid: IPAddress, purpose: int) -> tuple[Trace, ...]:
+        """Look an address up at all map servers, and wait up to TRACE_TIMEOUT_S for them."""
+        loop = self._service.running()
+        deadline = now() + TRACE_TIMEOUT_S
+        traces = loop.agent.trace(now(), eid, purpose)
         loop.flush()
-        while now() < end and not all(one.index is not None for one in traces):
-            if why == REFRESH and any(one.authoritative for one in traces):
+        while now() < deadline and not all(trace.index is not None for trace in traces):
+            if purpose == REFRESH and any(trace.authoritative for trace in traces):
                 break
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return traces
 
 
-def _mapping(eid: IPAddress, traces: Iterable[Trace]) -> Json:
-    """Describe the best of what map servers say of an address; raises UnavailableError."""
+def _best_mapping(eid: IPAddress, traces: Iterable[Trace]) -> Json:
+    """Describe the best answer: authoritative, then most specific. Raises UnavailableError."""
     answers = [
         # Only the first records of an answer have all endpoints.
         (bool(trace.authoritative), replace(record, locators=trace.records[0].locators))
         for trace in traces
         for record in trace.records
     ]
-    covering = [one for one in answers if eid in one[1].eid.prefix]
+    covering = [
+        (authoritative, record) for authoritative, record in answers if eid in record.eid.prefix
+    ]
     if not covering:
         raise UnavailableError("no map server answers")
-    is_sure, record = max(covering, key=lambda one: (one[0], one[1].eid.prefix.prefixlen))
-    found = bool(record.locators and record.ttl_minutes)
+    authoritative, record = max(covering, key=lambda pair: (pair[0], pair[1].eid.prefix.prefixlen))
+    exists = bool(record.locators and record.ttl_minutes)
     return {
         "eid": record.eid.prefix,
-        "found": found,
-        "authoritative": is_sure,
-        "version": record.version if found else None,
+        "found": exists,
+        "authoritative": authoritative,
+        "version": record.version if exists else None,
         "ttl_s": record.ttl_minutes * 60,
-        "key": next((PublicKey(one.key) for one in record.locators if one.key), None),
+        "key": next((PublicKey(locator.key) for locator in record.locators if locator.key), None),
         "endpoints": [
-            {name: getattr(one, name) for name in ("address", "port", "priority", "weight")}
-            for one in record.locators
+            {name: getattr(locator, name) for name in ("address", "port", "priority", "weight")}
+            for locator in record.locators
         ],
     }
 
 
 def _mapping_step(eid: IPAddress, traces: Iterable[Trace]) -> Step:
     try:
-        answer = _mapping(eid, traces)
+        answer = _best_mapping(eid, traces)
     except UnavailableError as error:
         return "mapping", False, str(error)
-    sure = control_client.describe_authority(answer)
+    authority = control_client.describe_authority(answer)
     if not answer["found"]:
-        return "mapping", False, f"there is none ({sure})"
-    at = ", ".join(f"{one['address']} port {one['port']}" for one in answer["endpoints"])
-    return "mapping", True, f"{answer['eid']}: {answer['key']} at {at} ({sure})"
+        return "mapping", False, f"there is none ({authority})"
+    endpoints = ", ".join(
+        "{address} port {port}".format(**endpoint) for endpoint in answer["endpoints"]
+    )
+    return "mapping", True, f"{answer['eid']}: {answer['key']} at {endpoints} ({authority})"
 
 
 def _tunnel_steps(peer: PeerStatus | None) -> list[Step]:

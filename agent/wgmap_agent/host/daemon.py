@@ -20,45 +20,50 @@ from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.service import Service
 from wgmap_agent.host.store import Store
 
-FULL_GC_EVERY = 360  # collections of garbage, an hour: what became garbage late is rare
+FULL_GC_EVERY = 360  # garbage collections, or an hour: old objects rarely form garbage cycles
 
 
 async def run(path: Path) -> None:
-    """Run until SIGTERM, SIGINT or ``down``; ConfigError, ConflictError: another agent runs."""
+    """Run the agent until SIGTERM, SIGINT or ``down``.
+
+    Raises ConfigError, or ConflictError if another agent is running.
+    """
     service = Service(path)
     async with AsyncExitStack() as stack:
-        operator = ControlSocket(service)
-        await operator.start()
-        stack.push_async_callback(operator.close)
+        control_socket = ControlSocket(service)
+        await control_socket.start()
+        stack.push_async_callback(control_socket.close)
         stack.callback(service.store.close)
         listen = service.config.metrics.listen
-        if listen is not None:  # Prometheus' library takes 4 MB
+        if listen is not None:  # The imports are lazy because prometheus_client takes 4 MB.
             from wgmap.daemon.metrics.listener import MetricsServer  # noqa: PLC0415
             from wgmap_agent.host import metrics  # noqa: PLC0415
 
-            page, ready, status = metrics.page, metrics.ready, service.status
-            server = MetricsServer(listen, lambda: page(status()), lambda: ready(status()))
+            server = MetricsServer(
+                listen,
+                page=lambda: metrics.page(service.status()),
+                ready=lambda: metrics.ready(service.status()),
+            )
             await server.start()
             stack.push_async_callback(server.stop)
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, service.reload)
         with on_shutdown_signal(service.stop):
             async with asyncio.TaskGroup() as tasks:
-                parts = (
-                    service.keep(),
-                    collector.collect(full_every=FULL_GC_EVERY),
-                    collector.trim(),
-                )
-                background = [tasks.create_task(part) for part in parts]
+                background = [
+                    tasks.create_task(service.run_housekeeping()),
+                    tasks.create_task(collector.collect(full_every=FULL_GC_EVERY)),
+                    tasks.create_task(collector.trim()),
+                ]
                 await service.run()
-                for one in background:
-                    one.cancel()
+                for task in background:
+                    task.cancel()
         notify("STOPPING=1")
 
 
 async def down(path: Path) -> None:
-    """Stop a running agent, then remove its interfaces and rules, but no keys; WgmapError."""
+    """Stop a running agent, and remove its interfaces and rules. Keys stay. Raises WgmapError."""
     config = load(path)
-    with suppress(UnavailableError):  # it does not run, or it ended
+    with suppress(UnavailableError):  # No agent was running, or it has now exited.
         await asyncio.to_thread(control_client.request, config.agent.socket, {"op": "stop"})
     with (
         closing(Store(config.agent.state_dir, Problems())),
@@ -67,8 +72,8 @@ async def down(path: Path) -> None:
         backend = await probe.choose()
         await backend.remove(config.data.interface)
         await backend.remove(config.control.interface)
-        Tun(config.tun.interface, persistent=False).close()  # it goes with that
+        Tun(config.tun.interface, persistent=False).close()  # Closing it removes it.
         for (kind, name), value in kernel.read().items():
-            if kind in {Kind.RULE, Kind.FIREWALL}:  # all else went with the interfaces
+            if kind in {Kind.RULE, Kind.FIREWALL}:  # The rest disappeared with the interfaces.
                 kernel.apply(StateChange(kind, name, value, None))
         config.agent.socket.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Our own messages on WireGuard's data port (``rawport``): to other agents, and probes."""
+"""Early packets and NAT probes, sent and received on WireGuard's data port (see ``rawport``)."""
 
 import contextlib
 import socket
@@ -8,32 +8,38 @@ from wgmap.net import rawport
 from wgmap.protocol.nat_probe import ANSWER
 from wgmap_agent.core.sealing import Type
 
-MESSAGE_TYPES = (*Type, ANSWER)  # the first byte of what the agent reads
-RECEIVE_BYTES = 4 << 20  # of a socket: early packets come in bursts
-_MTU_DISCOVER = {socket.AF_INET: (socket.IPPROTO_IP, 10), socket.AF_INET6: (41, 23)}
+MESSAGE_TYPES = (*Type, ANSWER)  # the first bytes of the messages that the agent receives
+RECEIVE_BUFFER_BYTES = 4 << 20  # Early packets arrive in bursts.
+_MTU_DISCOVER = {
+    socket.AF_INET: (socket.IPPROTO_IP, 10),  # IP_MTU_DISCOVER
+    socket.AF_INET6: (socket.IPPROTO_IPV6, 23),  # IPV6_MTU_DISCOVER
+}
+_PMTUDISC_DONT = 0
 
 
 class DataPort:
-    """The data port over one family of the underlay."""
+    """A raw socket on the data port, for one address family."""
 
     def __init__(self, family: socket.AddressFamily, port: int, mark: int) -> None:
-        """``mark``: of the tunnels' own packets. Raises OSError, where there is no IPv6 too."""
+        """``mark`` is the tunnels' firewall mark. Raises OSError, also on a host without IPv6."""
         self._port = port
-        self._heard: rawport.Received | None = None  # the last message
-        self.socket = rawport.open_raw(family, port, MESSAGE_TYPES, RECEIVE_BYTES)
+        self._last_received: rawport.Received | None = None
+        self.socket = rawport.open_raw(family, port, MESSAGE_TYPES, RECEIVE_BUFFER_BYTES)
         self.close = self.socket.close
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
-        self.socket.setsockopt(*_MTU_DISCOVER[family], 0)  # as WireGuard's: they may be fragmented
+        # Like WireGuard's own packets, ours may be fragmented.
+        self.socket.setsockopt(*_MTU_DISCOVER[family], _PMTUDISC_DONT)
 
     def send(self, endpoint: Endpoint, message: bytes) -> None:
-        """Send a message to another agent's data port; raises OSError, and never waits."""
-        if self._heard is not None and self._heard.source == endpoint:  # another link may be dead
-            with contextlib.suppress(OSError):  # the address is gone
-                rawport.answer(self.socket, self._heard, self._port, message)
+        """Send a message without blocking. Raises OSError."""
+        # Reply from the address that the peer has just reached, because other links may be dead.
+        if self._last_received is not None and self._last_received.source == endpoint:
+            with contextlib.suppress(OSError):  # That address may have been removed since.
+                rawport.answer(self.socket, self._last_received, self._port, message)
                 return
         rawport.send(self.socket, endpoint, self._port, message)
 
     def receive(self) -> tuple[Endpoint, bytes]:
-        """Take the next message; raises OSError (BlockingIOError: none waits)."""
-        self._heard = rawport.receive(self.socket)
-        return self._heard.source, self._heard.data
+        """Return the next source and message. Raises OSError, or BlockingIOError without one."""
+        self._last_received = rawport.receive(self.socket)
+        return self._last_received.source, self._last_received.data

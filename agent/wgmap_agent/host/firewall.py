@@ -1,8 +1,8 @@
-"""The agent's table of nftables, which stays while the agent is stopped.
+"""The agent's nftables table, which stays in place while the agent is stopped.
 
-It keeps the tunnels out of the overlay, limits what one sender makes the agent read, and translates
-the addresses of containers. It tracks connections only on hosts with containers, and accepts
-nothing that another table drops.
+It keeps the tunnels' packets out of the overlay, limits the rate of messages from each sender, and
+translates the addresses of containers. It tracks connections only on hosts with containers, and
+accepts nothing that another table drops.
 """
 
 import errno
@@ -20,16 +20,16 @@ from wgmap_agent.core.types import Interface
 from wgmap_agent.host.dataport import MESSAGE_TYPES
 
 OTHER_RULES = "# not written by this agent"
-NFT_S = 3.0  # a run of nft takes milliseconds
+NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
 # Messages from one sender to the agent's data port. A contact has 1,000 early packets at most, and
 # as many acknowledgements; the agent needs up to 70 us for each.
 MESSAGES_PER_S = 2_000
 MESSAGE_BURST = 2_500
-MAX_SENDERS = 65_535  # that are counted at one time; further ones have no limit
+MAX_SENDERS = 65_535  # that are tracked at one time; further senders have no limit
 
 _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
-_PLAIN = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
+_LITERAL_NAME = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
 # From linux/netfilter/nfnetlink.h and nf_tables.h.
 _NFNL_SUBSYS_NFTABLES = 10
 _NFT_MSG_GETRULE = 7
@@ -46,7 +46,7 @@ def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: i
     names the interface on which the packet arrived, and then IPv4 sends even without a route.
     Forwarded packets do not pass this hook, so hosts behind a router may use the same ports.
     """
-    overlay = _set((names[Interface.TUN], names[Interface.DATA]))
+    overlay = _nft_set((names[Interface.TUN], names[Interface.DATA]))
     return f"""
         chain tunnels {{
             type filter hook output priority filter
@@ -63,7 +63,7 @@ def message_chains(names: Mapping[Interface, str], data_port: int, mtu: int) -> 
     sender is an IPv4 address, an IPv6 /64, or one address of a relay. WireGuard's messages have
     other types, and no limit.
     """
-    overlay = _set((names[Interface.TUN], names[Interface.DATA]))
+    overlay = _nft_set((names[Interface.TUN], names[Interface.DATA]))
     control = f'"{names[Interface.CONTROL]}"'
     types = ", ".join(str(int(kind)) for kind in MESSAGE_TYPES)
     options = f"size {MAX_SENDERS}; flags dynamic, timeout; timeout 5s"
@@ -92,54 +92,63 @@ def container_chain(
     sources: Iterable[IPAddress],
     own: Collection[IPNetwork],
 ) -> str:
-    """Return the chain that translates to ``sources``, one of each family; "" where none is needed.
+    """Return the source NAT chain for containers on ``bridges``, or "" if none is needed.
 
-    Linux forgets a masqueraded connection when it leaves by another interface, and ours move
-    between the TUN and the data interface. A translation to a fixed address survives that, so ours
-    comes first (docs/adr/0014-containers.md).
+    ``sources`` has one address of each family. Linux forgets a masqueraded connection when it
+    leaves by another interface, and ours move between the TUN and the data interface. A translation
+    to a fixed address survives that, so this chain comes first (docs/adr/0014-containers.md).
 
-    Addresses in ``own`` are left alone: peers accept them as they are.
+    Addresses in ``own`` are not translated, because peers accept them as they are.
     """
-    inputs = sorted(filter(_PLAIN.fullmatch, bridges))
+    inputs = sorted(filter(_LITERAL_NAME.fullmatch, bridges))
     if not inputs:
         return ""
-    passing = f"iifname {_set(inputs)} oifname {_set(outputs)}"
+    match_interfaces = f"iifname {_nft_set(inputs)} oifname {_nft_set(outputs)}"
     lines = []
     for source in sources:
         family = "ip" if source.version == 4 else "ip6"
-        kept = ", ".join(str(one) for one in own if one.version == source.version)
-        lines.append(f"{passing} {family} saddr != {{ {kept} }} snat {family} to {source}\n")
+        untranslated = ", ".join(str(prefix) for prefix in own if prefix.version == source.version)
+        lines.append(
+            f"{match_interfaces} {family} saddr != {{ {untranslated} }} snat {family} to {source}\n"
+        )
     if not lines:
         return ""
     hook = "type nat hook postrouting priority srcnat - 10"
     return f"chain containers {{\n{hook}\n{''.join(lines)}}}\n"
 
 
-def _set(names: Iterable[str]) -> str:
+def _nft_set(names: Iterable[str]) -> str:
     return "{ " + ", ".join(f'"{name}"' for name in names) + " }"
 
 
 def table_name(tun: str) -> str:
-    """Return the name of the table of the agent with this TUN."""
-    return "wgmap_" + re.sub("[=+]", "_", tun)  # nft takes neither in a name
+    """Return the name of the table that belongs to the agent with this TUN device."""
+    return "wgmap_" + re.sub("[=+]", "_", tun)  # nft allows neither character in a name.
 
 
 class Table:
-    """Our table in the calling thread's network namespace; nft runs only to change it."""
+    """Our table in the calling thread's network namespace.
+
+    It is read over netlink. The program nft runs only to change it.
+    """
 
     def __init__(self, tun: str) -> None:
-        """Listen to changes; ``tun``: the name by which the agents of one host differ."""
+        """Start listening for changes. ``tun`` distinguishes the agents of one host."""
         self.name = table_name(tun)
-        self._written: tuple[list[bytes], str] = [], ""  # as the kernel has it, and as we wrote it
+        # The last ``write``: the kernel's encoding of the rules, and our text.
+        self._written: tuple[list[bytes], str] = [], ""
         try:
             self.events = [netlink.listen(NETLINK_NETFILTER, NFTABLES_GROUP)]
         except OSError:  # a kernel without netfilter
             self.events = []
 
     def read(self) -> str | None:
-        """Return the rules that ``write`` got, or ``OTHER_RULES``; None: there are none."""
-        found, (written, text) = self._dump(), self._written
-        return (text if found == written else OTHER_RULES) if found else None
+        """Return the text of the last ``write``, OTHER_RULES if the rules differ, or None."""
+        current = self._dump()
+        if not current:
+            return None
+        written, text = self._written
+        return text if current == written else OTHER_RULES
 
     def write(self, text: str | None) -> None:
         """Replace all chains in one transaction; None removes the table. Raises NetworkError."""
@@ -148,14 +157,14 @@ class Table:
         if text:
             script += f"{table} {{\n{text}\n}}\n"
         try:
-            run = partial(subprocess.run, capture_output=True, text=True, timeout=NFT_S)
-            done = run(["nft", "-f", "-"], input=script)
+            run = partial(subprocess.run, capture_output=True, text=True, timeout=NFT_TIMEOUT_S)
+            result = run(["nft", "-f", "-"], input=script)
         except OSError as error:
             raise NetworkError("nft, of the package nftables", error.errno or errno.EIO) from error
         except subprocess.TimeoutExpired as error:
             raise NetworkError("nft", errno.ETIMEDOUT) from error
-        if done.returncode:
-            reason, _, _ = done.stderr.partition("\n")
+        if result.returncode:
+            reason, _, _ = result.stderr.partition("\n")
             raise NetworkError(f"nft: {reason}", errno.EINVAL)
         self._written = self._dump(), text or ""
 

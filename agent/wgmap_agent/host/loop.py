@@ -1,10 +1,11 @@
-"""The only place that calls the core: events go in, replies and effects come out.
+"""The agent's event loop: it passes events to the core and carries out the core's output.
 
-Replies leave at once. The devices come later, for they would take the processor from whoever waits
-for a reply: one task applies effects in their order, reads devices and has all compared.
+Replies (packets and messages) are sent at once. Effects (changes of devices, routes and the disk)
+are applied slightly later, so that they do not take the processor from an application that waits
+for a reply. One task applies effects in order, dumps the devices and rereads the kernel's state.
 
-An exception is a fault of ours and ends the process. Tunnels carry on, and the next start is a
-comparison.
+An unexpected exception is a bug and ends the process. The tunnels stay up, and the next start
+reconciles them.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ from functools import lru_cache, partial
 from ipaddress import IPv6Address
 from typing import Any, NoReturn, TypeVar
 
+from wgmap.addresses import Endpoint
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
@@ -38,21 +40,22 @@ from wgmap_agent.host.packets import PacketSocket, Tun, send_error
 from wgmap_agent.host.store import DATA_KEY, Store, wall_time
 from wgmap_agent.host.wireguard import WireGuard
 
-LATER_S = 0.005  # from a reply until the devices get what nobody waits for
-SETTLE_S = 0.01  # a change of the kernel's state is followed by others
-ROUTES_S = 1.0  # between two looks at the underlay while other programs change routes all day
-COMPARE_S = 60.0  # at the latest
-HAND_OVER_S = 2.0  # a first contact takes milliseconds; without an answer packets wait in vain
-BATCH = 64  # packets or messages that are read before others get their turn
-GONE = {errno.ENODEV, errno.EBADFD}
-_address = lru_cache(64)(IPv6Address)  # of map servers: a packet waits while it is read
+EFFECTS_DELAY_S = 0.005  # from a reply until the effects are applied
+SETTLE_S = 0.01  # from a kernel event until the state is read, because events come in bursts
+# The minimum between two scans of the underlay, if other programs keep changing routes
+MIN_SCAN_INTERVAL_S = 1.0
+FULL_READ_INTERVAL_S = 60.0  # between two reads of the whole state, even without events
+DRAIN_TIMEOUT_S = 2.0  # for queued packets before a reload; a first contact takes milliseconds
+BATCH_SIZE = 64  # packets or messages that are read from one source before other work may run
+INTERFACE_GONE = {errno.ENODEV, errno.EBADFD}
+_parse_address = lru_cache(64)(IPv6Address)  # A first packet waits for this.
 T = TypeVar("T")
 
 log = Log("agent")
 
 
 class End(Enum):
-    """Why a loop ended."""
+    """The reason why a loop ended."""
 
     STOPPED = "stopped"
     RELOADED = "another configuration"
@@ -60,71 +63,88 @@ class End(Enum):
 
 
 class Loop:
-    """Runs one core on this host."""
+    """Runs one instance of the core on this host. A reload replaces it with a new one."""
 
     def __init__(self, config: AgentConfig, store: Store, tun: Tun) -> None:
-        """``tun`` outlives it: meanwhile the kernel keeps packets there."""
-        self._config, self._store, self.tun = config, store, tun
+        """``tun`` outlives the loop, so that the kernel queues packets between two loops."""
+        self._config = config
+        self._store = store
+        self.tun = tun
         self._end: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._timer: asyncio.TimerHandle | None = None
-        self._due = asyncio.Event()  # effects are to be taken
-        self._applying = asyncio.Lock()
-        self._routes: dict[
-            object, StateChange
-        ] = {}  # new ones that wait until the devices are changed
-        self._changed, self._looked_at = Changed.NOTHING, 0.0
-        self._compare_at = self._read_at = now() + COMPARE_S  # the next look; the next at all of it
+        self._work_due = asyncio.Event()  # wakes the worker task
+        self._apply_lock = asyncio.Lock()
+        self._pending_routes: dict[object, StateChange] = {}  # to set after the devices
+        self._changed = Changed.NOTHING  # by other programs, since the last scan
+        self._last_scan_at = 0.0
+        self._next_full_read_at = now() + FULL_READ_INTERVAL_S
+        self._next_scan_at = self._next_full_read_at
 
     async def open(self, stack: AsyncExitStack) -> None:
-        """Open all else, which ``stack`` closes, and tell a core of it; WgmapError, OSError."""
-        config, store = self._config, self._store
-        names, mark = desired.names(config), config.underlay.fwmark
-        control_key, data_key = store.control_key(), store.data_key()
+        """Open devices and sockets, which ``stack`` closes, and start the core.
+
+        Raises WgmapError or OSError.
+        """
+        config = self._config
+        store = self._store
+        names = desired.names(config)
+        control_key = store.control_key()
+        data_key = store.data_key()
         self._wireguard = WireGuard((control_key, data_key))
         await self._wireguard.open(stack, await probe.choose(), names)
         self._kernel = stack.enter_context(closing(Kernel(names, config.table)))
-        control = udp.open_socket(IPv6Address("::"), LISP_PORT, names[Interface.CONTROL])
-        self._control = stack.enter_context(control)
-        self._packets = stack.enter_context(PacketSocket(names[Interface.DATA]))
-        self._data_ports: dict[int, DataPort] = {}
-        for version, family in FAMILIES.items():
-            with suppress(OSError):  # a host without IPv6
-                port = stack.enter_context(closing(DataPort(family, config.data.port, mark)))
-                self._data_ports[version] = port
-        who = desired.identity(config, control_key.public, data_key.public)
-        saved = self._saved = store.load(f"{control_key.public} {who.instance}")
-        self._look = partial(
-            desired.base_state, config, who, control_key.public, self._kernel, saved
+        self._open_sockets(stack)
+
+        identity = desired.identity(config, control_key.public, data_key.public)
+        saved = store.load(f"{control_key.public} {identity.instance}")
+        self._saved = saved
+        self._compute_base = partial(
+            desired.base_state, config, identity, control_key.public, self._kernel, saved
         )
-        self._underlay, self._base = self._look()
-        self._servers = saved.servers  # that ``_base`` was made for
+        self._underlay, self._base = self._compute_base()
+        self._servers = saved.servers  # as of the last computation of the base state
         rng = random.Random()  # noqa: S311  # jitter and nonces; tunnels authenticate
-        settings, epoch = desired.settings(config), wall_time() - now()
+        settings = desired.settings(config)
+        epoch = wall_time() - now()
         key_since = store.written_at(DATA_KEY)
-        common = Common(who, settings, rng, epoch, saved, self._underlay, store.problems, key_since)
-        self.agent, self._counters = Agent(common, data_key, self._base), common.counters
-        devices = {name: await one.read() for name, one in self._wireguard.devices.items()}
+        common = Common(
+            identity, settings, rng, epoch, saved, self._underlay, store.problems, key_since
+        )
+        self.agent = Agent(common, data_key, self._base)
+        self._counters = common.counters
+
+        devices = {name: await device.read() for name, device in self._wireguard.devices.items()}
         self.agent.start(now(), self._kernel.read(), devices)
-        if (new := store.next_key()) is not None:
-            self.rotate(new)
+        if (next_key := store.next_key()) is not None:
+            self.rotate(next_key)
         self.names = Names(config, self._control_addresses, store.problems)
         stack.callback(self.names.close)
 
+    def _open_sockets(self, stack: AsyncExitStack) -> None:
+        config = self._config
+        control = udp.open_socket(IPv6Address("::"), LISP_PORT, config.control.interface)
+        self._control = stack.enter_context(control)
+        self._packets = stack.enter_context(PacketSocket(config.data.interface))
+        self._data_ports: dict[int, DataPort] = {}  # by IP version
+        for version, family in FAMILIES.items():
+            with suppress(OSError):  # The host may have no IPv6.
+                port = DataPort(family, config.data.port, config.underlay.fwmark)
+                self._data_ports[version] = stack.enter_context(closing(port))
+
     async def run(self) -> End:
-        """Run until ``end``; raises what is a fault of ours."""
-        loop, agent = asyncio.get_running_loop(), self.agent
-        loop.set_exception_handler(self._crash)
-        await self.apply()  # the first replies need the control tunnel
-        take = partial(self._control.recvfrom, MAX_DATAGRAM)
+        """Run until ``end`` is called, and return its reason. Any exception is a bug."""
+        loop = asyncio.get_running_loop()
+        agent = self.agent
+        loop.set_exception_handler(self._on_exception)
+        await self.apply()  # The first replies need the control tunnel.
+        receive = partial(self._control.recvfrom, MAX_DATAGRAM)
         readers: dict[Any, Callable[[], None]] = {
             self.tun: partial(self._read, self.tun.take, agent.packet),
-            self._control: partial(self._read, take, self._datagram, is_remote=True),
-            **dict.fromkeys(self._kernel.events, self._note_changes),
+            self._control: partial(self._read, receive, self._on_datagram, is_remote=True),
+            **dict.fromkeys(self._kernel.events, self._on_kernel_event),
         }
         for port in self._data_ports.values():
-            readers[port.socket] = partial(
-                self._read, port.receive, lambda at, one: agent.early(at, *one), is_remote=True
-            )
+            readers[port.socket] = partial(self._read, port.receive, self._on_early, is_remote=True)
         for source, read in readers.items():
             loop.add_reader(source, read)
         try:
@@ -132,8 +152,8 @@ class Loop:
                 worker = tasks.create_task(self._work())
                 self.flush()
                 if await self._end is End.RELOADED:
-                    await self._hand_over()
-                await self.apply()  # packets too: they may have come out of the TUN a moment ago
+                    await self._drain_queued_packets()
+                await self.apply()  # This includes packets that were just read from the TUN.
                 self._store.save(self._saved)
                 worker.cancel()
             return self._end.result()
@@ -144,21 +164,21 @@ class Loop:
             if self._timer is not None:
                 self._timer.cancel()
 
-    def end(self, why: End) -> None:
-        """End the loop; the first reason counts."""
+    def end(self, reason: End) -> None:
+        """End the loop. Only the first reason counts."""
         if not self._end.done():
-            self._end.set_result(why)
+            self._end.set_result(reason)
 
-    async def _hand_over(self) -> None:
-        """Leave new packets in the TUN for the next agent; those that wait here find their way."""
+    async def _drain_queued_packets(self) -> None:
+        """Stop reading the TUN, and wait until the core has sent the packets that it queued."""
         asyncio.get_running_loop().remove_reader(self.tun)
-        for _ in range(int(HAND_OVER_S / SETTLE_S)):
+        for _ in range(int(DRAIN_TIMEOUT_S / SETTLE_S)):
             if not self.agent.status(now()).counters["now.queued_packets"]:
                 break
             await asyncio.sleep(SETTLE_S)
 
-    def _crash(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """End with an exception out of any callback or task, but not for want of descriptors."""
+    def _on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """End the loop with an exception from any callback or task, except a failed accept."""
         error = context.get("exception")
         if "accept" in context["message"]:
             tcp_listener.on_loop_exception(loop, context)
@@ -166,121 +186,132 @@ class Loop:
             self._end.set_exception(error)
 
     def rotate(self, secret: PrivateKey) -> None:
-        """Replace the data key by one that is on disk."""
+        """Replace the data key. The new key must already be on disk."""
         self._wireguard.keys[secret.public] = secret
         self.agent.rotate(now(), secret)
         self.flush()
 
     def _control_addresses(self) -> list[IPv6Address]:
-        return [one.info.control_address for one in self.agent.servers(now())]
+        return [server.info.control_address for server in self.agent.servers(now())]
 
     def _read(
         self,
-        take: Callable[[], T | None],
-        event: Callable[[float, T], None],
+        receive: Callable[[], T | None],
+        handler: Callable[[float, T], None],
         *,
         is_remote: bool = False,
     ) -> None:
-        """Hand the core what is there; ``is_remote``: from other hosts."""
-        is_answered = is_remote
+        """Pass a batch of input to the core. ``is_remote`` marks input from other hosts."""
+        is_reply_awaited = is_remote
         try:
-            for _ in range(BATCH):
-                found = take()
-                if found is None:
+            for _ in range(BATCH_SIZE):
+                item = receive()
+                if item is None:
                     break
-                event(now(), found)
-                is_answered |= self._send(self.agent.replies(now()))
+                handler(now(), item)
+                is_reply_awaited |= self._send(self.agent.replies(now()))
         except BlockingIOError:
-            pass  # nothing is left
+            pass  # The source is empty.
         except OSError as error:
             self._counters["read_failed"] += 1
-            if error.errno in GONE:
+            if error.errno in INTERFACE_GONE:
                 self.end(End.LOST)
-        self._wake(LATER_S if is_answered else 0.0)
+        self._set_timer(EFFECTS_DELAY_S if is_reply_awaited else 0.0)
 
-    def _datagram(self, at: float, received: tuple[bytes, tuple[Any, ...]]) -> None:
-        """Take in what a map server sent: nobody else on its host can have its port."""
+    def _on_datagram(self, at: float, received: tuple[bytes, tuple[Any, ...]]) -> None:
+        """Pass a LISP message to the core. On a server's host only the server has this port."""
         data, (address, port, *_) = received
         if port == LISP_PORT:
-            self.agent.datagram(at, _address(address), data)
+            self.agent.datagram(at, _parse_address(address), data)
+
+    def _on_early(self, at: float, received: tuple[Endpoint, bytes]) -> None:
+        source, data = received
+        self.agent.early(at, source, data)
 
     def flush(self) -> None:
-        """Follow an event: replies leave at once, the rest when they and their answers have."""
-        self._wake(LATER_S if self._send(self.agent.replies(now())) else 0.0)
+        """Send the core's replies now, and schedule its effects. Call this after each event."""
+        self._set_timer(EFFECTS_DELAY_S if self._send(self.agent.replies(now())) else 0.0)
 
-    def _wake(self, wait: float) -> None:
-        """Have the core do what is due after so long, unless that is to be earlier."""
+    def _set_timer(self, delay_s: float) -> None:
+        """Run the core's timer after a delay, unless it is already set to run earlier."""
         loop = asyncio.get_running_loop()
-        if self._timer is None or loop.time() + wait < self._timer.when():
+        if self._timer is None or loop.time() + delay_s < self._timer.when():
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = loop.call_later(wait, self._on_timer)
+            self._timer = loop.call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         self.agent.timer(now())
         self._send(self.agent.replies(now()))
-        self._due.set()
-        self._wake(self.agent.deadline() - now())
+        self._work_due.set()
+        self._set_timer(self.agent.deadline() - now())
 
     def _send(self, replies: Replies) -> bool:
-        """Send what somebody waits for; return whether there was anything."""
+        """Send the core's replies; return whether there were any packets or messages."""
         for change in replies.lost:
-            self._routes.pop(change.name, None)  # or it would come after its own removal
-            with self._trying(change):
+            self._pending_routes.pop(change.name, None)  # Else it would be set after its removal.
+            with self._report_failure(change):
                 self._kernel.apply(change)
         for packet in replies.deliver:
-            self._try("delivered_packets", self.tun.write, packet)
-        # The kernel answers a SYN at once. After the end what is in the TUN is the next agent's.
+            self._try_send("delivered_packets", self.tun.write, packet)
+        # The kernel answers a SYN at once, so read the TUN now. Once the loop is ending, new
+        # packets are left there for the next one.
         if replies.deliver and not self._end.done():
             self._read(self.tun.take, self.agent.packet, is_remote=True)
         for endpoint, message in replies.early:
             if port := self._data_ports.get(endpoint.address.version):
-                self._try("early_messages", port.send, endpoint, message())
+                self._try_send("early_messages", port.send, endpoint, message())
         for address, data in replies.datagrams:
-            self._try("datagrams", self._control.sendto, data, (str(address), LISP_PORT))
+            self._try_send("datagrams", self._control.sendto, data, (str(address), LISP_PORT))
         for error in replies.errors:
-            self._try("icmp_errors", send_error, *error)
+            self._try_send("icmp_errors", send_error, *error)
         return bool(replies.early or replies.deliver or replies.datagrams or replies.errors)
 
-    def _try(self, what: str, send: Callable[..., object], *arguments: object) -> None:
-        """Send one thing; where the host can't, it counts as lost on its way."""
+    def _try_send(self, kind: str, send: Callable[..., object], *arguments: object) -> None:
+        """Send one packet or message. A failure is counted, and treated as packet loss."""
         try:
             send(*arguments)
         except OSError:
-            self._counters[f"send_failed_{what}"] += 1
+            self._counters[f"send_failed_{kind}"] += 1
 
-    def _note_changes(self) -> None:
-        """Have the state compared that other programs have changed."""
+    def _on_kernel_event(self) -> None:
         if changed := self._kernel.changed():
-            self._compare_soon(changed)
+            self._schedule_scan(changed)
 
-    def _compare_soon(self, changed: Changed) -> None:
+    def _schedule_scan(self, changed: Changed) -> None:
         self._changed = max(self._changed, changed)
-        wait = SETTLE_S
+        delay_s = SETTLE_S
         if changed is Changed.FOREIGN_ROUTES:
-            wait = max(wait, self._looked_at + ROUTES_S - now())
-        self._compare_at = min(self._compare_at, now() + wait)
-        asyncio.get_running_loop().call_later(wait, self._due.set)
+            delay_s = max(delay_s, self._last_scan_at + MIN_SCAN_INTERVAL_S - now())
+        self._next_scan_at = min(self._next_scan_at, now() + delay_s)
+        asyncio.get_running_loop().call_later(delay_s, self._work_due.set)
 
     async def _work(self) -> NoReturn:
-        """Do everything that may wait, one after the other."""
+        """Run all operations that may block, one at a time."""
         while True:
-            await self._due.wait()
-            self._due.clear()
-            if self._compare_at <= now():
-                await self._compare()
+            await self._work_due.wait()
+            self._work_due.clear()
+            if self._next_scan_at <= now():
+                await self._scan()
             await self.apply()
-            self._wake(self.agent.deadline() - now())
+            self._set_timer(self.agent.deadline() - now())
 
-    async def _compare(self) -> None:
-        """Tell the core of what other programs have changed."""
-        is_whole = self._changed is not Changed.FOREIGN_ROUTES or self._read_at <= now()
-        if is_whole:
-            self._read_at = now() + COMPARE_S
-        self._changed, self._looked_at, self._compare_at = Changed.NOTHING, now(), self._read_at
+    async def _scan(self) -> None:
+        """Recompute the base state, and pass the kernel's state to the core.
+
+        If only other programs' routes have changed, just the underlay is read.
+        """
+        is_full_read = (
+            self._changed is not Changed.FOREIGN_ROUTES or self._next_full_read_at <= now()
+        )
+        if is_full_read:
+            self._next_full_read_at = now() + FULL_READ_INTERVAL_S
+        self._changed = Changed.NOTHING
+        self._last_scan_at = now()
+        self._next_scan_at = self._next_full_read_at
         try:
-            underlay, base = self._look()
+            underlay, base = self._compute_base()
             self._base.clear()
             self._base.update(base)
             if underlay != self._underlay:
@@ -288,45 +319,47 @@ class Loop:
                 self._underlay = underlay
                 self.agent.addresses(now(), underlay)
                 self.flush()
-            if is_whole:
-                # In a thread: a host with thousands of routes has packets that wait.
-                async with self._applying:
+            if is_full_read:
+                # This runs in a thread, or thousands of routes would delay packets.
+                async with self._apply_lock:
                     state = await asyncio.to_thread(self._kernel.read)
                     self.agent.on_kernel_state(now(), state, KINDS)
         except NetworkError as error:
             log.warning("the kernel's state cannot be read", reason=error)
-            self._compare_at = self._read_at = now() + ROUTES_S
-            if error.errno in GONE:
+            self._next_full_read_at = now() + MIN_SCAN_INTERVAL_S
+            self._next_scan_at = self._next_full_read_at
+            if error.errno in INTERFACE_GONE:
                 self.end(End.LOST)
 
     async def apply(self) -> None:
         """Apply the core's pending output to the kernel, the devices and the disk."""
-        async with self._applying:
-            asked = now()  # for dumps too: they show nothing that the core decides after this
-            effects = self.agent.effects(asked)
-            self._routes = {change.name: change for change in effects.routes}
+        async with self._apply_lock:
+            # The dumps below get this time too, because they reflect no later decision.
+            started_at = now()
+            effects = self.agent.effects(started_at)
+            self._pending_routes = {change.name: change for change in effects.routes}
             for change in effects.changes:
-                await self._change(change)
+                await self._apply_change(change)
             for packet in effects.packets:
-                self._try("tunnel_packets", self._packets.send_packet, packet)
-            for change in tuple(self._routes.values()):
-                await self._change(change)
+                self._try_send("tunnel_packets", self._packets.send_packet, packet)
+            for change in tuple(self._pending_routes.values()):
+                await self._apply_change(change)
             if effects.save is not None:
                 self._store.save(effects.save)
-            if self._servers != self._saved.servers:  # each has a relay address, and a route
+            if self._servers != self._saved.servers:  # Each server needs a relay address and route.
                 self._servers = self._saved.servers
-                self._compare_soon(Changed.STATE)
-            with self._trying():
+                self._schedule_scan(Changed.STATE)
+            with self._report_failure():
                 if effects.wake:
                     await self._wireguard.wake(effects.wake)
                 for interface in effects.poll:
                     state = await self._wireguard.devices[interface].read()
-                    self.agent.on_device_dump(now(), asked, interface, state)
+                    self.agent.on_device_dump(now(), started_at, interface, state)
                     self.flush()
 
-    async def _change(self, change: StateChange) -> None:
-        with self._trying(change):
-            if change.kind is Kind.FIREWALL:  # it runs a program
+    async def _apply_change(self, change: StateChange) -> None:
+        with self._report_failure(change):
+            if change.kind is Kind.FIREWALL:  # This runs nft.
                 await asyncio.to_thread(self._kernel.apply, change)
             elif change.kind in KINDS:
                 self._kernel.apply(change)
@@ -337,13 +370,13 @@ class Loop:
                 self._store.use_next_key(change.new.key)
 
     @contextmanager
-    def _trying(self, change: StateChange | None = None) -> Iterator[None]:
-        """Tell the core of a change that is refused: it is a difference again."""
+    def _report_failure(self, change: StateChange | None = None) -> Iterator[None]:
+        """Report a refused change to the core, which retries it. End if an interface is gone."""
         try:
             yield
         except (NetworkError, DeviceError) as error:
             if change is not None:
                 self._counters["change_failed"] += 1
                 self.agent.failed(now(), change, str(error))
-            if error.errno in GONE:
+            if error.errno in INTERFACE_GONE:
                 self.end(End.LOST)

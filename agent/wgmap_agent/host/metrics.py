@@ -1,4 +1,4 @@
-"""The agent's page for Prometheus, ``wgmap_agent_...``, and whether it is ready."""
+"""The agent's Prometheus metrics (``wgmap_agent_...``) and its readiness check."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -15,45 +15,43 @@ PEER_STATES = ("idle", "pending", "up", "silent")
 
 COUNTERS = (
     MetricSpec("address_changes", "Changes of this host's own underlay addresses."),
-    MetricSpec("change_failed", "Changes of the kernel's state or of a device that were refused."),
-    MetricSpec("datagram_malformed", "Datagrams of map servers that could not be read."),
-    MetricSpec("datagram_unexpected_type", "Messages of map servers that only agents send."),
-    MetricSpec("datagram_unknown_source", "Datagrams that came from no map server."),
+    MetricSpec("change_failed", "Changes that the kernel or a WireGuard device refused."),
+    MetricSpec("datagram_malformed", "Malformed datagrams from map servers."),
+    MetricSpec("datagram_unexpected_type", "Messages of an unexpected type from map servers."),
+    MetricSpec("datagram_unknown_source", "Datagrams whose source is not a map server."),
     MetricSpec("early_rejected", "Early messages that were not authentic, or not for this host."),
-    MetricSpec("handshake_completed", "Handshakes with peers that were complete."),
-    MetricSpec("handshake_resets_", "Handshakes that were started again.", "tunnel"),
-    MetricSpec(
-        "icmp_unreachable_rate_limited", "ICMP errors that were not sent: too many a second."
-    ),
-    MetricSpec("icmp_unreachable_sent", "ICMP errors to senders whose packets are not carried."),
-    MetricSpec("lookup_cache_hits", "Lookups answered by known peers, for no map server did."),
+    MetricSpec("handshake_completed", "Completed handshakes with peers."),
+    MetricSpec("handshake_resets_", "Handshakes that were restarted.", "tunnel"),
+    MetricSpec("icmp_unreachable_rate_limited", "ICMP errors suppressed by the rate limit."),
+    MetricSpec("icmp_unreachable_sent", "ICMP errors sent for undeliverable packets."),
+    MetricSpec("lookup_cache_hits", "Lookups answered from the cache: no map server answered."),
     MetricSpec("lookup_hedged", "Lookups sent to further map servers because the first is slow."),
-    MetricSpec("lookup_limit_reached", "Lookups not begun: too many at one time, or too fast."),
+    MetricSpec("lookup_limit_reached", "Lookups not started because of a rate or size limit."),
     MetricSpec("lookup_retried", "Lookups sent again."),
-    MetricSpec("lookup_sent", "Lookups begun."),
+    MetricSpec("lookup_sent", "Lookups started."),
     MetricSpec("lookup_timed_out", "Lookups that no map server answered."),
-    MetricSpec("mapping_refreshed", "Mappings looked up again at the end of their TTL, or so."),
-    MetricSpec("notification_received", "Notifications of map servers."),
-    MetricSpec("packet_dropped_", "Packets out of the TUN that are not carried.", "reason"),
-    MetricSpec("peer_failover", "Peers that went to another of their endpoints."),
-    MetricSpec("peer_rate_limited", "Contacts and early messages beyond the share of their peer."),
+    MetricSpec("mapping_refreshed", "Mappings looked up again, as at the end of their TTL."),
+    MetricSpec("notification_received", "Notifications from map servers."),
+    MetricSpec("packet_dropped_", "Packets from the TUN that were dropped.", "reason"),
+    MetricSpec("peer_failover", "Switches to another endpoint of a peer."),
+    MetricSpec("peer_rate_limited", "Contacts and early messages over their peer's rate limit."),
     MetricSpec("peer_unconfirmed_removed", "Peers removed: no server confirmed them in time."),
     MetricSpec("queue_dropped", "Packets dropped: too many wait for their tunnels."),
     MetricSpec("read_failed", "Errors of sockets and of the TUN."),
-    MetricSpec("record_rejected_", "Records of map servers that were not used.", "reason"),
+    MetricSpec("record_rejected_", "Records from map servers that were rejected.", "reason"),
     MetricSpec("registration_no_endpoint", "Registrations not sent: this host has no address."),
     MetricSpec("registration_nonce_recovered", "Registrations repeated with a server's nonce."),
     MetricSpec("registration_sent", "Map-Registers sent."),
-    MetricSpec("reply_unsolicited", "Map-Replies to no lookup."),
+    MetricSpec("reply_unsolicited", "Map-Replies that match no pending lookup."),
     MetricSpec("send_failed_", "Packets and messages that this host could not send.", "what"),
-    MetricSpec("server_list_rejected", "Sets of map servers that were not used."),
+    MetricSpec("server_list_rejected", "Lists of map servers that were rejected."),
     MetricSpec("server_recovered", "Times that an unresponsive map server answered again."),
-    MetricSpec("server_restarted", "Times that a map server had lost its memory."),
+    MetricSpec("server_restarted", "Restarts of a map server, which lose its subscriptions."),
     MetricSpec("server_unreachable", "Times that a map server became unresponsive."),
-    MetricSpec("tunnel_event_", "What happened to tunnels.", "event"),
+    MetricSpec("tunnel_event_", "Events of the tunnels' state machines.", "event"),
     MetricSpec("tunnel_setup_limit_reached", "Tunnels not set up: there are too many."),
-    MetricSpec("tunnel_setup_started", "Tunnel setups begun."),
-    MetricSpec("tunnel_setup_timed_out", "Tunnels removed: no handshake was ever complete."),
+    MetricSpec("tunnel_setup_started", "Tunnel setups started."),
+    MetricSpec("tunnel_setup_timed_out", "Tunnels removed: no handshake ever completed."),
     MetricSpec(
         "now.lookups_pending",
         "Lookups that are not answered yet.",
@@ -62,7 +60,7 @@ COUNTERS = (
     ),
     MetricSpec(
         "now.peers_subscriptions_",
-        "Peers that so few servers notify of.",
+        "Peers with a subscription at only this many servers.",
         "servers",
         is_gauge=True,
         name="peers_subscriptions",
@@ -80,37 +78,49 @@ COUNTERS = (
         name="unconfirmed_peers",
     ),
 )
-RESPONSE_S = 400.0  # registrations are renewed more often than this
+RESPONSE_S = 400.0  # Registrations are renewed more often than this.
 
 
-def ready(known: Status) -> Health:
-    """Say whether others can reach this host, and this host new destinations."""
-    ages = [one.last_response_s for one in known.servers if one.last_response_s is not None]
+def ready(status: Status) -> Health:
+    """Check that this host is registered, and that a map server has responded recently."""
+    ages = [
+        server.last_response_s for server in status.servers if server.last_response_s is not None
+    ]
     return Health(
-        {"registered": known.registered, "map_server": min(ages, default=RESPONSE_S) < RESPONSE_S}
+        {"registered": status.registered, "map_server": min(ages, default=RESPONSE_S) < RESPONSE_S}
     )
 
 
-def page(known: Status) -> Iterator[Metric]:
-    """Show what the agent is and counted."""
-    states = Counter(peer.state for peer in known.peers)
-    peers = {one: states[one] for one in PEER_STATES}
-    rtts = {one.name: one.rtt_ms and one.rtt_ms / 1e3 for one in known.servers}
-    heard = {one.name: one.last_response_s for one in known.servers}
-    preferred = {one.name: float(one.preferred) for one in known.servers}
+def page(status: Status) -> Iterator[Metric]:
+    """Yield all metric families of the agent."""
+    states = Counter(peer.state for peer in status.peers)
+    peers = {state: states[state] for state in PEER_STATES}
+    rtts = {server.name: server.rtt_ms and server.rtt_ms / 1e3 for server in status.servers}
+    ages = {server.name: server.last_response_s for server in status.servers}
+    preferred = {server.name: float(server.preferred) for server in status.servers}
     for name, text, values, label in (
         ("build_info", "The version of wgmap.", {__version__: 1}, "version"),
-        ("registered", "1: its mapping is acknowledged.", float(known.registered), ""),
-        ("problems", "What is not as it should be.", float(len(known.problems)), ""),
+        (
+            "registered",
+            "1 if this host's registration is acknowledged.",
+            float(status.registered),
+            "",
+        ),
+        (
+            "problems",
+            "Problems that `wgmap-agent status` reports.",
+            float(len(status.problems)),
+            "",
+        ),
         ("peers", "Peers (other agents with a tunnel to this one).", peers, "state"),
         ("server_rtt_seconds", "Smoothed round trip to a map server.", rtts, "server"),
-        ("server_last_response_seconds", "How long ago a map server responded.", heard, "server"),
-        ("server_preferred", "1: it is asked first.", preferred, "server"),
+        ("server_last_response_seconds", "How long ago a map server responded.", ages, "server"),
+        ("server_preferred", "1 for the map server that is asked first.", preferred, "server"),
     ):
         yield gauge(f"{PREFIX}_{name}", text, values, label)
     yield histogram(
         f"{PREFIX}_tunnel_setup_seconds",
         "Time from the first packet to the established tunnel. Early packets need not wait for it.",
-        known.histograms.get("tunnel_setup"),
+        status.histograms.get("tunnel_setup"),
     )
-    yield from from_counters(PREFIX, COUNTERS, known.counters)
+    yield from from_counters(PREFIX, COUNTERS, status.counters)

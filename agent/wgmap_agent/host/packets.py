@@ -1,11 +1,11 @@
-"""Whole IP packets: out of the TUN, past it into a device, and errors to their senders.
+"""IP packet I/O: the TUN device, direct sending into a device, and ICMP errors.
 
-What the kernel routes to no established tunnel comes out of the TUN. That is persistent: its
-addresses and the overlay's routes outlive the agent, and so do the connections of applications that
-are bound to them.
+Packets for destinations without an established tunnel are routed to the TUN. The device is
+persistent, so its addresses and the overlay's routes outlive the agent, and so do the connections
+that are bound to those addresses.
 
-Only what peers sent goes into it: the kernel takes that as received from outside, and drops IPv4
-packets with a source of this host.
+Only packets from peers are written to the TUN. The kernel treats them as received from outside, and
+would drop an IPv4 packet with one of this host's addresses as its source.
 """
 
 import errno
@@ -21,9 +21,11 @@ from wgmap.errors import UnavailableError
 from wgmap_agent.core import packet as packets
 from wgmap_agent.host.kernel import FAMILIES
 
-SEND_BYTES = 4 << 20  # of a socket: what waited for a tunnel leaves at once
-_TUNSETIFF, _TUNSETPERSIST = 0x400454CA, 0x400454CB
-_IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
+SEND_BUFFER_BYTES = 4 << 20  # All packets that waited for a tunnel are sent in one burst.
+_TUNSETIFF = 0x400454CA  # linux/if_tun.h
+_TUNSETPERSIST = 0x400454CB
+_IFF_TUN = 0x0001
+_IFF_NO_PI = 0x1000
 _SO_SNDBUFFORCE = 32
 _ETHER_TYPES = {4: 0x0800, 6: 0x86DD}
 _ICMP = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}
@@ -35,10 +37,16 @@ _REASONS = {
 
 
 class Tun(FileIO):
-    """An open TUN: what is written to it this host receives."""
+    """An open, non-blocking TUN device. The host receives the packets that are written to it.
+
+    ``take()`` returns the next packet that was routed to the device, or None.
+    """
 
     def __init__(self, name: str, *, persistent: bool = True) -> None:
-        """Adopt the device or make it; UnavailableError. Not persistent: it goes with this."""
+        """Adopt or create the device. Raises UnavailableError.
+
+        Unless it is ``persistent``, closing it removes the device.
+        """
         self.take = partial(self.read, packets.MAX_PACKET)
         try:
             super().__init__("/dev/net/tun", "r+")
@@ -53,22 +61,24 @@ class Tun(FileIO):
 
 
 class PacketSocket(socket.socket):
-    """Sends packets into a device, as if a route led them there."""
+    """Sends IP packets directly into a device, bypassing the routing table."""
 
     def __init__(self, device: str) -> None:
-        """Open it; raises OSError."""
-        # Protocol 0: it receives nothing.
+        """Open the socket. Raises OSError."""
+        # With protocol 0 the socket receives nothing.
         super().__init__(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, 0)
-        self.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SEND_BYTES)
+        self.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SEND_BUFFER_BYTES)
         self._device = device
 
     def send_packet(self, packet: bytes) -> None:
-        """Send a packet; raises OSError, and never waits."""
-        self.sendto(packet, (self._device, _ETHER_TYPES[packet[0] >> 4]))
+        """Send a packet without blocking. Raises OSError."""
+        ip_version = packet[0] >> 4
+        self.sendto(packet, (self._device, _ETHER_TYPES[ip_version]))
 
 
 def send_error(to: IPAddress, message: bytes) -> None:
-    """Send an ICMP message; raises OSError, and never waits."""
-    kind, protocol = socket.SOCK_RAW | socket.SOCK_NONBLOCK, _ICMP[to.version]
-    with socket.socket(FAMILIES[to.version], kind, protocol) as one:
-        one.sendto(message, (str(to), 0))
+    """Send an ICMP message without blocking. Raises OSError."""
+    kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+    protocol = _ICMP[to.version]
+    with socket.socket(FAMILIES[to.version], kind, protocol) as sock:
+        sock.sendto(message, (str(to), 0))

@@ -1,7 +1,7 @@
-"""The agent as a service: started again where an interface or its configuration is another one.
+"""The agent's lifecycle: start a ``Loop``, and replace it after a reload or a lost interface.
 
-Only a wrong configuration keeps an agent from running. Whatever else is missing (its key,
-WireGuard, the right time) may come: it is waited for, and ``wgmap-agent status`` names it.
+Only an invalid configuration is fatal. Anything else that is missing, such as a key, WireGuard or
+the correct time, may appear later. The service waits for it, and ``wgmap-agent status`` names it.
 """
 
 import asyncio
@@ -22,44 +22,55 @@ from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
 
-RETRY_S = 1.0  # after a start that failed, and at least between two that lose an interface
+RETRY_S = 1.0  # after a failed start, and at least between two restarts for a lost interface
 CLOCK_S = 30.0  # the longest wait for a clock that is behind the previous run
-NOTE_S = 60.0  # between two notes of the time
-START_US = 30_000_000  # a start that waits for a map server asks for so much more time, each time
-FIXED = (  # what only a restart changes
-    *("agent.state_dir", "agent.socket", "agent.instance", "metrics.listen"),
-    *(f"{one}.interface" for one in Interface),
+# The state file is touched, and the data key's age is checked, at this interval.
+MAINTENANCE_INTERVAL_S = 60.0
+# While no server answers, systemd's start timeout is extended by this much, repeatedly.
+EXTEND_TIMEOUT_US = 30_000_000
+RESTART_ONLY = (  # A reload cannot change these settings.
+    "agent.state_dir",
+    "agent.socket",
+    "agent.instance",
+    "metrics.listen",
+    *(f"{interface}.interface" for interface in Interface),
 )
 
 log = Log("agent")
 
 
 class Service:
-    """One agent after another; each adopts what is there."""
+    """Runs one ``Loop`` after another. Each adopts the existing interfaces and tunnels."""
 
     def __init__(self, path: Path) -> None:
-        """Read the configuration and lock the state folder; ConfigError, ConflictError."""
-        self.config, self._path = load(path), path
+        """Load the configuration and lock the state directory.
+
+        Raises ConfigError, ConflictError or UnavailableError.
+        """
+        self.config = load(path)
+        self._path = path
         self.problems = Problems()
         self.store = Store(self.config.agent.state_dir, self.problems)
-        self.loop: Loop | None = None  # of the agent that runs
-        self._tun: Tun | None = None  # open from one agent to the next
-        self._began, self._is_stopped = now(), False
-        self._newest: Loop | None = None  # also one that has not started yet, or has ended
+        self.loop: Loop | None = None  # while it is running
+        self._tun: Tun | None = None  # stays open across reloads
+        self._started_at = now()
+        self._is_stopped = False
+        self._latest_loop: Loop | None = None  # even if it is still starting or has ended
 
     async def run(self) -> None:
-        """Run agents until ``stop``."""
-        again_at = 0.0
+        """Run until ``stop`` is called."""
+        next_restart_at = 0.0
         while not self._is_stopped:
             async with AsyncExitStack() as stack:
                 try:
-                    loop = self.loop = await self._open(stack)
+                    loop = await self._open(stack)
                 except (WgmapError, OSError) as error:
-                    # What is missing may come, and no one else can say why the agent waits.
+                    # The cause may go away, and only a running process can report it.
                     fix = "the agent tries again every second"
                     self.problems.add(now(), self, str(error), fix)
                     await asyncio.sleep(RETRY_S)
                     continue
+                self.loop = loop
                 self.problems.remove(self)
                 end = await loop.run()
                 self.loop = None
@@ -67,88 +78,105 @@ class Service:
                 loop.tun.close()
             if end is End.LOST:
                 log.warning("restarting the agent's interfaces")
-                await asyncio.sleep(max(0.0, again_at - now()))
-                again_at = now() + RETRY_S
+                await asyncio.sleep(max(0.0, next_restart_at - now()))
+                next_restart_at = now() + RETRY_S
         log.info("stopped; tunnels stay up")
 
     def stop(self) -> None:
-        """End; the tunnels stay."""
+        """Make ``run`` return. The tunnels stay up."""
         self._is_stopped = True
-        if self._newest is not None:
-            self._newest.end(End.STOPPED)
+        if self._latest_loop is not None:
+            self._latest_loop.end(End.STOPPED)
 
     def reload(self) -> None:
-        """Take over the configuration file, unless it is wrong or needs a restart."""
+        """Apply the configuration file, unless it is invalid or needs a restart."""
         try:
             new = load(self._path)
         except ConfigError as error:
             log.warning("reload failed", reason=error)
             return
-        changed = [one for one in FIXED if attrgetter(one)(new) != attrgetter(one)(self.config)]
+        changed = [
+            key for key in RESTART_ONLY if attrgetter(key)(new) != attrgetter(key)(self.config)
+        ]
         if changed:
             reason = f"{', '.join(changed)} changed; restart the agent to apply it"
             log.warning("reload failed", reason=f"{self._path}: {reason}")
             return
         log.info("reloading")
         self.config = new
-        if self._newest is not None:
-            self._newest.end(End.RELOADED)
+        if self._latest_loop is not None:
+            self._latest_loop.end(End.RELOADED)
 
     def status(self) -> Status:
-        """Describe the agent."""
+        """Return the agent's status. Until it has started, that has only its problems."""
         if self.loop is None:
             return Status(False, (), (), {}, self.problems.all(now()))
         return self.loop.agent.status(now())
 
     def running(self) -> Loop:
-        """Return the loop of the agent that runs; UnavailableError says why there is none."""
+        """Return the running loop. Raises UnavailableError, which says why there is none."""
         if self.loop is None:
-            whys = "; ".join(one.what for one in self.problems.all(now()))
-            raise UnavailableError(f"the agent has not started yet: {whys or 'in a moment'}")
+            reasons = "; ".join(problem.what for problem in self.problems.all(now()))
+            raise UnavailableError(f"the agent has not started yet: {reasons or 'in a moment'}")
         return self.loop
 
     async def rotate(self) -> PrivateKey:
-        """Replace the data key; raises ConfigError (the disk), ConflictError, UnavailableError."""
-        _, new = self.running(), await asyncio.to_thread(self.store.make_next_key)
-        if self.loop is not None:  # else the next one finds the key on disk
+        """Start to replace the data key, and return the new key.
+
+        Raises ConfigError if the disk fails, ConflictError during a rotation, or UnavailableError.
+        """
+        self.running()  # This raises if the agent has not started.
+        new = await asyncio.to_thread(self.store.make_next_key)
+        if self.loop is not None:  # Otherwise the next loop finds the key on disk.
             self.loop.rotate(new)
         log.info("data key rotation started", key=new.public)
         return new
 
-    async def keep(self) -> None:
-        """Tell the service manager how it is, note the time, and rotate a data key that is old."""
-        notified_state, noted_at, problems = "", now(), dict[str, str]()
+    async def run_housekeeping(self) -> None:
+        """Notify systemd, log problems, touch the state file and rotate an old key, forever."""
+        notified_state = ""
+        maintained_at = now()
+        problems: dict[str, str] = {}
         while True:
-            before, problems = problems, {one.what: one.fix for one in self.problems.all(now())}
-            for what in problems.keys() - before:
-                log.warning(what, fix=problems[what])
-            for what in before.keys() - problems:
-                log.info("solved", problem=what)
+            problems = self._log_problems(problems)
             is_registered = self.loop is not None and self.loop.agent.is_registered(now())
             state = "registered" if is_registered else "not registered"
-            if state != notified_state and notify(
-                *(["READY=1"] if is_registered else []), f"STATUS={state}"
-            ):
+            ready = ["READY=1"] if is_registered else []
+            if state != notified_state and notify(*ready, f"STATUS={state}"):
                 log.info(state)
                 notified_state = state
-            notify("WATCHDOG=1", f"EXTEND_TIMEOUT_USEC={START_US}")
-            if now() - noted_at > NOTE_S:
-                noted_at = now()
-                self.store.keep()
-                most_s = self.config.data.key_max_age_hours * 3600
-                if most_s and wall_time() - self.store.written_at(DATA_KEY) > most_s:
-                    with suppress(WgmapError):  # it is rotated, or the disk is full
-                        await self.rotate()
+            notify("WATCHDOG=1", f"EXTEND_TIMEOUT_USEC={EXTEND_TIMEOUT_US}")
+            if now() - maintained_at > MAINTENANCE_INTERVAL_S:
+                maintained_at = now()
+                self.store.flush()
+                await self._rotate_if_old()
             await asyncio.sleep(min(RETRY_S, watchdog_interval_s()))
 
+    def _log_problems(self, previous: dict[str, str]) -> dict[str, str]:
+        """Log new and solved problems; return the fix of each current one, by description."""
+        current = {problem.what: problem.fix for problem in self.problems.all(now())}
+        for description in current.keys() - previous:
+            log.warning(description, fix=current[description])
+        for description in previous.keys() - current:
+            log.info("solved", problem=description)
+        return current
+
+    async def _rotate_if_old(self) -> None:
+        max_age_s = self.config.data.key_max_age_hours * 3600
+        if max_age_s and wall_time() - self.store.written_at(DATA_KEY) > max_age_s:
+            with suppress(WgmapError):  # A rotation is in progress, or the disk is full.
+                await self.rotate()
+
     async def _open(self, stack: AsyncExitStack) -> Loop:
-        """Make an agent that knows what is there; raises WgmapError, OSError."""
-        before = self.store.written_at(STATE)
-        if before > wall_time() and now() - self._began < CLOCK_S:
-            when = datetime.fromtimestamp(before, UTC).isoformat(" ", "seconds")
+        """Create and open a loop. Raises WgmapError or OSError."""
+        # Peers reject a WireGuard handshake whose time is earlier than that of the last one.
+        last_run_at = self.store.written_at(STATE)
+        if last_run_at > wall_time() and now() - self._started_at < CLOCK_S:
+            when = datetime.fromtimestamp(last_run_at, UTC).isoformat(" ", "seconds")
             raise UnavailableError(f"the clock is behind the previous run, which was at {when}")
         if self._tun is None or self._tun.closed:
             self._tun = Tun(self.config.tun.interface)
-        loop = self._newest = Loop(self.config, self.store, self._tun)
+        loop = Loop(self.config, self.store, self._tun)
+        self._latest_loop = loop
         await loop.open(stack)
         return loop

@@ -1,7 +1,7 @@
-"""The agent's WireGuard devices: what they have, and changes one difference at a time.
+"""Apply the core's changes to the agent's two WireGuard devices.
 
-A device's own key and port are part of what is compared: where another program has the port, the
-device is there without one, and gets it as soon as it is free.
+A device's key and port are reconciled like everything else. If another program has the port, the
+device exists without it, and gets it as soon as it is free.
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,32 +13,32 @@ from wgmap.wg.device import Backend, Device, DeviceConfig, PeerConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.types import DeviceEntry, Interface, Kind, PeerEntry, StateChange
 
-KEEPALIVE_S = 25  # whatever it is: from 0 to any number WireGuard sends one at once
+KEEPALIVE_S = 25  # Any value works: switching keepalives on makes WireGuard send one at once.
 
 
 class WireGuard:
-    """The devices for data and control; they outlive the agent."""
+    """The data device and the control device. Both outlive the agent."""
 
     def __init__(self, keys: Iterable[PrivateKey]) -> None:
-        """``keys``: those that a device may be configured with."""
+        """``keys`` are the private keys that a change may select by their public key."""
         self.keys = {key.public: key for key in keys}
         self.devices: dict[Interface, Device] = {}
 
     async def open(
         self, stack: AsyncExitStack, backend: Backend, names: Mapping[Interface, str]
     ) -> None:
-        """Adopt the devices or make them; raises DeviceError."""
+        """Adopt or create the devices. Raises DeviceError."""
         for interface in (Interface.CONTROL, Interface.DATA):
             device = await backend.open(names[interface])
             stack.push_async_callback(device.close)
             self.devices[interface] = device
 
     async def apply(self, change: StateChange) -> None:
-        """Have a device follow one difference; raises DeviceError."""
+        """Apply one change of a device or a peer. Raises DeviceError."""
         match change:
             case StateChange(Kind.DEVICE, Interface() as interface, old, DeviceEntry() as new):
-                # wireguard-go opens its socket again for a port that it has already, and what
-                # arrives meanwhile is lost.
+                # Only changed values are set: even for an unchanged port wireguard-go reopens its
+                # socket, and loses the packets that arrive meanwhile.
                 before = old if isinstance(old, DeviceEntry) else None
                 config = DeviceConfig(
                     private_key=None if before and before.key == new.key else self.keys[new.key],
@@ -46,20 +46,20 @@ class WireGuard:
                     fwmark=new.fwmark,
                 )
             case StateChange(Kind.PEER, (interface, key), old, new):
-                config = DeviceConfig(peers=tuple(_peer(key, old, new)))
+                config = DeviceConfig(peers=tuple(_peer_configs(key, old, new)))
             case _:
                 raise AssertionError(change)
-        # Most changes take a tenth of a millisecond, and are over when this returns.
-        if rest := self.devices[interface].begin(config):
-            await rest
+        # Most changes take a tenth of a millisecond, and are complete when ``begin`` returns.
+        if pending := self.devices[interface].begin(config):
+            await pending
 
     async def wake(self, peers: Iterable[tuple[Interface, PublicKey]]) -> None:
-        """Set the present endpoint of peers again, and send them a keepalive; DeviceError."""
-        # After a move WireGuard would send from the old address, and the peer doesn't know the new.
-        for interface, some in groupby(sorted(peers), itemgetter(0)):
+        """Set each peer's endpoint again, and send it a keepalive. Raises DeviceError."""
+        # After a move this clears WireGuard's cached source address, and shows peers the new one.
+        for interface, group in groupby(sorted(peers), itemgetter(0)):
             device = self.devices[interface]
             dump = await device.dump()
-            for _, key in some:
+            for _, key in group:
                 if peer := dump.peer(key):
                     changes = (
                         PeerConfig(key, peer.endpoint, keepalive_s=0, update_only=True),
@@ -69,8 +69,8 @@ class WireGuard:
                     await device.configure(DeviceConfig(peers=changes))
 
 
-def _peer(key: PublicKey, old: object, new: object) -> Iterable[PeerConfig]:
-    """Say what to tell a device; an endpoint only where it is another one than we set last."""
+def _peer_configs(key: PublicKey, old: object, new: object) -> Iterable[PeerConfig]:
+    """Translate the change of a peer. The endpoint is set only if the core has changed it."""
     before = old if isinstance(old, PeerEntry) else None
     if not isinstance(new, PeerEntry):
         yield PeerConfig(key, remove=True)

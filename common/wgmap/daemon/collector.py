@@ -1,8 +1,8 @@
-"""Cyclic garbage of a process with large tables: only what is new is looked at.
+"""Limit garbage collection pauses by freezing long-lived objects.
 
-A collection that walks a hundred thousand peers stops everything for 0.3 s, and the interpreter
-would start one every minute or two. What has lived until the next look here is taken out of its
-sight (``gc.freeze``); what is freed by its last reference, as rows are, is freed all the same.
+A full collection over 100,000 peers stops the process for 0.3 s, and the interpreter would start
+one every minute or two. Here only new objects are examined, and the survivors are frozen
+(``gc.freeze``). Reference counting still frees frozen objects, such as rows.
 """
 
 import asyncio
@@ -13,66 +13,68 @@ from typing import NoReturn
 
 from wgmap.clock import now
 
-EVERY_S = 10.0
-POLL_INTERVAL_S = 0.05  # how often it is looked whether much is new
+INTERVAL_S = 10.0
+POLL_INTERVAL_S = 0.05  # between two checks of the number of new objects
 M_MMAP_THRESHOLD = -3  # of mallopt(3)
 LARGE_BYTES = 1 << 20  # larger blocks are returned to the system when they are freed
 
 
 async def collect(
-    every_s: float = EVERY_S, full_every: int = 0, max_new: int | None = None
+    every_s: float = INTERVAL_S, full_every: int = 0, max_new: int | None = None
 ) -> NoReturn:
-    """Collect what is new every so often, in the interpreter's place, until cancelled.
+    """Replace the interpreter's automatic collection until cancelled.
 
-    With ``max_new`` also as soon as so many more objects are there than at the last look: it takes
-    a microsecond for each that is new, and a table that is filled has them all in one second. Each
-    ``full_every``-th ``every_s`` (0: never) all is looked at, for cycles that were alive at a look
-    and died later; that is the pause that is saved otherwise.
+    New objects are collected every ``every_s`` seconds, and also as soon as there are more than
+    ``max_new``: each takes a microsecond, and filling a table creates all of them in one second.
+
+    Every ``full_every``-th interval (0: never) ends with a full collection and its long pause. Only
+    that frees cycles that died after they were frozen.
     """
     gc.collect()
     gc.freeze()
     gc.disable()
     try:
-        for turn in count(1):
-            await _turn(every_s, max_new)
-            if full_every and turn % full_every == 0:
+        for interval in count(1):
+            await _wait(every_s, max_new)
+            if full_every and interval % full_every == 0:
                 gc.unfreeze()
                 gc.collect()
-            _look()
+            _collect_new()
     finally:
         gc.enable()
-    raise AssertionError("there is always another turn")
+    raise AssertionError("count() never ends")
 
 
 async def trim() -> None:
-    """Have glibc return freed memory to the system every so often, until cancelled.
+    """Make glibc return freed memory to the system periodically, until cancelled.
 
-    By itself it keeps what lies between blocks in use: 13 MB after an agent has set up 10,000
-    tunnels. Returns at once with a C library that has no malloc_trim(3).
+    By default it keeps free memory between blocks in use: 13 MB after an agent has set up 10,000
+    tunnels. Returns at once if the C library has no malloc_trim(3).
     """
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "malloc_trim"):
         return
-    # Else the threshold rises to the size of a device's dump, and each thread keeps a few of them.
+    # Otherwise the threshold rises to the size of a device dump, and each thread keeps a few.
     libc.mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
     while True:
-        await asyncio.sleep(EVERY_S)
+        await asyncio.sleep(INTERVAL_S)
         libc.malloc_trim(0)
 
 
-async def _turn(every_s: float, max_new: int | None) -> None:
+async def _wait(every_s: float, max_new: int | None) -> None:
+    """Sleep for one interval, and meanwhile collect whenever there are too many new objects."""
     if max_new is None:
         await asyncio.sleep(every_s)
         return
-    end = now() + every_s
-    while (left := end - now()) > 0:
-        await asyncio.sleep(min(left, POLL_INTERVAL_S))
+    deadline = now() + every_s
+    while (remaining_s := deadline - now()) > 0:
+        await asyncio.sleep(min(remaining_s, POLL_INTERVAL_S))
         if gc.get_count()[0] > max_new:
-            _look()
+            _collect_new()
 
 
-def _look() -> None:
-    # Not a full collection: that untracks a dict of plain values, the next insertion tracks it as
-    # a new object, and so every look would walk the largest tables (15 ms at 100,000 peers).
+def _collect_new() -> None:
+    # A full collection would untrack dicts of plain values. The next insertion tracks such a dict
+    # as a new object, so every collection would walk the largest tables (15 ms at 100,000 peers).
     gc.collect(0)
     gc.freeze()

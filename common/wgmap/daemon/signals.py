@@ -1,45 +1,45 @@
-"""SIGTERM and SIGINT end a daemon once: whatever comes after the first changes nothing."""
+"""Graceful shutdown: the first SIGTERM or SIGINT stops a daemon, and later ones are ignored."""
 
 import asyncio
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-ENDING = (signal.SIGTERM, signal.SIGINT)
+SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 @contextmanager
 def on_shutdown_signal(stop: Callable[[], object]) -> Iterator[None]:
-    """Have ``stop`` called with the first signal that asks the program to end.
+    """Call ``stop`` on the first SIGTERM or SIGINT.
 
-    For the last thing that a program does: further signals, and those after this block, are
-    ignored until the process has ended. A daemon often gets two, one from whoever ends it and one
-    from its supervisor. The second one would break its cleaning up, or, if it comes while the
-    loop is closed, find the pipe gone into which asyncio has it written.
+    Use it around the last thing that a program does: later signals, also after this block, are
+    ignored until the process exits. A daemon often gets two, one from the user and one from its
+    supervisor. The second would interrupt the cleanup or, while the event loop is closing, be
+    written to a wakeup pipe that no longer exists.
     """
     loop = asyncio.get_running_loop()
 
-    def first() -> None:
-        _ignore_more(loop)
+    def on_first_signal() -> None:
+        _ignore_signals(loop)
         stop()
 
-    for number in ENDING:
-        loop.add_signal_handler(number, first)
+    for number in SHUTDOWN_SIGNALS:
+        loop.add_signal_handler(number, on_first_signal)
     try:
         yield
     finally:
-        _ignore_more(loop)
+        _ignore_signals(loop)
 
 
-def _ignore_more(loop: asyncio.AbstractEventLoop) -> None:
-    """Take the signals from the loop, without a moment in which they have their default effect.
+def _ignore_signals(loop: asyncio.AbstractEventLoop) -> None:
+    """Remove the event loop's handlers, without a moment in which the signals would kill us.
 
-    By a handler, not by SIG_IGN, which every program that is started from now on would inherit.
+    An empty handler is installed instead of SIG_IGN, which child processes would inherit.
     """
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
     try:
-        for number in ENDING:
+        for number in SHUTDOWN_SIGNALS:
             loop.remove_signal_handler(number)
             signal.signal(number, lambda *_: None)
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)

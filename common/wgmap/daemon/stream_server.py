@@ -1,7 +1,7 @@
-"""A small server for local clients: so many at a time, each ended with it, none keeps it up.
+"""A stream server with a limit on concurrent clients, for local sockets and metrics.
 
-The protocol is the handler's matter; that clients are few, are dropped without harm when they
-misbehave, and are gone when the server is, is here.
+The handler implements the protocol. This module limits the number of clients, drops those that
+misbehave, and disconnects all of them when the server closes.
 """
 
 import asyncio
@@ -12,40 +12,43 @@ from typing import TypeAlias
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 
-REST_S = 5.0  # a client that has not taken the whole answer by then is closed
+CLOSE_TIMEOUT_S = 5.0  # for a client to read the rest of its response
 Handler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class StreamServer:
     """Serves the clients of one listening socket until it is closed.
 
-    ``handler``: serves one client, which is closed afterwards. OSError, EOFError, ValueError and
-    LimitOverrunError out of it drop the client.
+    ``handler`` serves one client, whose connection is closed afterwards. If it raises OSError,
+    EOFError, ValueError or LimitOverrunError, only that client is dropped.
     """
 
-    def __init__(self, handler: Handler, most: int, limit: int, log: Log) -> None:
-        """``most`` clients at a time, more are closed at once; ``limit``: bytes read ahead."""
+    def __init__(self, handler: Handler, max_clients: int, buffer_bytes: int, log: Log) -> None:
+        """Clients beyond ``max_clients`` are closed at once; ``buffer_bytes`` limits read-ahead."""
         self._handler = handler
-        self._most = most
-        self._limit = limit
+        self._max_clients = max_clients
+        self._buffer_bytes = buffer_bytes
         self._log = log
         self._server: asyncio.Server | None = None
         self._clients: set[asyncio.Task[None]] = set()
 
     @property
     def is_open(self) -> bool:
-        """Whether it was started and not closed since."""
+        """Whether the server was started and has not been closed."""
         return self._server is not None
 
     async def start(self, listener: socket.socket) -> None:
-        """Serve a bound stream socket, of whatever family."""
+        """Start serving on a bound stream socket of any family."""
         self._server = await asyncio.start_server(
-            self._accept, sock=listener, limit=self._limit, backlog=tcp_listener.ACCEPT_BATCH
+            self._on_connection,
+            sock=listener,
+            limit=self._buffer_bytes,
+            backlog=tcp_listener.ACCEPT_BATCH,
         )
         tcp_listener.set_backlog(self._server.sockets)
 
     async def close(self) -> None:
-        """Stop serving; the clients that are left are closed."""
+        """Stop serving, and disconnect the remaining clients."""
         if self._server is None:
             return
         self._server.close()
@@ -54,8 +57,10 @@ class StreamServer:
         await asyncio.gather(*self._clients, return_exceptions=True)
         self._server = None
 
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._clients) >= self._most:
+    async def _on_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        if len(self._clients) >= self._max_clients:
             writer.close()
             return
         task = asyncio.current_task()
@@ -64,15 +69,15 @@ class StreamServer:
         try:
             await self._handler(reader, writer)
             writer.close()
-            async with asyncio.timeout(REST_S):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await writer.wait_closed()
         except (OSError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
             self._log.debug("client dropped", reason=error)
         except asyncio.CancelledError:
-            pass  # the task ends here; asyncio would log a cancelled one as an error
+            pass  # The task ends here anyway, and asyncio would log its cancellation as an error.
         finally:
             self._clients.discard(task)
             writer.close()
-            # Only then: asyncio's abort raises once a closing transport has sent its last byte.
+            # The check is needed: abort() raises once a closing transport has sent everything.
             if writer.transport.get_write_buffer_size():
                 writer.transport.abort()

@@ -1,4 +1,4 @@
-"""Notifications to systemd (sd_notify); nothing happens where no one listens."""
+"""Notifications to systemd (sd_notify(3)). Without a service manager they do nothing."""
 
 import os
 import socket
@@ -9,7 +9,7 @@ MAX_INTERVAL_S = 10.0
 def notify(*states: str) -> bool:
     """Send states such as ``READY=1`` to the service manager that NOTIFY_SOCKET names.
 
-    False: its queue is full; the caller must try again.
+    Returns False if the manager's queue is full; the caller must then try again.
     """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
@@ -22,11 +22,11 @@ def notify(*states: str) -> bool:
         except BlockingIOError:
             return False
         except OSError:
-            return True  # a manager that went away must not stop a daemon
+            return True  # A manager that has gone away must not stop the daemon.
     return True
 
 
 def watchdog_interval_s() -> float:
-    """Seconds between two WATCHDOG=1: a third of what the manager allows, at most 10."""
+    """Return the seconds between two ``WATCHDOG=1``: a third of the timeout, at most 10."""
     watchdog_us = os.environ.get("WATCHDOG_USEC", "")
     return min(MAX_INTERVAL_S, int(watchdog_us) / 3e6) if watchdog_us.isdigit() else MAX_INTERVAL_S

@@ -1,9 +1,9 @@
-"""Listening sockets of asyncio that may run out of descriptors without a flood of log lines.
+"""Listening sockets for asyncio that do not flood the log when file descriptors run out.
 
-In one turn asyncio accepts as many clients as its backlog argument says. Where no descriptor
-is left each of these attempts fails, writes an error with a traceback, and sets a timer of its own
-to try again: hundreds of lines a second and a fifth of a processor (Python 3.11). Told that the
-backlog is ``ACCEPT_BATCH``, it tries once a second. The kernel gets the real one afterwards.
+In each iteration asyncio tries to accept as many clients as its ``backlog`` argument says. Without
+a free descriptor every attempt fails, logs a traceback and sets its own retry timer: hundreds of
+lines a second and a fifth of a processor (Python 3.11). With a backlog of ``ACCEPT_BATCH`` it
+retries once a second. ``set_backlog`` then gives the kernel the real backlog.
 """
 
 import asyncio
@@ -14,25 +14,25 @@ from typing import Any
 from wgmap.addresses import Endpoint
 from wgmap.daemon.log import Log
 
-ACCEPT_BATCH = 1  # for ``backlog`` of ``create_server`` and its like
+ACCEPT_BATCH = 1  # pass it as ``backlog`` to ``create_server`` and similar functions
 BACKLOG = 100  # asyncio's own default
-_IP_FREEBIND = 15  # ip(7); of both families
+_IP_FREEBIND = 15  # ip(7); it also works for IPv6
 
 log = Log("accepting")
 
 
-def bind(at: Endpoint, *, is_dual: bool = False) -> socket.socket:
-    """Return a TCP socket for an address that may come later, such as one of the overlay.
+def bind(endpoint: Endpoint, *, is_dual: bool = False) -> socket.socket:
+    """Bind a TCP socket, even to an address that does not exist yet, such as an overlay address.
 
-    ``is_dual``: one for all of IPv6 is for IPv4 as well. Raises OSError.
+    With ``is_dual``, a socket on ``::`` accepts IPv4 too. Raises OSError.
     """
-    listener = socket.socket(socket.AF_INET if at.address.version == 4 else socket.AF_INET6)
+    listener = socket.socket(socket.AF_INET if endpoint.address.version == 4 else socket.AF_INET6)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         if listener.family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not is_dual)
-        listener.bind((str(at.address), at.port))
+        listener.bind((str(endpoint.address), endpoint.port))
     except OSError:
         listener.close()
         raise
@@ -40,18 +40,18 @@ def bind(at: Endpoint, *, is_dual: bool = False) -> socket.socket:
 
 
 def set_backlog(listeners: Iterable[socket.socket], backlog: int = BACKLOG) -> None:
-    """Set the listen backlog of sockets that asyncio started with ``ACCEPT_BATCH``.
+    """Set the listen backlog of sockets that asyncio started with a backlog of ``ACCEPT_BATCH``.
 
-    From then on the running loop tells in one line that a client could not be accepted.
+    This also installs ``on_loop_exception`` as the running loop's exception handler.
     """
-    for one in listeners:
-        with one.dup() as listener:  # what asyncio shows of its own cannot listen
+    for wrapper in listeners:
+        with wrapper.dup() as listener:  # asyncio's socket wrappers have no listen().
             listener.listen(backlog)
     asyncio.get_running_loop().set_exception_handler(on_loop_exception)
 
 
 def on_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Tell in one line that a client could not be accepted, and of all else as asyncio does."""
+    """Log a failed accept in one line, and pass all other errors to asyncio's default handler."""
     error = context.get("exception")
     if isinstance(error, OSError) and "accept" in context["message"]:
         log.warning("a client cannot be accepted", reason=error.strerror or error)

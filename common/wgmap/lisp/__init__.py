@@ -1,1 +1,1 @@
-"""The LISP control plane wire format (RFC 9301, RFC 8060): pure, no I/O."""
+"""The wire format of the LISP control plane (RFC 9301, RFC 8060). No I/O."""

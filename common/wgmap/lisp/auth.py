@@ -1,8 +1,9 @@
 """Authentication of Map-Register, Map-Notify and Map-Notify-Ack (RFC 9301, sections 5.6, 5.7).
 
-Works on datagrams, so that pre-encoded records can be signed. Covered is everything from the
-first byte to the end of the last record with the authentication data zeroed; xTR-ID and Site-ID
-are not. Which algorithms a peer may use is the caller's policy; SHA-1 must be asked for.
+These functions work on datagrams, so that pre-encoded records can be signed. The MAC covers
+everything from the first byte to the end of the last record, with the authentication data zeroed.
+It does not cover xTR-ID and Site-ID. The caller decides which algorithms a peer may use, and must
+enable SHA-1 explicitly.
 """
 
 import hashlib
@@ -25,17 +26,18 @@ from wgmap.lisp.messages import AuthAlgorithm, Authentication
 
 # Offsets in a datagram of types 3 to 5.
 _NONCE = slice(4, 12)
-_FIELD = 12
+_KEY_ID = 12  # the start of the authentication field
+_DATA_LENGTH = slice(14, 16)
 _DATA = 16
 
-# Bytes of authentication data that each algorithm writes (first) and accepts. lispers.net sends
-# the whole SHA-256; Open Overlay Router sends the whole SHA-1 and expects it back.
+# The lengths of authentication data that each algorithm accepts; it sends the first. lispers.net
+# sends the whole SHA-256. Open Overlay Router sends the whole SHA-1 and expects it back.
 DATA_BYTES: dict[int, tuple[int, ...]] = {
     AuthAlgorithm.HMAC_SHA1: (20,),
     AuthAlgorithm.HMAC_SHA256_128: (16, 32),
     AuthAlgorithm.HKDF_SHA256: (16,),
 }
-# The salt of algorithm 3 tells the messages apart (RFC 9301, sections 5.6 and 5.7).
+# Algorithm 3 has a different salt for each message type (RFC 9301, sections 5.6 and 5.7).
 _SALTS = {
     TYPE_MAP_REGISTER: b"Map-Register Authentication",
     TYPE_MAP_NOTIFY: b"Map-Notify Authentication",
@@ -46,9 +48,9 @@ _SALTS = {
 def sign(
     datagram: bytes, key_id: int, algorithm: int, secret: bytes, *, length: int | None = None
 ) -> bytes:
-    """Return an encoded message of types 3 to 5 with its authentication field replaced.
+    """Return an encoded message of type 3, 4 or 5 with its authentication field replaced.
 
-    ``length`` asks for a legacy number of bytes. Raises ValueError.
+    ``length`` selects another of the algorithm's DATA_BYTES, for legacy peers. Raises ValueError.
     """
     sizes = DATA_BYTES.get(algorithm)
     if sizes is None or (length is not None and length not in sizes):
@@ -57,25 +59,26 @@ def sign(
     size = sizes[0] if length is None else length
     if len(datagram) < _DATA or datagram[0] >> 4 not in _SALTS:
         raise ValueError("not a message that carries authentication")
-    rest = datagram[_DATA + int.from_bytes(datagram[14:16], "big") :]
+    rest = datagram[_DATA + int.from_bytes(datagram[_DATA_LENGTH], "big") :]
     blank = encode_authentication(Authentication(key_id, algorithm, bytes(size)))
-    unsigned = datagram[:_FIELD] + blank + rest
+    unsigned = datagram[:_KEY_ID] + blank + rest
     mac = _mac(unsigned, algorithm, secret)[:size]
     return unsigned[:_DATA] + mac + unsigned[_DATA + size :]
 
 
-def sign_like(datagram: bytes, asked: Authentication, secret: bytes) -> bytes:
-    """Sign an answer in the kind of the message that it answers; raises ValueError."""
-    return sign(datagram, asked.key_id, asked.algorithm, secret, length=len(asked.data))
+def sign_like(datagram: bytes, request: Authentication, secret: bytes) -> bytes:
+    """Sign a reply with the key ID, algorithm and length of its request. Raises ValueError."""
+    return sign(datagram, request.key_id, request.algorithm, secret, length=len(request.data))
 
 
 def verify(
     datagram: bytes, message: Authenticated, secret: bytes, *, legacy_sha1: bool = False
 ) -> bool:
-    """Tell whether ``message``, decoded from ``datagram``, was signed with ``secret``.
+    """Return whether ``message``, decoded from ``datagram``, was signed with ``secret``.
 
-    Constant time in the data. False too for no authentication (algorithm 0), for unknown
-    algorithms and lengths, and for SHA-1 unless the peer is enrolled with it (``legacy_sha1``).
+    The comparison takes constant time. The result is also False without authentication (algorithm
+    0), for unknown algorithms and lengths, and for SHA-1 unless the peer was enrolled with it
+    (``legacy_sha1``).
     """
     authentication = message.authentication
     if authentication.algorithm == AuthAlgorithm.HMAC_SHA1 and not legacy_sha1:

@@ -1,11 +1,10 @@
-"""Datagrams to messages and back (RFC 9301, section 5): ``decode`` and ``encode``.
+"""Decode and encode LISP control messages (RFC 9301, section 5).
 
-``decode`` raises CodecError and nothing else, whatever the bytes; ``encode`` raises ValueError
-for values that no field can carry. Reserved bits are written as 0 and ignored on receipt. A
-message that is decoded and encoded again keeps its meaning; its bytes too unless it used a
-freedom that the values do not record (reserved bits, host bits of a prefix, RTRs in an LCAF 7).
+``decode`` raises only CodecError, whatever the input. ``encode`` raises ValueError for a value that
+does not fit its field. Reserved bits are sent as 0 and ignored on receipt.
 
-The ``..._header`` functions make the bytes before pre-encoded records (``records``).
+Decoding and encoding a message again keeps its meaning. It also keeps its bytes, except for parts
+that the values do not record: reserved bits, host bits of a prefix, and RTRs in an LCAF 7.
 """
 
 from collections.abc import Callable
@@ -51,28 +50,35 @@ TYPE_ENCAPSULATED = 8
 
 XTR_ID_BYTES = 16
 SITE_ID_BYTES = 8
-MAX_ITR_RLOCS = 32  # 5 bits, plus one
+MAX_ITR_RLOCS = 32  # IRC has 5 bits, and counts from 1
 
-# Messages that carry records behind an authentication field share their layout.
+# Fields of the first word of a message.
+_TYPE_SHIFT = 28
+_IRC_SHIFT = 8
+_IRC_MASK = 0x1F
+_RECORD_COUNT_MASK = 0xFF
+
+# These messages share one layout: an authentication field, then records.
 Authenticated: TypeAlias = MapRegister | MapNotify | MapNotifyAck
 
 
 def decode(data: bytes) -> Message:
-    """Read one datagram; raises CodecError."""
+    """Decode one datagram. Raises CodecError."""
     if len(data) > MAX_DATAGRAM:
         raise CodecError(f"{len(data)} bytes are no datagram", MAX_DATAGRAM)
     reader = Reader(data)
     word = reader.unsigned(4)
-    read = _READERS.get(word >> 28)
+    kind = word >> _TYPE_SHIFT
+    read = _READERS.get(kind)
     if read is None:
-        raise reader.error(f"message type {word >> 28}", 0)
+        raise reader.error(f"message type {kind}", 0)
     message = read(reader, word)
     reader.finish()
     return message
 
 
 def encode(message: Message) -> bytes:
-    """Write one datagram; raises ValueError."""
+    """Encode a message as one datagram. Raises ValueError."""
     match message:
         case MapRequest():
             data = _encode_map_request(message)
@@ -91,7 +97,7 @@ def encode(message: Message) -> bytes:
 
 
 def _flag(bit: int) -> int:
-    """Return the mask of a bit of the first word as the RFCs count: bit 0 is the highest."""
+    """Return the mask of a bit of the first word. As in the RFCs, bit 0 is the highest."""
     return 1 << (31 - bit)
 
 
@@ -124,11 +130,12 @@ SUBSCRIBE = 0x80  # N
 def _read_map_request(reader: Reader, word: int) -> MapRequest:
     nonce = reader.unsigned(8)
     source_eid = read_eid(reader)
-    itr_rlocs = tuple(read_rloc(reader) for _ in range((word >> 8 & 0x1F) + 1))
+    itr_rloc_count = (word >> _IRC_SHIFT & _IRC_MASK) + 1
+    itr_rlocs = tuple(read_rloc(reader) for _ in range(itr_rloc_count))
     return MapRequest(
         nonce,
         itr_rlocs,
-        tuple(_read_request_record(reader) for _ in range(word & 0xFF)),
+        tuple(_read_request_record(reader) for _ in range(word & _RECORD_COUNT_MASK)),
         source_eid,
         authoritative=bool(word & REQUEST_A),
         map_reply_record=read_record(reader) if word & REQUEST_M else None,
@@ -174,12 +181,12 @@ def _request_bits(message: MapRequest) -> int:
         | REQUEST_I * (message.xtr is not None)
         | REQUEST_L * message.local_xtr
         | REQUEST_D * message.dont_map_reply
-        | (len(message.itr_rlocs) - 1) << 8
+        | (len(message.itr_rlocs) - 1) << _IRC_SHIFT
     )
 
 
 def encode_request_record(record: RequestRecord) -> bytes:
-    """Write one EID that is asked for; raises ValueError."""
+    """Encode one record of a Map-Request. Raises ValueError."""
     head = bytes((SUBSCRIBE * record.subscribe, record.eid.prefix.prefixlen))
     return head + encode_eid(record.eid)
 
@@ -311,7 +318,7 @@ def _kind_and_bits(message: Authenticated) -> tuple[int, int]:
 
 
 def encode_authentication(authentication: Authentication) -> bytes:
-    """Write Key ID, Algorithm ID, length and data; raises ValueError."""
+    """Encode Key ID, Algorithm ID, length and data. Raises ValueError."""
     ids = (
         wire.bits(authentication.key_id, 8, "key id"),
         wire.bits(authentication.algorithm, 8, "algorithm id"),
@@ -321,17 +328,18 @@ def encode_authentication(authentication: Authentication) -> bytes:
 
 
 def map_notify_header(nonce: int, count: int = 1, *, identified: bool = False) -> bytes:
-    """Return the bytes of a Map-Notify without authentication before its records.
+    """Encode the header of an unauthenticated Map-Notify, for ``count`` pre-encoded records.
 
-    ``identified``: an I field follows them. Raises ValueError. To sign the joined datagram:
-    ``auth.sign``.
+    ``identified`` sets the I bit: xTR-ID and Site-ID must then follow the records. ``auth.sign``
+    can sign the complete datagram. Raises ValueError.
     """
     return _first_word(TYPE_MAP_NOTIFY, REGISTER_I * identified, count) + _nonce(nonce) + bytes(4)
 
 
 def acknowledgement(notify: bytes) -> bytes:
-    """Return the Map-Notify-Ack to a Map-Notify that needs no authentication: it repeats it."""
-    return bytes((TYPE_MAP_NOTIFY_ACK << 4 | notify[0] & 0x0F,)) + notify[1:]
+    """Return the Map-Notify-Ack for an unauthenticated Map-Notify: a copy with another type."""
+    flags = notify[0] & 0x0F  # The type is the upper half of the first byte.
+    return bytes((TYPE_MAP_NOTIFY_ACK << 4 | flags,)) + notify[1:]
 
 
 # ------------------------------------------------------------ 8: Encapsulated Control Message
@@ -397,7 +405,7 @@ def _encode_encapsulated(message: Encapsulated) -> bytes:
 
 
 def _first_word(kind: int, bits: int, count: int) -> bytes:
-    return (kind << 28 | bits | wire.bits(count, 8, "record count")).to_bytes(4, "big")
+    return (kind << _TYPE_SHIFT | bits | wire.bits(count, 8, "record count")).to_bytes(4, "big")
 
 
 def _nonce(nonce: int) -> bytes:
@@ -405,7 +413,8 @@ def _nonce(nonce: int) -> bytes:
 
 
 def _read_records(reader: Reader, word: int) -> tuple[Record, ...]:
-    return tuple(fastpath.read(reader) or read_record(reader) for _ in range(word & 0xFF))
+    count = word & _RECORD_COUNT_MASK
+    return tuple(fastpath.read(reader) or read_record(reader) for _ in range(count))
 
 
 def _encode_records(records: tuple[Record, ...]) -> bytes:
@@ -420,9 +429,9 @@ def _read_xtr(reader: Reader) -> XtrId:
 def _encode_xtr(xtr: XtrId | None) -> bytes:
     if xtr is None:
         return b""
-    return wire.exactly(xtr.xtr_id, XTR_ID_BYTES, "xTR-ID") + wire.exactly(
-        xtr.site_id, SITE_ID_BYTES, "Site-ID"
-    )
+    xtr_id = wire.exactly(xtr.xtr_id, XTR_ID_BYTES, "xTR-ID")
+    site_id = wire.exactly(xtr.site_id, SITE_ID_BYTES, "Site-ID")
+    return xtr_id + site_id
 
 
 _READERS: dict[int, Callable[[Reader, int], Message]] = {

@@ -1,6 +1,6 @@
 """The inner IP and UDP headers of an Encapsulated Control Message (RFC 9301, section 5.8).
 
-Only what such a message carries is understood: no fragments, no IPv6 extension headers.
+Fragments and IPv6 extension headers are not supported, because such a message has neither.
 """
 
 import struct
@@ -30,7 +30,7 @@ class Packet(NamedTuple):
 
 
 def internet_checksum(data: bytes) -> int:
-    """Return the ones' complement sum of RFC 1071; 0 over data that holds its own checksum."""
+    """Return the checksum of RFC 1071. It is 0 for data that contains its correct checksum."""
     if len(data) % 2:
         data += b"\0"
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
@@ -114,12 +114,12 @@ def _read_udp(reader: Reader, source: IPAddress, destination: IPAddress) -> Pack
 
 
 def _pseudo_header(source: IPAddress, destination: IPAddress, length: int) -> bytes:
-    """RFC 768 for IPv4; RFC 8200, section 8.1 for IPv6 (the same sum, wider addresses)."""
+    """Return the pseudo header of RFC 8200, section 8.1. For IPv4 its sum equals RFC 768's."""
     return source.packed + destination.packed + struct.pack("!IHH", length, 0, PROTOCOL_UDP)
 
 
 def encode_packet(packet: Packet) -> bytes:
-    """Write IP and UDP headers with their checksums and the payload; raises ValueError."""
+    """Encode the IP and UDP headers, with checksums, and the payload. Raises ValueError."""
     if packet.source.version != packet.destination.version:
         msg = f"{packet.source} and {packet.destination} do not fit one packet"
         raise ValueError(msg)

@@ -1,52 +1,84 @@
-"""Records as map servers write them, read with a few operations; everything else is ``records``'.
+"""A fast decoder for mapping records in the layout that our map servers send.
 
-A first packet waits while the answer is read, and nearly every record has the same layout: a
-prefix, in an instance or not, and locators of the form WGMAP without a private address. What is
-read here ``records`` reads as the same (the property is tested); whatever differs in one reserved
-bit is None, and left to it.
+A first packet waits while the reply is decoded, and nearly every record has the same layout: a
+prefix, with or without an instance, and locators of the form WGMAP without a private address. Any
+other record, even one that differs in a reserved bit, is left to ``records.read_record``. A
+property test checks that both decoders agree.
 """
 
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from struct import Struct
 
 from wgmap.addresses import IPAddress, IPNetwork
-from wgmap.lisp.messages import Action, Eid, Locator, Record
-from wgmap.lisp.records import AUTHORITATIVE, read_extension
+from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Locator, Record
+from wgmap.lisp.records import (
+    ACTION_SHIFT,
+    AFI_IPV4,
+    AFI_IPV6,
+    AFI_LCAF,
+    AUTHORITATIVE,
+    KEY_REVOKED,
+    LOCAL,
+    PROBED,
+    REACHABLE,
+    TYPE_AFI_LIST,
+    TYPE_NAT_TRAVERSAL,
+    TYPE_SECURITY_KEY,
+    VERSION_MASK,
+    read_extension,
+)
 from wgmap.lisp.wire import Reader
+from wgmap.wg.keys import KEY_BYTES
 
 # TTL, locators, mask length, ACT and A, reserved, version, AFI (RFC 9301, section 5.4).
 _HEAD = Struct("!IBBBBHH")
-_INSTANCE = Struct("!6sIH")  # the rest of an LCAF 2 behind its AFI, up to the address
-_INSTANCE_HEAD = {1: bytes((0, 0, 2, 0, 0, 10)), 2: bytes((0, 0, 2, 0, 0, 22))}  # by inner AFI
-_IPV4, _IPV6, _LCAF = 1, 2, 16387
-_V4, _V6 = Struct("!I"), Struct("!16s")
+_INSTANCE = Struct("!6sIH")  # an LCAF 2 after its AFI: header, instance, inner AFI
+# The first six bytes of that, by inner AFI: Rsvd1, Flags, Type, Rsvd2 and Length.
+_INSTANCE_HEAD = {AFI_IPV4: bytes((0, 0, 2, 0, 0, 10)), AFI_IPV6: bytes((0, 0, 2, 0, 0, 22))}
+_IPV4_ADDRESS = Struct("!I")
+_IPV6_ADDRESS = Struct("!16s")
+_LOCATOR_AFI_OFFSET = 26  # of the AFI of a locator's address, which determines its layout
 _ACTIONS = {int(action): action for action in Action}
 
 
 def _locator_layout(size: int) -> Struct:
-    """Priorities and weights, flags; LCAF 1 and 7; port, address; LCAF 11; key, address again."""
+    """Return the layout of a locator whose address has ``size`` bytes.
+
+    Its parts are priorities, weights and flags; the headers of LCAF 1 and 7; port and address; the
+    header of LCAF 11; the key; and the address again.
+    """
     return Struct(f"!BBBBxB18sHH{size}s15sBH32sH{size}s")
 
 
-def _lcaf(kind: int, length: int) -> bytes:
-    return _LCAF.to_bytes(2) + bytes((0, 0, kind, 0)) + length.to_bytes(2)
+def _lcaf_header(kind: int, length: int) -> bytes:
+    return AFI_LCAF.to_bytes(2) + bytes((0, 0, kind, 0)) + length.to_bytes(2)
 
 
-def _constants(size: int) -> tuple[bytes, bytes]:
-    """Return the bytes of an AFI list before the port, and between address and key flags."""
-    nat, key = 10 + size, 40 + size
-    before = _lcaf(1, nat + key + 16) + _lcaf(7, nat) + bytes(2)
-    return before, bytes(4) + _lcaf(11, key) + bytes((1, 0, 6))
+def _fixed_parts(size: int) -> tuple[bytes, bytes]:
+    """Return the constant bytes of a locator: before its port, and before its key flags."""
+    nat_length = 10 + size
+    key_length = 40 + size
+    before_port = (
+        _lcaf_header(TYPE_AFI_LIST, nat_length + key_length + 16)  # with both LCAF headers
+        + _lcaf_header(TYPE_NAT_TRAVERSAL, nat_length)
+        + bytes(2)  # no map server port
+    )
+    before_key_flags = (
+        bytes(4)  # no map server address and no private address
+        + _lcaf_header(TYPE_SECURITY_KEY, key_length)
+        + bytes((1, 0, WIREGUARD_KEY_ALGORITHM))  # one key
+    )
+    return before_port, before_key_flags
 
 
 _LOCATORS = {
-    _IPV4: (_locator_layout(4), *_constants(4)),
-    _IPV6: (_locator_layout(16), *_constants(16)),
+    AFI_IPV4: (_locator_layout(4), *_fixed_parts(4)),
+    AFI_IPV6: (_locator_layout(16), *_fixed_parts(16)),
 }
 
 
 def read(reader: Reader) -> Record | None:
-    """Read one record; None, and nothing is read, where it is not a usual one."""
+    """Read one record. Returns None, and consumes nothing, if it has another layout."""
     start = reader.offset
     record = _read(reader)
     if record is None:
@@ -59,12 +91,12 @@ def _read(reader: Reader) -> Record | None:
     if head is None:
         return None
     ttl, count, length, word, reserved, version, afi = head
-    eid = _eid(reader, afi, length)
-    action = _ACTIONS.get(word >> 5)
+    eid = _read_eid(reader, afi, length)
+    action = _ACTIONS.get(word >> ACTION_SHIFT)
     if eid is None or action is None or reserved:
         return None
     locators: list[Locator] = []
-    while len(locators) < count and (locator := _locator(reader)):
+    while len(locators) < count and (locator := _read_locator(reader)):
         locators.append(locator)
     unread = count - len(locators)
     peer_id = read_extension(reader) if unread == 1 else 0
@@ -72,56 +104,62 @@ def _read(reader: Reader) -> Record | None:
         return None
     authoritative = bool(word & AUTHORITATIVE)
     return Record(
-        eid, tuple(locators), ttl, action, authoritative, version & 0xFFF, peer_id=peer_id
+        eid, tuple(locators), ttl, action, authoritative, version & VERSION_MASK, peer_id=peer_id
     )
 
 
-def _eid(reader: Reader, afi: int, length: int) -> Eid | None:
+def _read_eid(reader: Reader, afi: int, length: int) -> Eid | None:
     instance = 0
-    if afi == _LCAF:
+    if afi == AFI_LCAF:
         inner = reader.unpack(_INSTANCE)
         if inner is None or inner[0] != _INSTANCE_HEAD.get(inner[2]):
             return None
         _, instance, afi = inner
-    prefix = _prefix(reader, afi, length)
+    prefix = _read_prefix(reader, afi, length)
     return None if prefix is None else Eid(prefix, instance)
 
 
-def _prefix(reader: Reader, afi: int, length: int) -> IPNetwork | None:
-    if afi == _IPV4 and length <= 32 and (found := reader.unpack(_V4)) is not None:
-        return IPv4Network((found[0], length), strict=False)
-    if afi == _IPV6 and length <= 128 and (found := reader.unpack(_V6)) is not None:
-        return IPv6Network((int.from_bytes(found[0]), length), strict=False)
+def _read_prefix(reader: Reader, afi: int, length: int) -> IPNetwork | None:
+    if afi == AFI_IPV4 and length <= 32 and (fields := reader.unpack(_IPV4_ADDRESS)) is not None:
+        return IPv4Network((fields[0], length), strict=False)
+    if afi == AFI_IPV6 and length <= 128 and (fields := reader.unpack(_IPV6_ADDRESS)) is not None:
+        return IPv6Network((int.from_bytes(fields[0]), length), strict=False)
     return None
 
 
-def _locator(reader: Reader) -> Locator | None:
-    afi = reader.ahead(26, 2)  # of its address, which the layout follows
+def _read_locator(reader: Reader) -> Locator | None:
+    afi = reader.ahead(_LOCATOR_AFI_OFFSET, 2)
     if afi not in _LOCATORS:
         return None
-    layout, before, between = _LOCATORS[afi]
+    layout, expected_head, expected_middle = _LOCATORS[afi]
     start = reader.offset
-    found = reader.unpack(layout)
-    if found is None:
+    fields = reader.unpack(layout)
+    if fields is None:
         return None
-    priority, weight, m_priority, m_weight, flags, one, port, _, address, two, bits, size, key = (
-        found[:13]
-    )
-    if one != before or two != between or size != 32 or found[13:] != (afi, address) or not port:
+    priority, weight, m_priority, m_weight, flags, head, port, _, address = fields[:9]
+    middle, key_flags, key_length, key, key_afi, key_address = fields[9:]
+    if (
+        head != expected_head
+        or middle != expected_middle
+        or key_length != KEY_BYTES
+        or key_afi != afi
+        or key_address != address
+        or not port
+    ):
         reader.offset = start
         return None
     return Locator(
         _address(address),
         port,
         key,
-        bool(bits & 1),
+        bool(key_flags & KEY_REVOKED),
         priority,
         weight,
         m_priority,
         m_weight,
-        bool(flags & 4),
-        bool(flags & 2),
-        bool(flags & 1),
+        bool(flags & LOCAL),
+        bool(flags & PROBED),
+        bool(flags & REACHABLE),
     )
 
 

@@ -1,4 +1,4 @@
-"""The messages as immutable values. How they become bytes is in ``codec``.
+"""LISP control messages as immutable values. ``codec`` converts them to and from bytes.
 
 Sources: RFC 9301 (section 5), RFC 8060 (LCAF), RFC 8061 (security keys), RFC 9437
 (subscription), RFC 9302 (map versions). Nonces are integers of 64 bits.
@@ -12,13 +12,15 @@ from wgmap.addresses import IPAddress, IPNetwork
 
 LISP_PORT = 4342
 WIREGUARD_KEY_ALGORITHM = 6  # RFC 8061: Curve25519 with ChaCha20-Poly1305
-NOTIFIES = 1 << 63  # in a Map-Request's nonce: the destination is notified, with the same nonce
-BEGINS = 1 << 62  # ... and: its sender has no session with the destination
-MAX_TTL_MINUTES = 60  # of a mapping: the longest time for which a missed change can go unnoticed
+MAX_TTL_MINUTES = 60  # of a mapping; this bounds how long a missed change can go unnoticed
+
+# wgmap's flags in the nonce of a Map-Request.
+NOTIFIES = 1 << 63  # The server notifies the destination, with the same nonce.
+BEGINS = 1 << 62  # With NOTIFIES: the sender has no session with the destination.
 
 
 class Action(IntEnum):
-    """ACT of a record: what to do where there are no locators (RFC 9301, section 5.4)."""
+    """The ACT field: how to treat packets for a record without locators (RFC 9301, 5.4)."""
 
     NO_ACTION = 0
     NATIVELY_FORWARD = 1
@@ -46,7 +48,7 @@ class Eid:
 
 
 class LocatorForm(IntEnum):
-    """The layouts of a locator that are understood; WGMAP is the one that is sent."""
+    """The supported layouts of a locator. Our agents send WGMAP."""
 
     PLAIN = 0  # an address
     WGMAP = 1  # AFI list { LCAF 7, LCAF 11 }
@@ -70,7 +72,7 @@ class Locator:
     local: bool = False
     probed: bool = False
     reachable: bool = True
-    private_address: IPAddress | None = None  # behind a NAT: the address on its inside
+    private_address: IPAddress | None = None  # the host's own address, if it is behind a NAT
     form: LocatorForm = LocatorForm.WGMAP
 
 
@@ -80,7 +82,7 @@ class Record:
 
     eid: Eid
     locators: tuple[Locator, ...] = ()
-    ttl_minutes: int = 1440  # minutes; 0 withdraws
+    ttl_minutes: int = 1440  # 0 withdraws the mapping
     action: Action = Action.NO_ACTION
     authoritative: bool = False
     version: int = 0  # 12 bits, RFC 9302; 0: not used
@@ -91,7 +93,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class RequestRecord:
-    """One EID that is asked for; ``subscribe`` is the N bit of RFC 9437."""
+    """One requested EID. ``subscribe`` is the N bit of RFC 9437."""
 
     eid: Eid
     subscribe: bool = False
@@ -109,7 +111,7 @@ class XtrId:
 class MapRequest:
     """Type 1 (RFC 9301, section 5.2). With ``smr`` it is a Solicit-Map-Request.
 
-    ``smr_invoked`` (the s bit) is what wgmap calls a refresh.
+    wgmap calls a request with ``smr_invoked`` (the s bit) a refresh.
     """
 
     nonce: int
@@ -117,7 +119,7 @@ class MapRequest:
     records: tuple[RequestRecord, ...]
     source_eid: Eid | None = None  # None: AFI 0
     authoritative: bool = False  # A
-    map_reply_record: Record | None = None  # present with the M bit: the asker's own mapping
+    map_reply_record: Record | None = None  # present with the M bit: the sender's own mapping
     probe: bool = False  # P
     smr: bool = False  # S
     pitr: bool = False  # p
@@ -140,7 +142,7 @@ class MapReply:
 
 @dataclass(frozen=True, slots=True)
 class Authentication:
-    """Key ID, algorithm and data of types 3 to 5; the default is WireGuard's own proof."""
+    """The authentication field of types 3 to 5. It is empty where WireGuard proves the sender."""
 
     key_id: int = 0
     algorithm: int = AuthAlgorithm.NONE
@@ -176,7 +178,7 @@ class MapNotify:
 
 @dataclass(frozen=True, slots=True)
 class MapNotifyAck:
-    """Type 5: same nonce as the Map-Notify that it acknowledges."""
+    """Type 5 (RFC 9301, section 5.7): has the nonce of the Map-Notify that it acknowledges."""
 
     nonce: int
     records: tuple[Record, ...]
@@ -188,7 +190,7 @@ class MapNotifyAck:
 class Encapsulated:
     """Type 8: an inner IP/UDP packet around a Map-Request (RFC 9301, section 5.8).
 
-    One with the S bit (LISP-SEC) has another layout and is refused.
+    A message with the S bit (LISP-SEC) has another layout and is rejected.
     """
 
     source: IPAddress
@@ -205,7 +207,7 @@ Message: TypeAlias = MapRequest | MapReply | MapRegister | MapNotify | MapNotify
 
 
 class CodecError(ValueError):
-    """Bytes that are not a message: what was wrong, and at which offset from the first byte."""
+    """A datagram is not a valid message. ``offset`` is the position of the error in it."""
 
     def __init__(self, reason: str, offset: int) -> None:
         self.reason = reason

@@ -1,8 +1,8 @@
-"""What map servers say of an EID: addresses, EIDs, locators and mapping records, both directions.
+"""Decode and encode the parts of a mapping record: addresses, EIDs and locators.
 
-On the wire an address is an AFI and what follows, an LCAF (RFC 8060) is a small tree of them. What
-such a tree means as an EID or a locator is decided here. ``encode_record`` is self-contained: a
-record that is asked for often is encoded once and joined to headers from ``codec``.
+On the wire an address is an AFI followed by its data, and an LCAF (RFC 8060) is a small tree of
+addresses. This module interprets such a tree as an EID or a locator. An encoded record is
+self-contained, so a server can encode it once and append it to headers from ``codec``.
 """
 
 from dataclasses import dataclass
@@ -43,14 +43,14 @@ REACHABLE = 0x1  # R
 
 @dataclass(frozen=True, slots=True)
 class AfiList:
-    """Type 1: several addresses of one thing."""
+    """LCAF type 1: a list of addresses."""
 
     items: tuple["Node", ...]
 
 
 @dataclass(frozen=True, slots=True)
 class InstanceId:
-    """Type 2: an address in a virtual network."""
+    """LCAF type 2: an address in a virtual network."""
 
     instance: int
     address: "Node"
@@ -58,7 +58,7 @@ class InstanceId:
 
 @dataclass(frozen=True, slots=True)
 class NatTraversal:
-    """Type 7, of which only the ETR's port, global and private address are kept."""
+    """LCAF type 7. Only the ETR's port, global address and private address are kept."""
 
     port: int
     address: IPAddress
@@ -67,7 +67,7 @@ class NatTraversal:
 
 @dataclass(frozen=True, slots=True)
 class SecurityKey:
-    """Type 11 with one WireGuard public key."""
+    """LCAF type 11 with one WireGuard public key."""
 
     key: bytes
     revoked: bool
@@ -78,7 +78,7 @@ Node: TypeAlias = IPAddress | AfiList | InstanceId | NatTraversal | SecurityKey 
 
 
 def read_address(reader: Reader) -> IPAddress | None:
-    """Read an AFI and a plain address; None for AFI 0. Raises CodecError for all else."""
+    """Read an AFI and a plain address, or None for AFI 0. Raises CodecError for other AFIs."""
     start = reader.offset
     afi = reader.unsigned(2)
     if afi == AFI_IPV4:
@@ -91,7 +91,7 @@ def read_address(reader: Reader) -> IPAddress | None:
 
 
 def read_node(reader: Reader, depth: int = 0) -> Node:
-    """Read an AFI and what follows it; raises CodecError."""
+    """Read a plain address or an LCAF. Raises CodecError."""
     start = reader.offset
     if reader.left >= 2 and reader.unsigned(2) == AFI_LCAF:
         if depth == MAX_NESTING:
@@ -111,7 +111,7 @@ def _read_lcaf(reader: Reader, depth: int) -> Node:
     start = reader.offset
     reader.take(2)  # Rsvd1, Flags: ignored on receipt
     kind = reader.unsigned(1)
-    reader.take(1)  # Rsvd2; the instance id's mask length, of no meaning with an address
+    reader.take(1)  # Rsvd2; in type 2 the mask length, which is unused if there is an address
     with reader.restrict_to(reader.unsigned(2)):
         if kind == TYPE_AFI_LIST:
             return _read_afi_list(reader, depth)
@@ -164,7 +164,7 @@ def _read_nat_traversal(reader: Reader) -> NatTraversal:
 # |              AFI = x          |       Locator Address ...     |
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 def _read_security_key(reader: Reader, depth: int) -> Node:
-    """Read a key and its address; of keys that are not WireGuard's only the latter."""
+    """Read a key and its address. If it is not a WireGuard key, return only the address."""
     start = reader.offset
     count, _, algorithm, flags = reader.take(4)
     keys = [reader.take(reader.unsigned(2)) for _ in range(count)]
@@ -177,7 +177,7 @@ def _read_security_key(reader: Reader, depth: int) -> Node:
 
 
 def write_node(node: Node) -> bytes:
-    """Write an AFI and what follows it; raises ValueError."""
+    """Encode a plain address or an LCAF, with its AFI. Raises ValueError."""
     match node:
         case None:
             return AFI_NONE.to_bytes(2, "big")
@@ -216,16 +216,17 @@ def _security_key_body(node: SecurityKey) -> bytes:
 
 
 def read_eid(reader: Reader, length: int | None = None) -> Eid | None:
-    """Read an EID with the mask length that came before it; None for AFI 0. Raises CodecError.
+    """Read an EID, or None for AFI 0. Raises CodecError.
 
-    Without a length it is a host. Bits beyond the length are cleared, as RFC 9301 says nothing
-    of them and some senders leave them in.
+    ``length`` is the mask length from an earlier field; without it the EID is a host. Host bits are
+    cleared, because RFC 9301 does not specify them and some senders leave them set.
     """
     start = reader.offset
     node = read_node(reader)
     instance = 0
     if isinstance(node, InstanceId):
-        instance, node = node.instance, node.address
+        instance = node.instance
+        node = node.address
     if node is None:
         return None
     if not isinstance(node, IPv4Address | IPv6Address):
@@ -238,7 +239,7 @@ def read_eid(reader: Reader, length: int | None = None) -> Eid | None:
 
 
 def _network(address: IPAddress, length: int) -> IPNetwork:
-    """Clear the host bits; from integers, as ipaddress would take an address as text (3x)."""
+    """Clear the host bits. Integers are three times as fast as addresses, which go via text."""
     if isinstance(address, IPv4Address):
         return IPv4Network((int(address), length), strict=False)
     return IPv6Network((int(address), length), strict=False)
@@ -254,7 +255,7 @@ def read_prefix(reader: Reader, length: int) -> Eid:
 
 
 def encode_eid(eid: Eid | None) -> bytes:
-    """Write AFI and address, in an LCAF 2 where the instance is not 0; raises ValueError."""
+    """Encode AFI and address, inside an LCAF 2 unless the instance is 0. Raises ValueError."""
     if eid is None:
         return write_node(None)
     address = eid.prefix.network_address
@@ -262,7 +263,7 @@ def encode_eid(eid: Eid | None) -> bytes:
 
 
 def encode_host_eid(eid: Eid | None) -> bytes:
-    """Write an EID in a place that has no mask length; raises ValueError for other prefixes."""
+    """Encode an EID for a field without a mask length. Raises ValueError unless it is a host."""
     if eid is not None and eid.prefix.prefixlen != eid.prefix.max_prefixlen:
         msg = f"source EID: {eid.prefix} is not one address"
         raise ValueError(msg)
@@ -273,7 +274,7 @@ def encode_host_eid(eid: Eid | None) -> bytes:
 
 
 class _Target(NamedTuple):
-    """What the address part of a locator says."""
+    """The content of a locator's address field."""
 
     form: LocatorForm
     address: IPAddress
@@ -284,26 +285,26 @@ class _Target(NamedTuple):
 
 
 def _target(node: Node) -> _Target | None:
-    """Recognize the layouts of LocatorForm; None for every other."""
+    """Interpret a tree in one of the layouts of LocatorForm; return None for any other."""
     match node:
         case ((IPv4Address() | IPv6Address()) as address) | NatTraversal(_, address):
-            # An LCAF 7 without a key may have had one that is not ours.
+            # A bare LCAF 7 is left over where a key was not a WireGuard key.
             return _Target(LocatorForm.PLAIN, address)
         case SecurityKey(key, revoked, (IPv4Address() | IPv6Address()) as address):
             form = LocatorForm.KEY_ADDRESS
             return _Target(form, address, key=key, key_revoked=revoked)
         case SecurityKey(key, revoked, NatTraversal(port, address, private)):
             return _Target(LocatorForm.KEY_NAT, address, port, private, key, revoked)
-        case AfiList((first, SecurityKey(key, revoked, same))):
-            return _list_target(first, same, key, revoked)
-        case AfiList(((IPv4Address() | IPv6Address() | NatTraversal()) as first, same)):
-            target = _target(first)  # next to it was a key that is not ours
-            return target if target and same in (None, target.address) else None
+        case AfiList((first, SecurityKey(key, revoked, key_address))):
+            return _list_target(first, key_address, key, revoked)
+        case AfiList(((IPv4Address() | IPv6Address() | NatTraversal()) as first, key_address)):
+            target = _target(first)  # The second item had a key that is not a WireGuard key.
+            return target if target and key_address in (None, target.address) else None
         case _:
             return None
 
 
-def _list_target(first: Node, same: Node, key: bytes, revoked: bool) -> _Target | None:
+def _list_target(first: Node, key_address: Node, key: bytes, revoked: bool) -> _Target | None:
     match first:
         case NatTraversal(port, address, private):
             target = _Target(LocatorForm.WGMAP, address, port, private, key, revoked)
@@ -312,8 +313,8 @@ def _list_target(first: Node, same: Node, key: bytes, revoked: bool) -> _Target 
             target = _Target(form, address, key=key, key_revoked=revoked)
         case _:
             return None
-    # The key belongs to the address next to it: AFI 0 says so too, another address does not.
-    return target if same is None or same == target.address else None
+    # The key's own address must be the first item's, or absent (AFI 0).
+    return target if key_address is None or key_address == target.address else None
 
 
 def _node(locator: Locator) -> Node:
@@ -341,9 +342,9 @@ def _node(locator: Locator) -> Node:
             assert_never(form)
 
 
-def _require(condition: bool, what: str, form: LocatorForm) -> None:
+def _require(condition: bool, feature: str, form: LocatorForm) -> None:
     if not condition:
-        msg = f"a locator of form {form.name} has no room for {what}"
+        msg = f"a locator of form {form.name} has no room for {feature}"
         raise ValueError(msg)
 
 
@@ -385,7 +386,7 @@ def read_rloc(reader: Reader) -> IPAddress:
 
 
 def encode_locator(locator: Locator) -> bytes:
-    """Write one locator in its own form; raises ValueError."""
+    """Encode a locator in the layout of its ``form``. Raises ValueError."""
     numbers = (
         wire.bits(locator.priority, 8, "priority"),
         wire.bits(locator.weight, 8, "weight"),
@@ -401,7 +402,7 @@ def encode_locator(locator: Locator) -> bytes:
 
 
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
-# |  Priority 255 |   Weight 0    | M Priority 255|  M Weight 0   |  a locator that nobody uses
+# |  Priority 255 |   Weight 0    | M Priority 255|  M Weight 0   |  marks it as unusable
 # |           Flags = 0           |          AFI = 16387          |
 # |     Rsvd1     |     Flags     |  Type = 255   |     Rsvd2     |  RFC 9306, section 4
 # |            Length             |     Rsvd3     |   OUI ...     |
@@ -416,7 +417,7 @@ _EXTENSION_LENGTH = len(_VENDOR) + 8
 def read_extension(reader: Reader) -> int | None:
     """Read wgmap's extension of a record, and return its peer ID.
 
-    Returns None, and reads nothing, if the next locator is an ordinary one. Bytes behind the peer
+    Returns None, and reads nothing, if the next locator is an ordinary one. Bytes after the peer
     ID are reserved for later versions and skipped.
     """
     start = reader.offset
@@ -432,7 +433,7 @@ def read_extension(reader: Reader) -> int | None:
 
 
 def encode_extension(peer_id: int) -> bytes:
-    """Write wgmap's extension, which counts as a record's last locator; raises ValueError."""
+    """Encode wgmap's extension, which counts as a record's last locator. Raises ValueError."""
     peer_id = wire.bits(peer_id, 64, "peer ID")
     return _EXTENSION.pack(_EXTENSION_HEAD, _EXTENSION_LENGTH, _VENDOR, peer_id)
 
@@ -447,8 +448,10 @@ def encode_extension(peer_id: int) -> bytes:
 # |                          EID-Prefix                           |
 # |                       Locators, then the extension            |
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
+ACTION_SHIFT = 5  # ACT, in its byte
+VERSION_MASK = 0xFFF
 AUTHORITATIVE = 0x10  # A, in the byte of ACT
-NOT_EARLY = 0x01  # E, in the next one
+NOT_EARLY = 0x01  # E, in the next byte
 PARTIAL = 0x02  # P
 _ACTIONS = {int(action): action for action in Action}
 
@@ -458,10 +461,10 @@ def read_record(reader: Reader) -> Record:
     start = reader.offset
     ttl = reader.unsigned(4)
     count, length, word, reserved = reader.take(4)
-    version = reader.unsigned(2) & 0xFFF
-    action = _ACTIONS.get(word >> 5)
+    version = reader.unsigned(2) & VERSION_MASK
+    action = _ACTIONS.get(word >> ACTION_SHIFT)
     if action is None:
-        raise reader.error(f"ACT {word >> 5}", start + 6)
+        raise reader.error(f"ACT {word >> ACTION_SHIFT}", start + 6)
     eid = read_prefix(reader, length)
     locators = [_read_locator(reader) for _ in range(count - 1)]
     peer_id = read_extension(reader) if count else 0
@@ -481,16 +484,17 @@ def read_record(reader: Reader) -> Record:
 
 
 def encode_record(record: Record) -> bytes:
-    """Write one mapping record, to be joined behind a header; raises ValueError."""
-    word = wire.bits(record.action, 3, "action") << 5 | AUTHORITATIVE * record.authoritative
+    """Encode one mapping record, to be appended to a header. Raises ValueError."""
+    word = wire.bits(record.action, 3, "action") << ACTION_SHIFT
+    word |= AUTHORITATIVE * record.authoritative
     flags = NOT_EARLY * (not record.early) | PARTIAL * record.partial
     locators = tuple(map(encode_locator, record.locators))
     if record.peer_id:
         locators += (encode_extension(record.peer_id),)
-    counts = count_of(locators, "locators of a record"), record.eid.prefix.prefixlen
+    count = count_of(locators, "locators of a record")
     head = (
         wire.unsigned(record.ttl_minutes, 4, "TTL"),
-        bytes((*counts, word, flags)),
+        bytes((count, record.eid.prefix.prefixlen, word, flags)),
         wire.bits(record.version, 12, "map version").to_bytes(2, "big"),
         encode_eid(record.eid),
     )
@@ -498,7 +502,7 @@ def encode_record(record: Record) -> bytes:
 
 
 def count_of(items: tuple[object, ...], name: str) -> int:
-    """Return how many there are; raises ValueError over MAX_COUNT."""
+    """Return the number of items for an 8-bit count field. Raises ValueError above MAX_COUNT."""
     if len(items) > MAX_COUNT:
         msg = f"{len(items)} {name}, at most {MAX_COUNT} go into one count"
         raise ValueError(msg)

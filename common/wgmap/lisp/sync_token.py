@@ -1,24 +1,24 @@
-"""The I field between agents and map servers: who answers, and which revocations are known.
+"""The sync token, by which an agent detects a restarted responder and missed revocations.
 
-RFC 9437 gives Map-Requests an xTR-ID and a Site-ID, RFC 9301 gives them to types 3 to 5. Between
-a wgmap agent and a map server, inside the control tunnel (which tells who is who already), they
-carry what both must compare now and then::
+With the I bit, a Map-Request (RFC 9437) or a message of type 3 to 5 (RFC 9301) ends with an xTR-ID
+and a Site-ID. The control tunnel already identifies both ends, so wgmap uses these fields for the
+token::
 
     xTR-ID   128 bits  incarnation of the map server's responder, random; 0: none known yet
     Site-ID   32 bits  ``since``: the records are the revocations after this number ...
               32 bits  ``number``: ... up to this one
 
-An agent writes the server's incarnation as it knows it, 0, and the number of the last revocation
-that it knows. In a Map-Register the 0 is all ones: RFC 9301 has the answer repeat the field, and no
-catch-up notifications have that, so an agent tells the two apart. Where another host has the
-agent's keys as well it is CLONED instead. To other decoders both are identifiers without a meaning.
+An agent sends the last incarnation that it saw, ``since`` = 0, and the number of its last known
+revocation. In a Map-Register, ``since`` is OF_REGISTRATION, or CLONED if another host uses the
+agent's keys. RFC 9301 makes the answer repeat the field, so the agent can tell that answer from a
+catch-up notification. Other LISP implementations see only opaque identifiers.
 
-A Map-Request whose first half of the Site-ID is TRACED asks what became of it. With the answer
-comes a Map-Notify with its nonce, without records, that needs no acknowledgement::
+A Map-Request with ``since`` = TRACED asks for a report. The server then also sends a Map-Notify
+with the request's nonce and no records, which needs no acknowledgement::
 
     xTR-ID    64 bits  index: the last entry of the log that the answer accounts for
               32 bits  notified: microseconds from the lookup to the destination's notification
-              32 bits  acknowledged: the same to its Map-Notify-Ack; all ones: neither, or too late
+              32 bits  acknowledged: likewise to its Map-Notify-Ack; all ones: never, or too late
     Site-ID   32 bits  TRACED
               32 bits  0
 """
@@ -31,59 +31,62 @@ from wgmap.lisp.messages import XtrId
 SYNC_TOKEN_BYTES = 24
 UNKNOWN = bytes(16)  # no incarnation
 OF_REGISTRATION = 0xFFFF_FFFF  # ``since`` in a Map-Register and in its answer
-CLONED = 0xFFFF_FFFD  # the same, of an agent whose keys another host has as well
-TRACED = 0xFFFF_FFFE  # ``since`` in a Map-Request: a report is wanted; and in that report
-NOTHING_HELD = 0xFFFF_FFFF  # the number of an agent that holds no mapping: nothing to drop
+CLONED = 0xFFFF_FFFD  # the same, from an agent whose keys another host uses too
+TRACED = 0xFFFF_FFFE  # ``since`` in a Map-Request that asks for a report, and in that report
+NOTHING_HELD = 0xFFFF_FFFF  # ``number`` of an agent without mappings, which needs no catch-up
 _NEVER = 0xFFFF_FFFF
 
 
 class SyncToken(NamedTuple):
-    """An I field as values."""
+    """A decoded sync token."""
 
     incarnation: bytes  # 16 bytes
     number: int
     since: int = 0
 
     def xtr(self) -> XtrId:
-        """Write it as the fields of a message."""
+        """Return the token as the xTR-ID and Site-ID of a message."""
         return XtrId(self.incarnation, self.since.to_bytes(4) + self.number.to_bytes(4))
 
     def encode(self) -> bytes:
-        """Write it as the last bytes of a datagram."""
+        """Return the token as the last bytes of a datagram."""
         return self.incarnation + self.since.to_bytes(4) + self.number.to_bytes(4)
 
     @classmethod
     def of(cls, xtr: XtrId) -> Self:
-        """Read it from the fields of a message."""
+        """Read a token from the xTR-ID and Site-ID of a message."""
         site = xtr.site_id
         return cls(xtr.xtr_id, int.from_bytes(site[4:]), int.from_bytes(site[:4]))
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """Read it from the last bytes of a datagram that has an I field."""
+        """Read a token from the last SYNC_TOKEN_BYTES of a datagram that has the I bit."""
         return cls(data[:16], int.from_bytes(data[20:24]), int.from_bytes(data[16:20]))
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What became of a traced Map-Request. Times in seconds from its arrival; None: it did not."""
+    """The report on a traced Map-Request. Times are seconds since its arrival; None: never."""
 
     index: int  # of the log
     notified: float | None
     acknowledged: float | None
 
     def xtr(self) -> XtrId:
-        """Write it as the fields of a message."""
+        """Return the report as the xTR-ID and Site-ID of a message."""
         times = _micros(self.notified) + _micros(self.acknowledged)
         return XtrId(self.index.to_bytes(8) + times, TRACED.to_bytes(4) + bytes(4))
 
     @classmethod
     def of(cls, xtr: XtrId) -> Self | None:
-        """Read it from the fields of a Map-Notify; None: it is none."""
+        """Read a report from the xTR-ID and Site-ID of a Map-Notify; None if it is not a report."""
         if int.from_bytes(xtr.site_id[:4]) != TRACED:
             return None
-        index, notified, acknowledged = (xtr.xtr_id[a:b] for a, b in ((0, 8), (8, 12), (12, 16)))
-        return cls(int.from_bytes(index), _seconds(notified), _seconds(acknowledged))
+        return cls(
+            index=int.from_bytes(xtr.xtr_id[:8]),
+            notified=_seconds(xtr.xtr_id[8:12]),
+            acknowledged=_seconds(xtr.xtr_id[12:16]),
+        )
 
 
 def _micros(seconds: float | None) -> bytes:
@@ -97,5 +100,5 @@ def _seconds(micros: bytes) -> float | None:
 
 
 def marked(datagram: bytes, token: SyncToken) -> bytes:
-    """Put another mark in the place of a datagram's I field, which is its end."""
+    """Return a copy of a datagram in which ``token`` replaces the sync token at its end."""
     return datagram[:-SYNC_TOKEN_BYTES] + token.encode()

@@ -1,7 +1,8 @@
-"""Bytes and numbers: every step is checked, both ways.
+"""Bounds-checked reading and writing of wire fields.
 
-Reading is after dnspython's wire parser: a restricted region is read in full or the datagram is
-refused. What does not fit its field when it is written is a ValueError that names the field.
+The reader follows dnspython's wire parser: a region with a declared length must be read completely,
+or the datagram is rejected. Writing a value that does not fit its field raises a ValueError that
+names the field.
 """
 
 from collections.abc import Iterator
@@ -24,11 +25,11 @@ class Reader:
 
     @property
     def left(self) -> int:
-        """Bytes up to the end of the present region."""
+        """The number of bytes until the end of the current region."""
         return self._end - self.offset
 
     def take(self, size: int) -> bytes:
-        """Read ``size`` bytes; raises CodecError where the region has fewer."""
+        """Read ``size`` bytes. Raises CodecError if the region has fewer."""
         start = self.offset
         stop = start + size
         if stop > self._end:
@@ -41,7 +42,7 @@ class Reader:
         return int.from_bytes(self.take(size), "big")
 
     def unpack(self, layout: Struct) -> tuple[Any, ...] | None:
-        """Read a fixed layout; None, and nothing is read, where the region has fewer bytes."""
+        """Read a fixed layout. Returns None, and consumes nothing, if the region is too short."""
         start = self.offset
         if start + layout.size > self._end:
             return None
@@ -49,13 +50,13 @@ class Reader:
         return layout.unpack_from(self._data, start)
 
     def ahead(self, distance: int, size: int) -> int:
-        """Look at an integer further on, without reading; 0 where the region ends before it."""
+        """Peek at an integer ``distance`` bytes ahead. Returns 0 if the region ends before it."""
         start = self.offset + distance
         stop = start + size
         return int.from_bytes(self._data[start:stop]) if stop <= self._end else 0
 
     def finish(self) -> None:
-        """Refuse bytes that nothing has read."""
+        """Raise CodecError if the region has unread bytes."""
         if self.offset != self._end:
             raise CodecError(f"{self.left} bytes left over", self.offset)
 
@@ -71,12 +72,12 @@ class Reader:
         self._end = outer
 
     def error(self, reason: str, offset: int | None = None) -> CodecError:
-        """Make the error for the bytes at ``offset`` (default: here)."""
+        """Return a CodecError for ``offset``, which defaults to the current position."""
         return CodecError(reason, self.offset if offset is None else offset)
 
 
 def unsigned(value: int, size: int, name: str) -> bytes:
-    """Write a big-endian integer of ``size`` bytes."""
+    """Encode a big-endian integer of ``size`` bytes. Raises ValueError."""
     return bits(value, 8 * size, name).to_bytes(size, "big")
 
 

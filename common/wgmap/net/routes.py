@@ -1,4 +1,4 @@
-"""Routes and policy rules as values."""
+"""Value types for kernel routes and policy rules."""
 
 from dataclasses import dataclass
 from ipaddress import IPv4Interface, IPv6Interface
@@ -12,28 +12,28 @@ MAIN_TABLE = 254
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A route to a prefix over an interface.
+    """A route to a prefix through an interface.
 
-    The kernel tells routes apart by table, prefix and metric: two routes that differ only in the
-    rest replace each other.
+    The kernel identifies a route by table, prefix and metric. Two routes that differ only in other
+    fields replace each other.
     """
 
     prefix: IPNetwork
     interface: str
-    source: IPAddress | None = None  # RTA_PREFSRC: what unbound sockets send from
+    source: IPAddress | None = None  # RTA_PREFSRC: the source address of unbound sockets
     metric: int = 0  # 0: the family's default
     table: int = MAIN_TABLE
-    mtu: int = 0  # of packets that take it; 0: that of the interface
+    mtu: int = 0  # 0: the interface's MTU
 
     @property
     def identity(self) -> tuple[int, IPNetwork, int]:
-        """What the kernel knows the route by."""
+        """The fields by which the kernel identifies the route."""
         return self.table, self.prefix, self.metric
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """A policy rule: what matches every selector given is looked up in ``table`` (ip-rule(8))."""
+    """A policy rule (ip-rule(8)): packets that match all selectors are looked up in ``table``."""
 
     family: int  # 4 or 6
     priority: int

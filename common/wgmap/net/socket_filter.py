@@ -21,7 +21,9 @@ _INSTRUCTION = struct.Struct("HBBI")  # sock_filter
 
 def attach_filter(sock: socket.socket, program: Sequence[Instruction]) -> None:
     """Replace the socket's filter; raises OSError."""
-    code = ctypes.create_string_buffer(b"".join(_INSTRUCTION.pack(*step) for step in program))
+    code = ctypes.create_string_buffer(
+        b"".join(_INSTRUCTION.pack(*instruction) for instruction in program)
+    )
     sock_fprog = struct.pack("HL", len(program), ctypes.addressof(code))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, sock_fprog)
 

@@ -1,4 +1,4 @@
-"""Kernel settings under /proc/sys, of the network namespace of the calling thread."""
+"""Kernel settings in /proc/sys, for the network namespace of the calling thread."""
 
 import errno
 from contextlib import suppress
@@ -10,43 +10,44 @@ ROOT = Path("/proc/sys")
 
 
 def read(*path: str) -> str:
-    """Read a setting, named by its parts; raises NetworkError.
+    """Return the value of a setting. Raises NetworkError.
 
-    Parts, not dots: names of interfaces may have dots.
+    The path is given in parts instead of with dots, because interface names may contain dots.
     """
     try:
         return _file(path).read_text(encoding="ascii").strip()
     except OSError as error:
-        raise NetworkError(_text(path), error.errno or errno.EIO) from error
+        raise NetworkError(_describe(path), error.errno or errno.EIO) from error
 
 
 def write(*path: str, value: int | str) -> None:
-    """Write a setting and read it back; raises NetworkError (EIO: the kernel took another).
+    """Write a setting and verify it. Raises NetworkError, with EIO if the value did not stick.
 
-    Nothing is written where the value is there already (/proc/sys may be read-only).
+    Nothing is written if the setting already has the value, because /proc/sys may be read-only.
     """
     if read(*path) == str(value):
         return
     try:
         _file(path).write_text(f"{value}\n", encoding="ascii")
     except OSError as error:
-        raise NetworkError(f"{_text(path)} = {value}", error.errno or errno.EIO) from error
-    if (found := read(*path)) != str(value):
-        raise NetworkError(f"{_text(path)} = {value}: it is still {found}", errno.EIO)
+        raise NetworkError(f"{_describe(path)} = {value}", error.errno or errno.EIO) from error
+    if (actual := read(*path)) != str(value):
+        raise NetworkError(f"{_describe(path)} = {value}: it is still {actual}", errno.EIO)
 
 
 def allow_ipv6(interface: str) -> None:
-    """Let an interface have our IPv6 addresses, on a host without IPv6 too, and no other ones."""
-    with suppress(NetworkError):  # a container: then the address is refused, and named
+    """Enable IPv6 on an interface, even if the host disables it, without automatic addresses."""
+    # This fails in a container. If IPv6 is off there, adding the address reports the error.
+    with suppress(NetworkError):
         write("net", "ipv6", "conf", interface, "addr_gen_mode", value=1)
         write("net", "ipv6", "conf", interface, "disable_ipv6", value=0)
 
 
 def _file(path: tuple[str, ...]) -> Path:
     if any("/" in part or part in {"", ".", ".."} for part in path):
-        raise NetworkError(_text(path), errno.EINVAL)
+        raise NetworkError(_describe(path), errno.EINVAL)
     return ROOT.joinpath(*path)
 
 
-def _text(path: tuple[str, ...]) -> str:
+def _describe(path: tuple[str, ...]) -> str:
     return "sysctl " + "/".join(path)

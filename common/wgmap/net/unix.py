@@ -1,4 +1,4 @@
-"""Unix stream sockets: private from their first moment, one listener a path of any length."""
+"""Unix stream sockets with restricted permissions, one listener, and paths of any length."""
 
 import contextlib
 import os
@@ -13,16 +13,18 @@ MAX_PATH = 107  # sun_path, without its terminating zero
 
 
 def listen(path: Path, mode: int = 0o600) -> socket.socket:
-    """Bind to ``path``, to listen there; replaces the file of a dead process.
+    """Bind a socket to ``path``, replacing the socket file of a dead process.
 
-    Raises ConflictError where somebody listens there, ConfigError where it cannot be had.
+    The caller starts listening. Raises ConflictError if another process listens there, and
+    ConfigError if the path cannot be used.
     """
     try:
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        _remove_dead(path)
+        _remove_stale(path)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            os.fchmod(listener.fileno(), mode)  # before bind: the file never has another mode
+            # This comes before bind(), so that the file never has wider permissions.
+            os.fchmod(listener.fileno(), mode)
             with short_path(path) as name:
                 listener.bind(name)
             path.chmod(mode)
@@ -36,7 +38,7 @@ def listen(path: Path, mode: int = 0o600) -> socket.socket:
 
 
 def connect(path: Path, timeout_s: float | None) -> socket.socket:
-    """Connect to whoever listens at ``path``; each wait takes so long at most. Raises OSError."""
+    """Connect to a socket. ``timeout_s`` applies to each operation on it. Raises OSError."""
     client = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         client.settimeout(timeout_s)
@@ -50,19 +52,19 @@ def connect(path: Path, timeout_s: float | None) -> socket.socket:
 
 @contextlib.contextmanager
 def short_path(path: Path) -> Iterator[str]:
-    """Name a socket file whose path may be longer than a socket address holds; raises OSError."""
+    """Yield a name for a socket file that fits a socket address (MAX_PATH). Raises OSError."""
     if len(os.fsencode(path)) <= MAX_PATH:
         yield str(path)
         return
-    folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        yield f"/proc/self/fd/{folder}/{path.name}"
+        yield f"/proc/self/fd/{directory_fd}/{path.name}"
     finally:
-        os.close(folder)
+        os.close(directory_fd)
 
 
-def _remove_dead(path: Path) -> None:
-    """Remove the socket of a process that is gone; raises ConflictError where one lives."""
+def _remove_stale(path: Path) -> None:
+    """Remove the socket of a dead process. Raises ConflictError if its process is alive."""
     try:
         mode = path.lstat().st_mode
     except FileNotFoundError:
@@ -72,7 +74,7 @@ def _remove_dead(path: Path) -> None:
         raise ConfigError(msg)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, short_path(path) as name:
         probe.setblocking(False)
-        with contextlib.suppress(BlockingIOError):  # its queue is full: busy, not dead
+        with contextlib.suppress(BlockingIOError):  # A full queue means busy, not dead.
             try:
                 probe.connect(name)
             except ConnectionRefusedError:

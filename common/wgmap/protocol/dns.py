@@ -1,6 +1,6 @@
-"""Names of peers in DNS (RFC 1035), as agents ask map servers for them.
+"""DNS queries (RFC 1035) for the names of peers, which agents send to map servers.
 
-``NAME.wgmap`` has a peer's addresses. An agent may use another domain on its host.
+``NAME.wgmap`` resolves to a peer's addresses. An agent may use another domain on its own host.
 """
 
 import dns.message
@@ -10,19 +10,22 @@ from dns.exception import FormError
 DOMAIN = dns.name.from_text("wgmap.")
 DNS_PORT = 53
 MAX_BYTES = 512  # of a message over UDP without extensions (RFC 1035, section 4.2.1)
-MAX_ADDRESSES = 8  # of a peer, in each family: they fit into that, behind the longest name
+MAX_ADDRESSES = 8  # of one peer in each family; so many fit into MAX_BYTES with the longest name
+_QDCOUNT = slice(4, 6)  # in the header (RFC 1035, section 4.1.1)
+_ARCOUNT = slice(10, 12)
 
 
 def read_query(data: bytes) -> dns.message.Message:
-    """Read a query for one name (RFC 9619), and none of its records; DNSException, ValueError.
+    """Parse a query with exactly one question (RFC 9619). Raises DNSException or ValueError.
 
-    Names point to each other, so a datagram full of them would take a third of a second.
+    Its records are skipped: compressed names point to each other, and a datagram full of them would
+    take a third of a second to parse.
     """
     if len(data) > MAX_BYTES:
         raise FormError
-    if data[4:6] != b"\x00\x01":  # QDCOUNT (RFC 1035, section 4.1.1)
+    if data[_QDCOUNT] != b"\x00\x01":
         raise FormError
     query = dns.message.from_wire(data, question_only=True)
-    if any(data[10:12]):  # ARCOUNT: in a query, that is EDNS (RFC 6891)
+    if any(data[_ARCOUNT]):  # The additional record of a query is EDNS (RFC 6891).
         query.use_edns()
     return query

@@ -1,7 +1,7 @@
-"""One small interface to a WireGuard device, whichever implementation it is.
+"""The interface to a WireGuard device, which the kernel and wireguard-go backends implement.
 
-A field left at its default means "leave as it is". A configuration is always a difference that
-is applied, never a flush: peers that are not named are not touched.
+A configuration is always incremental: fields left at their default and peers that are not listed
+stay as they are.
 """
 
 import errno
@@ -16,13 +16,13 @@ from wgmap.wg.keys import PrivateKey, PublicKey
 
 
 class DeviceError(WgmapError):
-    """A device refused a change or is gone; ``errno`` is kept."""
+    """A device refused a change or no longer exists; ``errno`` is the error code."""
 
-    def __init__(self, device: str, code: int, what: str) -> None:
+    def __init__(self, device: str, code: int, reason: str) -> None:
         self.device = device
         self.errno = code
         name = errno.errorcode.get(code, str(code))
-        super().__init__(f"{device}: {what}: {os.strerror(code)} ({name})")
+        super().__init__(f"{device}: {reason}: {os.strerror(code)} ({name})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,17 +32,16 @@ class PeerConfig:
     key: PublicKey
     endpoint: Endpoint | None = None
     allowed_ips: tuple[IPNetwork, ...] | None = None  # replaces the whole set
-    keepalive_s: int | None = None  # 0 switches it off; from 0 to n sends at once
+    keepalive_s: int | None = None  # 0: off; switching it on sends a keepalive at once
     remove: bool = False
     update_only: bool = False  # do nothing when the peer does not exist
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceConfig:
-    """A change to a device; applied in order, peers one after another as listed.
+    """A change to a device. Its peers are applied in order.
 
-    A PeerConfig with ``remove`` followed by one that adds the same key is a handshake reset: it
-    drops the handshake state of that peer at once.
+    Removing a peer and adding the same key again resets its handshake state at once.
     """
 
     private_key: PrivateKey | None = None
@@ -53,7 +52,7 @@ class DeviceConfig:
 
 @dataclass(frozen=True, slots=True)
 class PeerState:
-    """What a device knows of a peer."""
+    """The state of one peer of a device."""
 
     key: PublicKey
     endpoint: Endpoint | None
@@ -66,7 +65,7 @@ class PeerState:
 
 @dataclass(frozen=True, slots=True)
 class DeviceState:
-    """What a device is: its key, port and peers."""
+    """The state of a device: its key, port, firewall mark and peers."""
 
     name: str
     public_key: PublicKey | None
@@ -76,29 +75,30 @@ class DeviceState:
 
 
 class Dump(Protocol):
-    """A dump of all peers of a device, parsed only where it is accessed.
+    """A dump of all peers of a device, of which each is parsed only when it is accessed.
 
-    WireGuard tells of all peers or of none. Most of those who ask want to know of a few, and to
-    parse one peer's entry takes longer than to find it.
+    WireGuard can only dump all peers at once. Most callers need just a few, and parsing a peer
+    takes longer than finding it.
     """
 
     def peer(self, key: PublicKey) -> PeerState | None:
-        """Return the state of a peer; None: there is none.
+        """Return the state of a peer, or None if the device does not have it.
 
-        Raises DeviceError (EPROTO; EAGAIN: that is not known, the device changed all the time).
+        Raises DeviceError: EPROTO for invalid data, or EAGAIN if the peer is missing from a dump
+        that was interrupted by changes.
         """
         ...
 
     def handshake_s(self, key: PublicKey) -> int:
-        """Return only when its last handshake was, in whole seconds since 1970; 0: never.
+        """Return the time of a peer's last handshake in whole seconds since 1970, or 0 for never.
 
-        For who asks of every peer. Raises DeviceError as ``peer`` does.
+        This is meant for callers that check every peer. Raises DeviceError as ``peer`` does.
         """
         ...
 
 
 class Device(Protocol):
-    """A WireGuard interface that exists."""
+    """An existing WireGuard interface."""
 
     @property
     def name(self) -> str:
@@ -106,45 +106,45 @@ class Device(Protocol):
         ...
 
     async def configure(self, config: DeviceConfig) -> None:
-        """Apply a difference as one request; raises DeviceError."""
+        """Apply a change. Raises DeviceError."""
         ...
 
     def begin(self, config: DeviceConfig) -> Awaitable[None] | None:
-        """Apply a difference without a turn of the loop where that is possible.
+        """Apply a change synchronously if possible. This is on the path of every first packet.
 
-        None: it is applied. Otherwise await what is returned, before anything else is asked for.
-        Raises DeviceError, now or then. This is on the path of every first packet.
+        Returns None if the change is applied. Otherwise await the result before the next request.
+        Either step may raise DeviceError.
         """
         ...
 
     async def read(self) -> DeviceState:
-        """Read the whole state; raises DeviceError. Costs time in proportion to the peers."""
+        """Return the whole state, in time proportional to the peers. Raises DeviceError."""
         ...
 
     async def dump(self) -> Dump:
-        """Dump the device, to inspect some of its peers; raises DeviceError.
+        """Dump the device, to inspect some of its peers. Raises DeviceError.
 
-        For us it costs a thirtieth of ``read``; for the device it is the same.
+        For the caller this costs a thirtieth of ``read``. For the device it costs the same.
         """
         ...
 
     async def close(self) -> None:
-        """Let go of the device; the interface and its tunnels stay."""
+        """Release the device. The interface and its tunnels stay up."""
         ...
 
 
 class Backend(Protocol):
-    """A way to make WireGuard interfaces on this machine."""
+    """An implementation of WireGuard that creates and removes interfaces."""
 
     name: str
 
     async def open(self, interface: str) -> Device:
-        """Adopt the interface if it is alive, else create it; raises DeviceError.
+        """Adopt the interface if it works, or create it. Raises DeviceError.
 
-        What carries the interface (a wireguard-go process) outlives the caller.
+        The interface outlives the caller, and so does its wireguard-go process, if it has one.
         """
         ...
 
     async def remove(self, interface: str) -> None:
-        """Remove the interface and what carries it; no error when there is none."""
+        """Remove the interface, if it exists, together with its process."""
         ...

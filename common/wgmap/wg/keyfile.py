@@ -1,4 +1,4 @@
-"""Private keys on disk: base64 in a file that only its owner can read."""
+"""Private key files: base64, readable only by their owner."""
 
 import os
 import stat
@@ -12,11 +12,11 @@ MAX_BYTES = 4096
 
 
 class KeyFileError(ConfigError):
-    """A key file has another content than a key, or another mode."""
+    """A key file has invalid content or unsafe permissions."""
 
 
 def load(path: Path) -> PrivateKey:
-    """Read a private key; raises ConfigError: KeyFileError, or it is missing or cannot be read."""
+    """Read a private key. Raises KeyFileError, or ConfigError if the file cannot be read."""
     try:
         with path.open("rb") as file:
             _check_mode(path, os.fstat(file.fileno()))
@@ -26,13 +26,13 @@ def load(path: Path) -> PrivateKey:
         msg = f"{path}: {error.strerror}"
         raise ConfigError(msg) from error
     except ValueError:
-        # Nothing of the content may be shown, so the cause is cut off as well.
+        # The cause is dropped, because it could reveal part of the file.
         msg = f"{path}: a WireGuard private key is 44 characters of base64"
         raise KeyFileError(msg) from None
 
 
 def find(path: Path) -> PrivateKey | None:
-    """Read a private key; None: there is no file. Raises ConfigError as ``load`` does."""
+    """Read a private key, or return None if there is no file. Raises as ``load`` does."""
     try:
         return load(path)
     except ConfigError as error:
@@ -42,13 +42,13 @@ def find(path: Path) -> PrivateKey | None:
 
 
 def load_or_create(path: Path, new: PrivateKey | None = None) -> PrivateKey:
-    """Read a private key, or make one (``new``) where there is no file; raises ConfigError.
+    """Read a private key; if there is no file, first write ``new`` or a generated key.
 
-    A key that was returned is on disk, whole, and never replaces another: of two processes that
-    make one at the same time, both return the first.
+    A returned key is durably on disk and has replaced no other: if two processes create one at the
+    same time, both return the first. Raises ConfigError.
     """
-    if (found := find(path)) is not None:
-        return found
+    if (key := find(path)) is not None:
+        return key
     try:
         _create(path, new or PrivateKey.generate())
     except OSError as error:
@@ -62,13 +62,13 @@ def _check_mode(path: Path, status: os.stat_result) -> None:
         msg = f"{path}: not a regular file"
         raise KeyFileError(msg)
     mode = stat.S_IMODE(status.st_mode)
-    if mode & 0o077:
+    if mode & (stat.S_IRWXG | stat.S_IRWXO):
         msg = f"{path}: mode {mode:04o} lets others read a private key; chmod 600 it"
         raise KeyFileError(msg)
 
 
 def _create(path: Path, key: PrivateKey) -> None:
-    # mkstemp: O_EXCL and mode 0600. A link, unlike a rename, refuses to replace.
+    # mkstemp uses O_EXCL and mode 0600. A hard link, unlike a rename, never replaces a file.
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     temporary = Path(name)
     try:
@@ -86,7 +86,7 @@ def _create(path: Path, key: PrivateKey) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Have the names of files in a directory on disk."""
+    """Flush a directory to disk, so that new and renamed files survive a power loss."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -1,4 +1,4 @@
-"""Curve25519 keys as WireGuard writes them."""
+"""Curve25519 keys in WireGuard's formats."""
 
 import base64
 import binascii
@@ -23,7 +23,7 @@ class PublicKey(bytes):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read base64 (44 characters); raises ValueError, also for what nobody's key can be."""
+        """Parse base64 (44 characters). Raises ValueError, also for the all-zero key."""
         key = cls(_decode(text))
         if not any(key):
             msg = "a WireGuard key cannot be all zeros"
@@ -53,12 +53,12 @@ class PrivateKey:
 
     @classmethod
     def generate(cls) -> Self:
-        """Make a new key from the operating system's randomness."""
+        """Generate a key from the operating system's random source."""
         return cls(X25519PrivateKey.generate().private_bytes_raw())
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read base64 (44 characters); raises ValueError."""
+        """Parse base64 (44 characters). Raises ValueError."""
         return cls(_decode(text))
 
     def reveal(self) -> bytes:

@@ -1,4 +1,4 @@
-"""Which WireGuard this machine has."""
+"""Detect which WireGuard implementation this machine has."""
 
 import shutil
 
@@ -9,7 +9,7 @@ from wgmap.wg.process import UserspaceBackend
 
 
 async def choose() -> Backend:
-    """Return the backend to use, the kernel's where it has one; ConfigError where there is none."""
+    """Return the kernel backend if it is available, else wireguard-go. Raises ConfigError."""
     if await kernel.available():
         return kernel.KernelBackend()
     if shutil.which("wireguard-go") is None:

@@ -1,7 +1,7 @@
-"""WireGuard's userspace API as text: requests written, answers read; no I/O.
+"""Encode requests and parse replies of WireGuard's userspace API (UAPI). No I/O.
 
-The protocol is https://www.wireguard.com/xplatform/#configuration-protocol: lines of
-``key=value``, a message ends with an empty line, an answer's last line is ``errno=N``.
+The protocol is https://www.wireguard.com/xplatform/#configuration-protocol: a message consists of
+``key=value`` lines and ends with an empty line. The last line of a reply is ``errno=N``.
 """
 
 import errno
@@ -24,26 +24,27 @@ from wgmap.wg.keys import KEY_BYTES, PrivateKey, PublicKey
 END = b"\n\n"
 GET = b"get=1\n\n"
 MAX_ANSWER_BYTES = 64 << 20  # 10,000 peers with one prefix each take 3 MB
-# Of a device that is read again and again. With fewer of them than it has peers nothing would ever
-# be found: 100,000 agents at one server took twice as long to read. 80 MB when full.
-CACHED_VALUES = 1 << 18
+# Parsed endpoints and prefixes are cached. With fewer entries than a device has peers there would
+# be no hits: reading 100,000 peers then took twice as long. Full caches take 80 MB.
+CACHE_SIZE = 1 << 18
 MAX_U64 = (1 << 64) - 1
 NANOSECONDS = 1_000_000_000
 KEY_DIGITS = 2 * KEY_BYTES
-SPLIT_BYTES = 1 << 18  # at a time, so that others may have the interpreter in between: 0.3 ms
-_PEER = b"\npublic_key="
-_HANDSHAKE = b"\nlast_handshake_time_sec="
+SPLIT_BYTES = 1 << 18  # are split at a time (0.3 ms), so that other threads get the GIL
+_MAX_ERRNO = 4095
+_PEER_START = b"\npublic_key="
+_HANDSHAKE_LINE = b"\nlast_handshake_time_sec="
 
 
 class UapiError(WgmapError):
-    """Text that is not of this protocol, or a value that it cannot carry."""
+    """Text is not valid UAPI, or a value cannot be encoded in it."""
 
 
 def encode(config: DeviceConfig) -> bytes:
-    """Write a configuration as one ``set`` request; raises UapiError.
+    """Encode a configuration as one ``set`` request. Raises UapiError.
 
-    The receiver works line by line, so a peer that is removed and added again in one
-    configuration really is (a handshake reset).
+    The receiver applies it line by line, so removing a peer and adding it again resets its
+    handshake.
     """
     lines = ["set=1"]
     if config.private_key is not None:
@@ -74,7 +75,7 @@ def _peer_lines(peer: PeerConfig) -> Iterator[str]:
 
 
 def _endpoint_text(endpoint: Endpoint) -> str:
-    # Only the zone of an IPv6 address is free text: a line break in it would be a command.
+    # The zone of an IPv6 address is free text, and a line break in it would inject a command.
     text = str(endpoint)
     if not text.isascii() or not text.isprintable():
         msg = f"{text!r} is no endpoint"
@@ -83,7 +84,7 @@ def _endpoint_text(endpoint: Endpoint) -> str:
 
 
 def parse_errno(answer: bytes) -> int:
-    """Return the errno (positive, 0: done) of an answer; raises UapiError."""
+    """Return the errno of a reply as a positive number, or 0 for success. Raises UapiError."""
     if len(answer) > MAX_ANSWER_BYTES:
         msg = f"an answer of {len(answer)} bytes"
         raise UapiError(msg)
@@ -91,74 +92,77 @@ def parse_errno(answer: bytes) -> int:
     if not line.startswith("errno="):
         msg = "an answer without errno"
         raise UapiError(msg)
-    # wireguard-go answers negative numbers, others positive ones.
-    return _number(line.rstrip("\n").removeprefix("errno=").removeprefix("-"), 4095)
+    # wireguard-go sends a negative number, and other implementations a positive one.
+    return _parse_number(line.rstrip("\n").removeprefix("errno=").removeprefix("-"), _MAX_ERRNO)
 
 
-def parse_state(name: str, answer: bytes, former: dict[int, PeerState]) -> DeviceState:
-    """Read the answer to GET; raises UapiError, or DeviceError with the errno that it carries.
+def parse_state(name: str, answer: bytes, cache: dict[int, PeerState]) -> DeviceState:
+    """Parse the reply to GET. Raises UapiError, or DeviceError if the reply has an errno.
 
-    ``former``: the peers of the last answer by the hash of their text (keyed, 64 bits); it gets
-    those of this one. The text of most is the same, and not read again. Keys that are not known are
-    passed over: later versions of the protocol may have more.
+    ``cache`` maps the hash (keyed, 64 bits) of each peer's text in the previous reply to its state,
+    and is updated to this reply. Most peers do not change, and so are not parsed again. Unknown
+    keys are skipped, because later versions of the protocol may add some.
     """
     texts = _split(name, answer)
-    public_key, listen_port, fwmark = None, 0, 0
+    public_key = None
+    listen_port = 0
+    fwmark = 0
     for key, value in _lines(next(texts)):
         if key in _PEER_READERS:
             msg = f"{key} before any peer"
             raise UapiError(msg)
         if key == "private_key":
-            data = _key_bytes(value)
+            data = _parse_key(value)
             public_key = PrivateKey(data).public if any(data) else None
         elif key == "listen_port":
-            listen_port = _number(value, 65535)
+            listen_port = _parse_number(value, 65535)
         elif key == "fwmark":
-            fwmark = _number(value, 0xFFFF_FFFF)
-    read = [(hash(text), former.get(hash(text)) or _read_peer(text)) for text in texts]
-    former.clear()
-    former.update(read)
-    peers = {peer.key: peer for _, peer in read}
-    if len(peers) < len(read):
+            fwmark = _parse_number(value, 0xFFFF_FFFF)
+    parsed = [(hash(text), cache.get(hash(text)) or _read_peer(text)) for text in texts]
+    cache.clear()
+    cache.update(parsed)
+    peers = {peer.key: peer for _, peer in parsed}
+    if len(peers) < len(parsed):
         msg = "a peer twice"
         raise UapiError(msg)
     return DeviceState(name, public_key, listen_port, peers, fwmark)
 
 
 def parse_dump(name: str, answer: bytes) -> "UapiDump":
-    """Find the peers in the answer to GET, 0.3 us each; the text of one is read when asked for.
+    """Index the peers in the reply to GET by key (0.3 us each), without parsing them.
 
-    Raises UapiError, or DeviceError with the errno that the answer carries.
+    Raises UapiError, or DeviceError if the reply has an errno.
     """
     _, *texts = _split(name, answer)
     return UapiDump(name, {text[:KEY_DIGITS]: text for text in texts})
 
 
 def _split(name: str, answer: bytes) -> Iterator[bytes]:
-    """Yield the lines of the device itself, then those of each peer, from its key on."""
+    """Yield the device's own lines, then the lines of each peer, starting at its key's digits."""
     if code := parse_errno(answer):
         raise DeviceError(name, code, "cannot read the device")
-    at, last = 0, answer.rfind(b"errno=")
-    while at >= 0:
-        end = answer.find(_PEER, at + SPLIT_BYTES)
-        part = answer[at : last if end < 0 else end]
-        first, *peers = (part if at else b"\n" + part).split(_PEER)
-        if at == 0:
+    errno_line = answer.rfind(b"errno=")
+    start = 0
+    while start >= 0:
+        end = answer.find(_PEER_START, start + SPLIT_BYTES)
+        chunk = answer[start : errno_line if end < 0 else end]
+        first, *peers = (chunk if start else b"\n" + chunk).split(_PEER_START)
+        if start == 0:
             yield first[1:]
         yield from peers
-        at = end
+        start = end
 
 
 class UapiDump:
-    """See ``wgmap.wg.device.Dump``."""
+    """The userspace implementation of ``wgmap.wg.device.Dump``."""
 
     def __init__(self, name: str, texts: dict[bytes, bytes]) -> None:
-        """Take the text of each peer, by the digits of its key."""
+        """``texts`` has the lines of each peer, by its key in hexadecimal."""
         self._name = name
         self._texts = texts
 
     def peer(self, key: PublicKey) -> PeerState | None:
-        """See Dump."""
+        """See ``Dump.peer``."""
         text = self._texts.get(key.hex().encode())
         try:
             return None if text is None else _read_peer(text)
@@ -166,12 +170,12 @@ class UapiDump:
             raise DeviceError(self._name, errno.EPROTO, str(error)) from error
 
     def handshake_s(self, key: PublicKey) -> int:
-        """See Dump."""
-        _, found, rest = self._texts.get(key.hex().encode(), b"").partition(_HANDSHAKE)
-        if not found:
+        """See ``Dump.handshake_s``."""
+        _, separator, rest = self._texts.get(key.hex().encode(), b"").partition(_HANDSHAKE_LINE)
+        if not separator:
             return 0
         try:
-            return _number(rest.partition(b"\n")[0].decode("ascii", "replace"), MAX_U64)
+            return _parse_number(rest.partition(b"\n")[0].decode("ascii", "replace"), MAX_U64)
         except UapiError as error:
             raise DeviceError(self._name, errno.EPROTO, str(error)) from error
 
@@ -186,17 +190,17 @@ def _lines(text: bytes) -> Iterator[tuple[str, str]]:
 
 
 def _read_peer(text: bytes) -> PeerState:
-    """Read the lines of a peer, behind the name of the first one."""
+    """Parse the lines of a peer, of which the first lacks its ``public_key=``."""
     lines = _lines(b"public_key=" + text)
-    reading = _PeerDump(PublicKey(_key_bytes(next(lines)[1])))
+    builder = _PeerBuilder(PublicKey(_parse_key(next(lines)[1])))
     for key, value in lines:
         if (reader := _PEER_READERS.get(key)) is not None:
-            reader(reading, value)
-    return reading.freeze()
+            reader(builder, value)
+    return builder.build()
 
 
 @dataclass(slots=True)
-class _PeerDump:
+class _PeerBuilder:
     key: PublicKey
     endpoint: Endpoint | None = None
     allowed_ips: list[IPNetwork] = field(default_factory=list)
@@ -206,7 +210,7 @@ class _PeerDump:
     rx_bytes: int = 0
     tx_bytes: int = 0
 
-    def freeze(self) -> PeerState:
+    def build(self) -> PeerState:
         handshake = self.handshake_s + self.handshake_ns / NANOSECONDS
         return PeerState(
             key=self.key,
@@ -219,18 +223,18 @@ class _PeerDump:
         )
 
 
-# A device is read again and again, and hardly anything in it changes meanwhile.
-_endpoint = lru_cache(CACHED_VALUES)(Endpoint.parse)
+# A device is read often, and its endpoints and prefixes rarely change.
+_endpoint = lru_cache(CACHE_SIZE)(Endpoint.parse)
 
 
-@lru_cache(CACHED_VALUES)
+@lru_cache(CACHE_SIZE)
 def _network(text: str) -> IPNetwork:
     return ipaddress.ip_network(text)
 
 
-def _read_endpoint(peer: _PeerDump, value: str) -> None:
-    # UDP packets may come from port 0. Nothing can be sent there, and one peer that does so
-    # must not make the state of all others unreadable.
+def _read_endpoint(peer: _PeerBuilder, value: str) -> None:
+    # A peer may send from port 0, where nothing can be sent back. That must not make the state
+    # of all other peers unreadable.
     if value.endswith(":0"):
         return
     try:
@@ -239,21 +243,21 @@ def _read_endpoint(peer: _PeerDump, value: str) -> None:
         raise UapiError(str(error)) from error
 
 
-def _read_allowed_ip(peer: _PeerDump, value: str) -> None:
+def _read_allowed_ip(peer: _PeerBuilder, value: str) -> None:
     try:
         peer.allowed_ips.append(_network(value))
     except ValueError as error:
         raise UapiError(str(error)) from error
 
 
-def _number_reader(name: str, limit: int) -> Callable[[_PeerDump, str], None]:
-    def read(peer: _PeerDump, value: str) -> None:
-        setattr(peer, name, _number(value, limit))
+def _number_reader(name: str, limit: int) -> Callable[[_PeerBuilder, str], None]:
+    def read(peer: _PeerBuilder, value: str) -> None:
+        setattr(peer, name, _parse_number(value, limit))
 
     return read
 
 
-_PEER_READERS: dict[str, Callable[[_PeerDump, str], None]] = {
+_PEER_READERS: dict[str, Callable[[_PeerBuilder, str], None]] = {
     "endpoint": _read_endpoint,
     "allowed_ip": _read_allowed_ip,
     "persistent_keepalive_interval": _number_reader("keepalive_s", 65535),
@@ -264,14 +268,14 @@ _PEER_READERS: dict[str, Callable[[_PeerDump, str], None]] = {
 }
 
 
-def _number(text: str, limit: int) -> int:
+def _parse_number(text: str, limit: int) -> int:
     if not text.isdigit() or len(text) > 20 or int(text) > limit:
         msg = f"{text[:40]!r} is not a number from 0 to {limit}"
         raise UapiError(msg)
     return int(text)
 
 
-def _key_bytes(text: str) -> bytes:
+def _parse_key(text: str) -> bytes:
     try:
         data = bytes.fromhex(text)
     except ValueError as error:

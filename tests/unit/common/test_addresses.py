@@ -1,4 +1,4 @@
-"""Addresses that follow from keys."""
+"""Addresses that are derived from keys."""
 
 import ipaddress
 

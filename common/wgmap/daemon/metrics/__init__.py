@@ -1,1 +1,1 @@
-"""Numbers for Prometheus, and whether a daemon is well."""
+"""Prometheus metrics and health checks of a daemon."""

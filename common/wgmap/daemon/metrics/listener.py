@@ -1,8 +1,8 @@
-"""The HTTP listener of a daemon for Prometheus and for probes, on a unix socket or an address.
+"""A minimal HTTP server for Prometheus and health probes, on a unix socket or a TCP port.
 
 GET /metrics        the metrics
-GET /health/live    200: the process' event loop turns
-GET /health/ready   200: it does its work at this moment; 503: it does not, and says why
+GET /health/live    200: the event loop is running
+GET /health/ready   200: the daemon is doing its job; 503: it is not, and the body says why
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError
 from wgmap.net import unix
 
-MAX_HEAD = 8192  # bytes of a request
+MAX_HEAD = 8192  # bytes of a request's line and headers
 MAX_CLIENTS = 8  # more are closed at once
-REQUEST_S = 5.0  # a client that is slower than this is closed
+REQUEST_TIMEOUT_S = 5.0  # slower clients are disconnected
 SOCKET_MODE = 0o660
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PLAIN = "text/plain; charset=utf-8"
@@ -34,13 +34,13 @@ log = Log("metrics")
 
 
 class Health(NamedTuple):
-    """How a daemon is: what was looked at, and whether it is as it should be."""
+    """The results of a daemon's health checks, by name."""
 
     checks: Mapping[str, bool]
 
     @property
     def healthy(self) -> bool:
-        """Whether all of it is."""
+        """Whether all checks have passed."""
         return all(self.checks.values())
 
 
@@ -50,19 +50,19 @@ class MetricsServer:
     def __init__(
         self, listen: Listen, page: Callable[[], Iterable[Metric]], ready: Callable[[], Health]
     ) -> None:
-        """``page``, ``ready``: called for each request."""
+        """``page`` is called for each scrape, and ``ready`` for each readiness probe."""
         self._listen = listen
         self._page = page
         self._ready = ready
         self._server = StreamServer(self._serve, MAX_CLIENTS, MAX_HEAD, log)
 
     async def start(self) -> None:
-        """Listen; raises ConfigError, ConflictError."""
+        """Start listening. Raises ConfigError or ConflictError."""
         await self._server.start(_open(self._listen))
         log.info("metrics", listen=self._listen)
 
     async def stop(self) -> None:
-        """Stop serving; a unix socket's file goes as well."""
+        """Stop serving, and remove the file of a unix socket."""
         if not self._server.is_open:
             return
         await self._server.close()
@@ -70,12 +70,12 @@ class MetricsServer:
             self._listen.unlink(missing_ok=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        async with asyncio.timeout(REQUEST_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
             head = await reader.readuntil(b"\r\n\r\n")
-            writer.write(self._answer(head))
+            writer.write(self._respond(head))
             await writer.drain()
 
-    def _answer(self, head: bytes) -> bytes:
+    def _respond(self, head: bytes) -> bytes:
         method, _, rest = head.partition(b" ")
         path = rest.partition(b" ")[0].partition(b"?")[0]
         if method != b"GET":
@@ -84,14 +84,14 @@ class MetricsServer:
             case b"/metrics":
                 return _response("200 OK", render(self._page()), CONTENT_TYPE)
             case b"/health/live":
-                return _health(Health({"event_loop": True}))
+                return _health_response(Health({"event_loop": True}))
             case b"/health/ready":
-                return _health(self._ready())
+                return _health_response(self._ready())
             case _:
                 return _response("404 Not Found", NOT_FOUND, PLAIN)
 
 
-def _health(health: Health) -> bytes:
+def _health_response(health: Health) -> bytes:
     status = "200 OK" if health.healthy else "503 Service Unavailable"
     body = json.dumps(
         {"status": "ok" if health.healthy else "failing", "checks": dict(health.checks)}

@@ -1,4 +1,4 @@
-"""A host's identity lies under its configuration file: what people write counts."""
+"""The configuration file overrides the identity that a host got when it joined."""
 
 import os
 from pathlib import Path
@@ -41,8 +41,8 @@ def test_a_file_needs_only_what_people_decide(path: Path) -> None:
     config = load(path)
     assert (config.agent.name, config.control.port) == ("other", 4000)
     assert config.agent.state_dir == path.parent
-    assert [str(one) for one in config.agent.prefixes] == ["10.66.0.2/32"]
-    assert [one.name for one in config.server] == ["ms1"]
+    assert [str(prefix) for prefix in config.agent.prefixes] == ["10.66.0.2/32"]
+    assert [server.name for server in config.server] == ["ms1"]
     assert place(path).control_interface == "wgm-ctl"
 
 

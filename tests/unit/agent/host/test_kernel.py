@@ -1,4 +1,4 @@
-"""Changes of the kernel's state that need no rights."""
+"""The agent's handling of rp_filter, tested without privileges."""
 
 import errno
 from collections.abc import Iterator
@@ -22,9 +22,9 @@ def kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kernel]:
 
     monkeypatch.setattr(sysctl, "ROOT", tmp_path)
     monkeypatch.setattr(sysctl, "write", refuse)
-    with closing(Kernel({Interface.TUN: "lo"}, 254)) as one:
-        monkeypatch.setattr(one._writer, "ask", lambda _: [])
-        yield one
+    with closing(Kernel({Interface.TUN: "lo"}, 254)) as kernel:
+        monkeypatch.setattr(kernel._writer, "ask", lambda _: [])
+        yield kernel
 
 
 @pytest.mark.parametrize(

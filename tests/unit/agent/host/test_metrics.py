@@ -1,4 +1,4 @@
-"""What the agent counts is described, and shown by Prometheus' rules."""
+"""Every counter of the agent is described, and is exported under Prometheus' conventions."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""An agent that waits for something: it answers, says what is missing, and asks for time."""
+"""The agent's service and event loop, without real devices: startup, reload and shutdown."""
 
 import asyncio
 import os
@@ -66,17 +66,17 @@ async def waiting(tmp_path: Path) -> AsyncIterator[Service]:
     path = tmp_path / "agent.toml"
     path.write_text(CONFIG.format(folder=tmp_path, key=PrivateKey.generate().public))
     make_keys(tmp_path / "state")
-    one = Service(path)
-    answering = ControlSocket(one)
+    agent = Service(path)
+    answering = ControlSocket(agent)
     await answering.start()
-    yield one
+    yield agent
     await answering.close()
-    one.store.close()
-    assert not one.config.agent.socket.exists()
+    agent.store.close()
+    assert not agent.config.agent.socket.exists()
 
 
-async def ask(one: Service, op: str, **more: str) -> Json:
-    return await asyncio.to_thread(request, one.config.agent.socket, {"op": op, **more})
+async def ask(agent: Service, op: str, **more: str) -> Json:
+    return await asyncio.to_thread(request, agent.config.agent.socket, {"op": op, **more})
 
 
 async def test_a_clock_behind_the_last_run_is_waited_for_and_status_says_so(
@@ -147,7 +147,7 @@ async def test_the_service_manager_gives_it_time_until_it_is_registered(
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(5)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        keeping = asyncio.create_task(waiting.keep())
+        keeping = asyncio.create_task(waiting.run_housekeeping())
         await asyncio.sleep(0)
         assert manager.recv(500) == b"STATUS=not registered"
         assert manager.recv(500) == b"WATCHDOG=1\nEXTEND_TIMEOUT_USEC=30000000"
@@ -162,12 +162,12 @@ async def test_a_problem_is_logged_when_it_begins_and_when_it_ends(
     monkeypatch.setattr(service, "notify", lambda *lines: rounds.append(lines))
     caplog.set_level("INFO")
     waiting.problems.add(now(), "key", "the disk is full", "make room")
-    keeping = asyncio.create_task(waiting.keep())
+    keeping = asyncio.create_task(waiting.run_housekeeping())
     await eventually(lambda: len(rounds) > 6)
     waiting.problems.remove("key")
     await eventually(lambda: len(rounds) > 12 and len(caplog.messages) > 1)
     keeping.cancel()
-    assert [one.split()[0] for one in caplog.messages] == ["the", "solved"]
+    assert [line.split()[0] for line in caplog.messages] == ["the", "solved"]
 
 
 class NoTun(FileIO):
@@ -237,13 +237,13 @@ async def test_an_interface_that_others_made_again_ends_the_agents_sockets(
         tun: Any = stack.enter_context(NoTun(""))
         loop = NoDevices(waiting.config, waiting.store, tun)
         await loop.open(stack)
-        monkeypatch.setattr(loop, "_look", lambda: ((), State()), raising=False)
+        monkeypatch.setattr(loop, "_compute_base", lambda: ((), State()), raising=False)
         loop._underlay, loop._base = (), State()
         name = waiting.config.control.interface
         for index, is_lost in ((7, False), (7, False), (8, True)):
             links = [Link(index, name, IFF_UP, 1420)]
             monkeypatch.setattr(loop._kernel, "links", partial(list, links))
-            await loop._compare()
+            await loop._scan()
             assert loop._end.done() is is_lost
         assert loop._end.result() is End.LOST
 
@@ -261,13 +261,13 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
             read.append(second)
             return State()
 
-        monkeypatch.setattr(loop, "_look", lambda: ((), State()), raising=False)
+        monkeypatch.setattr(loop, "_compute_base", lambda: ((), State()), raising=False)
         loop._underlay, loop._base = (), State()
         for second in range(25, 200, 25):
             monkeypatch.setattr("wgmap_agent.host.loop.now", partial(float, began + second))
             monkeypatch.setattr(loop._kernel, "read", partial(note, second))
             loop._changed = Changed.FOREIGN_ROUTES
-            await loop._compare()
+            await loop._scan()
     assert read == [75, 150]
 
 
@@ -343,7 +343,7 @@ async def test_a_key_made_while_the_agent_reloads_is_given_to_the_new_one(
 ) -> None:
     """The disk may take a while."""
     rotating = list[Loop]()
-    monkeypatch.setattr(NoDevices, "rotate", lambda one, _: rotating.append(one))
+    monkeypatch.setattr(NoDevices, "rotate", lambda rotated, _: rotating.append(rotated))
     running = asyncio.create_task(waiting.run())
     await eventually(lambda: waiting.loop is not None)
     before, loop = waiting.loop, asyncio.get_running_loop()
@@ -370,13 +370,16 @@ async def test_a_service_manager_that_has_too_much_to_read_is_notified_again(
     monkeypatch.setattr(service, "RETRY_S", 0.01)
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
-    with socket.socket(socket.AF_UNIX, kind) as manager, socket.socket(socket.AF_UNIX, kind) as one:
+    with (
+        socket.socket(socket.AF_UNIX, kind) as manager,
+        socket.socket(socket.AF_UNIX, kind) as other,
+    ):
         manager.bind(str(tmp_path / "notify"))
-        one.connect(str(tmp_path / "notify"))
+        other.connect(str(tmp_path / "notify"))
         with suppress(BlockingIOError):
-            while one.send(b"another service"):
+            while other.send(b"another service"):
                 pass
-        keeping = asyncio.create_task(waiting.keep())
+        keeping = asyncio.create_task(waiting.run_housekeeping())
         await asyncio.sleep(0)
         told = set[bytes]()
 

@@ -1,4 +1,4 @@
-"""State survives runs, damage and disks that take nothing."""
+"""The agent's state directory across restarts, damaged files and failing disks."""
 
 import errno
 import ipaddress
@@ -33,10 +33,10 @@ async def problems() -> Problems:
 
 
 @pytest_asyncio.fixture
-async def one(tmp_path: Path, problems: Problems) -> AsyncIterator[Store]:
-    one = Store(tmp_path, problems)
-    yield one
-    one.close()
+async def opened(tmp_path: Path, problems: Problems) -> AsyncIterator[Store]:
+    opened = Store(tmp_path, problems)
+    yield opened
+    opened.close()
 
 
 async def test_what_is_saved_last_is_there_at_the_next_run(
@@ -64,101 +64,101 @@ WRONG = b'{"owner": "a1", "nonce": 1, "revocation": 0, "revoked": [], "servers":
     [b"", b"[1]", b"{}", b"\xff no text at all" * 99, WRONG, b'{"owner": "a1", "nonce": -5}'],
 )
 async def test_a_damaged_file_is_no_reason_not_to_start(
-    tmp_path: Path, one: Store, content: bytes
+    tmp_path: Path, opened: Store, content: bytes
 ) -> None:
     (tmp_path / store.STATE).write_bytes(content)
-    assert one.load("a1") == Saved()
-    one.save(SAVED)
-    one.close()
-    one.__init__(tmp_path, Problems())  # type: ignore[misc]  # closed by the fixture
-    assert one.load("a1") == SAVED
+    assert opened.load("a1") == Saved()
+    opened.save(SAVED)
+    opened.close()
+    opened.__init__(tmp_path, Problems())  # type: ignore[misc]  # closed by the fixture
+    assert opened.load("a1") == SAVED
 
 
 async def test_a_data_key_that_the_disk_does_not_take_is_written_later(
-    tmp_path: Path, one: Store, problems: Problems, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, opened: Store, problems: Problems, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(**_: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patched:
         patched.setattr("tempfile.mkstemp", full)
-        key = one.data_key()
-        one.keep()
+        key = opened.data_key()
+        opened.flush()
         await eventually(lambda: bool(problems.all(now())))
         assert "No space left" in problems.all(now())[0].what
-        assert one.data_key().public == key.public
-    one.keep()
+        assert opened.data_key().public == key.public
+    opened.flush()
     await eventually(lambda: not problems.all(now()))
-    one.close()
-    one.__init__(tmp_path, Problems())  # type: ignore[misc]  # closed by the fixture
-    assert one.data_key().public == key.public
+    opened.close()
+    opened.__init__(tmp_path, Problems())  # type: ignore[misc]  # closed by the fixture
+    assert opened.data_key().public == key.public
 
 
 async def test_a_disk_that_takes_nothing_is_a_problem_until_it_does(
-    tmp_path: Path, one: Store, problems: Problems
+    tmp_path: Path, opened: Store, problems: Problems
 ) -> None:
     (tmp_path / store.STATE).mkdir()
-    one.save(SAVED)
+    opened.save(SAVED)
     await eventually(lambda: bool(problems.all(now())))
     assert "state is not saved" in problems.all(now())[0].what
-    assert one.load("") == SAVED
+    assert opened.load("") == SAVED
     (tmp_path / store.STATE).rmdir()
-    one.keep()
+    opened.flush()
     await eventually(lambda: not problems.all(now()))
     assert (tmp_path / store.STATE).is_file()
 
 
-async def test_a_folder_has_one_agent(tmp_path: Path, one: Store, problems: Problems) -> None:
+async def test_a_folder_has_one_agent(tmp_path: Path, opened: Store, problems: Problems) -> None:
     with pytest.raises(ConflictError, match="another wgmap-agent"):
         Store(tmp_path, problems)
 
 
-async def test_the_identity_is_needed_and_a_data_key_is_made(tmp_path: Path, one: Store) -> None:
+async def test_the_identity_is_needed_and_a_data_key_is_made(tmp_path: Path, opened: Store) -> None:
     with pytest.raises(ConfigError, match="keygen"):
-        one.control_key()
+        opened.control_key()
     names = make_keys(tmp_path)
-    assert str(one.control_key().public) == names["control_key"]
-    assert str(one.data_key().public) == names["data_key"]
+    assert str(opened.control_key().public) == names["control_key"]
+    assert str(opened.data_key().public) == names["data_key"]
     for damaged in (b"", b"half a ke"):
         (tmp_path / store.DATA_KEY).write_bytes(damaged)
-        assert one.data_key().public == one.data_key().public
+        assert opened.data_key().public == opened.data_key().public
 
 
-async def test_a_new_data_key_is_on_disk_before_it_is_used(tmp_path: Path, one: Store) -> None:
-    old = one.data_key()
-    assert one.next_key() is None
-    new = one.make_next_key()
+async def test_a_new_data_key_is_on_disk_before_it_is_used(tmp_path: Path, opened: Store) -> None:
+    old = opened.data_key()
+    assert opened.next_key() is None
+    new = opened.make_next_key()
     with pytest.raises(ConflictError):
-        one.make_next_key()
-    assert (one.data_key().public, one.next_key().public) == (old.public, new.public)  # type: ignore[union-attr]
-    one.use_next_key(old.public)
-    assert one.next_key() is not None
-    one.use_next_key(new.public)
-    assert one.next_key() is None
-    assert one.data_key().public == new.public
-    assert store.wall_time() - one.written_at(store.DATA_KEY) < 60
+        opened.make_next_key()
+    assert (opened.data_key().public, opened.next_key().public) == (old.public, new.public)  # type: ignore[union-attr]
+    opened.use_next_key(old.public)
+    assert opened.next_key() is not None
+    opened.use_next_key(new.public)
+    assert opened.next_key() is None
+    assert opened.data_key().public == new.public
+    assert store.wall_time() - opened.written_at(store.DATA_KEY) < 60
 
 
 async def test_a_rotation_that_the_disk_could_not_finish_blocks_no_other(
-    one: Store, monkeypatch: pytest.MonkeyPatch
+    opened: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.EROFS, "read-only")
 
-    first = one.make_next_key()
+    first = opened.make_next_key()
     with monkeypatch.context() as patched:
         patched.setattr(os, "utime", refuse)
-        one.use_next_key(first.public)
-    assert one.make_next_key().public != first.public
-    assert one.data_key().public == first.public
+        opened.use_next_key(first.public)
+    assert opened.make_next_key().public != first.public
+    assert opened.data_key().public == first.public
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.EMFILE])
 async def test_a_key_that_cannot_be_read_at_this_time_is_kept(
-    one: Store, monkeypatch: pytest.MonkeyPatch, code: int
+    opened: Store, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """Another one would end all sessions. The age of a key is looked at on a disk that fails."""
-    key = one.data_key()
+    key = opened.data_key()
 
     def fail(*_: object, **__: object) -> None:
         raise OSError(code, os.strerror(code))
@@ -166,11 +166,11 @@ async def test_a_key_that_cannot_be_read_at_this_time_is_kept(
     with monkeypatch.context() as patched:
         patched.setattr(Path, "open", fail)
         patched.setattr(Path, "stat", fail)
-        for use in (one.data_key, one.next_key, one.make_next_key):
+        for use in (opened.data_key, opened.next_key, opened.make_next_key):
             with pytest.raises(ConfigError, match=os.strerror(code)):
                 use()
-        one.use_next_key(key.public)
-    assert one.data_key().public == key.public
+        opened.use_next_key(key.public)
+    assert opened.data_key().public == key.public
 
 
 async def test_a_folder_that_cannot_be_had_may_come(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Underlay addresses: which count, in which order, and what fits through their links."""
+"""The choice and order of underlay addresses, and the tunnel MTU that follows from them."""
 
 import ipaddress
 
@@ -7,8 +7,8 @@ from wgmap_agent.host.desired import MAX_ADDRESSES, Underlay, choose_underlay
 from wgmap_agent.host.kernel import Address, Link
 
 LINKS = {
-    one.index: one
-    for one in (
+    link.index: link
+    for link in (
         Link(1, "lo", IFF_UP | IFF_RUNNING, 65536),
         Link(2, "eth0", IFF_UP | IFF_RUNNING, 1500),
         Link(3, "eth1", IFF_UP | IFF_RUNNING, 1492),

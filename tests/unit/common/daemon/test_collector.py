@@ -1,4 +1,4 @@
-"""What is new is collected, what has lived is not looked at, and sometimes all is."""
+"""Garbage collection: new objects are collected, survivors are frozen, full runs are rare."""
 
 import asyncio
 import gc
@@ -17,9 +17,9 @@ class Node:
 
 
 def cycle() -> Node:
-    one, other = Node(), Node()
-    one.other, other.other = other, one
-    return one
+    first, other = Node(), Node()
+    first.other, other.other = other, first
+    return first
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""The metrics endpoint: what it shows, and how it is served."""
+"""Metric families, histograms, and the HTTP server for metrics and health."""
 
 import asyncio
 import json

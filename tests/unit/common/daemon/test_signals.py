@@ -1,4 +1,4 @@
-"""A daemon that is asked to end more than once ends once, with its own code and without a word."""
+"""A daemon that gets several shutdown signals exits once, quietly and with its own exit code."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Local clients that misbehave: none of them keeps a descriptor of the server."""
+"""A client that misbehaves cannot keep a file descriptor of the server."""
 
 import asyncio
 import select
@@ -41,7 +41,7 @@ async def test_a_long_answer_ends_without_an_error(tmp_path: Path) -> None:
 async def test_a_client_that_does_not_take_its_answer_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stream_server, "REST_S", 0.1, raising=False)
+    monkeypatch.setattr(stream_server, "CLOSE_TIMEOUT_S", 0.1)
 
     server = StreamServer(answer, 1, 1024, Log("test"))
     await server.start(unix.listen(tmp_path / "socket"))

@@ -1,4 +1,4 @@
-"""A program without descriptors: it says so now and then, and serves again when it has some."""
+"""A server without free descriptors logs few lines, and recovers when it has some again."""
 
 import contextlib
 import socket
@@ -37,7 +37,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 CLIENTS, SERVED = 12, 3
 SAYS = {"plain": "Traceback", "ours": "a client cannot be accepted"}
-MOST_LINES = 5  # one a second
+MAX_LINES = 5  # one a second
 
 
 @pytest.mark.parametrize("how", ["plain", "ours"])
@@ -48,13 +48,13 @@ def test_it_is_reported_in_a_few_lines_and_all_are_served_in_the_end(
     with serving(path, log, how) as pid, contextlib.ExitStack() as clients:
         with limited([pid], spare=SERVED):
             connected = [clients.enter_context(connect(path)) for _ in range(CLIENTS)]
-            assert [answered(one) for one in connected[:SERVED]] == [True] * SERVED
+            assert [answered(client) for client in connected[:SERVED]] == [True] * SERVED
             wait_until(lambda: SAYS[how] in log.read_text(), "it says so")
             if how == "plain":  # so it is worth the trouble: else asyncio has been fixed
                 wait_until(lambda: log.read_text().count(SAYS[how]) > 50, "it says so too often")
-        assert all(answered(one) for one in connected[SERVED:])  # none was turned away
+        assert all(answered(client) for client in connected[SERVED:])  # none was turned away
     if how == "ours":
-        assert len(log.read_text().splitlines()) <= MOST_LINES
+        assert len(log.read_text().splitlines()) <= MAX_LINES
 
 
 @contextlib.contextmanager

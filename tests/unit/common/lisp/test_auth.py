@@ -1,4 +1,4 @@
-"""Signing and verifying, and what must not pass."""
+"""Signing and verifying LISP messages, and rejecting forged ones."""
 
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network

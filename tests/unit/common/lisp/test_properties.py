@@ -1,4 +1,4 @@
-"""What holds for every message and for every bytes."""
+"""Properties of the LISP codec that hold for every message and for arbitrary bytes."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Every named packet of the vectors, both directions."""
+"""Each test vector is decoded and encoded."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What needs no rights of links, addresses and routes."""
+"""The parts of ``Network`` that can be tested without privileges."""
 
 import errno
 import ipaddress

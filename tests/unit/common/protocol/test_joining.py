@@ -1,4 +1,4 @@
-"""Invitations and the messages of who joins: read as written, or refused."""
+"""Invitations and join messages survive a round trip, and invalid ones are rejected."""
 
 import re
 from contextlib import suppress
@@ -38,9 +38,9 @@ def test_an_invitation_is_one_word_that_terminals_may_break() -> None:
 
 
 def test_each_tunnel_has_a_key_of_its_own() -> None:
-    one, other = INVITATION.private_keys()
-    assert one.public != other.public
-    assert INVITATION.private_keys()[0].public == one.public
+    first, other = INVITATION.private_keys()
+    assert first.public != other.public
+    assert INVITATION.private_keys()[0].public == first.public
 
 
 @given(st.integers(6, 200), st.characters(codec="ascii", categories=("L", "N")))

@@ -1,4 +1,4 @@
-"""Probe and answer: their bytes, and what is refused."""
+"""The wire format of NAT probes and answers, and the rejection of invalid ones."""
 
 import ipaddress
 

@@ -1,4 +1,4 @@
-"""What is adopted as the carrier of an interface, and what is not."""
+"""Adopting a running wireguard-go whose interface no longer exists."""
 
 import subprocess
 import sys
@@ -18,9 +18,9 @@ with socket.socket(socket.AF_UNIX) as own:
     own.listen()
     print("listening", flush=True)
     while True:
-        with own.accept()[0] as one:
-            while one.recv(4096):
-                one.sendall(b"errno=0\\n\\n")
+        with own.accept()[0] as client:
+            while client.recv(4096):
+                client.sendall(b"errno=0\\n\\n")
 """
 
 
@@ -29,11 +29,11 @@ def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subproc
     """Stand in for the wireguard-go of an interface that this host has under no such name."""
     monkeypatch.setattr(userspace, "SOCKETS", tmp_path)
     arguments = [sys.executable, "-c", PROCESS, str(userspace.socket_path("wg-renamed"))]
-    with subprocess.Popen(arguments, stdout=subprocess.PIPE) as one:
-        assert one.stdout is not None
-        assert one.stdout.readline()
-        yield one
-        one.kill()
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None
+        assert child.stdout.readline()
+        yield child
+        child.kill()
 
 
 async def test_a_process_whose_interface_is_gone_makes_room_for_another(

@@ -1,4 +1,4 @@
-"""The kernel's WireGuard as bytes, checked against the library's encoder and decoder."""
+"""Netlink messages of the kernel's WireGuard, checked with pyroute2's decoder."""
 
 import ipaddress
 import struct
@@ -65,7 +65,7 @@ class TestEncode:
         assert peer.get_attr("WGPEER_A_PERSISTENT_KEEPALIVE_INTERVAL") == 25
         endpoint = peer.get_attr("WGPEER_A_ENDPOINT")
         assert (endpoint["addr"], endpoint["port"]) == ("192.0.2.1", 51820)
-        allowed = [one["addr"] for one in peer.get_attr("WGPEER_A_ALLOWEDIPS")]
+        allowed = [prefix["addr"] for prefix in peer.get_attr("WGPEER_A_ALLOWEDIPS")]
         assert allowed == ["10.66.2.0/24", "fd66:2::/64"]
 
     def test_an_ipv6_endpoint_as_the_library_reads_it(self) -> None:
@@ -115,7 +115,7 @@ class TestEncode:
         for request in genl.set_device(FAMILY, "wg0", config):
             for peer in library(request).get_attr("WGDEVICE_A_PEERS"):
                 flags.append(peer.get_attr("WGPEER_A_FLAGS"))
-                found += [one["addr"] for one in peer.get_attr("WGPEER_A_ALLOWEDIPS")]
+                found += [prefix["addr"] for prefix in peer.get_attr("WGPEER_A_ALLOWEDIPS")]
         assert found == [str(net) for net in nets]
         assert flags == [2, 0, 0, 0, 0], "only the first replaces"
 
@@ -146,7 +146,7 @@ class TestParse:
         assert list(state.peers.values()) == states
         assert state.listen_port == 51820
         dump = genl.read_dump("wg0", messages)
-        assert all(dump.peer(one.key) == one for one in states)
+        assert all(dump.peer(peer.key) == peer for peer in states)
         assert KEY in state.peers or dump.peer(KEY) is None
 
     def test_a_peer_that_continues_in_the_next_message(self) -> None:

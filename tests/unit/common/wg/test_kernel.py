@@ -1,4 +1,4 @@
-"""A device that is changed whenever it is read, as one with 100,000 peers may be for minutes."""
+"""A kernel device whose dumps are always interrupted, as happens with 100,000 peers."""
 
 import errno
 import ipaddress

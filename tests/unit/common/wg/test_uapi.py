@@ -1,4 +1,4 @@
-"""The text of the userspace API."""
+"""Encoding and parsing of WireGuard's userspace API."""
 
 import errno
 import ipaddress
@@ -140,7 +140,7 @@ class TestParse:
         self, before: list[PeerState], after: list[PeerState]
     ) -> None:
         former: dict[int, PeerState] = {}
-        answers = [f"{''.join(map(text_of, one))}errno=0\n\n".encode() for one in (before, after)]
+        answers = [f"{''.join(map(text_of, dump))}errno=0\n\n".encode() for dump in (before, after)]
         for answer in answers:
             state = uapi.parse_state("wg0", answer, former)
             assert state == uapi.parse_state("wg0", answer, {})
@@ -168,7 +168,7 @@ class TestParse:
                 monkeypatch.setattr(uapi, "SPLIT_BYTES", size)
                 dump = uapi.parse_dump("wg0", f"{head}{text}errno=0\n\n".encode())
                 found = [dump.peer(key) for key in keys]
-                assert [one.rx_bytes for one in found if one] == [key[-1] for key in keys]
+                assert [peer.rx_bytes for peer in found if peer] == [key[-1] for key in keys]
 
     def test_a_look_at_an_answer_that_is_none(self) -> None:
         with pytest.raises(DeviceError) as caught:
@@ -181,7 +181,7 @@ class TestParse:
     def test_what_is_wrong_with_one_peer_is_reported_to_who_asks_for_it(self) -> None:
         other = PublicKey(bytes(KEY_BYTES))
         for line in (b"endpoint=nowhere", b"endpoint=192.0.2.1", b"rx_bytes=-1", b"endpoint=\xff"):
-            keys = "".join(f"public_key={one.hex()}\n" for one in (KEY, other)).encode()
+            keys = "".join(f"public_key={key.hex()}\n" for key in (KEY, other)).encode()
             dump = uapi.parse_dump("wg0", keys + line + b"\nerrno=0\n\n")
             assert dump.peer(KEY) is not None
             with pytest.raises(DeviceError) as caught:

@@ -1,4 +1,4 @@
-"""A wireguard-go that stops for a while: it is asked again as soon as it answers."""
+"""The UAPI client against a fake wireguard-go: timeouts, and a port that is in use."""
 
 import asyncio
 import errno
