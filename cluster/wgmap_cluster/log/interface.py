@@ -1,6 +1,8 @@
-"""What the rest of the map server knows of the replicated log.
+"""The interface of the replicated log: all that the rest of a map server may depend on.
 
-Nothing outside this room imports the library behind it.
+A server proposes commands. The log commits them on a quorum of servers, and every server applies
+them to its ``StateMachine`` in the same order. ``raft.log.RaftLog`` implements the interface, and
+docs/replication.md lists the guarantees. Every ``deadline_s`` is a timeout in seconds.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -16,36 +18,36 @@ MAX_COMMAND_BYTES = 32 * 1024
 
 
 class Outcome(Enum):
-    """How a proposal ended."""
+    """The outcome of a proposal."""
 
     APPLIED = "applied"
-    NOT_APPLIED = "not applied"  # certain: it never will be
-    UNKNOWN = "unknown"  # it may have been, or may yet be applied
+    NOT_APPLIED = "not applied"  # The command will never be applied.
+    UNKNOWN = "unknown"  # The command may have been applied, or may still be.
 
 
 class LogError(Exception):
-    """The log cannot continue: a disk that fails, a corrupt file. The process must end."""
+    """A fatal error of the log, such as a failing disk or a corrupt file. The process must exit."""
 
 
 class TemporaryError(LogError):
-    """The log stopped for a reason that can pass, such as a full disk: start it again."""
+    """A fatal error whose cause may go away, such as a full disk. A restart can succeed."""
 
 
 class CannotApplyError(LogError):
-    """The state machine of this version must not pass a command by: the server needs an upgrade."""
+    """A committed command is too new for this server, and must not be skipped. Upgrade it."""
 
 
 class RefusedError(Exception):
-    """The servers cannot be changed so now; the text says why."""
+    """A membership change or leadership transfer is not possible now. The message says why."""
 
 
 class Proposal(Struct, frozen=True):
-    """The outcome of one command; ``index`` and ``result`` only with APPLIED."""
+    """The result of proposing a command. ``index`` and ``result`` are set only for APPLIED."""
 
     outcome: Outcome
-    index: int = 0
-    result: object = None  # what StateMachine.apply returned on this server
-    reason: str = ""  # why not, for people
+    index: int = 0  # the command's position in the log
+    result: object = None  # the return value of StateMachine.apply on this server
+    reason: str = ""  # for other outcomes, an explanation for the operator
 
 
 class Role(Enum):
@@ -58,10 +60,10 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A server of the log; ``address`` is the mesh address and Raft port ``[ADDRESS]:PORT``.
+    """A server of the cluster. ``address`` is its mesh address and Raft port: ``[ADDRESS]:PORT``.
 
-    ``store`` is the disk with which it was added, as the log has it; b"" for those of the first
-    set. It tells nothing apart: operators do not know it.
+    ``store`` is the ID of the disk that the server had when it was added, or b"" for the initial
+    members. Comparisons ignore it, because operators name a member without knowing it.
     """
 
     name: str
@@ -71,106 +73,108 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """What this server knows of another one."""
+    """This server's view of another server."""
 
     name: str
     connected: bool
-    note: bytes  # what that server published last (see ReplicatedLog.publish), b"" if nothing
+    note: bytes  # its latest note (see ReplicatedLog.publish), or b"" if none has arrived
 
 
 @dataclass(frozen=True, slots=True)
 class LogStatus:
-    """A glance at the log, cheap enough to take ten times per second."""
+    """The current state of the log on this server, cheap enough to poll ten times a second."""
 
     role: Role
     leader: str | None
     term: int
-    applied: int
+    applied: int  # the index of the last applied entry
     others: dict[str, MemberStatus] = field(default_factory=dict)
 
 
 class StateMachine(Protocol):
-    """What the log drives. Deterministic: no clock, no randomness, no configuration."""
+    """The replicated state. It is deterministic: it reads no clock, randomness or configuration."""
 
     def apply(self, index: int, command: bytes) -> object:
-        """Apply one committed command; must be total: bad commands return an error value.
+        """Apply a committed command and return its result.
 
-        Except for CannotApplyError: this server then applies nothing more, and ends.
+        An invalid command must yield an error value, not an exception. The exception is
+        CannotApplyError, after which this server applies nothing more and exits.
         """
         ...
 
     def snapshot(self) -> Iterable[bytes]:
-        """Return the state as pieces of at most 64 KiB.
+        """Return the state, serialized in pieces of at most 64 KiB.
 
-        The call itself copies what must be copied (shallow, O(n), on the caller's loop); the
-        pieces are drawn later, in a thread, while apply continues.
+        The call runs on the event loop and makes a shallow copy, in O(n). A thread consumes the
+        pieces later, while further commands are applied.
         """
         ...
 
     def restore(self, pieces: Iterator[bytes]) -> None:
-        """Replace the whole state by what snapshot wrote."""
+        """Replace the whole state with the pieces that ``snapshot`` produced."""
         ...
 
 
 class OperatorsLog(Protocol):
-    """The log as operators' requests need it, in whatever process."""
+    """The part of the log that operators' requests need. The admin process has a proxy for it."""
 
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Have a command committed and applied here; on a follower it is sent to the leader.
+        """Commit a command and wait until it is applied here. A follower forwards it to the leader.
 
-        Ends within ``deadline_s``. An APPLIED command is on disk on a quorum and applied on
-        this server. Over MAX_COMMAND_BYTES: ValueError.
+        Returns within ``deadline_s``. An APPLIED command is on the disks of a quorum and applied
+        on this server. Raises ValueError if the command exceeds MAX_COMMAND_BYTES.
         """
         ...
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
-        """Wait until this server has applied all that was committed before the call.
+        """Wait until this server has applied every entry that was committed before the call.
 
-        Returns the index read at, or None where no quorum confirmed it in time.
+        A read of the local state is then linearizable. Returns the applied index, or None if no
+        quorum confirmed the leader in time.
         """
         ...
 
     def status(self) -> LogStatus:
-        """Return a glance at the log."""
+        """Return the current state of the log on this server."""
         ...
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """Send a request to any server, bypassing the log; None on timeout.
+        """Send a request directly to the server ``name``; return its reply, or None on timeout.
 
-        At most 64 KiB, the answer too.
+        The request is not replicated. Request and reply are limited to 64 KiB each.
         """
         ...
 
     def members(self) -> tuple[Member, ...]:
-        """Return the servers, as this one's log has them; raises LogError when not running."""
+        """Return the members according to this server's log. Raises LogError if it is stopped."""
         ...
 
     async def add_member(self, member: Member, deadline_s: float = 30.0) -> Proposal:
-        """Add a server, which must run with an empty state; waits until it has caught up."""
+        """Add a server once it has caught up. It must be running, with an empty state."""
         ...
 
     async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
-        """Remove a server other than the leader (have it hand over first)."""
+        """Remove a server. The leader cannot be removed: call ``hand_over`` first."""
         ...
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
-        """Have ``target``, or whoever fits, lead; on any server. Returns who leads then.
+        """Transfer leadership to ``target``, or to any suitable server; return the new leader.
 
-        With a target that leads already nothing happens. Raises RefusedError where leadership
-        has not changed hands in time.
+        Works on any server, and does nothing if ``target`` is the leader already. Raises
+        RefusedError if leadership has not moved in time.
         """
         ...
 
 
 class ReplicatedLog(OperatorsLog, Protocol):
-    """The log as seen by the replica. All methods belong to the asyncio loop that started it."""
+    """The whole interface, for the replica. Use it only on the event loop that started it."""
 
     async def start(self) -> None:
-        """Read the state directory, restore, join; raises LogError."""
+        """Restore the state from disk and connect to the other servers. Raises LogError."""
         ...
 
     async def stop(self) -> None:
-        """Sync and leave; idempotent."""
+        """Sync the files and disconnect. Idempotent."""
         ...
 
     def histograms(self) -> dict[str, Buckets]:
@@ -178,21 +182,21 @@ class ReplicatedLog(OperatorsLog, Protocol):
         ...
 
     def stats(self) -> dict[str, int]:
-        """Return numbers for people and metrics by name; empty while the log does not run.
+        """Return gauges and counters by name; empty while the log is stopped.
 
-        The present state (``term``, ``is_leader``, ``commit_index``, ``log_bytes``, on the leader
-        ``follower_lag.NAME``, and so on) and what was counted since the start (``elections_won``
-        and so on); admin/metrics.py describes them all.
+        Gauges include ``term``, ``is_leader``, ``commit_index``, ``log_bytes`` and, on the leader,
+        ``follower_lag.NAME``. Counters, such as ``elections_won``, start with the process.
+        admin/metrics.py describes them all.
         """
         ...
 
     def publish(self, note: bytes) -> None:
-        """Set the small note (at most 1 KiB) that other servers see in their status().
+        """Set this server's note (at most 1 KiB), which the others see in their ``status()``.
 
-        Sent unreliably along with the log's own messages, at least every half second.
+        The note is not replicated. It is sent without acknowledgement, at least twice a second.
         """
         ...
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Set the handler of such requests; it serves a few at a time, the rest get no answer."""
+        """Set the handler for ``ask``. Requests beyond a few concurrent ones get no reply."""
         ...

@@ -1,5 +1,10 @@
-"""The state directory: how its two files must fit together, at a start and for check-state."""
+"""Consistency of the write-ahead log and the snapshot in the state directory.
 
+``load`` recovers the two files at startup. ``check_state`` inspects them without writing, for
+``wgmap-server check-state``.
+"""
+
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,13 +14,18 @@ from wgmap_cluster.log.raft.membership import Membership, pack_members
 from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
 from wgmap_cluster.log.raft.wal import LogImage, WriteAheadLog
 
-WAL_NAME, SNAPSHOT_NAME = "raft.wal", "raft.snapshot"
+WAL_NAME = "raft.wal"
+SNAPSHOT_NAME = "raft.snapshot"
 
 
 def load(
     wal: WriteAheadLog, snapshots: SnapshotStore, name: str, members: tuple[Member, ...]
 ) -> Membership:
-    """Bring log and snapshot together (P3: keep the log behind a newer snapshot)."""
+    """Make the log consistent with the snapshot, and return the membership that they hold.
+
+    A new log gets ``members`` as its initial configuration, at index 2. Raises LogError if one of
+    the files is missing although the other depends on it (P7).
+    """
     meta = snapshots.meta
     if meta is None:
         if wal.first != 1:
@@ -26,17 +36,20 @@ def load(
             wal.sync()
         membership = Membership(name, members, 1)
     else:
-        if wal.fresh:
+        if wal.is_new:
             msg = f"{wal.path} is missing, but {snapshots.path} exists: term and vote lost"
             raise LogError(msg)
-        join(wal, meta)
+        align_with_snapshot(wal, meta)
         membership = Membership(name, meta.members, meta.index)
     membership.refresh(wal.entries)
     return membership
 
 
-def join(wal: WriteAheadLog, meta: SnapshotMeta) -> None:
-    """Keep the log where it holds the snapshot's last entry, else start an empty one there."""
+def align_with_snapshot(wal: WriteAheadLog, meta: SnapshotMeta) -> None:
+    """Keep the log if it contains the snapshot's last entry (P3); otherwise restart it there.
+
+    See the Raft paper, figure 13. Raises LogError if there is a gap between snapshot and log.
+    """
     if wal.first > meta.index:
         msg = f"{wal.path}: begins at {wal.first}, after the snapshot's {meta.index}"
         raise LogError(msg)
@@ -46,10 +59,10 @@ def join(wal: WriteAheadLog, meta: SnapshotMeta) -> None:
 
 @dataclass(frozen=True, slots=True)
 class StateReport:
-    """The state of the log on disk; zeros where there is none.
+    """A summary of the files in a state directory. The numbers of a missing file are 0.
 
-    ``problems`` are what keeps a server from starting; ``torn_bytes`` are of an unfinished write,
-    never acknowledged, that the next start cuts.
+    Each of the ``problems`` prevents the server from starting. ``torn_bytes`` is the size of an
+    unfinished write, which was never acknowledged and which the next start discards.
     """
 
     empty: bool
@@ -62,23 +75,26 @@ class StateReport:
     torn_bytes: int = 0
     snapshot_index: int = 0
     snapshot_bytes: int = 0
-    members: tuple[str, ...] = ()  # as of the snapshot
+    members: tuple[str, ...] = ()  # at the snapshot's index
     problems: tuple[str, ...] = ()
 
 
 def check_state(state_dir: Path, disk: Disk | None = None) -> StateReport:
-    """Read and check everything in ``state_dir``; raises LogError only if it cannot be read."""
+    """Verify both files and report their state. Raises LogError only if they cannot be read."""
     disk = disk or Disk()
-    wal_path, snapshot_path = state_dir / WAL_NAME, state_dir / SNAPSHOT_NAME
-    problems = list[str]()
-    meta, image, wal_data = None, LogImage(wal_path), disk.read(wal_path)
+    wal_path = state_dir / WAL_NAME
+    snapshot_path = state_dir / SNAPSHOT_NAME
+    wal_data = disk.read(wal_path)
+    problems: list[str] = []
+    meta = None
     try:
         meta = read_meta(disk, snapshot_path)
     except CorruptError as error:
         problems.append(str(error))
     try:
-        image = image if wal_data is None else LogImage(wal_path, wal_data)
+        image = LogImage(wal_path, wal_data)
     except CorruptError as error:
+        image = LogImage(wal_path)
         problems.append(str(error))
     start = 1 if meta is None else meta.index
     if wal_data is None and meta is not None:
@@ -95,15 +111,15 @@ def check_state(state_dir: Path, disk: Disk | None = None) -> StateReport:
         wal_bytes=len(wal_data or b""),
         torn_bytes=image.file_size - image.valid_size if image.entries else 0,
         snapshot_index=0 if meta is None else meta.index,
-        snapshot_bytes=_size(disk, snapshot_path),
-        members=() if meta is None else tuple(m.name for m in meta.members),
+        snapshot_bytes=_file_size(disk, snapshot_path),
+        members=() if meta is None else tuple(member.name for member in meta.members),
         problems=tuple(problems),
     )
 
 
-def _size(disk: Disk, path: Path) -> int:
+def _file_size(disk: Disk, path: Path) -> int:
     file = disk.open(path)
     if file is None:
         return 0
     with file:
-        return file.seek(0, 2)
+        return file.seek(0, os.SEEK_END)

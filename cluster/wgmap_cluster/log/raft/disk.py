@@ -1,7 +1,7 @@
-"""The few file operations that the log needs; the simulation provides its own.
+"""The file operations of the log, behind a class that simulations replace.
 
-A failing operation raises LogError naming the file: after a failed write or sync nothing is known
-about what is on the disk, so the server must end and read it again.
+A failed operation raises a LogError that names the file. After a failed write or sync the content
+of the disk is unknown, so the server must exit and read it again.
 """
 
 import contextlib
@@ -14,31 +14,33 @@ from typing import Any, BinaryIO
 
 from wgmap_cluster.log.interface import LogError, TemporaryError
 
-_FULL = {errno.ENOSPC, errno.EDQUOT}
+_DISK_FULL = {errno.ENOSPC, errno.EDQUOT}
 
 
 class CorruptError(LogError):
-    """A file of the log holds what was never written."""
+    """A file of the log is corrupt at the byte ``offset``."""
 
     def __init__(self, path: Path, offset: int, reason: str) -> None:
         super().__init__(f"{path}: corrupt at offset {offset}: {reason}")
-        self.path, self.offset = path, offset
+        self.path = path
+        self.offset = offset
 
 
 def sibling(path: Path, suffix: str) -> Path:
-    """Return the path of a helper file of ``path``; never that of another file's helper."""
+    """Return a temporary path for ``path``. The suffix is appended, so names stay distinct."""
     return path.with_name(path.name + suffix)
 
 
 @contextlib.contextmanager
-def _reporting(path: Path, action: str) -> Iterator[None]:
+def _as_log_error(path: Path, action: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
         msg = f"{path}: cannot {action}: {error.strerror or error}"
-        # What a failed sync has lost may be read back all the same until the machine is rebooted.
-        can_pass = error.errno in _FULL and action != "sync"
-        raise (TemporaryError if can_pass else LogError)(msg) from error
+        # A restart does not repair a failed sync: until a reboot, the page cache may still return
+        # data that never reached the disk.
+        is_temporary = error.errno in _DISK_FULL and action != "sync"
+        raise (TemporaryError if is_temporary else LogError)(msg) from error
 
 
 def _sync_directory(path: Path) -> None:
@@ -50,88 +52,89 @@ def _sync_directory(path: Path) -> None:
 
 
 class OutFile:
-    """A file that is only appended to."""
+    """A file that is open for appending."""
 
     def __init__(self, path: Path, flags: int) -> None:
         self._path = path
-        with _reporting(path, "open"):
+        with _as_log_error(path, "open"):
             self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | flags, 0o600)
 
     def write(self, data: bytes) -> None:
-        """Append; not durable before sync."""
+        """Append data, which is not durable until ``sync``."""
         view = memoryview(data)
-        with _reporting(self._path, "write"):
+        with _as_log_error(self._path, "write"):
             while view:
                 view = view[os.write(self._fd, view) :]
 
     def sync(self) -> None:
-        """Return once all that was written survives a loss of power."""
-        with _reporting(self._path, "sync"):
+        """Block until all written data would survive a power loss."""
+        with _as_log_error(self._path, "sync"):
             os.fdatasync(self._fd)
 
     def close(self) -> None:
-        """Close without a sync."""
+        """Close the file without a sync."""
         if self._fd >= 0:
-            with contextlib.suppress(OSError):  # what matters was synced, or the server ends
+            # An error does not matter: the data was synced already, or the server is exiting.
+            with contextlib.suppress(OSError):
                 os.close(self._fd)
             self._fd = -1
 
 
 class _InFile(io.FileIO):
-    """Names itself where the disk fails, however late it is read."""
+    """A file whose reads raise LogError, also long after it was opened."""
 
     def readinto(self, buffer: Any, /) -> int:
-        with _reporting(Path(os.fsdecode(self.name)), "read"):
+        with _as_log_error(Path(os.fsdecode(self.name)), "read"):
             return super().readinto(buffer)
 
 
 class Disk:
-    """What the log does with files; every method raises LogError where the disk fails."""
+    """The real file system. Every method raises LogError if the disk fails."""
 
     def read(self, path: Path) -> bytes | None:
-        """Return the content, None if there is no such file."""
-        with _reporting(path, "read"):
+        """Return the content of a file, or None if it does not exist."""
+        with _as_log_error(path, "read"):
             try:
                 return path.read_bytes()
             except FileNotFoundError:
                 return None
 
     def open(self, path: Path) -> BinaryIO | None:
-        """Open for reading, None if there is no such file."""
-        with _reporting(path, "open"):
+        """Open a file for reading, or return None if it does not exist."""
+        with _as_log_error(path, "open"):
             try:
                 return io.BufferedReader(_InFile(path))
             except FileNotFoundError:
                 return None
 
     def create(self, path: Path) -> OutFile:
-        """Create or empty a file."""
+        """Create a file, or empty an existing file, and open it."""
         return OutFile(path, os.O_CREAT | os.O_TRUNC)
 
     def append(self, path: Path) -> OutFile:
-        """Open an existing file at its end."""
+        """Open an existing file for appending."""
         return OutFile(path, os.O_APPEND)
 
     def truncate(self, path: Path, size: int) -> None:
-        """Cut a file, durably."""
+        """Truncate a file to ``size`` bytes, durably."""
         file = OutFile(path, 0)
         try:
-            with _reporting(path, "truncate"):
+            with _as_log_error(path, "truncate"):
                 os.truncate(path, size)
             file.sync()
         finally:
             file.close()
 
     def replace(self, source: Path, target: Path) -> None:
-        """Rename over ``target``, durably; ``source`` has been synced."""
-        with _reporting(target, "replace"):
-            new = not target.exists()
+        """Rename ``source`` to ``target``, durably. The caller must have synced ``source``."""
+        with _as_log_error(target, "replace"):
+            is_new = not target.exists()
             source.replace(target)
             _sync_directory(target.parent)
-            if new:  # and so is the directory, perhaps
+            if is_new:  # The directory may be new too, and its own name not yet durable.
                 _sync_directory(target.parent.parent)
 
     def remove(self, path: Path) -> None:
-        """Remove a file if it is there."""
-        with _reporting(path, "remove"):
+        """Remove a file if it exists."""
+        with _as_log_error(path, "remove"):
             path.unlink(missing_ok=True)

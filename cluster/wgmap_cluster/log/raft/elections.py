@@ -1,15 +1,15 @@
-"""Who leads: pre-vote, a sticky leader, votes, and handing leadership over.
+"""Leader election (Raft paper, 5.2), with pre-vote and protection from disruptive servers.
 
-The library starts an election whenever it receives nothing for a while, which deposes a working
-leader each time a server comes back from a partition. Here a server first asks (Raft thesis, 9.6),
-and neither a pre-vote nor a vote is answered while a leader is alive (4.2.3), except when that
-leader itself asked for the election (3.10).
+PySyncObj starts an election whenever its timer expires, so a server that returns from a partition
+deposes a working leader. Here a server must first win a pre-vote (Raft thesis, 9.6). While a leader
+is alive, servers grant neither pre-votes nor votes (4.2.3), unless that leader asked for the
+election in order to transfer leadership (3.10).
 """
 
 from collections.abc import Callable
 
 from wgmap_cluster.log.interface import Role
-from wgmap_cluster.log.raft.library import Library, now
+from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.messages import (
     AppendReply,
     PreVote,
@@ -19,168 +19,184 @@ from wgmap_cluster.log.raft.messages import (
     VoteReply,
 )
 
-_LOST_S = (0.06, 0.2)  # more than a heartbeat; apart, so that one of two campaigns first
+# The range of the election timeout after the connection to the leader breaks. It starts above the
+# heartbeat interval, and is wide enough that two followers rarely split the vote.
+_DISCONNECT_TIMEOUT_S = (0.06, 0.2)
 
 
 class Elections:
-    """The election rules of one server."""
+    """The election state and rules of one server, as a voter and as a candidate."""
 
-    def __init__(self, node: Library, connected: Callable[[str], bool]) -> None:
-        self._node, self._connected = node, connected
-        self.leader_contact = float("-inf")  # time of the last message from this term's leader
-        self._refused = False  # the leader denied being leader, and has sent nothing since
-        self._asked_for_election = False  # by the leader; not started yet
-        self._transfer_term = 0  # in which this server campaigns because the leader asked for it
-        self.member = True  # whether this server may campaign at all
-        self._asked_term = 0
-        self._granted: set[str] = set()
-        self._ask_again = float("-inf")
-        self._won_prevote = False
+    def __init__(self, core: RaftCore, connected: Callable[[str], bool]) -> None:
+        self._core = core
+        self._connected = connected
+        self.is_voter = True  # False if this server is not in its own latest configuration.
+        self.leader_contact = float("-inf")  # time of the last message from the current leader
+        self._leader_refused = False  # It refused a request, and has not sent as leader since.
+        self._transfer_requested = False  # TimeoutNow arrived, and the election has not started.
+        self._transfer_term = 0  # the term of the election that TimeoutNow started
+        self._pre_vote_term = 0  # the term that the running pre-vote asks about; 0 if none runs
+        self._pre_votes: set[str] = set()
+        self._next_pre_vote = float("-inf")
+        self._won_pre_vote = False
         self._votes: set[str] = set()
 
-    def quorum(self, names: set[str]) -> bool:
-        """Tell whether this server and ``names`` are a majority."""
-        voters = self._node.voters()
-        return len(names & voters) + self.member > (len(voters) + self.member) / 2
+    def is_quorum(self, names: set[str]) -> bool:
+        """Return whether ``names`` and this server together are a majority of the voters."""
+        voters = self._core.voters()
+        return len(names & voters) + self.is_voter > (len(voters) + self.is_voter) / 2
 
     def may_campaign(self) -> bool:
-        """Tell whether to campaign now; asks the others first, and is called again later."""
-        if not self.member:
+        """Return whether to become a candidate now; otherwise start a pre-vote if one is due.
+
+        The library calls this in every tick while the election timer is expired.
+        """
+        if not self.is_voter:
             return False
-        if self._won_prevote or self._asked_for_election or not self._node.voters():
-            if self._asked_for_election:
-                self._transfer_term = self._node.term + 1
-            self._won_prevote = self._asked_for_election = False
+        if self._won_pre_vote or self._transfer_requested or not self._core.voters():
+            if self._transfer_requested:
+                self._transfer_term = self._core.term + 1
+            self._won_pre_vote = False
+            self._transfer_requested = False
             self._votes = set()
-            self._node.counters["elections_started"] += 1
+            self._core.counters["elections_started"] += 1
             return True
-        if now() >= self._ask_again:
-            self._ask()
+        if now() >= self._next_pre_vote:
+            self._start_pre_vote()
         return False
 
-    def _ask(self) -> None:
-        node = self._node
-        node.counters["prevotes"] += 1
-        low = node.settings.election_min_s
-        self._ask_again = now() + node.rng.uniform(0.5, 1.0) * low
-        self._asked_term, self._granted = node.term + 1, set()
-        request = PreVote(self._asked_term, node.wal.last, node.wal.entries[-1][2])
-        for name in node.voters():
-            node.send(name, request)
+    def _start_pre_vote(self) -> None:
+        core = self._core
+        core.counters["prevotes"] += 1
+        self._next_pre_vote = now() + core.rng.uniform(0.5, 1.0) * core.settings.election_min_s
+        self._pre_vote_term = core.term + 1
+        self._pre_votes = set()
+        request = PreVote(self._pre_vote_term, core.wal.last, core.wal.last_term)
+        for name in core.voters():
+            core.send(name, request)
 
     @property
-    def transfer(self) -> bool:
-        """Whether this server campaigns in the present term because the leader asked it to.
+    def is_transfer(self) -> bool:
+        """Whether the current term's election was started by a leadership transfer.
 
-        In that term only: where it does not win, it is a candidate like any other afterwards, who
-        asks before it campaigns again.
+        The privilege lasts for one term. A target that loses needs a pre-vote to campaign again.
         """
-        return self._transfer_term == self._node.term
+        return self._transfer_term == self._core.term
 
-    def leader_alive(self) -> bool:
-        """Tell whether a leader (for a leader: a quorum) was in contact within election_min_s."""
-        node, since = self._node, now() - self._node.settings.election_min_s
-        if node.leading:
-            return self.quorum({peer.id for peer, at in node.answered.items() if at > since})
+    def is_leader_alive(self) -> bool:
+        """Return whether the leader was heard within the minimum election timeout.
+
+        On the leader itself, return whether a quorum has replied within that time.
+        """
+        core = self._core
+        since = now() - core.settings.election_min_s
+        if core.is_leader:
+            recent = {node.id for node, time in core.last_response.items() if time > since}
+            return self.is_quorum(recent)
         return self.leader_contact > since
 
     def reachable_leader(self) -> str | None:
-        """Return another server that leads and can be asked; None where it just refused."""
-        leader = self._node.leader
-        asks = leader is not None and self._connected(leader) and not self._refused
-        return leader if asks else None
+        """Return the leader to forward to; None if it is unknown, disconnected or refusing."""
+        leader = self._core.leader
+        if leader is None or not self._connected(leader) or self._leader_refused:
+            return None
+        return leader
 
-    def refused_by(self, name: str) -> None:
-        """Take note that ``name`` denies leading: it is not asked until it sends as the leader."""
-        self._refused |= name == self._node.leader
+    def on_refusal(self, name: str) -> None:
+        """Stop forwarding to a leader that refused a request, until its next heartbeat."""
+        self._leader_refused |= name == self._core.leader
 
-    def _up_to_date(self, last_term: int, last_index: int) -> bool:
-        last = self._node.wal.entries[-1]
-        return (last_term, last_index) >= (last[2], last[1])
+    def _is_up_to_date(self, last_term: int, last_index: int) -> bool:
+        """Return whether a candidate's log is at least as up to date (Raft paper, 5.4.1)."""
+        wal = self._core.wal
+        return (last_term, last_index) >= (wal.last_term, wal.last)
 
     def observe_term(self, term: int) -> bool:
-        """Follow a higher term; True if it was higher."""
-        if term <= self._node.term:
+        """If ``term`` is newer than the current term, adopt it as a follower and return True."""
+        if term <= self._core.term:
             return False
-        self._node.enter_term(term, None)
-        self._node.follow(None)
-        self._asked_for_election = False
+        self._core.set_term(term, None)
+        self._core.become_follower(None)
+        self._transfer_requested = False
         return True
 
     def on_pre_vote(self, name: str, message: PreVote) -> None:
-        """Answer yes only where a vote would be given and no leader is alive."""
+        """Grant a pre-vote if the candidate could get this server's vote and no leader is alive."""
         granted = (
-            message.term > self._node.term
-            and self._up_to_date(message.last_term, message.last_index)
-            and not self.leader_alive()
+            message.term > self._core.term
+            and self._is_up_to_date(message.last_term, message.last_index)
+            and not self.is_leader_alive()
         )
-        self._node.send(name, PreVoteReply(self._node.term, message.term, granted))
+        self._core.send(name, PreVoteReply(self._core.term, message.term, granted))
 
     def on_pre_vote_reply(self, name: str, message: PreVoteReply) -> None:
-        """Stand for election when a majority would vote for it."""
-        node = self._node
+        """Count a pre-vote, and start the election once a quorum has granted it."""
+        core = self._core
         if not message.granted:
             self.observe_term(message.term)
             return
-        if node.leading or message.asked != self._asked_term or self._asked_term != node.term + 1:
+        is_current = message.asked == self._pre_vote_term == core.term + 1
+        if core.is_leader or not is_current:
             return
-        self._granted.add(name)
-        if self.quorum(self._granted):
-            self._asked_term = 0
-            self._won_prevote = True
-            node.election_now()
+        self._pre_votes.add(name)
+        if self.is_quorum(self._pre_votes):
+            self._pre_vote_term = 0
+            self._won_pre_vote = True
+            core.expire_election_timer()
 
     def on_request_vote(self, name: str, message: RequestVote) -> None:
-        """Vote once in a term; durable before the reply leaves."""
-        node = self._node
-        if message.term > node.term:
-            if self.leader_alive() and not message.transfer:
+        """Vote for at most one candidate in a term. The vote is synced before the reply is sent."""
+        core = self._core
+        if message.term > core.term:
+            if self.is_leader_alive() and not message.transfer:
                 return
             self.observe_term(message.term)
-        if message.term < node.term or node.leading or node.vote not in (None, name):
+        if message.term < core.term or core.is_leader or core.voted_for not in (None, name):
             return
-        if not self._up_to_date(message.last_term, message.last_index):
+        if not self._is_up_to_date(message.last_term, message.last_index):
             return
-        node.enter_term(node.term, name)
-        node.postpone_election()
-        node.send(name, VoteReply(node.term))
+        core.set_term(core.term, name)
+        core.reset_election_timer()
+        core.send(name, VoteReply(core.term))
 
-    def on_vote(self, name: str, message: VoteReply) -> None:
-        """Count each voter once; the library counted each reply."""
-        node = self._node
-        if message.term != node.term or node.role is not Role.CANDIDATE:
+    def on_vote_reply(self, name: str, message: VoteReply) -> None:
+        """Count a vote, and become the leader with a quorum. Duplicate replies count once."""
+        core = self._core
+        if message.term != core.term or core.role is not Role.CANDIDATE:
             return
         self._votes.add(name)
-        if self.quorum(self._votes):
-            node.lead()
+        if self.is_quorum(self._votes):
+            core.become_leader()
 
-    def heard(self, leader: str, term: int) -> None:
-        """Follow the leader of ``term``, which is not below the current one."""
-        node = self._node
+    def on_leader_contact(self, leader: str, term: int) -> None:
+        """Follow ``leader`` and restart the election timer. ``term`` must not be stale."""
+        core = self._core
         self.observe_term(term)
         self.leader_contact = now()
-        self._refused = False
-        self._asked_term, self._won_prevote = 0, False  # answers still on their way are moot
-        if not self._asked_for_election:
-            node.postpone_election()
-        node.follow(leader)
+        self._leader_refused = False
+        # Cancel any pre-vote, so that replies still in flight cannot depose this leader.
+        self._pre_vote_term = 0
+        self._won_pre_vote = False
+        if not self._transfer_requested:
+            core.reset_election_timer()
+        core.become_follower(leader)
 
-    def lost_leader(self) -> None:
-        """Ask soon: the connection to the leader broke, so most likely its process has ended.
+    def on_leader_disconnect(self) -> None:
+        """Start a pre-vote soon: a broken connection usually means that the leader has exited.
 
-        Only a pre-vote: a majority must have lost it, too. A leader that is alive shows itself
-        with the next heartbeat, and that postpones the pre-vote.
+        This cannot depose a live leader. The pre-vote succeeds only if a majority has lost the
+        leader too, and the next heartbeat restarts the timer.
         """
         self.leader_contact = float("-inf")
-        self._node.hasten_election(self._node.rng.uniform(*_LOST_S))
+        self._core.shorten_election_timer(self._core.rng.uniform(*_DISCONNECT_TIMEOUT_S))
 
     def on_timeout_now(self, name: str, message: TimeoutNow) -> None:
-        """Start an election at once, because the leader wants to hand over."""
-        node = self._node
-        if message.term == node.term and name == node.leader and self.member:
-            self._asked_for_election = True
-            node.election_now()
+        """Start an election without a pre-vote, if the current leader asks for it."""
+        core = self._core
+        if message.term == core.term and name == core.leader and self.is_voter:
+            self._transfer_requested = True
+            core.expire_election_timer()
 
-    def refuse_old_leader(self, name: str, round_number: int) -> None:
-        """Tell a leader of an old term the new one, so that it steps down."""
-        self._node.send(name, AppendReply(self._node.term, round_number, success=False, at=0))
+    def reject_stale_leader(self, name: str, round_number: int) -> None:
+        """Send the current term to the leader of an older term, which makes it step down."""
+        self._core.send(name, AppendReply(self._core.term, round_number, success=False, at=0))

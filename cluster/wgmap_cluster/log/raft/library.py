@@ -1,17 +1,15 @@
-"""The one place that knows the inside of PySyncObj.
+"""The adapter to PySyncObj, and the only module that touches its internals.
 
-The library keeps the state of a Raft server, drives its ticks, decides what is committed and when
-to stand for election. Its storage, its messages and its transport are replaced (docs/replication.md
-says why), through the methods below. They are private to it, so the version is pinned, and checked
-when this module is imported; so is every name that is relied on.
+The library holds a server's Raft state, and its tick runs the timers for elections and heartbeats.
+Its storage, messages and transport are replaced (docs/replication.md says why) by overriding
+private methods. So its version is pinned, and importing this module checks the version and every
+private name in use.
 
-Three of its globals are replaced, once, at import, for the whole process and without state that
-belongs to one server: its pickle (refused), its clock (suspended time must count), and with it the
-source of time for a simulation (``use_clock``).
+The import also patches the library for the whole process, without any state of a single server. It
+disables pickle, and installs a clock that counts suspended time and that simulations can replace.
 """
 
 import _socket
-import itertools
 import socket
 from collections import Counter
 from collections.abc import Callable
@@ -34,62 +32,75 @@ from wgmap_cluster.log.raft.messages import Message, RequestVote
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.wal import WriteAheadLog
 
-# On import the library replaces this function of the standard library, on every system, by one that
-# works on Windows only; netlink needs the true one.
+# Importing PySyncObj replaces socket.inet_ntop with a version that works only on Windows. Netlink
+# needs the original.
 socket.inet_ntop = _socket.inet_ntop
 
 PINNED_VERSION = "0.3.17"
-_RELIED_ON = (
-    ("_onTick", "_checkCommandsToApply"),
-    ("applyLogEntries", "sendAppendEntries", "connectedToAnyone", "onBecomeLeader"),
-    ("setCurrentTerm", "setState", "tryLogCompaction", "loadDumpFile", "onMessageReceived"),
-    ("generateRaftTimeout", "doApplyCommand", "onLeaderChanged"),
+# Names without a leading underscore are name-mangled in the library: _SyncObj__NAME.
+_PRIVATE_METHODS = (
+    "_onTick",
+    "_checkCommandsToApply",
+    "applyLogEntries",
+    "sendAppendEntries",
+    "connectedToAnyone",
+    "onBecomeLeader",
+    "setCurrentTerm",
+    "setState",
+    "tryLogCompaction",
+    "loadDumpFile",
+    "onMessageReceived",
+    "generateRaftTimeout",
+    "doApplyCommand",
+    "onLeaderChanged",
 )
+_ROLES = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)  # indexed by the library's state number
+_FOLLOWER_STATE = _ROLES.index(Role.FOLLOWER)
 
 Now = Callable[[], float]
-_source: list[Now] = [clock.now]
+_clock: list[Now] = [clock.now]
 
 
 def use_clock(source: Now) -> None:
-    """Have every server in this process read the time from ``source`` (simulation only)."""
-    _source[0] = source
+    """Make all servers in this process read the time from ``source``. For simulations only."""
+    _clock[0] = source
 
 
 def now() -> float:
-    """Seconds, as the library and all around it see them."""
-    return _source[0]()
+    """Return the monotonic time in seconds, for the library and this whole package."""
+    return _clock[0]()
 
 
-def _refuse(*_args: object, **_kwargs: object) -> NoReturn:
+def _refuse_pickle(*_args: object, **_kwargs: object) -> NoReturn:
     msg = "pickle is not used here"
     raise RuntimeError(msg)
 
 
-def _check() -> None:
-    """Refuse another version of PySyncObj than the one this hardening was proven with."""
+def _check_library() -> None:
+    """Raise ImportError unless PySyncObj is the version that this layer was tested with."""
     if VERSION != PINNED_VERSION:
         msg = f"PySyncObj {VERSION} is installed, {PINNED_VERSION} is required"
         raise ImportError(msg)
-    for name in itertools.chain.from_iterable(_RELIED_ON):
-        private = name if name.startswith("_") else f"_SyncObj__{name}"
-        if not hasattr(SyncObj, private):
-            msg = f"PySyncObj has no {private}"
+    for name in _PRIVATE_METHODS:
+        attribute = name if name.startswith("_") else f"_SyncObj__{name}"
+        if not hasattr(SyncObj, attribute):
+            msg = f"PySyncObj has no {attribute}"
             raise ImportError(msg)
 
 
-_check()
+_check_library()
 for _name in ("load", "loads", "dump", "dumps"):
-    setattr(pysyncobj.pickle, _name, _refuse)
+    setattr(pysyncobj.pickle, _name, _refuse_pickle)
 pysyncobj.syncobj.monotonicTime = now
 
 
-class _NoPoller(Poller):  # type: ignore[misc]  # the library has no types
+class _NoPoller(Poller):  # type: ignore[misc]  # The library has no type hints.
     def poll(self, timeout: float) -> None:
-        """Nothing to wait for: the loop that calls tick() does that."""
+        """Return at once: the caller of ``tick()`` waits for I/O."""
 
 
 class _Journal(Journal):  # type: ignore[misc]
-    """The write-ahead log, as the library addresses its journal."""
+    """Presents the write-ahead log as the library's journal."""
 
     def __init__(self, wal: WriteAheadLog) -> None:
         self._wal = wal
@@ -110,39 +121,47 @@ class _Journal(Journal):  # type: ignore[misc]
         self._wal.set_term(term, votedForNodeId)
 
 
-class _Adapter(Transport):  # type: ignore[misc]
-    """Takes the only message that the library itself still sends: a request for votes."""
+class _VoteTransport(Transport):  # type: ignore[misc]
+    """Translates the only message that the library still sends itself: the request for a vote."""
 
-    def __init__(self, owner: "Library") -> None:
+    def __init__(self, core: "RaftCore") -> None:
         super().__init__(None, None, None)
-        self._owner = owner
+        self._core = core
 
     def send(self, node: Any, message: dict[str, Any]) -> bool:
         if message["type"] != "request_vote":
             raise AssertionError(message["type"])
-        vote = (message["term"], message["last_log_index"], message["last_log_term"])
-        self._owner.send(node.id, RequestVote(*vote, transfer=self._owner.transferring()))
+        request = RequestVote(
+            term=message["term"],
+            last_index=message["last_log_index"],
+            last_term=message["last_log_term"],
+            transfer=self._core.is_transfer_election(),
+        )
+        self._core.send(node.id, request)
         return True
 
 
 def _private(name: str) -> Any:
-    """Give a private attribute of the library another name."""
-    full = f"_SyncObj__{name}"
-    return property(attrgetter(full), lambda self, value: setattr(self, full, value))
+    """Return a property that reads and writes a private attribute of the library."""
+    mangled = f"_SyncObj__{name}"
+    return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
 
 
-class Library(SyncObj):  # type: ignore[misc]
-    """A server of the library, with its private state made readable.
+class RaftCore(SyncObj):  # type: ignore[misc]
+    """A PySyncObj server whose private state is exposed under the names of the Raft paper.
 
-    Subclasses fill in the hooks below; everything else that the library would do with its own
-    journal, serializer, messages and pickled commands is cut off here.
+    ``RaftNode`` implements the hooks. The library's own journal, serializer, messages and pickled
+    commands are disabled here.
     """
 
     def __init__(
         self, name: str, others: set[str], wal: WriteAheadLog, settings: Settings, rng: Random
     ) -> None:
-        self.name, self.wal, self.settings, self.rng = name, wal, settings, rng
-        self.counters: Counter[str] = Counter()  # since the start, see admin/metrics.py
+        self.name = name
+        self.wal = wal
+        self.settings = settings
+        self.rng = rng
+        self.counters: Counter[str] = Counter()  # since the start; see admin/metrics.py
         nodes = [Node(other) for other in sorted(others)]
         conf = SyncObjConf(
             autoTick=False,
@@ -156,40 +175,41 @@ class Library(SyncObj):  # type: ignore[misc]
             dynamicMembershipChange=False,
             useFork=False,
         )
-        super().__init__(Node(name), nodes, conf, transport=_Adapter(self))
+        super().__init__(Node(name), nodes, conf, transport=_VoteTransport(self))
         self._poller = _NoPoller()
         self._SyncObj__raftLog = _Journal(wal)
-        self.term = max(wal.term, wal.entries[-1][2])
-        self.vote = wal.vote
-        self.commit = wal.commit
-        self.applied = wal.first
+        self.term = max(wal.term, wal.last_term)
+        self.voted_for = wal.vote
+        self.commit_index = wal.commit
+        self.last_applied = wal.first
         self._SyncObj__needLoadDumpFile = False
 
-    # The state.
+    # State on all servers (Raft paper, figure 2).
     term: int = _private("raftCurrentTerm")
-    vote: str | None = _private("votedForNodeId")  # of this server in the current term
-    commit: int = _private("raftCommitIndex")  # the last index known to be committed
-    applied: int = _private("raftLastApplied")  # the last index applied to the state machine
-    first_of_term: int | None = _private("noopIDx")  # the empty entry with which this leader began
-    # Per node: the entry to be sent next; up to where its log is known to equal the leader's; when
-    # it last answered this leader.
-    next_index: dict[Any, int] = _private("raftNextIndex")
-    match_index: dict[Any, int] = _private("raftMatchIndex")
-    answered: dict[Any, float] = _private("lastResponseTime")
+    voted_for: str | None = _private("votedForNodeId")
+    commit_index: int = _private("raftCommitIndex")
+    last_applied: int = _private("raftLastApplied")
+
+    # State on the leader. The keys are the library's Node objects, whose ``id`` is a server's name.
+    noop_index: int | None = _private("noopIDx")  # of the no-op entry that began this term
+    next_index: dict[Any, int] = _private("raftNextIndex")  # the next entry to send
+    match_index: dict[Any, int] = _private("raftMatchIndex")  # the last entry known to be stored
+    last_response: dict[Any, float] = _private("lastResponseTime")
 
     @property
     def role(self) -> Role:
         """The role of this server."""
-        return (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)[self._SyncObj__raftState]
+        role: Role = _ROLES[self._SyncObj__raftState]
+        return role
 
     @property
-    def leading(self) -> bool:
-        """Whether this server takes itself for the leader."""
+    def is_leader(self) -> bool:
+        """Whether this server believes that it is the leader. It may have been deposed."""
         return self.role is Role.LEADER
 
     @property
     def leader(self) -> str | None:
-        """The leader, as far as known here."""
+        """The name of the leader, or None if this server knows of none."""
         node = self._SyncObj__raftLeader
         return None if node is None else str(node.id)
 
@@ -198,105 +218,106 @@ class Library(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLeader = None if name is None else Node(name)
 
     def voters(self) -> set[str]:
-        """Return the other servers whose votes and acknowledgements count."""
+        """Return the names of the voting members, without this server."""
         return {str(node.id) for node in self._SyncObj__otherNodes}
 
-    def matches(self) -> dict[str, int]:
-        """Return ``match_index`` by the names of the servers."""
+    def match_indexes(self) -> dict[str, int]:
+        """Return ``match_index`` by server name."""
         return {node.id: index for node, index in self.match_index.items()}
 
     def set_voters(self, names: set[str]) -> None:
-        """Replace the set of other servers that count."""
+        """Replace the other voting members, and stop replicating to all remaining servers."""
         nodes = {Node(name) for name in names}
         for node in set(self.match_index) - nodes:
             self.next_index.pop(node, None)
             self.match_index.pop(node, None)
-            self.answered.pop(node, None)
+            self.last_response.pop(node, None)
         for node in nodes:
             self.next_index.setdefault(node, self.wal.last + 1)
             self.match_index.setdefault(node, 0)
-            self.answered.setdefault(node, now())
+            self.last_response.setdefault(node, now())
         self._SyncObj__otherNodes = nodes
 
-    def add_target(self, name: str) -> None:
-        """Send entries to a server that does not count yet."""
+    def add_learner(self, name: str) -> None:
+        """Replicate to a server that has no vote yet."""
         node = Node(name)
         self.next_index.setdefault(node, self.wal.last + 1)
         self.match_index.setdefault(node, 0)
 
-    # What the layer does to the state.
-    def raise_commit(self, index: int) -> None:
-        """Note that everything up to ``index`` is committed."""
-        if index > self.commit:
-            self.commit = index
+    # State transitions.
+    def advance_commit(self, index: int) -> None:
+        """Raise the commit index to ``index``. It never decreases."""
+        if index > self.commit_index:
+            self.commit_index = index
             self.wal.commit = index
 
-    def enter_term(self, term: int, vote: str | None) -> None:
-        """Set term and vote; durable with the sync of this tick, before any reply leaves."""
-        self._SyncObj__setCurrentTerm(term, vote)
+    def set_term(self, term: int, voted_for: str | None) -> None:
+        """Set term and vote. This tick's fsync makes them durable before any reply is sent."""
+        self._SyncObj__setCurrentTerm(term, voted_for)
 
-    def follow(self, leader: str | None) -> None:
-        """Become a follower of ``leader``."""
-        self._SyncObj__setState(0)
+    def become_follower(self, leader: str | None) -> None:
+        """Become a follower of ``leader``, which is None if unknown."""
+        self._SyncObj__setState(_FOLLOWER_STATE)
         self.leader = leader
 
-    def lead(self) -> None:
-        """Begin to lead: the library appends the empty entry of the term."""
+    def become_leader(self) -> None:
+        """Become the leader. The library appends the term's no-op entry (Raft paper, 8)."""
         self.counters["elections_won"] += 1
         self._SyncObj__onBecomeLeader()
 
-    def postpone_election(self) -> None:
-        """Draw a new election deadline."""
+    # Timers.
+    def reset_election_timer(self) -> None:
+        """Restart the election timer with a new random timeout."""
         self._SyncObj__raftElectionDeadline = now() + self._SyncObj__generateRaftTimeout()
 
-    def hasten_election(self, seconds: float) -> None:
-        """Let the election deadline be over so soon, if it is later."""
+    def shorten_election_timer(self, seconds: float) -> None:
+        """Make the election timer expire within ``seconds``."""
         deadline = self._SyncObj__raftElectionDeadline
         self._SyncObj__raftElectionDeadline = min(deadline, now() + seconds)
 
-    def election_now(self) -> None:
-        """Let the election deadline be over."""
+    def expire_election_timer(self) -> None:
+        """Make the election timer expire at the library's next tick."""
         self._SyncObj__raftElectionDeadline = float("-inf")
 
-    def heartbeat_sent(self) -> None:
-        """Count the period to the next heartbeat from now."""
+    def reset_heartbeat_timer(self) -> None:
+        """Schedule the next heartbeat one interval from now."""
         self._SyncObj__newAppendEntriesTime = now() + self.settings.heartbeat_s
 
     def library_tick(self) -> None:
-        """Elections, commit, apply and heartbeats, as the library orders them."""
+        """Run the library's tick: elections, commit, apply and heartbeats, through the hooks."""
         self._onTick(0)
 
     # Hooks.
     def send(self, name: str, message: Message) -> None:
-        """Queue a message; it is sent after this tick's fsync."""
+        """Queue a message, to be sent at the end of this tick."""
         raise NotImplementedError
 
-    def transferring(self) -> bool:
-        """Whether this candidate campaigns because the leader asked it to."""
+    def is_transfer_election(self) -> bool:
+        """Return whether this server is a candidate because of a leadership transfer."""
         raise NotImplementedError
 
     def may_campaign(self) -> bool:
-        """Decide, with the election deadline over, whether to campaign now."""
+        """Return whether to become a candidate, now that the election timer has expired."""
         raise NotImplementedError
 
     def send_entries(self) -> None:
-        """Send entries or heartbeats to all others."""
+        """Send entries or heartbeats to all followers."""
         raise NotImplementedError
 
     def apply_committed(self) -> None:
-        """Apply what is committed and not applied yet."""
+        """Apply committed entries to the state machine."""
         raise NotImplementedError
 
     def compact(self) -> None:
-        """Take snapshots and cut the log as needed."""
+        """Take a snapshot or compact the log, if either is due."""
         raise NotImplementedError
 
-    # The library's methods that lead to the hooks.
+    # Overrides of the library's private methods.
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        low, high = self.settings.election_min_s, self.settings.election_max_s
-        return self.rng.uniform(low, high)
+        return self.rng.uniform(self.settings.election_min_s, self.settings.election_max_s)
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
+        # The library asks this just before it starts an election, so pre-vote hooks in here.
         return self.may_campaign()
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
@@ -311,13 +332,14 @@ class Library(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         super()._SyncObj__onBecomeLeader()
-        self.wal.sync()  # the library counts the empty entry in this very tick
+        # In this same tick the library counts the no-op entry as stored on this server.
+        self.wal.sync()
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """Do nothing: the library's own queue of commands is never used."""
+        """Do nothing: ``Proposals`` replaces the library's command queue."""
 
     def _SyncObj__onLeaderChanged(self) -> None:  # noqa: N802
-        """Do nothing: the layer's own proposals end by themselves."""
+        """Do nothing: ``Proposals`` completes pending proposals itself."""
 
     def _SyncObj__onMessageReceived(self, _node: object, _message: object) -> None:  # noqa: N802
         raise AssertionError("the library's own messages are not in use")

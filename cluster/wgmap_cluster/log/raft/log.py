@@ -1,18 +1,17 @@
-"""The replicated log on an asyncio loop: class RaftLog.
+"""``RaftLog``: the implementation of ``ReplicatedLog``, which runs a RaftNode on an asyncio loop.
 
-The loop's thread does everything but write snapshots, fdatasync included: while the disk blocks,
-this server is silent, and another one is elected.
+Everything except writing snapshots runs on the loop's thread, including fdatasync. This is
+deliberate: a server whose disk blocks falls silent, and the others elect a new leader.
 """
 
 import asyncio
-import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-from wgmap.daemon.metrics.histogram import Buckets
+from wgmap.daemon.log import Log
 from wgmap_cluster.log.interface import (
     MAX_COMMAND_BYTES,
     LogError,
@@ -26,51 +25,58 @@ from wgmap_cluster.log.interface import (
 )
 from wgmap_cluster.log.raft.disk import Disk
 from wgmap_cluster.log.raft.library import now
-from wgmap_cluster.log.raft.membership import HAND_OVER, REGULAR, MembershipChange
+from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, TRANSFER_REQUEST, MembershipChange
 from wgmap_cluster.log.raft.messages import Answer, Ask
 from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transport import MeshTransport, Transport, parse_address
+from wgmap_cluster.log.raft.wal import DISK_ID_BYTES
 
-log = logging.getLogger(__name__)
+_LOG = Log("raft")
 
 MAX_NOTE_BYTES = 1024
-STORE_BYTES = 8  # of a hello's last field; the id of the cluster follows
-_CHECK_S = 0.25
-_MAX_ASKED = 64  # requests of this server that wait for an answer
-_MAX_ANSWERING = 16  # requests of others that are being answered
-_MAX_DATA_BYTES = 64 * 1024  # of a request, and of an answer
-_RETRY_S = 0.05
+_TRANSPORT_CHECK_S = 0.25
+_MAX_OUTGOING_ASKS = 64  # this server's requests that wait for a reply
+_MAX_INCOMING_ASKS = 16  # other servers' requests that are being handled
+_MAX_ASK_BYTES = 64 * 1024  # for a request, and for a reply
+_CHANGE_ATTEMPT_S = 1.5  # timeout of one attempt at a membership change
+_CHANGE_RETRY_S = 0.05
+_TRANSFER_ATTEMPT_S = 0.5  # timeout of a transfer request, and of the election after it
+_LEADER_POLL_S = 0.025
 Result = TypeVar("Result")
 
 
-def _end(future: asyncio.Future[Result]) -> Callable[[Result], None]:
-    """Return what ends a future; by then nobody may wait for it any more."""
+def _resolver(future: asyncio.Future[Result]) -> Callable[[Result], None]:
+    """Return a callback that sets the future's result, unless its waiter was cancelled."""
 
-    def end(result: Result) -> None:
+    def resolve(result: Result) -> None:
         if not future.done():
             future.set_result(result)
 
-    return end
+    return resolve
 
 
-async def _nobody_knows(_request: bytes) -> bytes:
+async def _empty_reply(_request: bytes) -> bytes:
     return b""
 
 
 class RaftLog:
-    """One server of the replicated log; implements ReplicatedLog.
+    """One server of the replicated log. ``ReplicatedLog`` documents the public methods.
 
-    ``members`` are the servers of the first set, this one among them, the same everywhere; read
-    only while ``state_dir`` is empty, afterwards the log decides. ``bind_device`` binds the port
-    and every connection to an interface. ``cluster_id`` tells which cluster this server belongs
-    to, b"" while it belongs to none: servers of two clusters never connect. With ``alone`` it
-    listens nowhere and no other server can join it (its address is only a name). ``on_fatal`` is
-    called once, with what went wrong, when the log cannot continue; by then nothing is acknowledged
-    any more and the process must end.
+    ``members`` is the initial configuration. It must include this server and be equal on all
+    servers. It applies only to an empty ``state_dir``; afterwards the log holds the membership.
+
+    ``bind_device`` binds the port and all connections to a network interface. With ``alone`` the
+    server opens no port, and no other server can join it.
+
+    ``cluster_id`` returns the ID of this server's cluster, or b"" if it has none yet. Servers of
+    different clusters never connect.
+
+    ``on_fatal`` is called once if the log cannot continue. Nothing is acknowledged after that, and
+    the process must exit.
     """
 
-    def __init__(  # noqa: PLR0913  # what a server is made of
+    def __init__(  # noqa: PLR0913  # All options are keyword-only.
         self,
         name: str,
         members: Sequence[Member],
@@ -84,49 +90,60 @@ class RaftLog:
         disk: Disk | None = None,
         alone: bool = False,
     ) -> None:
-        self._name, self._members = name, tuple(members)
-        self._state_dir, self._machine = state_dir, machine
-        self._device, self._settings = bind_device, settings or Settings()
+        self._name = name
+        self._members = tuple(members)
+        self._state_dir = state_dir
+        self._machine = machine
+        self._device = bind_device
+        self._settings = settings or Settings()
         self._cluster_id = cluster_id
-        self._on_fatal, self._disk = on_fatal, disk or Disk()
+        self._on_fatal = on_fatal
+        self._disk = disk or Disk()
         self._alone = alone
-        own = next((m for m in self._members if m.name == name), None)
+        own = next((member for member in self._members if member.name == name), None)
         if own is None:
             msg = f"{name!r} is not among the members"
             raise ValueError(msg)
         self._own = own
         for member in self._members:
             parse_address(member)
-        self._answer: Callable[[bytes], Awaitable[bytes]] = _nobody_knows
-        self._asked: dict[tuple[str, int], asyncio.Future[bytes]] = {}
-        self._answering: set[asyncio.Task[None]] = set()
-        self._node: RaftNode | None = None
-        self._transport = Transport()  # until the start, and for good where it is alone
-        self._timer: asyncio.Handle | None = None
-        self._woken: asyncio.Handle | None = None
-        self._check_due = 0.0
-        self._tick_at = 0.0  # the next one, unless it is the timer's
-        self.failure: LogError | None = None  # why it stopped by itself
+        self._ask_handler: Callable[[bytes], Awaitable[bytes]] = _empty_reply
+        self._outgoing_asks: dict[tuple[str, int], asyncio.Future[bytes]] = {}
+        self._incoming_asks: set[asyncio.Task[None]] = set()
+        self._node: RaftNode | None = None  # None while the log is not running
+        self._transport = Transport()  # without connections; start() replaces it unless alone
+        self._timer: asyncio.Handle | None = None  # the next periodic tick
+        self._wakeup: asyncio.Handle | None = None  # the next tick for new work
+        self._earliest_wakeup = 0.0  # in the loop's time
+        self._transport_check_due = 0.0
+        self.failure: LogError | None = None  # the fatal error that stopped the log
 
     async def start(self) -> None:
-        """See ReplicatedLog."""
+        """Restore the state from disk and connect to the other servers. Raises LogError."""
         if self._node is not None:
             raise AssertionError("started twice")
         if not self._alone:
             self._transport = MeshTransport(self._own, self._settings, self._device, self)
         self._node = RaftNode(
-            self._name, self._members, self._state_dir, self._machine, self._transport,
-            disk=self._disk, settings=self._settings, rng=Random(),  # noqa: S311  # time-outs
-        )  # fmt: skip
+            self._name,
+            self._members,
+            self._state_dir,
+            self._machine,
+            self._transport,
+            disk=self._disk,
+            settings=self._settings,
+            rng=Random(),  # noqa: S311  # Timeouts and request IDs are not secrets.
+        )
         self._node.on_message = self._on_message
         await self._transport.start()
         self._timer = asyncio.get_running_loop().call_soon(self._on_timer)
 
     async def stop(self) -> None:
-        """See ReplicatedLog."""
-        node, self._node = self._node, None
+        """Sync the files and disconnect. Idempotent."""
+        node = self._node
+        self._node = None
         self._stop_ticking()
-        for task in self._answering:
+        for task in self._incoming_asks:
             task.cancel()
         await self._transport.stop()
         if node is not None and self.failure is None:
@@ -136,42 +153,48 @@ class RaftLog:
     def _on_timer(self) -> None:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(self._settings.heartbeat_s / 2, self._on_timer)
-        if now() >= self._check_due:
-            self._check_due = now() + _CHECK_S
+        if now() >= self._transport_check_due:
+            self._transport_check_due = now() + _TRANSPORT_CHECK_S
             self._transport.check()
         self._tick()
 
-    def _wake(self) -> None:
-        """Tick soon; whatever comes until then shares its sync."""
-        if self._woken is None and self._node is not None:
-            self._woken = asyncio.get_running_loop().call_at(self._tick_at, self._on_wake)
+    def _schedule_tick(self) -> None:
+        """Schedule a tick. All work that arrives before it shares one fsync."""
+        if self._wakeup is None and self._node is not None:
+            loop = asyncio.get_running_loop()
+            self._wakeup = loop.call_at(self._earliest_wakeup, self._on_wakeup)
 
-    def _on_wake(self) -> None:
-        self._woken, began = None, asyncio.get_running_loop().time()
+    def _on_wakeup(self) -> None:
+        self._wakeup = None
+        started = asyncio.get_running_loop().time()
         self._tick()
-        self._tick_at = began + (self._node.gather_s() if self._node is not None else 0.0)
+        self._earliest_wakeup = started + (self._node.gather_s() if self._node is not None else 0.0)
 
     def _tick(self) -> None:
         if self._node is None:
             return
+        # An unexpected exception stops the log too, and then propagates to the loop's handler.
         failure: LogError | None = TemporaryError("a bug in the log; see the traceback")
+        has_more_work = False
         try:
-            again = self._node.tick()
+            has_more_work = self._node.tick()
             failure = None
         except LogError as error:
-            again, failure = False, error
+            failure = error
         finally:
             if failure is not None:
                 self._fail(failure)
-        if again:
-            self._wake()
+        if has_more_work:
+            self._schedule_tick()
 
     def _fail(self, failure: LogError) -> None:
-        """Stop at once; nothing that was decided in this tick is acknowledged."""
-        log.critical("the log stops: %s", failure)
+        """Stop at once, without acknowledging anything from the failed tick."""
+        _LOG.error("the log stops", reason=failure)
         self.failure = failure
-        node, self._node = self._node, None
+        node = self._node
+        self._node = None
         self._stop_ticking()
+        # The attribute keeps the task from being garbage-collected.
         self._stopping = asyncio.create_task(self._transport.stop())
         if node is not None:
             node.abandon()
@@ -179,84 +202,87 @@ class RaftLog:
             self._on_fatal(failure)
 
     def _stop_ticking(self) -> None:
-        for handle in (self._timer, self._woken):
+        for handle in (self._timer, self._wakeup):
             if handle is not None:
                 handle.cancel()
-        self._timer = self._woken = None
+        self._timer = None
+        self._wakeup = None
 
-    # From the transport.
+    # The methods of TransportUser.
     def on_frame(self, name: str, frame: bytes) -> None:
-        """Take a frame from a server."""
+        """Pass a frame from the server ``name`` to the next tick."""
         if self._node is not None:
             self._node.receive(name, frame)
-            self._wake()
+            self._schedule_tick()
 
-    def on_change(self, name: str) -> None:
-        """Take note that a connection came or went."""
+    def on_connection_change(self, name: str) -> None:
+        """Handle the opening or closing of the connection to the server ``name``."""
         if self._node is not None:
-            self._node.connection_changed(name)
-            self._wake()
+            self._node.on_connection_change(name)
+            self._schedule_tick()
 
-    def admit(self, name: str, store: bytes) -> bool:
-        """Tell whether a server with this disk, and of this cluster, may connect."""
-        disk, cluster_id = store[:STORE_BYTES], store[STORE_BYTES:]
-        own = self._cluster_id()
-        if own and cluster_id and own != cluster_id:
-            log.error("%s belongs to another cluster, %s", name, cluster_id.hex())
+    def admit(self, name: str, identity: bytes) -> bool:
+        """Return whether a server may connect: it needs the right cluster ID and disk ID."""
+        disk_id = identity[:DISK_ID_BYTES]
+        cluster_id = identity[DISK_ID_BYTES:]
+        own_cluster_id = self._cluster_id()
+        if own_cluster_id and cluster_id and own_cluster_id != cluster_id:
+            _LOG.error(f"{name} belongs to another cluster", cluster=cluster_id.hex())
             return False
-        if self._node is None or not self._node.others.admit(name, disk):
+        if self._node is None or not self._node.others.admit(name, disk_id):
             return False
-        self._wake()
+        self._schedule_tick()  # The tick syncs a newly remembered disk ID.
         return True
 
-    def store(self) -> bytes:
-        """Return the identity of this server's disk, and its cluster's."""
-        return self._running().others.store() + self._cluster_id()
+    def identity(self) -> bytes:
+        """Return this server's disk ID, followed by its cluster ID."""
+        return self._running_node().others.own_disk_id() + self._cluster_id()
 
-    # What others call.
+    # The methods of ReplicatedLog.
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """See ReplicatedLog."""
+        """Commit a command and wait until it is applied here. Raises ValueError if too large."""
         if len(command) > MAX_COMMAND_BYTES:
             msg = f"a command of {len(command)} bytes; at most {MAX_COMMAND_BYTES}"
             raise ValueError(msg)
-        return await self._propose(REGULAR + command, deadline_s)
+        return await self._propose(COMMAND_ENTRY + command, deadline_s)
 
     async def _propose(self, command: bytes, deadline_s: float) -> Proposal:
         if self._node is None:
             return Proposal(Outcome.NOT_APPLIED, reason="the log does not run")
-        ended: asyncio.Future[Proposal] = asyncio.get_running_loop().create_future()
-        self._node.proposals.add(command, now() + deadline_s, _end(ended))
-        self._wake()
-        return await ended
+        outcome: asyncio.Future[Proposal] = asyncio.get_running_loop().create_future()
+        self._node.proposals.add(command, now() + deadline_s, _resolver(outcome))
+        self._schedule_tick()
+        return await outcome
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
-        """See ReplicatedLog."""
+        """Wait until all entries committed before the call are applied here; None on timeout."""
         if self._node is None:
             return None
-        confirmed: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        self._node.reads.add(now() + deadline_s, _end(confirmed))
-        self._wake()
-        return await confirmed
+        index: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+        self._node.reads.add(now() + deadline_s, _resolver(index))
+        self._schedule_tick()
+        return await index
 
     def status(self) -> LogStatus:
-        """See ReplicatedLog; raises LogError before start() and after the end."""
-        node = self._running()
-        # Without a quorum no pre-vote succeeds, so a follower keeps its term and last leader.
-        contact_s = now() - node.elections.leader_contact
-        is_alive = node.leading or contact_s < node.settings.connection_timeout_s
-        leader = node.leader if is_alive else None
-        return LogStatus(node.role, leader, node.term, node.applied, node.others.status())
+        """Return the current state of the log. Raises LogError while it is not running."""
+        node = self._running_node()
+        # Without a quorum no pre-vote succeeds, so a follower keeps its term and its last leader.
+        # Do not report that leader once it has been silent for long.
+        silence_s = now() - node.elections.leader_contact
+        has_leader = node.is_leader or silence_s < node.settings.connection_timeout_s
+        leader = node.leader if has_leader else None
+        return LogStatus(node.role, leader, node.term, node.last_applied, node.others.status())
 
     def histograms(self) -> dict[str, Buckets]:
         """See ReplicatedLog."""
         return {} if self._node is None else {"fsync": self._node.fsyncs.snapshot()}
 
     def stats(self) -> dict[str, int]:
-        """See ReplicatedLog."""
+        """Return gauges and counters by name; empty while the log is not running."""
         return {} if self._node is None else self._node.stats()
 
     def publish(self, note: bytes) -> None:
-        """See ReplicatedLog; over 1 KiB: ValueError."""
+        """Set this server's note. Raises ValueError if it exceeds MAX_NOTE_BYTES."""
         if len(note) > MAX_NOTE_BYTES:
             msg = f"a note of {len(note)} bytes; at most {MAX_NOTE_BYTES}"
             raise ValueError(msg)
@@ -264,95 +290,106 @@ class RaftLog:
             self._node.others.publish(note)
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """See ReplicatedLog."""
+        """Send a request directly to a server. Return None on timeout, or beyond a limit."""
         if name == self._name:
-            return await self._answer(request)
-        if self._node is None or len(self._asked) >= _MAX_ASKED or len(request) > _MAX_DATA_BYTES:
+            return await self._ask_handler(request)
+        is_over_limit = (
+            len(self._outgoing_asks) >= _MAX_OUTGOING_ASKS or len(request) > _MAX_ASK_BYTES
+        )
+        if self._node is None or is_over_limit:
             return None
-        number = secrets.randbits(62)  # a late answer may be to the process before this one
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._asked[name, number] = answer
-        self._node.send(name, Ask(number, request))
-        self._wake()
+        # The ID is random, because a late reply may be meant for this process's predecessor.
+        request_id = secrets.randbits(62)
+        reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._outgoing_asks[name, request_id] = reply
+        self._node.send(name, Ask(request_id, request))
+        self._schedule_tick()
         try:
             async with asyncio.timeout(deadline_s):
-                return await answer
+                return await reply
         except TimeoutError:
             return None
         finally:
-            del self._asked[name, number]
+            del self._outgoing_asks[name, request_id]
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """See ReplicatedLog."""
-        self._answer = answer
+        """Set the handler for requests that are sent with ``ask``."""
+        self._ask_handler = answer
 
     def _on_message(self, name: str, message: Ask | Answer) -> None:
         if isinstance(message, Answer):
-            if (asked := self._asked.get((name, message.id))) is not None:
-                _end(asked)(message.data)
-        elif len(self._answering) < _MAX_ANSWERING:
-            task = asyncio.create_task(self._answer_to(name, message))
-            self._answering.add(task)
-            task.add_done_callback(self._answering.discard)
+            reply = self._outgoing_asks.get((name, message.id))
+            if reply is not None and not reply.done():
+                reply.set_result(message.data)
+        elif len(self._incoming_asks) < _MAX_INCOMING_ASKS:
+            task = asyncio.create_task(self._handle_ask(name, message))
+            self._incoming_asks.add(task)
+            task.add_done_callback(self._incoming_asks.discard)
 
-    async def _answer_to(self, name: str, message: Ask) -> None:
-        data = await self._answer(message.data)
-        if self._node is not None and len(data) <= _MAX_DATA_BYTES:
+    async def _handle_ask(self, name: str, message: Ask) -> None:
+        data = await self._ask_handler(message.data)
+        if self._node is not None and len(data) <= _MAX_ASK_BYTES:
             self._node.send(name, Answer(message.id, data))
-            self._wake()
+            self._schedule_tick()
 
-    def _running(self) -> RaftNode:
+    def _running_node(self) -> RaftNode:
         if self._node is None:
             raise self.failure or LogError("the log does not run")
         return self._node
 
     def members(self) -> tuple[Member, ...]:
-        """Return the servers, as this one knows them."""
-        return self._running().membership.members
+        """Return the latest configuration in this server's log. Raises LogError if stopped."""
+        return self._running_node().membership.members
 
     async def add_member(self, member: Member, deadline_s: float = 30.0) -> Proposal:
-        """Add a server, which must run with an empty state; waits until it has caught up."""
+        """Add a server once it has caught up. It must be running, with an empty state."""
         parse_address(member)
-        return await self._change(MembershipChange(add=True, member=member), deadline_s)
+        change = MembershipChange(add=True, member=member)
+        return await self._change_membership(change, deadline_s)
 
     async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
         """Remove a server other than the leader."""
-        return await self._change(MembershipChange(add=False, member=Member(name, "")), deadline_s)
+        change = MembershipChange(add=False, member=Member(name, ""))
+        return await self._change_membership(change, deadline_s)
 
-    async def _change(self, change: MembershipChange, deadline_s: float) -> Proposal:
-        """Ask again while the leader refuses; a change is idempotent."""
-        end = now() + deadline_s
+    async def _change_membership(self, change: MembershipChange, deadline_s: float) -> Proposal:
+        """Propose a change, and retry while the leader refuses it. Changes are idempotent."""
+        deadline = now() + deadline_s
         while True:
-            proposal = await self._propose(change.pack(), min(1.5, deadline_s))
-            if proposal.outcome is not Outcome.NOT_APPLIED or now() >= end:
+            proposal = await self._propose(change.pack(), min(_CHANGE_ATTEMPT_S, deadline_s))
+            if proposal.outcome is not Outcome.NOT_APPLIED or now() >= deadline:
                 return proposal
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_CHANGE_RETRY_S)
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
-        """See ReplicatedLog."""
-        end, before, reason = now() + deadline_s, self.status(), "no leader is known"
-        while now() < end:
+        """Transfer leadership and return the new leader. Raises RefusedError on timeout."""
+        deadline = now() + deadline_s
+        initial_term = self.status().term
+        reason = "no leader is known"
+        while now() < deadline:
             status = self.status()
             if status.leader is not None and status.leader == target:
                 return target
-            if status.leader is not None and status.term > before.term and target is None:
+            if status.leader is not None and status.term > initial_term and target is None:
                 return status.leader
-            asked = await self._propose(HAND_OVER + (target or "").encode(), _RETRY_S * 10)
-            reason = asked.reason
-            await self._await_term(status.term, _RETRY_S * 10)
+            # A transfer appends no entry, so only a new leader shows that it succeeded.
+            request = TRANSFER_REQUEST + (target or "").encode()
+            proposal = await self._propose(request, _TRANSFER_ATTEMPT_S)
+            reason = proposal.reason
+            await self._wait_for_leader_after(status.term, _TRANSFER_ATTEMPT_S)
         raise RefusedError(reason)
 
-    async def _await_term(self, term: int, deadline_s: float) -> None:
-        """Wait until a leader of a later term is known here, or until the timeout."""
-        end = now() + deadline_s
-        while now() < end:
+    async def _wait_for_leader_after(self, term: int, timeout_s: float) -> None:
+        """Wait until this server knows a leader of a later term, or until the timeout."""
+        deadline = now() + timeout_s
+        while now() < deadline:
             status = self.status()
             if status.term > term and status.leader is not None:
                 return
-            await asyncio.sleep(_RETRY_S / 2)
+            await asyncio.sleep(_LEADER_POLL_S)
 
     def take_snapshot(self) -> None:
-        """Begin a snapshot now (for backups and tests)."""
-        node = self._running()
+        """Start a snapshot now, unless one is being written. For tests and benchmarks."""
+        node = self._running_node()
         if not node.snapshots.saving:
             node.take_snapshot()

@@ -1,239 +1,260 @@
-"""Who the servers are: entries of the log, one server added or removed at a time.
+"""Cluster membership: single-server changes through the log (Raft thesis, chapter 4).
 
-A set of servers counts from the moment its entry is in a server's log, not from its commit (Raft
-thesis, 4.1), and the next change waits for that commit and for an entry of the leader's own term.
-A server that is added first gets the log without a vote, so that a dead or slow one does not
-weaken the quorum. The leader is never removed: it hands over first.
+A *configuration* is the set of voting members, stored as a log entry. It takes effect on a server
+as soon as it is in that server's log, before it is committed (4.1). The leader accepts the next
+change only when that entry, and an entry of its own term, are committed.
+
+A new server first catches up as a *learner*, without a vote, so that a dead or slow server cannot
+weaken the quorum (4.2.1). The leader is never removed: it transfers leadership first (4.2.2).
 """
 
-import logging
 from dataclasses import replace
 
 import msgspec
 
+from wgmap.daemon.log import Log
 from wgmap_cluster.log.interface import Member, MemberStatus, RefusedError
-from wgmap_cluster.log.raft.library import Library, now
+from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.messages import Note
 from wgmap_cluster.log.raft.transport import Transport
-from wgmap_cluster.log.raft.wal import OWN, Entry
+from wgmap_cluster.log.raft.wal import OWN_DISK, Entry
 
-log = logging.getLogger(__name__)
+_LOG = Log("raft")
 
-REGULAR, MEMBERS = b"\x00", b"\x02"  # kinds of entries; 1 is the library's empty one
-CHANGE, HAND_OVER = b"\x03", b"\x04"  # requests to the leader, which are no entries
-_LEARNER_S = 5.0  # a server that is being added is forgotten so long after the last request
-_CAUGHT_UP = 100  # entries behind the leader
+# The first byte of a log entry is its kind. Kind 1 is the library's no-op entry.
+COMMAND_ENTRY = b"\x00"  # a command for the state machine
+MEMBERS_ENTRY = b"\x02"  # a configuration
+# These kinds are proposed like entries, but the leader handles them instead of appending them.
+CHANGE_REQUEST = b"\x03"  # a MembershipChange
+TRANSFER_REQUEST = b"\x04"  # a leadership transfer, followed by the target's name, if any
+
+_LEARNER_TIMEOUT_S = 5.0  # A learner is dropped this long after the last request to add it.
+_MAX_LEARNER_LAG = 100  # A learner has caught up when it lacks at most this many entries.
 
 
 class MembershipChange(msgspec.Struct, frozen=True):
-    """A request to the leader: add a server, or remove one."""
+    """A request to the leader to add or remove one server."""
 
     add: bool
     member: Member
 
     def pack(self) -> bytes:
-        """Return it as a command."""
-        return CHANGE + msgspec.msgpack.encode(self)
+        """Encode the request for ``Proposals.add``."""
+        return CHANGE_REQUEST + msgspec.msgpack.encode(self)
 
     @classmethod
-    def unpack(cls, command: bytes) -> "MembershipChange":
-        """Read a command; raises RefusedError."""
+    def unpack(cls, request: bytes) -> "MembershipChange":
+        """Decode a request. Raises RefusedError if it is malformed."""
         try:
-            return msgspec.msgpack.decode(command[1:], type=cls)
+            return msgspec.msgpack.decode(request[1:], type=cls)
         except msgspec.DecodeError as error:
-            msg = "not a change of servers"
+            msg = "malformed membership change"
             raise RefusedError(msg) from error
 
 
 def pack_members(members: tuple[Member, ...]) -> bytes:
-    """Return a set of servers as the command of an entry."""
-    return MEMBERS + msgspec.msgpack.encode(members)
+    """Encode a configuration as the command of a log entry."""
+    return MEMBERS_ENTRY + msgspec.msgpack.encode(members)
 
 
 def unpack_members(command: bytes) -> tuple[Member, ...]:
-    """Read what pack_members wrote."""
+    """Decode the result of ``pack_members``."""
     return msgspec.msgpack.decode(command[1:], type=tuple[Member, ...])
 
 
 class Membership:
-    """The servers as the log of this one has them."""
+    """The configuration according to the log of the server ``name``.
 
-    def __init__(self, name: str, before: tuple[Member, ...], before_index: int) -> None:
+    ``base`` is the configuration at ``base_index``, from the snapshot or the initial members.
+    Configuration entries after that index override it.
+    """
+
+    def __init__(self, name: str, base: tuple[Member, ...], base_index: int) -> None:
         self._name = name
-        self._before = before  # the servers as of before_index, the entries behind it count more
-        self._before_index = before_index
-        self.members = before
-        self.index = before_index
-        self.committed = before
-        self.learner: Member | None = None
-        self._learner_until = float("-inf")
+        self._base = base
+        self._base_index = base_index
+        self.members = base  # the latest configuration, committed or not
+        self.index = base_index  # the log index of that configuration
+        self.committed = base  # the latest committed configuration; RaftNode updates it
+        self.learner: Member | None = None  # only on the leader
+        self._learner_deadline = float("-inf")
 
     def replace_base(self, members: tuple[Member, ...], index: int) -> None:
-        """Take from a snapshot who the servers are as of ``index``."""
-        self._before, self._before_index = members, index
+        """Adopt the configuration of a new snapshot that ends at ``index``."""
+        self._base = members
+        self._base_index = index
 
     def refresh(self, entries: list[Entry]) -> None:
-        """Read the entries again, after some were added or truncated."""
-        self.members, self.index = self._before, self._before_index
-        for command, index, _ in reversed(entries):
-            if index <= self._before_index:
-                break
-            if command[:1] == MEMBERS:
-                self.members, self.index = unpack_members(command), index
-                break
+        """Find the latest configuration again, after entries were appended or truncated."""
+        self.members, self.index = self._find_latest(entries)
         if self.learner in self.members:
             self.learner = None
 
-    def at(self, entries: list[Entry], index: int) -> tuple[Member, ...]:
-        """Return the servers as of ``index``."""
-        view = Membership(self._name, self._before, self._before_index)
-        view.refresh(entries[: index - entries[0][1] + 1])
-        return view.members
+    def members_at(self, entries: list[Entry], index: int) -> tuple[Member, ...]:
+        """Return the configuration in effect at ``index``."""
+        _, first_index, _ = entries[0]
+        members, _ = self._find_latest(entries[: index - first_index + 1])
+        return members
+
+    def _find_latest(self, entries: list[Entry]) -> tuple[tuple[Member, ...], int]:
+        for command, index, _ in reversed(entries):
+            if index <= self._base_index:
+                break
+            if command[:1] == MEMBERS_ENTRY:
+                return unpack_members(command), index
+        return self._base, self._base_index
 
     def others(self) -> set[str]:
-        """Return the names of the other servers."""
+        """Return the names of all members except this server."""
         return {member.name for member in self.members} - {self._name}
 
     def connectable(self) -> tuple[Member, ...]:
-        """Return the servers to stay connected to.
+        """Return the servers to stay connected to: the members and the learner.
 
-        These are the servers, one that is being added, and, while the last change is not known to
-        be committed, the servers before it: a leader that this server has only just removed may be
-        the one that has to take that change back.
+        Members of the last committed configuration are included too. A server whose removal is not
+        committed may become the leader, and must then be able to truncate that entry here.
         """
-        extra = () if self.learner is None else (self.learner,)
-        wanted = {member.name: member for member in (*self.committed, *self.members, *extra)}
-        return tuple(wanted.values())
+        learners = () if self.learner is None else (self.learner,)
+        by_name = {member.name: member for member in (*self.committed, *self.members, *learners)}
+        return tuple(by_name.values())
 
-    def store(self, name: str) -> bytes:
-        """Return the disk with which a server was added; b"" where the log does not tell."""
+    def disk_id_of(self, name: str) -> bytes:
+        """Return the disk ID with which a server was added, or b"" if the log has none."""
         by_name = {member.name: member.store for member in (*self.committed, *self.members)}
         return by_name.get(name, b"")
 
-    def translate(self, node: Library, command: bytes, answering: set[str]) -> bytes:
-        """On the leader: turn a request into the entry to append. Raises RefusedError.
+    def entry_for(self, core: RaftCore, request: bytes, responsive: set[str]) -> bytes:
+        """On the leader, return the configuration entry for a packed ``MembershipChange``.
 
-        ``answering`` are the servers that answer it at present.
+        ``responsive`` names the servers that have replied recently. Raises RefusedError if the
+        change is invalid, or not safe yet.
         """
-        change = MembershipChange.unpack(command)
-        first = node.first_of_term
-        if first is None or node.commit < first or node.commit < self.index:
+        change = MembershipChange.unpack(request)
+        if core.noop_index is None or core.commit_index < max(core.noop_index, self.index):
             msg = "another change is not committed yet"
             raise RefusedError(msg)
-        members = self._changed(node, change, answering)
-        self._require_quorum(members, answering)
+        members = self._members_after(core, change, responsive)
+        self._require_quorum(members, responsive)
         return pack_members(members)
 
-    def _changed(
-        self, node: Library, change: MembershipChange, answering: set[str]
+    def _members_after(
+        self, core: RaftCore, change: MembershipChange, responsive: set[str]
     ) -> tuple[Member, ...]:
-        known = {member.name: member for member in self.members}
+        name = change.member.name
         if not change.add:
-            if change.member.name == self._name:
+            if name == self._name:
                 msg = "it is the leader; transfer leadership first"
                 raise RefusedError(msg)
-            return tuple(m for m in self.members if m.name != change.member.name)
-        if known.get(change.member.name) == change.member:
+            return tuple(member for member in self.members if member.name != name)
+        by_name = {member.name: member for member in self.members}
+        if by_name.get(name) == change.member:
             return self.members
-        if change.member.name in known:
+        if name in by_name:
             msg = "a server of that name has another address; remove it first"
             raise RefusedError(msg)
-        self._require_caught_up(node, change.member, answering)
-        store = node.wal.stores.get(change.member.name, b"")
-        return (*self.members, replace(change.member, store=store))
+        self._require_caught_up(core, change.member, responsive)
+        disk_id = core.wal.disk_ids.get(name, b"")
+        return (*self.members, replace(change.member, store=disk_id))
 
-    def _require_quorum(self, members: tuple[Member, ...], answering: set[str]) -> None:
-        """Refuse a set that could not even commit itself: it would stop the whole cluster."""
-        silent = {member.name for member in members} - answering - {self._name}
+    def _require_quorum(self, members: tuple[Member, ...], responsive: set[str]) -> None:
+        """Refuse a configuration without a responsive majority: it would stop the cluster."""
+        silent = {member.name for member in members} - responsive - {self._name}
         if 2 * len(silent) >= len(members):
-            msg = f"too many of those that stay do not answer: {', '.join(sorted(silent))}"
+            msg = f"too many of the remaining servers do not answer: {', '.join(sorted(silent))}"
             raise RefusedError(msg)
 
-    def _require_caught_up(self, node: Library, member: Member, answering: set[str]) -> None:
+    def _require_caught_up(self, core: RaftCore, member: Member, responsive: set[str]) -> None:
+        """Make ``member`` the learner, and refuse until it has caught up. The caller retries."""
         if self.learner is not None and self.learner != member:
             msg = f"{self.learner.name} is being added"
             raise RefusedError(msg)
         self.learner = member
-        self._learner_until = now() + _LEARNER_S
-        match = node.matches().get(member.name, 0)
-        if match + _CAUGHT_UP < node.wal.last:
-            msg = f"{member.name} is catching up ({match} of {node.wal.last})"
+        self._learner_deadline = now() + _LEARNER_TIMEOUT_S
+        match_index = core.match_indexes().get(member.name, 0)
+        if match_index + _MAX_LEARNER_LAG < core.wal.last:
+            msg = f"{member.name} is catching up ({match_index} of {core.wal.last})"
             raise RefusedError(msg)
-        if member.name not in answering:
+        if member.name not in responsive:
             msg = f"{member.name} does not answer"
             raise RefusedError(msg)
 
-    def forget_learner(self, *, leading: bool) -> bool:
-        """Drop a server that nobody asks to add any more; True if one was dropped."""
-        if self.learner is None or (leading and now() < self._learner_until):
+    def expire_learner(self, *, is_leader: bool) -> bool:
+        """Drop the learner after its timeout or a loss of leadership. Return True if dropped."""
+        if self.learner is None or (is_leader and now() < self._learner_deadline):
             return False
         self.learner = None
         return True
 
 
-class Others:
-    """The other servers as one of them sees them: their notes, and which disks they have."""
+class OtherServers:
+    """This server's knowledge of the others that is not replicated: their notes and disk IDs."""
 
-    def __init__(self, node: Library, membership: Membership, wire: Transport) -> None:
-        self._node, self._membership, self._wire = node, membership, wire
-        self._note, self._note_due = b"", 0.0
+    def __init__(self, core: RaftCore, membership: Membership, transport: Transport) -> None:
+        self._core = core
+        self._membership = membership
+        self._transport = transport
+        self._own_note = b""
+        self._note_due = 0.0
         self._notes: dict[str, bytes] = {}
 
-    # Notes.
+    # Notes (see ReplicatedLog.publish).
     def publish(self, note: bytes) -> None:
-        """Set this server's note; sent with the next housekeeping if it is new."""
-        if note != self._note:
-            self._note, self._note_due = note, 0.0
+        """Set this server's note. A changed note is sent without waiting for the interval."""
+        if note != self._own_note:
+            self._own_note = note
+            self._note_due = 0.0
 
-    def notify_soon(self) -> None:
-        """Send the note again: there is somebody new to tell."""
+    def resend_note(self) -> None:
+        """Send the note without waiting for the interval, for a server that has just connected."""
         self._note_due = 0.0
 
-    def tell(self, time: float) -> None:
-        """Send the note where it is due."""
+    def send_note_if_due(self, time: float) -> None:
+        """Send the note to all connected members, if it is due."""
         if time < self._note_due:
             return
-        self._note_due = time + self._node.settings.note_interval_s
+        self._note_due = time + self._core.settings.note_interval_s
         for name in self._membership.others():
-            if self._wire.connected(name):
-                self._node.send(name, Note(self._note))
+            if self._transport.connected(name):
+                self._core.send(name, Note(self._own_note))
 
-    def noted(self, name: str, note: bytes) -> None:
-        """Take another server's note."""
+    def on_note(self, name: str, note: bytes) -> None:
+        """Store another server's note."""
         self._notes[name] = note
 
     def status(self) -> dict[str, MemberStatus]:
-        """Return what is known of each."""
+        """Return the connection state and latest note of every other member, by name."""
         return {
-            name: MemberStatus(name, self._wire.connected(name), self._notes.get(name, b""))
+            name: MemberStatus(name, self._transport.connected(name), self._notes.get(name, b""))
             for name in sorted(self._membership.others())
         }
 
-    # Disks.
-    def store(self) -> bytes:
-        """Return the identity of this server's disk."""
-        return self._node.wal.stores[OWN]
+    # Disk IDs. Each write-ahead log gets a random ID when it is created.
+    def own_disk_id(self) -> bytes:
+        """Return the ID of this server's disk."""
+        return self._core.wal.disk_ids[OWN_DISK]
 
-    def admit(self, name: str, store: bytes) -> bool:
-        """Tell whether ``name`` may connect: a server whose disk was wiped must be added again.
+    def admit(self, name: str, disk_id: bytes) -> bool:
+        """Return whether ``name`` may connect with this disk, and remember the first disk seen.
 
-        It has forgotten what it acknowledged and how it voted; in its old place it could
-        help to elect a leader without entries that are committed. What the log says counts before
-        what this server remembers: it may have been away while another one was replaced.
+        A server with a wiped disk has forgotten its votes and acknowledgements, so it could help to
+        elect a leader that lacks committed entries. It must be removed and added again.
+
+        The ID in the configuration overrides the remembered ID, because ``name`` may have been
+        replaced while this server was down.
         """
-        stores = self._node.wal.stores
-        expected = self._membership.store(name) or stores.get(name, store)
-        if expected != store:
-            log.error("%s has an empty or replaced disk; remove it, then add it", name)
+        remembered = self._core.wal.disk_ids
+        expected = self._membership.disk_id_of(name) or remembered.get(name, disk_id)
+        if expected != disk_id:
+            _LOG.error(f"{name} has an empty or replaced disk; remove it, then add it")
             return False
-        if name not in stores:
-            self._node.wal.set_stores({**stores, name: store})
+        if name not in remembered:
+            self._core.wal.set_disk_ids({**remembered, name: disk_id})
         return True
 
-    def forget_stores(self) -> None:
-        """Forget the disks of servers that are none any more."""
-        stores = self._node.wal.stores
-        known = {member.name for member in self._membership.connectable()}
-        kept = {name: store for name, store in stores.items() if name in known}
-        if kept.keys() != stores.keys() - {OWN}:
-            self._node.wal.set_stores(kept)
+    def prune_disk_ids(self) -> None:
+        """Forget the disk IDs of removed servers."""
+        remembered = self._core.wal.disk_ids
+        names = {member.name for member in self._membership.connectable()}
+        kept = {name: disk_id for name, disk_id in remembered.items() if name in names}
+        if kept.keys() != remembered.keys() - {OWN_DISK}:
+            self._core.wal.set_disk_ids(kept)

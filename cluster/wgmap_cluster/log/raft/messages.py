@@ -1,36 +1,41 @@
-"""What servers say to each other; each message is one frame on a connection.
+"""The messages between Raft servers. Each travels as one frame of the transport.
 
-A frame is a msgpack array: the number of the message's kind, then its fields, whose types are
-checked (the library's pickle would let anyone who reaches the port run code). Replies carry the
-term and the round of what they answer (P6: an acknowledgement without a term let an old one
-commit). Indices and terms count from 1.
+A frame is a msgpack array of the message's tag and its fields. Decoding checks the types, whereas
+PySyncObj's pickle would let anyone who reaches the port run code. Indexes and terms start at 1.
+
+Replies to the leader carry the term and round of their request. Without the term, an
+acknowledgement from an old term could commit an entry (P6). ``replication.Leader`` explains rounds.
 """
 
 from typing import Annotated, TypeAlias
 
 import msgspec
 
-MAX_FRAME_BYTES = 4 << 20
-Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+MAX_FRAME_BYTES = 4 * 1024 * 1024
+Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Base(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """A message; its tag is on the wire, so none is ever used again."""
+    """Base class of the messages. Tags are part of the wire format: never reuse a tag."""
 
 
 class AppendEntries(Base, frozen=True, tag=1):
-    """Entries after ``prev_index``; a heartbeat where there are none (Raft, figure 2)."""
+    """The entries that follow ``prev_index``, or a heartbeat if empty (Raft paper, figure 2)."""
 
     term: Number
     round: Number
     prev_index: Number
     prev_term: Number
-    commit: Number
-    entries: tuple[tuple[bytes, Number, Number], ...]
+    commit: Number  # the leader's commit index
+    entries: tuple[tuple[bytes, Number, Number], ...]  # (command, index, term)
 
 
 class AppendReply(Base, frozen=True, tag=2):
-    """``success``: the log matches the leader's up to ``at``; else: resume at ``at``."""
+    """The reply to AppendEntries.
+
+    On success, the follower's log matches the leader's up to index ``at``. Otherwise ``at`` is the
+    index from which the leader should resend.
+    """
 
     term: Number
     round: Number
@@ -39,7 +44,7 @@ class AppendReply(Base, frozen=True, tag=2):
 
 
 class PreVote(Base, frozen=True, tag=3):
-    """Would you vote for me in ``term``? Changes nothing (Raft thesis, 9.6)."""
+    """Asks whether the receiver would vote in ``term``. Changes no state (Raft thesis, 9.6)."""
 
     term: Number
     last_index: Number
@@ -47,7 +52,7 @@ class PreVote(Base, frozen=True, tag=3):
 
 
 class PreVoteReply(Base, frozen=True, tag=4):
-    """A yes to the pre-vote for ``asked``; or a no that tells a higher ``term``."""
+    """The reply to the PreVote for term ``asked``. ``term`` is the voter's current term."""
 
     term: Number
     asked: Number
@@ -55,7 +60,7 @@ class PreVoteReply(Base, frozen=True, tag=4):
 
 
 class RequestVote(Base, frozen=True, tag=5):
-    """Vote for me; ``transfer``: the leader asked for this election."""
+    """A candidate's request for a vote. ``transfer`` is set if the leader sent it TimeoutNow."""
 
     term: Number
     last_index: Number
@@ -64,31 +69,31 @@ class RequestVote(Base, frozen=True, tag=5):
 
 
 class VoteReply(Base, frozen=True, tag=6):
-    """A vote for the receiver in ``term``."""
+    """A vote for the receiver in ``term``. A denied request gets no reply."""
 
     term: Number
 
 
 class TimeoutNow(Base, frozen=True, tag=7):
-    """Take over: stand for election at once (Raft thesis, 3.10)."""
+    """Tells the target of a leadership transfer to start an election now (Raft thesis, 3.10)."""
 
     term: Number
 
 
-class Install(Base, frozen=True, tag=8):
-    """A piece of the snapshot file whose last entry is (last_index, last_term)."""
+class InstallSnapshot(Base, frozen=True, tag=8):
+    """A chunk of the leader's snapshot file, or a heartbeat if empty (Raft paper, figure 13)."""
 
     term: Number
     round: Number
-    last_index: Number
+    last_index: Number  # of the last entry that the snapshot covers
     last_term: Number
     offset: Number
-    total: Number
+    total: Number  # the size of the file in bytes
     data: bytes
 
 
-class InstallReply(Base, frozen=True, tag=9):
-    """The receiver has the file up to ``offset``; ``done``: it is restored, or not needed."""
+class InstallSnapshotReply(Base, frozen=True, tag=9):
+    """The follower has ``offset`` bytes. ``done``: the snapshot is installed, or is not needed."""
 
     term: Number
     round: Number
@@ -98,54 +103,55 @@ class InstallReply(Base, frozen=True, tag=9):
 
 
 class Propose(Base, frozen=True, tag=10):
-    """Commands for the leader of ``term``, each with an id unique to the sender's incarnation.
+    """Commands that a follower forwards to the leader of ``term``.
 
-    A server that does not lead in just this term refuses, for good: it never will again.
+    A receiver that is not the leader of exactly this term refuses them. The refusal is final,
+    because that server will not lead this term later.
     """
 
     term: Number
-    items: tuple[tuple[Number, bytes], ...]
+    items: tuple[tuple[Number, bytes], ...]  # (request ID, command)
 
 
 class Proposed(Base, frozen=True, tag=11):
-    """Where the leader put them in ``term``: (request id, index).
+    """The reply to Propose: the index at which the leader of ``term`` appended each command.
 
-    Index 0: refused; ``reason`` says why, or is empty where the receiver does not lead.
+    Index 0 is a refusal. ``reason`` explains it, and is empty if the receiver is not the leader.
     """
 
     term: Number
-    items: tuple[tuple[Number, Number], ...]
+    items: tuple[tuple[Number, Number], ...]  # (request ID, index)
     reason: str
 
 
 class ReadRequest(Base, frozen=True, tag=12):
-    """Asks the leader for a read index."""
+    """A follower's request for a read index (Raft thesis, 6.4)."""
 
     id: Number
 
 
 class ReadReply(Base, frozen=True, tag=13):
-    """The read index for request ``id``, 0 where the leader cannot confirm that it leads."""
+    """The read index for request ``id``, or 0 if the receiver cannot confirm its leadership."""
 
     id: Number
     at: Number
 
 
 class Note(Base, frozen=True, tag=14):
-    """What the sender published."""
+    """The sender's latest note (``ReplicatedLog.publish``)."""
 
     data: bytes
 
 
 class Ask(Base, frozen=True, tag=15):
-    """A request that bypasses the log (ReplicatedLog.ask); a server that is too old breaks off."""
+    """A direct request (``ReplicatedLog.ask``). A server too old to decode it disconnects."""
 
     id: Number
     data: bytes
 
 
 class Answer(Base, frozen=True, tag=16):
-    """The answer to request ``id``."""
+    """The reply to the Ask with the same ``id``."""
 
     id: Number
     data: bytes
@@ -153,14 +159,14 @@ class Answer(Base, frozen=True, tag=16):
 
 Message: TypeAlias = (
     AppendEntries | AppendReply | PreVote | PreVoteReply | RequestVote | VoteReply | TimeoutNow
-    | Install | InstallReply | Propose | Proposed | ReadRequest | ReadReply | Note
+    | InstallSnapshot | InstallSnapshotReply | Propose | Proposed | ReadRequest | ReadReply | Note
     | Ask | Answer
-)  # fmt: skip
+)
 
 encode = msgspec.msgpack.encode
 _DECODER = msgspec.msgpack.Decoder(Message)
 
 
 def decode(frame: bytes) -> Message:
-    """Return the message in a frame; raises ValueError."""
+    """Decode a frame. Raises ValueError if it is malformed."""
     return _DECODER.decode(frame)

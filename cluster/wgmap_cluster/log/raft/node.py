@@ -1,18 +1,22 @@
-"""One server of the log: the library, hardened. Knows no loop, no socket and no thread.
+"""One Raft server, without an event loop or sockets.
 
-Whoever drives it hands in messages, calls tick() and passes on what comes out. The order inside a
-tick is the promise: messages are handled and entries appended, the write-ahead log is synced, and
-only then do messages leave and outcomes reach their callers. So nothing is acknowledged, to a
-server or to a caller, that a loss of power could take back.
+Its driver (``RaftLog``, or a simulation) passes in received frames and calls ``tick()``. The order
+within a tick provides durability: messages are handled and entries appended, then the write-ahead
+log is synced, and only then are replies sent and outcomes reported. So no server or caller gets an
+acknowledgement that a power loss could undo.
+
+This module orders the steps, applies entries and manages snapshots. The rules of Raft are in
+``elections``, ``replication``, ``proposals``, ``reads``, ``membership`` and ``transfer``.
 """
 
-import logging
 import math
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from typing import TypeAlias
 
+from wgmap.daemon.log import Log
 from wgmap.daemon.metrics.histogram import FINE_S, Histogram
 from wgmap_cluster.log.interface import (
     CannotApplyError,
@@ -23,174 +27,183 @@ from wgmap_cluster.log.interface import (
     StateMachine,
 )
 from wgmap_cluster.log.raft import messages
-from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME, join, load
+from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME, align_with_snapshot, load
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
 from wgmap_cluster.log.raft.elections import Elections
-from wgmap_cluster.log.raft.library import Library, now
+from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.membership import (
-    CHANGE,
-    HAND_OVER,
-    MEMBERS,
-    REGULAR,
-    Others,
+    CHANGE_REQUEST,
+    COMMAND_ENTRY,
+    MEMBERS_ENTRY,
+    TRANSFER_REQUEST,
+    OtherServers,
 )
 from wgmap_cluster.log.raft.proposals import Proposals
 from wgmap_cluster.log.raft.reads import Reads
 from wgmap_cluster.log.raft.replication import Follower, Leader
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.snapshot import Background, SnapshotMeta, SnapshotStore, in_thread
-from wgmap_cluster.log.raft.transfer import Bridging, Handover
+from wgmap_cluster.log.raft.transfer import Bridge, LeadershipTransfer
 from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import Entry, WriteAheadLog
 
-log = logging.getLogger(__name__)
+_LOG = Log("raft")
 
 _HOUSEKEEPING_S = 0.01
-_HELD = 4  # times the size that starts a snapshot: what an install may hold of the log
+# A snapshot transfer delays compaction until the log is this many times Settings.snapshot_bytes.
+_MAX_LOG_GROWTH = 4
 _SLOW_SYNC_S = 0.1
-_HINT_S = 1.0  # how far the commit index on disk may lag while nothing is written
+_COMMIT_FLUSH_S = 1.0  # On an idle server, the commit index on disk lags by at most this long.
 
-OnMessage: TypeAlias = Callable[[str, messages.Ask | messages.Answer], None]  # the log
+OnMessage: TypeAlias = Callable[[str, messages.Ask | messages.Answer], None]
 
 
-class RaftNode(Library):
-    """A server."""
+class RaftNode(RaftCore):
+    """One Raft server, restored from ``state_dir``. Raises LogError if the files are unusable.
 
-    def __init__(  # noqa: PLR0913  # what a server is made of
+    ``members`` is the initial configuration, for an empty state directory. Messages that are not
+    part of Raft go to the callback ``on_message``.
+    """
+
+    def __init__(  # noqa: PLR0913  # Simulations replace each of these.
         self,
         name: str,
         members: tuple[Member, ...],
         state_dir: Path,
         machine: StateMachine,
-        wire: Transport,
+        transport: Transport,
         *,
         disk: Disk,
         settings: Settings,
         rng: Random,
         background: Background = in_thread,
     ) -> None:
-        self._machine, self._wire = machine, wire
+        self._machine = machine
+        self._transport = transport
         self.snapshots = SnapshotStore(disk, state_dir / SNAPSHOT_NAME, background)
         wal = WriteAheadLog(disk, state_dir / WAL_NAME)
         self.membership = load(wal, self.snapshots, name, members)
         super().__init__(name, self.membership.others(), wal, settings, rng)
-        self.others = Others(self, self.membership, wire)
+        self.others = OtherServers(self, self.membership, transport)
         self.on_message: OnMessage = lambda *_: None
-        self.elections = Elections(self, wire.connected)
-        self.leading_side = Leader(self, self.elections, self.snapshots)
-        self.following_side = Follower(self, self.elections)
-        self.reads = Reads(self, self.elections, self.leading_side)
-        self.proposals = Proposals(self, self.elections)
-        self.bridging = Bridging(self, self.elections, self.proposals)
-        self.handover = Handover(self, self.proposals, wire.connected)
-        self.proposals.translate, self.proposals.appended = self._translate, self._on_appended
-        self.fsyncs = Histogram(FINE_S)
+        self.elections = Elections(self, transport.connected)
+        self.as_leader = Leader(self, self.elections, self.snapshots)
+        self.as_follower = Follower(self, self.elections)
+        self.reads = Reads(self, self.elections, self.as_leader)
+        self.proposals = Proposals(self, self.elections, self._entry_for, self._on_appended)
+        self.bridge = Bridge(self, self.elections, self.proposals)
+        self.transfer = LeadershipTransfer(self, self.proposals, transport.connected)
+        self._sync_times = Histogram(FINE_S)
         self._inbox: list[tuple[str, bytes]] = []
-        self._outbox: list[tuple[str, messages.Message]] = []
-        self._ahead: list[tuple[str, messages.Message]] = []
-        self._last_sent = (0, 0)  # commit and last index when entries were last sent
-        self._was_leading = False
+        self._send_before_sync: list[tuple[str, messages.Message]] = []
+        self._send_after_sync: list[tuple[str, messages.Message]] = []
+        self._last_sent = (0, 0)  # (commit index, last index) when entries were last sent
+        self._was_leader = False
         self._last_leader: str | None = None
         self._housekeeping_due = 0.0
-        self._hint_due = 0.0
-        self._known = {member.name: member for member in members}  # those that may connect
-        self._knows_former = False  # whether some of them are not servers by this one's log
-        self.applied = wal.first if self.snapshots.meta is None else self.snapshots.meta.index
+        self._commit_flush_due = 0.0
+        self._allowed = {member.name: member for member in members}  # servers that may connect
+        self._allows_former_members = False
+        self.last_applied = wal.first if self.snapshots.meta is None else self.snapshots.meta.index
         if self.snapshots.meta is not None:
             machine.restore(self.snapshots.pieces())
-            self.raise_commit(self.applied)
+            self.advance_commit(self.last_applied)
         elif wal.first == 1:
-            self.raise_commit(2)
-        self._set_members()
+            self.advance_commit(2)  # Entry 2 is the initial configuration, equal on all servers.
+        self._update_members()
         if not self.voters():
-            self.election_now()  # there is nobody to wait for
+            self.expire_election_timer()  # A single server need not wait for a leader.
         self.apply_committed()
 
-    # In and out.
+    # Input and output.
     def receive(self, name: str, frame: bytes) -> None:
-        """Take a frame; it is handled in the next tick."""
+        """Queue a frame from the server ``name`` for the next tick."""
         self._inbox.append((name, frame))
 
     def send(self, name: str, message: messages.Message) -> None:
-        """Queue a message; it is sent after this tick's fsync, a leader's entries before it.
+        """Queue a message. AppendEntries is sent before this tick's fsync, all others after it.
 
-        Those promise nothing: this leader counts for them only once it has synced them (Raft
-        thesis, 10.2.1), so that its disk and the others' work at the same time.
+        The leader's and the followers' disks thus write in parallel. This is safe because the
+        leader counts itself only for entries that it has synced (Raft thesis, 10.2.1).
         """
-        queue = self._ahead if isinstance(message, messages.AppendEntries) else self._outbox
-        queue.append((name, message))
+        if isinstance(message, messages.AppendEntries):
+            self._send_before_sync.append((name, message))
+        else:
+            self._send_after_sync.append((name, message))
 
-    def connection_changed(self, name: str) -> None:
-        """Take note that a connection came or went."""
-        self.leading_side.connection_changed(name)
-        if not self._wire.connected(name):
-            self.proposals.lost(name)
-            self.reads.lost(name)
+    def on_connection_change(self, name: str) -> None:
+        """Handle the opening or closing of the connection to the server ``name``."""
+        self.as_leader.on_connection_change(name)
+        if not self._transport.connected(name):
+            self.proposals.on_disconnect(name)
+            self.reads.on_disconnect(name)
             if name == self.leader:
-                self.elections.lost_leader()
-        self.others.notify_soon()
+                self.elections.on_leader_disconnect()
+        self.others.resend_note()
 
     def tick(self) -> bool:
-        """Do what there is to do; True if the next tick should follow at once. Raises LogError."""
+        """Do all pending work. Return whether another tick should follow at once.
+
+        Raises LogError, after which the caller must call ``abandon``.
+        """
         self._handle_inbox()
-        if self.leading:
-            self.leading_side.count()
+        if self.is_leader:
+            self.as_leader.update_commit_index()
         self.library_tick()
         self._check_role()
-        appended = self.proposals.dispatch()  # counted by this leader in the next tick, synced
-        if self.reads.pump() or self._has_updates():
+        # The leader counts its own copy of new entries in the next tick, when they are synced.
+        appended = self.proposals.dispatch()
+        if self.reads.tick() or self._has_unsent_updates():
             self.send_entries()
-        self._feed()
+        self._send_more()
         self._housekeeping()
-        self._send(self._ahead)
-        self._sync()  # the point before which nothing else leaves
+        self._transmit(self._send_before_sync)
+        self._sync()  # Only AppendEntries may be sent before this line.
         self._flush()
-        return appended or self.commit > self.applied
+        return appended or self.commit_index > self.last_applied
 
     def gather_s(self) -> float:
-        """Return how long a leader lets messages gather: they share a sync, and one message."""
-        waiting = self.wal.last - self.commit if self.leading else 0
-        return min(self.settings.gather_max_s, waiting * self.settings.gather_s)
+        """Return how long to delay the next tick, so that more entries share an fsync and frame."""
+        uncommitted = self.wal.last - self.commit_index if self.is_leader else 0
+        return min(self.settings.gather_max_s, uncommitted * self.settings.gather_s)
 
     def _handle_inbox(self) -> None:
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         for name, frame in inbox:
-            if name not in self._known:
+            if name not in self._allowed:
                 continue
             try:
                 message = messages.decode(frame)
-            except ValueError as error:  # its end of the connection is broken, not this server
-                log.warning("%s sent %s", name, error)
+            except ValueError as error:
+                # The fault is the sender's, so only its connection is closed.
+                _LOG.warning("malformed message", server=name, reason=error)
                 self.counters["malformed_frames"] += 1
-                self._wire.drop(name, str(error))
+                self._transport.drop(name, str(error))
                 continue
             self._handle(name, message)
 
     def _handle(self, name: str, message: messages.Message) -> None:  # noqa: C901, PLR0912
         match message:
             case messages.AppendEntries():
-                truncated = self.following_side.on_append(name, message)
-                if truncated or any(entry[0][:1] == MEMBERS for entry in message.entries):
-                    self._set_members()
-                if self._knows_former and self._has_caught_up(name, message):
-                    self._set_members(is_current=True)
+                self._on_append_entries(name, message)
             case messages.AppendReply():
-                self.leading_side.on_reply(name, message)
+                self.as_leader.on_append_reply(name, message)
             case messages.PreVote():
                 self.elections.on_pre_vote(name, message)
-                self.bridging.asked(name)
+                self.bridge.on_pre_vote(name)
             case messages.PreVoteReply():
                 self.elections.on_pre_vote_reply(name, message)
             case messages.RequestVote():
                 self.elections.on_request_vote(name, message)
             case messages.VoteReply():
-                self.elections.on_vote(name, message)
+                self.elections.on_vote_reply(name, message)
             case messages.TimeoutNow():
                 self.elections.on_timeout_now(name, message)
-            case messages.Install():
-                self._install(name, message)
-            case messages.InstallReply():
-                self.leading_side.on_install_reply(name, message)
+            case messages.InstallSnapshot():
+                self._on_install_snapshot(name, message)
+            case messages.InstallSnapshotReply():
+                self.as_leader.on_snapshot_reply(name, message)
             case messages.Propose():
                 self.proposals.on_propose(name, message)
             case messages.Proposed():
@@ -200,51 +213,59 @@ class RaftNode(Library):
             case messages.ReadReply():
                 self.reads.on_reply(name, message)
             case messages.Note():
-                self.others.noted(name, message.data)
+                self.others.on_note(name, message.data)
             case messages.Ask() | messages.Answer():
                 self.on_message(name, message)
 
+    def _on_append_entries(self, name: str, message: messages.AppendEntries) -> None:
+        truncated = self.as_follower.on_append_entries(name, message)
+        if truncated or any(command[:1] == MEMBERS_ENTRY for command, _, _ in message.entries):
+            self._update_members()
+        if self._allows_former_members and self._has_caught_up(name, message):
+            self._update_members(is_current=True)
+
     def _flush(self) -> None:
-        self._send(self._outbox)
-        ended, self.proposals.ended = self.proposals.ended, []
-        for done, proposal in ended:
+        """Send the messages and report the outcomes that had to wait for the fsync."""
+        self._transmit(self._send_after_sync)
+        for callback, proposal in self.proposals.take_completed():
             is_rejected = proposal.outcome is Outcome.NOT_APPLIED
             self.counters[f"proposals.{'rejected' if is_rejected else proposal.outcome.value}"] += 1
-            done(proposal)
+            callback(proposal)
 
     def _sync(self) -> None:
-        begun = now()
+        started = now()
         if self.wal.sync():
-            duration_s = now() - begun
-            self.fsyncs.observe(duration_s)
+            duration_s = now() - started
+            self._sync_times.observe(duration_s)
             self.counters["slow_fsyncs"] += duration_s > _SLOW_SYNC_S
 
-    def _send(self, queue: list[tuple[str, messages.Message]]) -> None:
+    def _transmit(self, queue: list[tuple[str, messages.Message]]) -> None:
         if not queue:
             return
-        frames: dict[int, bytes] = {}  # several get one and the same message
+        frames: dict[int, bytes] = {}  # A message for several servers is encoded only once.
         for name, message in queue:
             frame = frames.get(id(message))
             if frame is None:
-                frame = frames[id(message)] = messages.encode(message)
-            self._wire.send(name, frame)
+                frame = messages.encode(message)
+                frames[id(message)] = frame
+            self._transport.send(name, frame)
         queue.clear()
-        self._wire.flush()
+        self._transport.flush()
 
-    def _has_updates(self) -> bool:
-        """Tell whether entries or a commit wait that the followers have not been sent."""
-        return self.leading and (self.commit, self.wal.last) != self._last_sent
+    def _has_unsent_updates(self) -> bool:
+        """Return whether this leader's log or commit index has advanced since it last sent."""
+        return self.is_leader and (self.commit_index, self.wal.last) != self._last_sent
 
     def _check_role(self) -> None:
-        if self._was_leading and not self.leading:
-            self.leading_side.stop_leading()
-        self._was_leading = self.leading
-        if self.leading and self._knows_former:
-            self._set_members()
+        if self._was_leader and not self.is_leader:
+            self.as_leader.abort_transfers()
+        self._was_leader = self.is_leader
+        if self.is_leader and self._allows_former_members:
+            self._update_members()
         if self.leader != self._last_leader:
             self._last_leader = self.leader
             self.counters["leader_changes"] += 1
-        self.handover.tick()
+        self.transfer.tick()
 
     def _housekeeping(self) -> None:
         time = now()
@@ -252,217 +273,244 @@ class RaftNode(Library):
             return
         self._housekeeping_due = time + _HOUSEKEEPING_S
         self.proposals.expire()
-        if self.membership.forget_learner(leading=self.leading):
-            self._set_members()
-        self.others.tell(time)
-        if time >= self._hint_due:
-            self._hint_due = time + _HINT_S
+        if self.membership.expire_learner(is_leader=self.is_leader):
+            self._update_members()
+        self.others.send_note_if_due(time)
+        if time >= self._commit_flush_due:
+            self._commit_flush_due = time + _COMMIT_FLUSH_S
             self.wal.flush_commit()
 
-    # What the library asks for.
-    def transferring(self) -> bool:
-        """See Library."""
-        return self.elections.transfer
+    # The hooks of RaftCore, and their helpers.
+    def is_transfer_election(self) -> bool:
+        """Return whether this server is a candidate because of a leadership transfer."""
+        return self.elections.is_transfer
 
     def may_campaign(self) -> bool:
-        """See Library."""
+        """Return whether to become a candidate, now that the election timer has expired."""
         return self.elections.may_campaign()
 
     def send_entries(self) -> None:
-        """See Library; one server gets at most a window ahead of what it takes."""
-        self.heartbeat_sent()
-        self._last_sent = (self.commit, self.wal.last)
-        if self.leading:
-            self.leading_side.hungry.clear()
-            self._send_to({node.id for node in self.match_index}, least=-math.inf)
+        """Send each follower as many entries as fit its window, or at least a heartbeat."""
+        self.reset_heartbeat_timer()
+        self._last_sent = (self.commit_index, self.wal.last)
+        if self.is_leader:
+            self.as_leader.ready_for_more.clear()
+            self._replicate_to({node.id for node in self.match_index}, min_room=-math.inf)
 
-    def _feed(self) -> None:
-        """Send on, between heartbeats, to those that have taken what they were sent."""
-        hungry, self.leading_side.hungry = self.leading_side.hungry, set()
-        if self.leading and hungry:
-            self._send_to(hungry, least=1)
+    def _send_more(self) -> None:
+        """Between heartbeats, keep sending to lagging followers that have just replied."""
+        names = self.as_leader.ready_for_more
+        self.as_leader.ready_for_more = set()
+        if self.is_leader and names:
+            self._replicate_to(names, min_room=1)
 
-    def _send_to(self, names: set[str], least: float) -> None:
-        """Send to those that have room for ``least`` bytes; 0 or less: a heartbeat at any rate."""
-        for node in list(self.match_index):  # the voters, and a server that is being added
-            if node.id in names and self._wire.connected(node.id):
-                room = self.settings.window_bytes - self._wire.backlog(node.id)
-                if room >= least:
-                    self.leading_side.send(node, room)
+    def _replicate_to(self, names: set[str], min_room: float) -> None:
+        """Send to the named servers whose window has room for at least ``min_room`` bytes."""
+        for node in list(self.match_index):  # the voters and the learner
+            if node.id in names and self._transport.connected(node.id):
+                room = self.settings.window_bytes - self._transport.backlog(node.id)
+                if room >= min_room:
+                    self.as_leader.replicate(node, room)
 
     def apply_committed(self) -> None:
-        """See Library; a bounded number in one tick."""
-        start = self.applied + 1
-        stop = min(self.commit + 1, start + self.settings.apply_batch)
-        for entry in self.wal.slice(start, stop) if start < stop else ():
+        """Apply committed entries in order, at most ``Settings.apply_batch`` in one call."""
+        start = self.last_applied + 1
+        stop = min(self.commit_index + 1, start + self.settings.apply_batch)
+        if start >= stop:
+            return
+        for entry in self.wal.slice(start, stop):
+            command, index, term = entry
             proposal = self._apply(entry)
-            self.applied = entry[1]
-            self.proposals.applied(entry[1], entry[2], proposal)
-            if entry[0][:1] == MEMBERS:
-                self._set_members()
+            self.last_applied = index
+            self.proposals.on_applied(index, term, proposal)
+            if command[:1] == MEMBERS_ENTRY:
+                self._update_members()
 
     def _apply(self, entry: Entry) -> Proposal:
-        """Apply one entry; P10: an exception must not wedge one server and not the others."""
+        """Apply one entry. A bug in the state machine fails its proposal, not the server (P10)."""
         command, index, _ = entry
-        if command[:1] != REGULAR:
+        if command[:1] != COMMAND_ENTRY:
             return Proposal(Outcome.APPLIED, index)
         try:
             return Proposal(Outcome.APPLIED, index, self._machine.apply(index, command[1:]))
         except (MemoryError, CannotApplyError):
-            raise  # would not happen alike everywhere: this server ends
-        except Exception as error:
-            log.exception("applying entry %d failed; this is a bug", index)
+            raise  # Other servers may apply this entry, so skipping it would make them diverge.
+        except Exception as error:  # noqa: BLE001  # The traceback is logged.
+            _LOG.error(
+                "applying an entry failed; this is a bug",
+                index=index,
+                reason=repr(error),
+                traceback=traceback.format_exc(limit=-1),
+            )
             return Proposal(Outcome.NOT_APPLIED, reason=f"a bug: {type(error).__name__}")
 
+    # Snapshots and log compaction (Raft paper, 7).
     def compact(self) -> None:
-        """See Library: take a snapshot when enough was applied, cut the log when it is written."""
-        if self.snapshots.poll():
+        """Compact the log if a snapshot was finished, and start a snapshot if one is due."""
+        snapshots = self.snapshots
+        settings = self.settings
+        if snapshots.poll():
             self.counters["snapshots_written"] += 1
-            self._cut()
-        meta, settings = self.snapshots.meta, self.settings
-        unsaved = self.applied - (meta.index if meta is not None else 1)
-        if self.snapshots.saving or unsaved <= 0:
+            self._discard_covered_entries()
+        unsaved = self.last_applied - (snapshots.meta.index if snapshots.meta is not None else 1)
+        if snapshots.saving or unsaved <= 0:
             return
-        grown = self.wal.size > settings.snapshot_bytes and unsaved > settings.retain_entries
-        if self.snapshots.damaged:
-            log.error(
-                "rewriting the damaged snapshot %s: %s", self.snapshots.path, self.snapshots.damaged
+        is_too_large = self.wal.size > settings.snapshot_bytes and unsaved > settings.retain_entries
+        if snapshots.damage:
+            _LOG.error(
+                "rewriting the damaged snapshot", path=snapshots.path, reason=snapshots.damage
             )
-        if unsaved >= settings.snapshot_entries or grown or self.snapshots.damaged:
+        if unsaved >= settings.snapshot_entries or is_too_large or snapshots.damage:
             self.take_snapshot()
 
     def take_snapshot(self) -> None:
-        """Begin to write a snapshot of what is applied."""
-        index = self.applied
+        """Start writing a snapshot of the applied state in the background."""
+        index = self.last_applied
         term = self.wal.term_at(index)
         if term is None:
-            raise AssertionError(f"entry {index} is applied and not held")
-        members = self.membership.at(self.wal.entries, index)
+            raise AssertionError(f"applied entry {index} is not in the log")
+        members = self.membership.members_at(self.wal.entries, index)
         self.snapshots.save(SnapshotMeta(index, term, members), self._machine.snapshot())
 
-    def _cut(self) -> None:
+    def _discard_covered_entries(self) -> None:
+        """Discard the entries that the snapshot covers, except those that followers may need."""
         meta = self.snapshots.meta
         if meta is None:
             return
         self.membership.replace_base(meta.members, meta.index)
-        cut = max(meta.index - self.settings.retain_entries, self._retained_from(meta.index))
-        installing = self.leading_side.installs_from()
-        if installing is not None and self.wal.size <= _HELD * self.settings.snapshot_bytes:
-            cut = min(cut, installing)  # larger: so slow a follower restarts with a newer one
-        if cut > self.wal.first:
-            self.wal.compact(cut)
+        first = max(meta.index - self.settings.retain_entries, self._retention_limit(meta.index))
+        # A follower that is receiving a snapshot needs the entries after it. If it is so slow that
+        # the log grows too large, it has to start again with a newer snapshot.
+        in_transfer = self.as_leader.oldest_snapshot_in_transfer()
+        max_bytes = _MAX_LOG_GROWTH * self.settings.snapshot_bytes
+        if in_transfer is not None and self.wal.size <= max_bytes:
+            first = min(first, in_transfer)
+        if first > self.wal.first:
+            self.wal.compact(first)
 
-    def _retained_from(self, index: int) -> int:
-        """Keep no more than half the size that starts a snapshot behind it."""
+    def _retention_limit(self, snapshot_index: int) -> int:
+        """Return the lowest index to keep, so that covered entries fit ``snapshot_bytes / 2``."""
         budget = self.settings.snapshot_bytes // 2
-        for entry in reversed(self.wal.slice(self.wal.first, index + 1)):
-            budget -= len(entry[0])
+        for command, index, _ in reversed(self.wal.slice(self.wal.first, snapshot_index + 1)):
+            budget -= len(command)
             if budget < 0:
-                return entry[1]
+                return index
         return self.wal.first
 
-    def _install(self, name: str, message: messages.Install) -> None:
-        if not self.following_side.on_install(name, message, self.snapshots):
+    def _on_install_snapshot(self, name: str, message: messages.InstallSnapshot) -> None:
+        """Store a chunk of the leader's snapshot, and install the snapshot after the last chunk."""
+        if not self.as_follower.on_install_snapshot(name, message, self.snapshots):
             return
         try:
             meta = self.snapshots.install()
         except CorruptError as error:
-            log.error("%s sent a damaged snapshot: %s", name, error)  # noqa: TRY400
-            self.following_side.reply_install(name, message, 0, done=False)
+            _LOG.error(f"{name} sent a damaged snapshot", reason=error)
+            self.as_follower.send_snapshot_reply(name, message, 0, done=False)
             return
-        if meta.index <= self.applied:
-            raise AssertionError(f"snapshot {meta.index} is older than {self.applied}")
-        join(self.wal, meta)
-        self.applied = meta.index
-        self.raise_commit(meta.index)
+        if meta.index <= self.last_applied:
+            raise AssertionError(f"snapshot {meta.index} is older than {self.last_applied}")
+        align_with_snapshot(self.wal, meta)
+        self.last_applied = meta.index
+        self.advance_commit(meta.index)
         self._machine.restore(self.snapshots.pieces())
         self.membership.replace_base(meta.members, meta.index)
-        self._set_members()
-        self.proposals.skipped(meta.index)
+        self._update_members()
+        self.proposals.on_snapshot_installed(meta.index)
         self.counters["snapshots_installed"] += 1
-        self.following_side.reply_install(name, message, message.total, done=True)
+        self.as_follower.send_snapshot_reply(name, message, message.total, done=True)
 
-    # Servers.
-    def _set_members(self, *, is_current: bool = False) -> None:
-        """Follow the log; former servers may still connect unless that is known to be current.
+    # Membership.
+    def _update_members(self, *, is_current: bool = False) -> None:
+        """Derive the voters and the allowed connections from the log.
 
-        An old part of the log may lack today's leader, from which the rest has to come.
+        Former members may still connect, unless this server is the leader or its log
+        ``is_current``. A follower that is catching up may pass through an old configuration without
+        today's leader, and it needs that leader for the rest of the log.
         """
-        self.membership.refresh(self.wal.entries)
-        self.membership.committed = self.membership.at(self.wal.entries, self.commit)
-        self.set_voters(self.membership.others())
-        self.elections.member = any(m.name == self.name for m in self.membership.members)
-        learner = self.membership.learner
+        membership = self.membership
+        membership.refresh(self.wal.entries)
+        membership.committed = membership.members_at(self.wal.entries, self.commit_index)
+        self.set_voters(membership.others())
+        self.elections.is_voter = any(member.name == self.name for member in membership.members)
+        learner = membership.learner
         if learner is not None and learner.name not in self.voters():
-            self.add_target(learner.name)
-        self.others.forget_stores()
-        present = {member.name: member for member in self.membership.connectable()}
-        self._known = present if is_current or self.leading else self._known | present
-        self._knows_former = len(self._known) > len(present)
-        self._wire.set_members(tuple(self._known.values()))
+            self.add_learner(learner.name)
+        self.others.prune_disk_ids()
+        current = {member.name: member for member in membership.connectable()}
+        self._allowed = current if is_current or self.is_leader else self._allowed | current
+        self._allows_former_members = len(self._allowed) > len(current)
+        self._transport.set_members(tuple(self._allowed.values()))
 
     def _has_caught_up(self, name: str, message: messages.AppendEntries) -> bool:
-        return name == self.leader and name in self.voters() and self.commit >= message.commit
+        return name == self.leader and name in self.voters() and self.commit_index >= message.commit
 
-    def _translate(self, command: bytes) -> bytes:
-        """Return what to append for a command: itself, except for a change of servers."""
-        if command[:1] == HAND_OVER:
-            chosen = self.handover.begin(command[1:].decode(errors="replace") or None)
-            msg = f"leadership is handed to {chosen}"
+    def _entry_for(self, request: bytes) -> bytes:
+        """On the leader, return the entry for a proposal that is not a state machine command.
+
+        Raises RefusedError if there is nothing to append. That includes an accepted leadership
+        transfer, whose requester watches for the new leader instead.
+        """
+        if request[:1] == TRANSFER_REQUEST:
+            target = self.transfer.begin(request[1:].decode(errors="replace") or None)
+            msg = f"leadership is being transferred to {target}"
             raise RefusedError(msg)
-        if command[:1] != CHANGE:
-            return command
+        if request[:1] != CHANGE_REQUEST:
+            return request
         learner = self.membership.learner
         try:
-            return self.membership.translate(self, command, self.leading_side.answering())
+            return self.membership.entry_for(self, request, self.as_leader.responsive_servers())
         finally:
+            # A request to add a server makes it the learner even if the request is refused.
             if self.membership.learner != learner:
-                self._set_members()
+                self._update_members()
 
     def _on_appended(self, command: bytes) -> None:
-        if command[:1] == MEMBERS:
-            self._set_members()
+        if command[:1] == MEMBERS_ENTRY:
+            self._update_members()
 
-    # Statistics.
+    # Statistics and shutdown.
     def stats(self) -> dict[str, int]:
-        """Return counters and indexes; ``follower_lag.NAME``: entries that NAME lacks."""
-        wal, meta = self.wal, self.snapshots.meta
+        """Return counters and gauges. ``follower_lag.NAME`` counts the entries that NAME lacks."""
+        wal = self.wal
+        meta = self.snapshots.meta
         stats = {
             **self.counters,
+            **self._sync_times.flat("fsync"),
             "term": self.term,
-            "is_leader": int(self.leading),
+            "is_leader": int(self.is_leader),
             "first_index": wal.first,
             "last_index": wal.last,
-            "commit_index": self.commit,
-            "applied_index": self.applied,
+            "commit_index": self.commit_index,
+            "applied_index": self.last_applied,
             "log_bytes": wal.size,
             "snapshot_index": 0 if meta is None else meta.index,
             "connected_servers": sum(
-                self._wire.connected(name) for name in self.membership.others()
+                self._transport.connected(name) for name in self.membership.others()
             ),
         }
-        matches = self.matches() if self.leading else {}
-        return stats | {f"follower_lag.{name}": wal.last - at for name, at in matches.items()}
+        if self.is_leader:
+            for name, match_index in self.match_indexes().items():
+                stats[f"follower_lag.{name}"] = wal.last - match_index
+        return stats
 
     def close(self) -> None:
-        """Sync, end all proposals and close the files."""
-        self.proposals.end_all("this server stops")
-        self.reads.end_all()
-        self.leading_side.stop_leading()
+        """Shut down cleanly: sync and close the files, and complete all proposals and reads."""
+        self.proposals.cancel_all("this server stops")
+        self.reads.cancel_all()
+        self.as_leader.abort_transfers()
         self.snapshots.drop_incoming()
         self.wal.flush_commit()
         self.wal.sync()
         self.wal.close()
-        self._outbox.clear()
-        self._ahead.clear()
+        self._send_after_sync.clear()
+        self._send_before_sync.clear()
         self._flush()
 
     def abandon(self) -> None:
-        """End all proposals as unknown and touch the disk no more: it failed."""
-        self.proposals.end_all("the log failed")
-        self.reads.end_all()
+        """Shut down after a fatal error, without writing. All unreported outcomes are UNKNOWN."""
+        self.proposals.cancel_all("the log failed")
+        self.reads.cancel_all()
         self.wal.close()
-        self._outbox.clear()
-        ended, self.proposals.ended = self.proposals.ended, []
-        for done, proposal in ended:
-            done(Proposal(Outcome.UNKNOWN, reason=proposal.reason or "the log failed"))
+        self._send_after_sync.clear()
+        for callback, proposal in self.proposals.take_completed():
+            callback(Proposal(Outcome.UNKNOWN, reason=proposal.reason or "the log failed"))

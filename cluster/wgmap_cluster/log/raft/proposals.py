@@ -1,7 +1,11 @@
-"""Proposals: every one ends as applied, not applied, or unknown, within its own deadline.
+"""Proposals: the path of a command from its caller into the log, and of the outcome back.
 
-Fixes P5 (request ids that restart at 0, so that a restarted server takes another request's success
-for its own) and P9 (callbacks that never fire).
+The leader appends its own proposals. A follower forwards them, and learns the index and term of
+each entry. When that index is applied, the term shows whether the entry survived. Every proposal
+completes by its deadline as APPLIED, NOT_APPLIED or UNKNOWN.
+
+In PySyncObj, request IDs restart at 0, so a restarted server can mistake another request's success
+for its own (P5), and some callbacks never fire (P9).
 """
 
 from collections import deque
@@ -10,34 +14,41 @@ from dataclasses import dataclass
 
 from wgmap_cluster.log.interface import Outcome, Proposal, RefusedError
 from wgmap_cluster.log.raft.elections import Elections
-from wgmap_cluster.log.raft.library import Library, now
-from wgmap_cluster.log.raft.membership import REGULAR
+from wgmap_cluster.log.raft.library import RaftCore, now
+from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.messages import Propose, Proposed
 
-Done = Callable[[Proposal], None]
-_MESSAGE_BYTES = 512 * 1024
+Callback = Callable[[Proposal], None]
 NO_QUORUM = "the leader has no quorum"
+_FORWARD_BATCH_BYTES = 512 * 1024  # A Propose message is sent once it holds this much.
+_REFUSED = 0  # in place of an index, in Proposed
 
 
 @dataclass(slots=True)
 class _Pending:
+    """A proposal of this server that has no outcome yet."""
+
     command: bytes
     deadline: float
-    done: Done
-    asked: str | None = None  # the server it was sent to, or this one
-    term: int = 0  # with asked: the term in which it was appended, 0: not known yet
+    callback: Callback
+    leader: str | None = None  # the server that got it, possibly this one; None while queued
+    term: int = 0  # the term of its entry; 0 until the leader reports the append
 
 
 @dataclass(slots=True)
-class _Room:
-    """How much a leader may append before some of what it has is committed."""
+class _Budget:
+    """The room that the leader has left for uncommitted entries."""
 
     entries: int
     size: int  # bytes of commands
 
+    @property
+    def is_exhausted(self) -> bool:
+        return self.entries <= 0 or self.size <= 0
+
     def take(self, command: bytes) -> bool:
-        """Use it for a command; False where there is none left."""
-        if self.entries <= 0 or self.size <= 0:
+        """Charge a command to the budget. Return False if it is exhausted."""
+        if self.is_exhausted:
             return False
         self.entries -= 1
         self.size -= len(command)
@@ -45,195 +56,230 @@ class _Room:
 
 
 class Proposals:
-    """The proposals made on one server, and those that others sent to it as the leader."""
+    """This server's pending proposals and, on the leader, those that followers forward.
 
-    def __init__(self, node: Library, elections: Elections) -> None:
-        self._node, self._elections = node, elections
-        self._pending: dict[int, _Pending] = {}
+    Two callbacks handle proposals that are not state machine commands. ``entry_for`` returns the
+    entry to append or raises RefusedError, and ``on_appended`` runs after the append.
+    """
+
+    def __init__(
+        self,
+        core: RaftCore,
+        elections: Elections,
+        entry_for: Callable[[bytes], bytes],
+        on_appended: Callable[[bytes], None],
+    ) -> None:
+        self._core = core
+        self._elections = elections
+        self._entry_for = entry_for
+        self._on_appended = on_appended
+        self.paused_until = float("-inf")  # The leader appends nothing during a transfer.
+        self._pending: dict[int, _Pending] = {}  # by request ID
         self._pending_bytes = 0
-        self._queue: deque[int] = deque()
-        self._remote: list[tuple[str, Propose]] = []  # of this tick
-        self._appended: dict[int, list[int]] = {}  # index -> requests waiting for it
-        self._next_id = node.rng.getrandbits(48) << 14  # unique to this incarnation (P5)
-        self.translate: Callable[[bytes], bytes] = lambda command: command
-        self.appended: Callable[[bytes], None] = lambda _command: None
-        self.hold_until = float("-inf")  # as leader, append nothing: leadership is handed over
-        self.ended: list[tuple[Done, Proposal]] = []  # to be reported after the fsync
+        self._queue: deque[int] = deque()  # requests that are not yet appended or forwarded
+        self._forwarded: list[tuple[str, Propose]] = []  # received from followers in this tick
+        self._waiting_at: dict[int, list[int]] = {}  # log index -> requests appended there
+        self._completed: list[tuple[Callback, Proposal]] = []
+        # A random start keeps request IDs unique across restarts (P5).
+        self._next_id = core.rng.getrandbits(48) << 14
 
-    def add(self, command: bytes, deadline: float, done: Done) -> None:
-        """Take a command, which begins with the byte that tells its kind."""
-        settings, size = self._node.settings, self._pending_bytes + len(command)
+    def add(self, command: bytes, deadline: float, callback: Callback) -> None:
+        """Queue a command, whose first byte is its kind. ``callback`` gets the outcome, once."""
+        settings = self._core.settings
+        size = self._pending_bytes + len(command)
         if len(self._pending) >= settings.pending_limit or size > settings.pending_bytes:
-            self.ended.append((done, Proposal(Outcome.NOT_APPLIED, reason="too many proposals")))
+            rejection = Proposal(Outcome.NOT_APPLIED, reason="too many proposals")
+            self._completed.append((callback, rejection))
             return
-        self._next_id += 1
         self._pending_bytes = size
-        self._pending[self._next_id] = _Pending(command, deadline, done)
+        self._enqueue(_Pending(command, deadline, callback))
+
+    def _enqueue(self, pending: _Pending) -> None:
+        self._next_id += 1
+        self._pending[self._next_id] = pending
         self._queue.append(self._next_id)
 
     def dispatch(self) -> bool:
-        """Append what waits, or send it to the leader; True if something was appended."""
-        node = self._node
-        if self._queue and not node.leading:
+        """Append the queued proposals, or forward them. Return whether the log has grown."""
+        core = self._core
+        if self._queue and not core.is_leader:
             leader = self._elections.reachable_leader()
             if leader is not None:
                 self._forward(leader)
-        last = node.wal.last
-        remote, self._remote = self._remote, []
-        for name, message in remote:
-            self._append_remote(name, message)
-        if self._queue and node.leading and now() >= self.hold_until:
+        last_index = core.wal.last
+        forwarded = self._forwarded
+        self._forwarded = []
+        for name, message in forwarded:
+            self._append_forwarded(name, message)
+        if self._queue and core.is_leader and now() >= self.paused_until:
             self._append_own()
-        return node.wal.last > last
+        return core.wal.last > last_index
 
     def _append_own(self) -> None:
-        room, name, term = self._room(), self._node.name, self._node.term
+        budget = self._budget()
+        term = self._core.term
         while self._queue:
-            request = self._queue.popleft()
-            pending = self._pending.get(request)
+            request_id = self._queue.popleft()
+            pending = self._pending.get(request_id)
             if pending is None:
                 continue
-            if not room.take(pending.command):
-                self._end(request, Proposal(Outcome.NOT_APPLIED, reason=NO_QUORUM))
+            if not budget.take(pending.command):
+                self._complete(request_id, Proposal(Outcome.NOT_APPLIED, reason=NO_QUORUM))
                 continue
             try:
                 index = self._append(pending.command)
             except RefusedError as error:
-                self._end(request, Proposal(Outcome.NOT_APPLIED, reason=str(error)))
+                self._complete(request_id, Proposal(Outcome.NOT_APPLIED, reason=str(error)))
                 continue
-            pending.asked, pending.term = name, term
-            self._appended.setdefault(index, []).append(request)
+            pending.leader = self._core.name
+            pending.term = term
+            self._waiting_at.setdefault(index, []).append(request_id)
 
-    def _room(self) -> _Room:
-        wal, settings = self._node.wal, self._node.settings
-        uncommitted = wal.slice(self._node.commit + 1, wal.last + 1)
+    def _budget(self) -> _Budget:
+        core = self._core
+        uncommitted = core.wal.slice(core.commit_index + 1, core.wal.last + 1)
         size = sum(len(command) for command, _, _ in uncommitted)
-        entries = settings.uncommitted_limit - len(uncommitted)
-        return _Room(entries, settings.uncommitted_bytes - size)
+        return _Budget(
+            entries=core.settings.uncommitted_limit - len(uncommitted),
+            size=core.settings.uncommitted_bytes - size,
+        )
 
     def _append(self, command: bytes) -> int:
-        wal, regular = self._node.wal, command[:1] == REGULAR
-        if not regular:
-            command = self.translate(command)
+        """Append the entry for a proposal and return its index. Raises RefusedError."""
+        wal = self._core.wal
+        is_special = command[:1] != COMMAND_ENTRY
+        if is_special:
+            command = self._entry_for(command)
         index = wal.last + 1
-        wal.append((command, index, self._node.term))
-        if not regular:
-            self.appended(command)
+        wal.append((command, index, self._core.term))
+        if is_special:
+            self._on_appended(command)
         return index
 
     def _forward(self, leader: str) -> None:
         items: list[tuple[int, bytes]] = []
         size = 0
         while self._queue:
-            request = self._queue.popleft()
-            pending = self._pending.get(request)
+            request_id = self._queue.popleft()
+            pending = self._pending.get(request_id)
             if pending is None:
                 continue
-            pending.asked = leader
-            items.append((request, pending.command))
+            pending.leader = leader
+            items.append((request_id, pending.command))
             size += len(pending.command)
-            if size >= _MESSAGE_BYTES:
-                self._node.send(leader, Propose(self._node.term, tuple(items)))
-                items, size = [], 0
+            if size >= _FORWARD_BATCH_BYTES:
+                self._core.send(leader, Propose(self._core.term, tuple(items)))
+                items = []
+                size = 0
         if items:
-            self._node.send(leader, Propose(self._node.term, tuple(items)))
+            self._core.send(leader, Propose(self._core.term, tuple(items)))
 
     def on_propose(self, name: str, message: Propose) -> None:
-        """Take what another server sends; it is appended with this server's own."""
-        self._remote.append((name, message))
+        """Keep a follower's proposals for this tick's ``dispatch``."""
+        self._forwarded.append((name, message))
 
-    def _append_remote(self, name: str, message: Propose) -> None:
-        """Append what another server sent, if this one leads."""
-        node = self._node
-        leads = node.leading and node.term == message.term and now() >= self.hold_until
-        room = self._room()
-        if not leads or room.entries <= 0 or room.size <= 0:
-            refused = tuple((request, 0) for request, _ in message.items)
-            node.send(name, Proposed(node.term, refused, NO_QUORUM if leads else ""))
+    def _append_forwarded(self, name: str, message: Propose) -> None:
+        """Append or refuse a follower's proposals, and reply with their indexes."""
+        core = self._core
+        is_accepting = core.is_leader and core.term == message.term and now() >= self.paused_until
+        if not is_accepting or self._budget().is_exhausted:
+            refusals = tuple((request_id, _REFUSED) for request_id, _ in message.items)
+            core.send(name, Proposed(core.term, refusals, NO_QUORUM if is_accepting else ""))
             return
-        placed, reason = list[tuple[int, int]](), ""
-        for request, command in message.items:
+        indexes: list[tuple[int, int]] = []
+        reason = ""
+        for request_id, command in message.items:
             try:
-                placed.append((request, self._append(command)))
+                indexes.append((request_id, self._append(command)))
             except RefusedError as error:
-                placed.append((request, 0))
+                indexes.append((request_id, _REFUSED))
                 reason = str(error)
-        node.send(name, Proposed(node.term, tuple(placed), reason))
+        core.send(name, Proposed(core.term, tuple(indexes), reason))
 
     def on_proposed(self, name: str, message: Proposed) -> None:
-        """Learn where the leader put this server's commands."""
-        for request, index in message.items:
-            pending = self._pending.get(request)
-            if pending is None or pending.asked != name or pending.term:
+        """Record the index and term at which the leader appended each forwarded proposal."""
+        for request_id, index in message.items:
+            pending = self._pending.get(request_id)
+            if pending is None or pending.leader != name or pending.term:
                 continue
-            if index == 0:
-                self._refused(request, pending, message.reason)
-            elif index <= self._node.applied:
-                self._end(request, Proposal(Outcome.UNKNOWN, reason="already applied past it"))
+            if index == _REFUSED:
+                self._on_refused(request_id, pending, message.reason)
+            elif index <= self._core.last_applied:
+                # The entry was applied before this reply arrived, so its result is lost.
+                proposal = Proposal(Outcome.UNKNOWN, reason="the leader's reply came too late")
+                self._complete(request_id, proposal)
             else:
                 pending.term = message.term
-                self._appended.setdefault(index, []).append(request)
+                self._waiting_at.setdefault(index, []).append(request_id)
 
-    def _refused(self, request: int, pending: _Pending, reason: str) -> None:
-        """Try the next leader, until the deadline: a refusal is certain.
+    def _on_refused(self, request_id: int, pending: _Pending, reason: str) -> None:
+        """Fail a proposal that was refused with a reason; otherwise retry it with the next leader.
 
-        Under a new id, so that no late copy of this refusal is taken for one of the next attempt.
+        The retry is safe, because a refused command was not appended. It gets a new request ID, so
+        that a late duplicate of this refusal cannot be mistaken for the reply to the retry.
         """
         if reason:
-            self._end(request, Proposal(Outcome.NOT_APPLIED, reason=reason))
+            self._complete(request_id, Proposal(Outcome.NOT_APPLIED, reason=reason))
             return
-        if pending.asked is not None:
-            self._elections.refused_by(pending.asked)
-        pending.asked = None
-        del self._pending[request]
-        self._next_id += 1
-        self._pending[self._next_id] = pending
-        self._queue.append(self._next_id)
+        if pending.leader is not None:
+            self._elections.on_refusal(pending.leader)
+        pending.leader = None
+        del self._pending[request_id]
+        self._enqueue(pending)
 
-    def lost(self, name: str) -> None:
-        """End what ``name`` was asked over a connection that is gone: it may have arrived."""
-        for request, pending in list(self._pending.items()):
-            if pending.asked == name and not pending.term:
-                self._end(request, Proposal(Outcome.UNKNOWN, reason=f"lost {name}"))
+    def on_disconnect(self, name: str) -> None:
+        """Complete unanswered proposals to ``name`` as UNKNOWN: it may have received them."""
+        for request_id, pending in list(self._pending.items()):
+            if pending.leader == name and not pending.term:
+                self._complete(request_id, Proposal(Outcome.UNKNOWN, reason=f"lost {name}"))
 
-    def applied(self, index: int, term: int, proposal: Proposal) -> None:
-        """Give whoever waits for the index an outcome: an entry was applied there."""
-        for request in self._appended.pop(index, ()):
-            pending = self._pending.get(request)
+    def on_applied(self, index: int, term: int, proposal: Proposal) -> None:
+        """Complete the proposals at ``index``, where an entry of ``term`` was just applied."""
+        for request_id in self._waiting_at.pop(index, ()):
+            pending = self._pending.get(request_id)
             if pending is None:
                 continue
             if pending.term == term:
-                self._end(request, proposal)
-            else:  # another entry has its place for ever
-                self._end(request, Proposal(Outcome.NOT_APPLIED, reason="a new leader dropped it"))
+                self._complete(request_id, proposal)
+            else:
+                # Another leader's entry is committed at this index, so the proposal never will be.
+                dropped = Proposal(Outcome.NOT_APPLIED, reason="a new leader dropped it")
+                self._complete(request_id, dropped)
 
-    def skipped(self, index: int) -> None:
-        """End what waits for an entry up to ``index``: a snapshot covers it."""
-        for passed in [at for at in self._appended if at <= index]:
-            for request in self._appended.pop(passed):
-                self._end(request, Proposal(Outcome.UNKNOWN, reason="a snapshot covers it"))
+    def on_snapshot_installed(self, snapshot_index: int) -> None:
+        """Complete the proposals that a snapshot covers as UNKNOWN: it holds no results."""
+        for index in [index for index in self._waiting_at if index <= snapshot_index]:
+            for request_id in self._waiting_at.pop(index):
+                self._complete(request_id, Proposal(Outcome.UNKNOWN, reason="a snapshot covers it"))
 
     def expire(self) -> None:
-        """End what is past its deadline."""
+        """Complete the proposals whose deadline has passed."""
         time = now()
-        for request, pending in list(self._pending.items()):
+        for request_id, pending in list(self._pending.items()):
             if pending.deadline >= time:
                 continue
-            if pending.asked is None:
-                self._end(request, Proposal(Outcome.NOT_APPLIED, reason="no leader"))
+            if pending.leader is None:
+                self._complete(request_id, Proposal(Outcome.NOT_APPLIED, reason="no leader"))
             else:
-                self._end(request, Proposal(Outcome.UNKNOWN, reason="no answer in time"))
+                self._complete(request_id, Proposal(Outcome.UNKNOWN, reason="no answer in time"))
+        # Without a leader, nothing else removes expired requests from the queue.
         while self._queue and self._queue[0] not in self._pending:
-            self._queue.popleft()  # without a leader nobody else takes them out
+            self._queue.popleft()
 
-    def end_all(self, reason: str) -> None:
-        """End everything, because this server stops."""
-        for request, pending in list(self._pending.items()):
-            outcome = Outcome.NOT_APPLIED if pending.asked is None else Outcome.UNKNOWN
-            self._end(request, Proposal(outcome, reason=reason))
+    def cancel_all(self, reason: str) -> None:
+        """Complete all pending proposals, because this server is stopping."""
+        for request_id, pending in list(self._pending.items()):
+            outcome = Outcome.NOT_APPLIED if pending.leader is None else Outcome.UNKNOWN
+            self._complete(request_id, Proposal(outcome, reason=reason))
 
-    def _end(self, request: int, proposal: Proposal) -> None:
-        pending = self._pending.pop(request, None)
+    def take_completed(self) -> list[tuple[Callback, Proposal]]:
+        """Return and clear the unreported outcomes. Report them only after the tick's fsync."""
+        completed = self._completed
+        self._completed = []
+        return completed
+
+    def _complete(self, request_id: int, proposal: Proposal) -> None:
+        pending = self._pending.pop(request_id, None)
         if pending is not None:
             self._pending_bytes -= len(pending.command)
-            self.ended.append((pending.done, proposal))
+            self._completed.append((pending.callback, proposal))

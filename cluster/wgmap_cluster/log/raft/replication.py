@@ -1,238 +1,285 @@
-"""Append entries and snapshots: what the leader sends, what a follower does with it.
+"""Log replication and snapshot transfer, on the leader and on a follower (Raft paper, 5.3 and 7).
 
-Fixes P1 (truncating what follows although nothing conflicts), P2 (committing by a message that
-matches no log), P6 (acknowledgements without a term), P11 (an entry near the batch size), P12
-(going back one entry per heartbeat) and P13 (a second install rolls the state back).
+This replaces PySyncObj's replication, which truncates entries without a conflict (P1), commits on
+messages that do not match the log (P2), sends acknowledgements without a term (P6), fails on an
+entry near the batch size (P11), backs up by one entry per heartbeat (P12), and rolls the state back
+when a snapshot arrives twice (P13).
 """
 
+import os
 from dataclasses import dataclass
 from typing import Any, BinaryIO
 
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.log.raft.elections import Elections
-from wgmap_cluster.log.raft.library import Library, now
-from wgmap_cluster.log.raft.messages import AppendEntries, AppendReply, Install, InstallReply
+from wgmap_cluster.log.raft.library import RaftCore, now
+from wgmap_cluster.log.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    InstallSnapshotReply,
+)
 from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore
 from wgmap_cluster.log.raft.wal import Entry
 
-_ENTRY_OVERHEAD = 24
+_OVERHEAD_BYTES = 24  # estimated encoding overhead of an entry, and of a message
+_MAX_BATCH_ENTRIES = 2000
 
 
 class ContradictionError(LogError):
-    """The leader contradicts what is committed here: somebody lost what it had acknowledged."""
+    """The leader's log conflicts with a committed entry: servers have lost acknowledged data."""
 
 
 @dataclass(slots=True)
-class _Transfer:
-    """A snapshot on its way to one server."""
+class _SnapshotTransfer:
+    """The progress of sending a snapshot file to one follower. Sizes are in bytes."""
 
     meta: SnapshotMeta
     file: BinaryIO
     total: int
     sent: int = 0
-    taken: int = 0
-    progress: float = 0.0
+    acknowledged: int = 0
+    last_progress: float = 0.0  # the time at which ``acknowledged`` last grew
 
     @property
     def in_flight(self) -> int:
-        return self.sent - self.taken
+        return self.sent - self.acknowledged
 
 
 class Leader:
-    """The leader's side: what every other server has, and what it is sent next."""
+    """The leader's side of replication: it tracks each follower and decides what to send next.
 
-    def __init__(self, node: Library, elections: Elections, snapshots: SnapshotStore) -> None:
-        self._node, self._elections, self._snapshots = node, elections, snapshots
-        self.hungry: set[str] = set()  # servers that can take more before the next heartbeat
-        self.round = 0  # counts requests to the quorum; replies carry it back
-        self._rounds: dict[str, tuple[int, int]] = {}  # per server: (term, round) last answered
-        self._rewound: dict[str, int] = {}  # per server: what it says of earlier rounds is moot
-        self._transfers: dict[str, _Transfer] = {}
-        self._built_for: tuple[int, ...] = ()  # what _built holds is of this state
-        self._built: dict[tuple[int, bool], tuple[AppendEntries, int]] = {}
+    Entries are pipelined (Raft thesis, 10.2.2): ``next_index`` advances when they are sent.
 
-    def count(self) -> None:
-        """Commit what a quorum has on its disks; this leader has there what it has synced.
+    Every request carries the leader's current *round*, a counter, and the reply echoes it. A reply
+    with round N was therefore sent after round N began. Reads use this to confirm leadership, and
+    replication uses it to ignore outdated replies.
+    """
 
-        By counting only up to an entry of its own term, with what is before it (Raft, 5.4.2).
+    def __init__(self, core: RaftCore, elections: Elections, snapshots: SnapshotStore) -> None:
+        self._core = core
+        self._elections = elections
+        self._snapshots = snapshots
+        self.ready_for_more: set[str] = set()  # followers to send to before the next heartbeat
+        self.round = 0
+        self._replied_round: dict[str, tuple[int, int]] = {}  # follower -> newest (term, round)
+        self._min_round: dict[str, int] = {}  # follower -> oldest round whose replies still count
+        self._transfers: dict[str, _SnapshotTransfer] = {}
+        # (prev_index, is_heartbeat) -> (message, size), valid while the leader is in _cache_state
+        self._cache: dict[tuple[int, bool], tuple[AppendEntries, int]] = {}
+        self._cache_state: tuple[int, ...] = ()
+
+    def update_commit_index(self) -> None:
+        """Commit the entries that a quorum has on disk. The leader counts only its synced entries.
+
+        Only an entry of the current term is committed by counting replicas. Earlier entries are
+        committed along with it (Raft paper, 5.4.2).
         """
-        core = self._node
+        core = self._core
         voters = core.voters()
-        held = [index for node, index in core.match_index.items() if node.id in voters]
-        held = sorted([*held, core.wal.synced], reverse=True)
-        index = held[len(held) // 2]
-        if core.wal.term_at(index) == core.term:
-            core.raise_commit(index)
+        stored = [index for node, index in core.match_index.items() if node.id in voters]
+        stored.append(core.wal.synced)
+        stored.sort(reverse=True)
+        quorum_index = stored[len(stored) // 2]
+        if core.wal.term_at(quorum_index) == core.term:
+            core.advance_commit(quorum_index)
 
     def next_round(self) -> int:
-        """Begin a round: a reply that carries its number was sent after this call."""
+        """Begin a new round and return its number."""
         self.round += 1
         return self.round
 
-    def confirmed(self, term: int, round_number: int) -> bool:
-        """Tell whether a quorum has answered a message of this round or a later one."""
-        return self._elections.quorum(
-            {name for name, seen in self._rounds.items() if seen >= (term, round_number)}
-        )
+    def is_confirmed(self, term: int, round_number: int) -> bool:
+        """Return whether a quorum has replied to the given round or a later one."""
+        wanted = (term, round_number)
+        names = {name for name, replied in self._replied_round.items() if replied >= wanted}
+        return self._elections.is_quorum(names)
 
-    def answering(self) -> set[str]:
-        """Return who has answered this leader in its term, and just now."""
-        core, since = self._node, now() - self._node.settings.election_min_s
-        recent = {str(node.id) for node, at in core.answered.items() if at > since}
-        return {n for n in recent if self._rounds.get(n, (0, 0))[0] == core.term}
+    def responsive_servers(self) -> set[str]:
+        """Return the servers that have replied in this term, and within an election timeout."""
+        core = self._core
+        since = now() - core.settings.election_min_s
+        recent = {str(node.id) for node, time in core.last_response.items() if time > since}
+        in_term = {name for name, (term, _) in self._replied_round.items() if term == core.term}
+        return recent & in_term
 
-    def connection_changed(self, name: str) -> None:
-        """Forget what was in flight: go back to what is known to have arrived."""
-        for node, match in self._node.match_index.items():
-            if node.id == name and match:
-                self._node.next_index[node] = match + 1
+    def on_connection_change(self, name: str) -> None:
+        """Treat all data in flight to ``name`` as lost, and resend from its last acknowledgement."""
+        for node, match_index in self._core.match_index.items():
+            if node.id == name and match_index:
+                self._core.next_index[node] = match_index + 1
         transfer = self._transfers.get(name)
         if transfer is not None:
-            transfer.sent = transfer.taken
+            transfer.sent = transfer.acknowledged
 
-    def installs_from(self) -> int | None:
-        """Return the lowest index of a snapshot on its way; the log behind it must be kept.
+    def oldest_snapshot_in_transfer(self) -> int | None:
+        """Return the lowest index of any snapshot being sent. Later entries must be retained.
 
-        Kept for a while only: a server that died with an install under way may never come back.
+        Stalled transfers are ended first, because their follower may never come back.
         """
         for name, transfer in list(self._transfers.items()):
-            if self._stalled(transfer):
+            if self._is_stalled(transfer):
                 self._end_transfer(name)
-        return min((t.meta.index for t in self._transfers.values()), default=None)
+        return min((transfer.meta.index for transfer in self._transfers.values()), default=None)
 
-    def _stalled(self, transfer: _Transfer) -> bool:
-        return now() - transfer.progress > self._node.settings.install_timeout_s
+    def _is_stalled(self, transfer: _SnapshotTransfer) -> bool:
+        return now() - transfer.last_progress > self._core.settings.install_timeout_s
 
-    def stop_leading(self) -> None:
-        """Drop what only a leader holds."""
+    def abort_transfers(self) -> None:
+        """End all snapshot transfers and close their files."""
         for name in list(self._transfers):
             self._end_transfer(name)
 
-    def send(self, node: Any, room: int) -> None:
-        """Send to one server: at least a heartbeat, at most about ``room`` bytes."""
-        core, name = self._node, str(node.id)
-        if core.next_index[node] <= core.wal.first:
+    def replicate(self, node: Any, room: int) -> None:
+        """Send a follower about ``room`` bytes of entries or snapshot, and at least a heartbeat.
+
+        ``node`` is a key of ``RaftCore.next_index``.
+        """
+        core = self._core
+        name = str(node.id)
+        if core.next_index[node] <= core.wal.first:  # The entries that it needs were compacted.
             try:
                 self._send_snapshot(name, room)
             except LogError as error:
-                self._snapshots.damaged = str(error)
+                self._snapshots.damage = str(error)
                 self._end_transfer(name)
             return
         self._end_transfer(name)
-        first = True
-        while first or (room > 0 and core.next_index[node] <= core.wal.last):
-            message, size = self._message(core.next_index[node] - 1, empty=room <= 0)
+        is_first = True
+        while is_first or (room > 0 and core.next_index[node] <= core.wal.last):
+            message, size = self._message(core.next_index[node] - 1, is_heartbeat=room <= 0)
             core.send(name, message)
             core.next_index[node] += len(message.entries)
             room -= size
-            first = False
+            is_first = False
 
     def _batch(self, start: int) -> tuple[list[Entry], int]:
-        """Return whole entries up to the batch size, always one if there is one (P11)."""
-        wal, limit = self._node.wal, self._node.settings.batch_bytes
-        size, result = 0, list[Entry]()
-        for entry in wal.slice(start, min(start + 2000, wal.last + 1)):
-            more = len(entry[0]) + _ENTRY_OVERHEAD
-            if result and size + more > limit:
+        """Return a batch of entries from ``start``, and its size. One entry always fits (P11)."""
+        wal = self._core.wal
+        max_bytes = self._core.settings.batch_bytes
+        batch: list[Entry] = []
+        size = 0
+        for entry in wal.slice(start, min(start + _MAX_BATCH_ENTRIES, wal.last + 1)):
+            entry_size = len(entry[0]) + _OVERHEAD_BYTES
+            if batch and size + entry_size > max_bytes:
                 break
-            size += more
-            result.append(entry)
-        return result, size
+            size += entry_size
+            batch.append(entry)
+        return batch, size
 
-    def _message(self, previous: int, *, empty: bool) -> tuple[AppendEntries, int]:
-        """Return the message of what follows, with its size; one object for all who get the same.
+    def _message(self, prev_index: int, *, is_heartbeat: bool) -> tuple[AppendEntries, int]:
+        """Return the AppendEntries that follows ``prev_index``, and its estimated size.
 
-        So it is encoded once.
+        Followers at the same index get the same object, so that it is encoded only once.
         """
-        core = self._node
-        term = core.wal.term_at(previous)
-        if term is None:
-            raise AssertionError(f"somebody is to get entries after {previous}")
-        state = (core.term, self.round, core.commit, core.wal.last)
-        if state != self._built_for:
-            self._built_for, self._built = state, {}
-        built = self._built.get((previous, empty))
-        if built is None:
-            entries, size = ([], 0) if empty else self._batch(previous + 1)
-            head = (core.term, self.round, previous, term, core.commit)
-            built = AppendEntries(*head, tuple(entries)), size + _ENTRY_OVERHEAD
-            self._built[previous, empty] = built
-        return built
+        core = self._core
+        prev_term = core.wal.term_at(prev_index)
+        if prev_term is None:
+            raise AssertionError(f"entry {prev_index} is not in the leader's log")
+        state = (core.term, self.round, core.commit_index, core.wal.last)
+        if state != self._cache_state:
+            self._cache_state = state
+            self._cache = {}
+        cached = self._cache.get((prev_index, is_heartbeat))
+        if cached is None:
+            entries, size = ([], 0) if is_heartbeat else self._batch(prev_index + 1)
+            message = AppendEntries(
+                core.term, self.round, prev_index, prev_term, core.commit_index, tuple(entries)
+            )
+            cached = (message, size + _OVERHEAD_BYTES)
+            self._cache[prev_index, is_heartbeat] = cached
+        return cached
 
-    def on_reply(self, name: str, message: AppendReply) -> None:
-        """Count an acknowledgement, if it is of this term (P6)."""
-        core = self._node
+    def on_append_reply(self, name: str, message: AppendReply) -> None:
+        """Update a follower's ``match_index`` and ``next_index`` from its reply."""
+        core = self._core
         if self._elections.observe_term(message.term):
             return
-        node = self._answering(name, message.term, message.round)
+        node = self._record_reply(name, message.term, message.round)
         if node is None:
             return
-        if message.round < self._rewound.get(name, 0):
-            return  # refers to entries sent before it reported a shorter log
+        if message.round < self._min_round.get(name, 0):
+            return  # The request was sent before this follower reported a mismatch.
         if message.success:
             core.match_index[node] = max(core.match_index[node], message.at)
             core.next_index[node] = max(core.next_index[node], core.match_index[node] + 1)
-        else:  # also of what it had acknowledged, where its disk was put back to a snapshot
-            core.next_index[node] = max(message.at, 2)
+        else:
+            core.next_index[node] = max(message.at, 2)  # Entry 1 is a placeholder.
+            # Unlike in the paper, match_index can decrease: a follower whose disk was reverted to
+            # an older image lacks entries that it had acknowledged.
             core.match_index[node] = min(core.match_index[node], core.next_index[node] - 1)
-            self._rewound[name] = self.next_round()
+            self._min_round[name] = self.next_round()
         if core.next_index[node] <= core.wal.last:
-            self.hungry.add(name)
+            self.ready_for_more.add(name)
 
-    def _answering(self, name: str, term: int, round_number: int) -> Any:
-        """Note that a server answered this leader; None if it is not its business."""
-        core = self._node
-        if not core.leading or term != core.term:
+    def _record_reply(self, name: str, term: int, round_number: int) -> Any:
+        """Record the time and round of a reply, and return the follower's node.
+
+        Returns None for a reply that must be ignored: this server is not the leader of its term
+        (P6), or does not replicate to its sender.
+        """
+        core = self._core
+        if not core.is_leader or term != core.term:
             return None
         for node in core.match_index:
             if node.id == name:
-                core.answered[node] = now()
-                self._rounds[name] = max(self._rounds.get(name, (0, 0)), (term, round_number))
+                core.last_response[node] = now()
+                newest = self._replied_round.get(name, (0, 0))
+                self._replied_round[name] = max(newest, (term, round_number))
                 return node
         return None
 
-    # Snapshots: at most a window is in flight.
+    # Snapshot transfer. At most one window of chunks is in flight to a follower.
     def _send_snapshot(self, name: str, room: int) -> None:
-        settings = self._node.settings
-        transfer = self._current_transfer(name)
-        sent = False
+        settings = self._core.settings
+        transfer = self._ensure_transfer(name)
+        has_sent = False
         while transfer.sent < transfer.total and transfer.in_flight < settings.window_bytes:
-            if room <= 0 and sent:
+            if room <= 0 and has_sent:
                 break
             room -= self._send_chunk(name, transfer, settings.chunk_bytes)
-            sent = True
-        if not sent:
-            self._send_chunk(name, transfer, 0)  # a heartbeat
+            has_sent = True
+        if not has_sent:
+            self._send_chunk(name, transfer, 0)  # An empty chunk serves as the heartbeat.
 
-    def _current_transfer(self, name: str) -> _Transfer:
-        """Return the transfer that is under way; a new one where there is none, or it stalled."""
+    def _ensure_transfer(self, name: str) -> _SnapshotTransfer:
+        """Return the running transfer to ``name``. Start one if there is none, or it stalled."""
         transfer = self._transfers.get(name)
-        if transfer is not None and not self._stalled(transfer):
+        if transfer is not None and not self._is_stalled(transfer):
             return transfer
         self._end_transfer(name)
         opened = self._snapshots.open()
-        if opened is None or opened[0].index < self._node.wal.first:
-            raise AssertionError("the log was cut without a snapshot")
+        if opened is None or opened[0].index < self._core.wal.first:
+            raise AssertionError("the log was compacted without a snapshot")
         meta, file = opened
-        total = file.seek(0, 2)
-        transfer = self._transfers[name] = _Transfer(meta, file, total, progress=now())
+        total = file.seek(0, os.SEEK_END)
+        transfer = _SnapshotTransfer(meta, file, total, last_progress=now())
+        self._transfers[name] = transfer
         return transfer
 
-    def _send_chunk(self, name: str, transfer: _Transfer, size: int) -> int:
-        core = self._node
+    def _send_chunk(self, name: str, transfer: _SnapshotTransfer, max_bytes: int) -> int:
+        """Send the next chunk and return its size."""
         transfer.file.seek(transfer.sent)
-        data = transfer.file.read(size)
-        head = (core.term, self.round, transfer.meta.index, transfer.meta.term)
-        core.send(name, Install(*head, transfer.sent, transfer.total, data))
+        data = transfer.file.read(max_bytes)
+        message = InstallSnapshot(
+            term=self._core.term,
+            round=self.round,
+            last_index=transfer.meta.index,
+            last_term=transfer.meta.term,
+            offset=transfer.sent,
+            total=transfer.total,
+            data=data,
+        )
+        self._core.send(name, message)
         transfer.sent += len(data)
         return len(data)
 
-    def on_install_reply(self, name: str, message: InstallReply) -> None:
-        """Continue with a snapshot, or with entries once it is installed."""
-        core = self._node
+    def on_snapshot_reply(self, name: str, message: InstallSnapshotReply) -> None:
+        """Continue a snapshot transfer, or return to sending entries once it is done."""
+        core = self._core
         if self._elections.observe_term(message.term):
             return
-        node = self._answering(name, message.term, message.round)
+        node = self._record_reply(name, message.term, message.round)
         if node is None:
             return
         if message.done:
@@ -240,22 +287,25 @@ class Leader:
             core.next_index[node] = max(core.next_index[node], message.last_index + 1)
             core.counters["snapshots_sent"] += name in self._transfers
             self._end_transfer(name)
-            self.hungry.add(name)
+            self.ready_for_more.add(name)
             return
         transfer = self._transfers.get(name)
         if transfer is not None and transfer.meta.index == message.last_index:
-            self._advance(name, transfer, message.offset)
+            self._record_progress(name, transfer, message.offset)
             if transfer.in_flight <= core.settings.window_bytes // 2:
-                self.hungry.add(name)
+                self.ready_for_more.add(name)
 
-    def _advance(self, name: str, transfer: _Transfer, offset: int) -> None:
-        if offset > transfer.taken:
-            transfer.taken, transfer.progress = offset, now()
-        elif offset < transfer.taken == transfer.total:
-            self._snapshots.damaged = f"{name} got it and cannot use it"
+    def _record_progress(self, name: str, transfer: _SnapshotTransfer, offset: int) -> None:
+        if offset > transfer.acknowledged:
+            transfer.acknowledged = offset
+            transfer.last_progress = now()
+        elif offset < transfer.acknowledged == transfer.total:
+            self._snapshots.damage = f"{name} received it completely and rejected it"
             self._end_transfer(name)
-        elif offset < transfer.taken:  # it lost what it had (a restart): start over
-            transfer.sent = transfer.taken = offset
+        elif offset < transfer.acknowledged:
+            # The follower has lost chunks, for example in a restart. Resend from its offset.
+            transfer.acknowledged = offset
+            transfer.sent = offset
 
     def _end_transfer(self, name: str) -> None:
         transfer = self._transfers.pop(name, None)
@@ -264,62 +314,70 @@ class Leader:
 
 
 class Follower:
-    """The follower's side."""
+    """The follower's side of replication: the receiver rules (Raft paper, figures 2 and 13)."""
 
-    def __init__(self, node: Library, elections: Elections) -> None:
-        self._node, self._elections = node, elections
+    def __init__(self, core: RaftCore, elections: Elections) -> None:
+        self._core = core
+        self._elections = elections
 
-    def on_append(self, name: str, message: AppendEntries) -> bool:
-        """Take entries from the leader; True where the log was truncated.
+    def on_append_entries(self, name: str, message: AppendEntries) -> bool:
+        """Store the leader's entries and reply. Return whether the log was truncated.
 
-        Raises ContradictionError rather than touch what is committed.
+        Raises ContradictionError if the leader's log conflicts with a committed entry.
         """
-        if message.term < self._node.term:
-            self._elections.refuse_old_leader(name, message.round)
+        if message.term < self._core.term:
+            self._elections.reject_stale_leader(name, message.round)
             return False
-        self._elections.heard(name, message.term)
-        resume = self._mismatch(message)
-        if resume is not None:
-            self._reply(name, message, success=False, at=resume)
+        self._elections.on_leader_contact(name, message.term)
+        resend_from = self._check_consistency(message)
+        if resend_from is not None:
+            self._reply(name, message, success=False, at=resend_from)
             return False
         truncated = self._merge(message.entries)
-        matched = max(message.prev_index + len(message.entries), self._node.wal.first)
+        matched = max(message.prev_index + len(message.entries), self._core.wal.first)
         self._reply(name, message, success=True, at=matched)
-        self._node.raise_commit(min(message.commit, matched))  # P2: only what is known to match
+        # Entries after ``matched`` may come from an older leader, so they must not commit (P2).
+        self._core.advance_commit(min(message.commit, matched))
         return truncated
 
-    def _mismatch(self, message: AppendEntries) -> int | None:
-        """Return where the leader should resume, None where the logs meet (P12: one jump)."""
-        wal, commit = self._node.wal, self._node.commit
+    def _check_consistency(self, message: AppendEntries) -> int | None:
+        """Return None if the log has the message's previous entry, else the index to resend from.
+
+        After a conflict that index follows the commit index, so one retry is enough (P12).
+        """
+        wal = self._core.wal
+        commit_index = self._core.commit_index
         if message.prev_index > wal.last:
             return wal.last + 1
-        if self._has(message.prev_index, message.prev_term):
+        if self._has_entry(message.prev_index, message.prev_term):
             return None
-        if message.prev_index <= commit:
+        if message.prev_index <= commit_index:
             raise ContradictionError(
                 f"{wal.path}: the leader has another entry at {message.prev_index},"
-                f" which is committed here (up to {commit})"
+                f" which is committed here (up to {commit_index})"
             )
-        return commit + 1
+        return commit_index + 1
 
-    def _has(self, index: int, term: int) -> bool:
-        """Tell whether the log has an entry, or had it before its first: terms never decrease."""
-        wal = self._node.wal
-        return term <= wal.entries[0][2] if index < wal.first else term == wal.term_at(index)
+    def _has_entry(self, index: int, term: int) -> bool:
+        """Return whether the log has this entry, or can have had it before compaction."""
+        wal = self._core.wal
+        if index < wal.first:
+            return term <= wal.first_term  # Terms never decrease along a log.
+        return term == wal.term_at(index)
 
     def _merge(self, entries: tuple[Entry, ...]) -> bool:
-        """Add what is new; truncate only where an entry conflicts (P1)."""
-        wal = self._node.wal
+        """Append the missing entries. Truncate only at a conflict (P1), and then return True."""
+        wal = self._core.wal
         for position, (_, index, term) in enumerate(entries):
             if index > wal.last:
                 wal.append(*entries[position:])
                 return False
-            if self._has(index, term):
+            if self._has_entry(index, term):
                 continue
-            if index <= self._node.commit:
+            if index <= self._core.commit_index:
                 raise ContradictionError(
                     f"{wal.path}: the leader wants to replace entry {index},"
-                    f" which is committed here (up to {self._node.commit})"
+                    f" which is committed here (up to {self._core.commit_index})"
                 )
             wal.truncate(index)
             wal.append(*entries[position:])
@@ -327,24 +385,29 @@ class Follower:
         return False
 
     def _reply(self, name: str, message: AppendEntries, *, success: bool, at: int) -> None:
-        self._node.send(name, AppendReply(message.term, message.round, success, at))
+        self._core.send(name, AppendReply(message.term, message.round, success, at))
 
-    def on_install(self, name: str, message: Install, snapshots: SnapshotStore) -> bool:
-        """Take a piece of a snapshot; True once it is whole and newer than what is applied."""
-        if message.term < self._node.term:
-            self._elections.refuse_old_leader(name, message.round)
+    def on_install_snapshot(
+        self, name: str, message: InstallSnapshot, snapshots: SnapshotStore
+    ) -> bool:
+        """Store a chunk and reply. Return whether the snapshot is complete, ready to install."""
+        if message.term < self._core.term:
+            self._elections.reject_stale_leader(name, message.round)
             return False
-        self._elections.heard(name, message.term)
-        if message.last_index <= self._node.commit:  # P13: never go back
+        self._elections.on_leader_contact(name, message.term)
+        if message.last_index <= self._core.commit_index:
+            # Installing this snapshot would roll the state back (P13).
             snapshots.drop_incoming()
-            self.reply_install(name, message, message.total, done=True)
+            self.send_snapshot_reply(name, message, message.total, done=True)
             return False
-        whose = (message.term, message.last_index)
-        offset = snapshots.receive(whose, message.total, message.offset, message.data)
-        self.reply_install(name, message, offset, done=False)
+        file_id = (message.term, message.last_index)
+        offset = snapshots.receive(file_id, message.total, message.offset, message.data)
+        self.send_snapshot_reply(name, message, offset, done=False)
         return offset >= message.total
 
-    def reply_install(self, name: str, message: Install, offset: int, *, done: bool) -> None:
-        """Tell the leader how far a snapshot has come."""
-        head = (message.term, message.round, message.last_index)
-        self._node.send(name, InstallReply(*head, offset, done))
+    def send_snapshot_reply(
+        self, name: str, message: InstallSnapshot, offset: int, *, done: bool
+    ) -> None:
+        """Tell the leader how many bytes of the snapshot have arrived."""
+        reply = InstallSnapshotReply(message.term, message.round, message.last_index, offset, done)
+        self._core.send(name, reply)

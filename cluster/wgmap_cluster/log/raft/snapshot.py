@@ -1,13 +1,13 @@
-"""Snapshots: written by a thread, checked as a whole before they are believed.
+"""The snapshot file: its format, and writing, sending and receiving it (Raft paper, 7).
 
-Fixes: a broken file that is ignored (P8), one installed although the state is newer (P13), and
-the flood of a server that waits for one.
+A thread writes the file, and a rename puts it in place. A file from the disk or from the leader is
+verified completely before it is used. A corrupt file is an error, which PySyncObj ignores (P8).
 
     file:  "wgmapsn1", then frames
-    frame: length u32 | CRC of the data, continued from the frame before u32 | data
+    frame: length u32 | CRC-32 of the data of all frames so far u32 | data
 
-The first frame is msgpack [version, index, term, servers]; each of the others is one piece of the
-state machine; a frame of length 0 ends the file.
+The first frame holds msgpack [version, index, term, members]. Each further frame holds one piece of
+the state machine, and an empty frame ends the file. Numbers are little-endian.
 """
 
 import struct
@@ -26,91 +26,94 @@ from wgmap_cluster.log.interface import LogError, Member, TemporaryError
 from wgmap_cluster.log.raft.disk import CorruptError, Disk, OutFile, sibling
 
 _MAGIC = b"wgmapsn1"
-_FRAME = struct.Struct("<II")
+_FRAME_HEADER = struct.Struct("<II")
 _VERSION = 1
-MAX_PIECE_BYTES = 1 << 20
-_BREATH_S = 0.0002  # after each piece
-Background: TypeAlias = Callable[[Callable[[], None]], Future[None]]  # starts work
+MAX_PIECE_BYTES = 1024 * 1024
+_YIELD_S = 0.0002  # The writer thread sleeps this long after each piece.
+Background: TypeAlias = Callable[[Callable[[], None]], Future[None]]  # It starts a job.
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """The last entry that a snapshot covers, and the servers as of that entry."""
+    """Index and term of the last entry that a snapshot covers, and the members at that entry."""
 
     index: int
     term: int
     members: tuple[Member, ...]
 
     def pack(self) -> bytes:
-        """Return the first frame's data."""
+        """Encode the data of the file's first frame."""
         return msgspec.msgpack.encode((_VERSION, self.index, self.term, self.members))
 
     @classmethod
     def unpack(cls, data: bytes) -> "SnapshotMeta":
-        """Read the first frame's data; raises ValueError."""
-        head = msgspec.msgpack.decode(data, type=tuple[int, int, int, tuple[Member, ...]])
-        version, index, term, members = head
+        """Decode the data of the file's first frame. Raises ValueError."""
+        fields = msgspec.msgpack.decode(data, type=tuple[int, int, int, tuple[Member, ...]])
+        version, index, term, members = fields
         if version != _VERSION:
             msg = f"version {version} is not known"
             raise ValueError(msg)
         return cls(index, term, members)
 
 
-def _framed(data: bytes, crc: int) -> tuple[bytes, int]:
+def _write_frame(file: OutFile, data: bytes, crc: int) -> int:
+    """Write a frame and return the running CRC, which also detects reordered frames."""
     crc = zlib.crc32(data, crc)
-    return _FRAME.pack(len(data), crc) + data, crc
+    file.write(_FRAME_HEADER.pack(len(data), crc) + data)
+    return crc
 
 
 def write(file: OutFile, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
-    """Write and sync a snapshot; raises LogError."""
+    """Write and sync a snapshot file. Raises LogError."""
     file.write(_MAGIC)
-    frame, crc = _framed(meta.pack(), 0)
-    file.write(frame)
+    crc = _write_frame(file, meta.pack(), 0)
     for piece in pieces:
         if not 0 < len(piece) <= MAX_PIECE_BYTES:
-            msg = f"a snapshot piece of {len(piece)} bytes"
+            msg = f"a snapshot piece has {len(piece)} bytes; it must have 1 to {MAX_PIECE_BYTES}"
             raise LogError(msg)
-        frame, crc = _framed(piece, crc)
-        file.write(frame)
+        crc = _write_frame(file, piece, crc)
         if threading.current_thread() is not threading.main_thread():
-            time.sleep(_BREATH_S)  # lets the loop's thread have the interpreter
-    file.write(_framed(b"", crc)[0])
+            time.sleep(_YIELD_S)  # Release the GIL, so that the event loop is not starved.
+    _write_frame(file, b"", crc)
     file.sync()
 
 
 class SnapshotReader:
-    """Reads one file, frame by frame; raises CorruptError with the offset."""
+    """Reads and verifies a snapshot file frame by frame. Raises CorruptError."""
 
     def __init__(self, path: Path, file: BinaryIO) -> None:
-        self._path, self._file = path, file
-        self._offset, self._crc = len(_MAGIC), 0
+        self._path = path
+        self._file = file
+        self._offset = len(_MAGIC)
+        self._crc = 0
         if file.read(len(_MAGIC)) != _MAGIC:
             raise CorruptError(path, 0, "not a snapshot of this version")
         try:
-            self.meta = SnapshotMeta.unpack(self._frame() or b"")
+            self.meta = SnapshotMeta.unpack(self._read_frame())
         except ValueError as error:
-            raise CorruptError(path, len(_MAGIC), "the head cannot be read") from error
+            raise CorruptError(path, len(_MAGIC), "the header cannot be decoded") from error
 
-    def _frame(self) -> bytes:
-        head = self._file.read(_FRAME.size)
-        length, crc = _FRAME.unpack(head) if len(head) == _FRAME.size else (0, None)
+    def _read_frame(self) -> bytes:
+        header = self._file.read(_FRAME_HEADER.size)
+        is_complete = len(header) == _FRAME_HEADER.size
+        length, crc = _FRAME_HEADER.unpack(header) if is_complete else (0, None)
         data = self._file.read(length) if length <= MAX_PIECE_BYTES else b""
         self._crc = zlib.crc32(data, self._crc)
         if len(data) != length or crc != self._crc:
             raise CorruptError(self._path, self._offset, "a broken or missing frame")
-        self._offset += _FRAME.size + length
+        self._offset += _FRAME_HEADER.size + length
         return data
 
     def pieces(self) -> Iterator[bytes]:
         """Yield the pieces of the state machine."""
-        while piece := self._frame():
+        while piece := self._read_frame():
             yield piece
         if self._file.read(1):
-            raise CorruptError(self._path, self._offset, "data behind the end")
+            raise CorruptError(self._path, self._offset, "data after the last frame")
 
 
 def read_meta(disk: Disk, path: Path) -> SnapshotMeta | None:
-    """Check a whole file; None if there is none. Raises CorruptError: never a wrong state (P8)."""
+    """Verify a whole file and return its metadata; None if it is absent. Raises CorruptError."""
     file = disk.open(path)
     if file is None:
         return None
@@ -122,55 +125,65 @@ def read_meta(disk: Disk, path: Path) -> SnapshotMeta | None:
 
 
 def in_thread(work: Callable[[], None]) -> Future[None]:
-    """Start work in a thread of its own, which does not keep the process from ending."""
-    ended: Future[None] = Future()
+    """Run ``work`` in a new daemon thread, which does not delay the exit of the process."""
+    future: Future[None] = Future()
 
     def run() -> None:
         try:
             work()
-        except BaseException as error:  # noqa: BLE001  # handed to the loop, which ends on it
-            ended.set_exception(error)
+        except BaseException as error:  # noqa: BLE001  # SnapshotStore.poll raises it.
+            future.set_exception(error)
         else:
-            ended.set_result(None)
+            future.set_result(None)
 
     threading.Thread(target=run, name="snapshot", daemon=True).start()
-    return ended
+    return future
 
 
 @dataclass(slots=True)
 class _Incoming:
+    """A snapshot that is being received. Sizes are in bytes."""
+
     file: OutFile
-    whose: tuple[int, int]
+    file_id: tuple[int, int]
     total: int
     offset: int = 0
 
 
 class SnapshotStore:
-    """The snapshot of one server: at most one file in use, one being written, one coming in."""
+    """The snapshot files of one server. Raises CorruptError if the current file is corrupt.
+
+    There are at most three: the current file at ``path``, a file that is being written (".new"),
+    and a file that is being received (".in").
+    """
 
     def __init__(self, disk: Disk, path: Path, background: Background = in_thread) -> None:
-        self._disk, self.path, self._background = disk, path, background
+        self.path = path
+        self._disk = disk
+        self._background = background
         self._saving: tuple[Future[None], SnapshotMeta] | None = None
         self._incoming: _Incoming | None = None
         self.meta = read_meta(disk, path)
-        self.damaged = ""  # how that showed; the state in memory is whole, so it is rewritten
+        # The evidence that the current file is damaged, or "". The state in memory is still intact,
+        # so RaftNode then takes a new snapshot.
+        self.damage = ""
 
     @property
     def saving(self) -> bool:
-        """Whether one is being written."""
+        """Whether a snapshot is being written."""
         return self._saving is not None
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield the pieces of the snapshot in use."""
+        """Yield the pieces of the current snapshot. Raises LogError."""
         file = self._disk.open(self.path)
         if file is None:
             raise CorruptError(self.path, 0, "the snapshot is gone")
         with file:
             yield from SnapshotReader(self.path, file).pieces()
 
-    # Writing one.
+    # Writing.
     def save(self, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
-        """Start to write one; does nothing while another is being written."""
+        """Start writing a snapshot in the background, unless another is being written."""
         if self._saving is not None:
             return
         path = sibling(self.path, ".new")
@@ -185,14 +198,18 @@ class SnapshotStore:
         self._saving = (self._background(work), meta)
 
     def poll(self) -> bool:
-        """Take a finished snapshot into use; True if there is a new one. Raises LogError.
+        """Make a finished snapshot the current one, and return True if so. Raises LogError.
 
-        Here and not in the thread, so that it cannot overwrite a newer one installed meanwhile.
+        The rename happens here and not in the thread, so that it cannot overwrite a newer snapshot
+        that the leader has sent in the meantime.
         """
-        if self._saving is None or not self._saving[0].done():
+        if self._saving is None:
             return False
-        (ended, meta), self._saving = self._saving, None
-        error = ended.exception(timeout=0)
+        job, meta = self._saving
+        if not job.done():
+            return False
+        self._saving = None
+        error = job.exception(timeout=0)
         if isinstance(error, LogError):
             raise error
         if error is not None:
@@ -202,29 +219,32 @@ class SnapshotStore:
             self._disk.remove(sibling(self.path, ".new"))
             return False
         self._disk.replace(sibling(self.path, ".new"), self.path)
-        self.meta, self.damaged = meta, ""
+        self.meta = meta
+        self.damage = ""
         return True
 
-    # Sending it.
+    # Sending.
     def open(self) -> tuple[SnapshotMeta, BinaryIO] | None:
-        """Open the snapshot in use for sending; it stays readable when a newer one replaces it."""
+        """Open the current snapshot, if any. The file stays readable after it is replaced."""
         file = self._disk.open(self.path)
         return None if self.meta is None or file is None else (self.meta, file)
 
-    # Receiving one.
-    def receive(self, whose: tuple[int, int], total: int, offset: int, data: bytes) -> int:
-        """Take a piece of another server's file; return up to where it is here.
+    # Receiving.
+    def receive(self, file_id: tuple[int, int], total: int, offset: int, data: bytes) -> int:
+        """Store a chunk of the leader's snapshot, and return how many bytes of it are stored.
 
-        ``whose`` is the term of the leader that sends it, and the index of the snapshot: two
-        leaders' files of one index need not be equal to the byte, so they are never mixed.
-        Anything but the piece that follows is left alone; offset 0 starts over.
+        ``file_id`` is (the leader's term, the snapshot's index). It includes the term because two
+        leaders' files for one index can differ in their bytes, and must never be mixed. Offset 0 of
+        another file starts over. Any other chunk that is not the next one is ignored.
         """
         incoming = self._incoming
-        if offset == 0 and (incoming is None or incoming.whose != whose or incoming.offset == 0):
+        is_new = incoming is None or incoming.file_id != file_id or incoming.offset == 0
+        if offset == 0 and is_new:
             self.drop_incoming()
             file = self._disk.create(sibling(self.path, ".in"))
-            incoming = self._incoming = _Incoming(file, whose, total)
-        if incoming is None or incoming.whose != whose:
+            incoming = _Incoming(file, file_id, total)
+            self._incoming = incoming
+        if incoming is None or incoming.file_id != file_id:
             return 0
         if incoming.offset == offset:
             incoming.file.write(data)
@@ -232,7 +252,7 @@ class SnapshotStore:
         return incoming.offset
 
     def install(self) -> SnapshotMeta:
-        """Take the received file into use, durably; raises LogError."""
+        """Verify the received file and durably make it the current snapshot. Raises LogError."""
         incoming = self._incoming
         if incoming is None or incoming.offset != incoming.total:
             raise AssertionError("the snapshot is not complete")
@@ -247,7 +267,7 @@ class SnapshotStore:
         return meta
 
     def drop_incoming(self) -> None:
-        """Forget what has been received so far."""
+        """Stop receiving the current transfer, if any, and close its file."""
         if self._incoming is not None:
             self._incoming.file.close()
             self._incoming = None

@@ -1,122 +1,129 @@
-"""Handing leadership over (Raft thesis, 3.10), and asking for it where somebody is cut off.
+"""Leadership transfer (Raft thesis, 3.10), and its use to get around a partial partition."""
 
-The leader pauses until another one is up to date.
-"""
-
-import logging
 from collections.abc import Callable
 
+from wgmap.daemon.log import Log
 from wgmap_cluster.log.interface import Proposal, RefusedError
 from wgmap_cluster.log.raft.elections import Elections
-from wgmap_cluster.log.raft.library import Library, now
-from wgmap_cluster.log.raft.membership import HAND_OVER
+from wgmap_cluster.log.raft.library import RaftCore, now
+from wgmap_cluster.log.raft.membership import TRANSFER_REQUEST
 from wgmap_cluster.log.raft.messages import TimeoutNow
 from wgmap_cluster.log.raft.proposals import Proposals
 
-log = logging.getLogger(__name__)
+_LOG = Log("raft")
 
-BRIDGE_TIMEOUT_S = 5.0
-_MAX_WAIT_S = 300.0
-_FORGET_S = 600.0  # without an attempt: the first timeout again
-_GAP_S = 1.5  # more than between two pre-votes of an isolated server
-_DEADLINE_S = 1.5
+BRIDGE_TIMEOUT_S = 5.0  # A follower requests leadership after this long of futile pre-votes.
+_MAX_BRIDGE_TIMEOUT_S = 300.0
+_BACKOFF_RESET_S = 600.0  # After this long without a request, the timeout starts over.
+_MAX_PRE_VOTE_GAP_S = 1.5  # An isolated server sends pre-votes more often than this.
+_REQUEST_TIMEOUT_S = 1.5
 
 
-class Handover:
-    """Who is to lead after this leader, if anybody is."""
+class LeadershipTransfer:
+    """The leader's side of a transfer: pause proposals, let the target catch up, send TimeoutNow."""
 
     def __init__(
-        self, node: Library, proposals: Proposals, connected: Callable[[str], bool]
+        self, core: RaftCore, proposals: Proposals, connected: Callable[[str], bool]
     ) -> None:
-        self._node, self._proposals, self._connected = node, proposals, connected
-        self._successor: str | None = None  # waits until it has the whole log
+        self._core = core
+        self._proposals = proposals
+        self._connected = connected
+        self._target: str | None = None  # set while the target is catching up
 
     def begin(self, target: str | None) -> str:
-        """As leader, have ``target`` (or the server that has most) take over; return its name.
+        """Start a transfer to ``target``, or to the most up-to-date follower; return its name.
 
-        This leader appends nothing for an election's time; once the other one has the whole log,
-        it is asked to campaign. Raises RefusedError if no suitable server is connected and near
-        enough.
+        The transfer is aborted if the target does not catch up within an election timeout. Raises
+        RefusedError if this server is not the leader, or no follower is eligible.
         """
-        if not self._node.leading:
-            msg = f"it does not lead; {self._node.leader or 'nobody'} does"
+        if not self._core.is_leader:
+            msg = f"this server is not the leader; the leader is {self._core.leader or 'unknown'}"
             raise RefusedError(msg)
-        fit = self._fit(target)
-        if not fit:
+        eligible = self._eligible(target)
+        if not eligible:
             fault = "is not connected or lags far behind"
             msg = f"{target} {fault}" if target else f"every other server {fault}, or there is none"
             raise RefusedError(msg)
-        self._successor = chosen = max(sorted(fit), key=lambda name: fit[name])
-        self._pause()
+        chosen = max(sorted(eligible), key=lambda name: eligible[name])
+        self._target = chosen
+        self._pause_proposals()
         self.tick()
         return chosen
 
-    def _fit(self, target: str | None) -> dict[str, int]:
-        """Return who could take over, with what it has."""
-        node = self._node
-        least = max(1, node.wal.last - node.settings.retain_entries)
+    def _eligible(self, target: str | None) -> dict[str, int]:
+        """Return the ``match_index`` of each voter that is connected and not far behind."""
+        core = self._core
+        min_index = max(1, core.wal.last - core.settings.retain_entries)
         return {
-            name: match
-            for name, match in node.matches().items()
-            if match >= least
+            name: match_index
+            for name, match_index in core.match_indexes().items()
+            if match_index >= min_index
             and self._connected(name)
-            and name in node.voters()
+            and name in core.voters()
             and target in (None, name)
         }
 
-    def _pause(self) -> None:
-        self._proposals.hold_until = now() + self._node.settings.election_min_s
+    def _pause_proposals(self) -> None:
+        self._proposals.paused_until = now() + self._core.settings.election_min_s
 
     def tick(self) -> None:
-        """Ask the target to campaign once it has the whole log, or give up after a while."""
-        if self._successor is None:
+        """Send TimeoutNow once the target has the whole log, or abort after the timeout."""
+        if self._target is None:
             return
-        if not self._node.leading or now() >= self._proposals.hold_until:
-            self._successor = None
-        elif self._node.matches().get(self._successor) == self._node.wal.last:
-            self._pause()
-            self._node.send(self._successor, TimeoutNow(self._node.term))
-            self._successor = None
+        if not self._core.is_leader or now() >= self._proposals.paused_until:
+            self._target = None
+        elif self._core.match_indexes().get(self._target) == self._core.wal.last:
+            self._pause_proposals()  # A new entry would make the target lose its election.
+            self._core.send(self._target, TimeoutNow(self._core.term))
+            self._target = None
 
 
-class Bridging:
-    """What a follower does about a server that does not hear the leader.
+class Bridge:
+    """Moves leadership to a follower that reaches both the leader and an isolated server.
 
-    A leader needs a quorum only, so it may lead for ever although another server never hears it:
-    the path between just these two is broken, or that server was away while the leader was added,
-    and does not know it. It then asks for votes, in vain, whoever it reaches, for those hear the
-    leader. One of them asks the leader to hand over to itself. Where that helps nobody (everybody
-    hears only some), the timeout doubles each time.
+    A leader needs only a quorum, so it can stay in office although one server never hears it. The
+    path between these two may be broken, or that server was down when the leader was added and does
+    not know it. The isolated server keeps sending pre-votes, which fail because the others hear the
+    leader. A follower that keeps receiving them asks the leader to transfer leadership to itself.
+
+    If no server reaches all others, transfers cannot help, so the timeout doubles each time.
     """
 
-    def __init__(self, node: Library, elections: Elections, proposals: Proposals) -> None:
-        self._node, self._elections, self._proposals = node, elections, proposals
-        self._asking: dict[str, tuple[float, float]] = {}  # per server: since when, and last
-        self._timeout = BRIDGE_TIMEOUT_S
-        self._tried = float("-inf")
+    def __init__(self, core: RaftCore, elections: Elections, proposals: Proposals) -> None:
+        self._core = core
+        self._elections = elections
+        self._proposals = proposals
+        # server -> times of the first and last pre-vote in its current series
+        self._pre_votes: dict[str, tuple[float, float]] = {}
+        self._timeout_s = BRIDGE_TIMEOUT_S
+        self._last_request = float("-inf")
 
-    def asked(self, name: str) -> None:
-        """Take note that ``name`` asked for a vote, because it hears no leader."""
-        node, time = self._node, now()
-        if node.leading or name not in node.voters() or not self._elections.leader_alive():
-            self._asking.pop(name, None)
+    def on_pre_vote(self, name: str) -> None:
+        """Record that ``name`` hears no leader, and request leadership if that has lasted."""
+        core = self._core
+        time = now()
+        if core.is_leader or name not in core.voters() or not self._elections.is_leader_alive():
+            self._pre_votes.pop(name, None)
             return
-        first, last = self._asking.get(name, (time, time))
-        first = first if time - last <= _GAP_S else time
-        self._asking[name] = (first, time)
-        if time - self._tried > _FORGET_S:
-            self._timeout = BRIDGE_TIMEOUT_S
-        if time - max(first, self._tried) >= self._timeout:
-            self._offer(name)
+        first, last = self._pre_votes.get(name, (time, time))
+        if time - last > _MAX_PRE_VOTE_GAP_S:
+            first = time
+        self._pre_votes[name] = (first, time)
+        if time - self._last_request > _BACKOFF_RESET_S:
+            self._timeout_s = BRIDGE_TIMEOUT_S
+        if time - max(first, self._last_request) >= self._timeout_s:
+            self._request_leadership(name)
 
-    def _offer(self, name: str) -> None:
-        node = self._node
-        log.warning("requesting leadership: %s cannot reach leader %s", name, node.leader)
-        self._asking.clear()
-        self._tried, self._timeout = now(), min(2 * self._timeout, _MAX_WAIT_S)
-        node.counters["bridge_elections"] += 1
-        self._proposals.add(HAND_OVER + node.name.encode(), now() + _DEADLINE_S, _log_outcome)
+    def _request_leadership(self, isolated: str) -> None:
+        core = self._core
+        _LOG.warning(f"requesting leadership: {isolated} cannot reach leader {core.leader}")
+        self._pre_votes.clear()
+        self._last_request = now()
+        self._timeout_s = min(2 * self._timeout_s, _MAX_BRIDGE_TIMEOUT_S)
+        core.counters["bridge_elections"] += 1
+        request = TRANSFER_REQUEST + core.name.encode()
+        self._proposals.add(request, now() + _REQUEST_TIMEOUT_S, _log_outcome)
 
 
 def _log_outcome(proposal: Proposal) -> None:
-    log.info("asked to lead: %s", proposal.reason)
+    _LOG.debug("leadership requested", reply=proposal.reason)

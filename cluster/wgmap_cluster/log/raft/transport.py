@@ -1,25 +1,26 @@
-"""Connections between servers: one for each pair, dialled by the one whose name sorts higher.
+"""TCP connections between Raft servers: one per pair, dialled by the server with the higher name.
 
-In place of the library's transport, which listens on every address, has no time-out while it
-connects, stops accepting for ever after one error, keeps reading replaced sockets and serves
-commands to anyone. Here the port is bound to the mesh address and device, a connection belongs to a
-configured server only (its address must be that server's), and nothing but frames of the log comes
-over it. Frame: length u32, little-endian, then the bytes. The first frame each way is a hello:
+This replaces PySyncObj's transport, which listens on every address, has no connect timeout, stops
+accepting after one error, keeps reading replaced sockets and takes commands from anyone. Here the
+port is bound to the mesh address and interface, and a connection must come from the address of the
+member that it names.
 
-    ["wgmap-raft", [oldest, newest version of the messages], own name, other's name, store, ...]
+A frame is a length (u32, little-endian) followed by that many bytes. The first frame in each
+direction is a hello, in msgpack. Later versions may append fields to it, which are ignored:
 
-Two servers talk where these ranges meet, so that servers can be upgraded one by one: whoever adds
-or changes a message raises NEWEST, and sends it only to those who read it; OLDEST follows when no
-server that is upgraded from is older. What a later version adds behind the store is passed by.
+    ["wgmap-raft", [min version, max version], sender's name, receiver's name, identity]
 
-Bounded: a server that does not read loses its connection at four windows of backlog; at most 16
-connections wait for their hello, more are closed at once.
+Two servers connect if their version ranges overlap, which allows rolling upgrades. When you add or
+change a message, raise MAX_VERSION and send the message only to servers that support it. Raise
+MIN_VERSION once no supported upgrade starts from an older version.
+
+Memory is bounded. A server that does not read is disconnected at a backlog of four windows, and at
+most 16 connections may wait for their hello.
 """
 
 import asyncio
 import contextlib
 import ipaddress
-import logging
 import socket
 import struct
 from typing import Protocol
@@ -28,106 +29,116 @@ import msgpack
 
 from wgmap.addresses import Endpoint
 from wgmap.daemon import tcp_listener
+from wgmap.daemon.log import Log
 from wgmap.net.socket_filter import bind_to_interface
 from wgmap_cluster.log.interface import LogError, Member, TemporaryError
 from wgmap_cluster.log.raft.library import now
 from wgmap_cluster.log.raft.messages import MAX_FRAME_BYTES
 from wgmap_cluster.log.raft.settings import Settings
 
-log = logging.getLogger(__name__)
+_LOG = Log("raft")
 
 _LENGTH = struct.Struct("<I")
 _HELLO = "wgmap-raft"
-OLDEST, NEWEST = 1, 1
-_MAX_UNKNOWN = 16
-_HELLO_BYTES = 1024
-_ADDRESS_WAIT_S, _ADDRESS_RETRY_S = 5.0, 0.1
+MIN_VERSION = 1
+MAX_VERSION = 1
+_MAX_UNIDENTIFIED = 16  # connections that have not sent their hello
+_MAX_HELLO_BYTES = 1024
+_MAX_BACKLOG_WINDOWS = 4
+_NO_WRITE_LIMIT = 2**30
+_BIND_TIMEOUT_S = 5.0
+_BIND_RETRY_S = 0.1
 
 
 class TransportUser(Protocol):
-    """The log on top of a transport."""
+    """The callbacks through which a transport reaches the log."""
 
-    def store(self) -> bytes:
-        """Return the identity of this server's disk and cluster."""
+    def identity(self) -> bytes:
+        """Return this server's identity for the hello: its disk ID and cluster ID."""
 
-    def admit(self, name: str, store: bytes) -> bool:
-        """Say whether a server with that identity may connect."""
+    def admit(self, name: str, identity: bytes) -> bool:
+        """Return whether the server ``name`` may connect with this identity."""
 
     def on_frame(self, name: str, frame: bytes) -> None:
         """Handle a frame from a server."""
 
-    def on_change(self, name: str) -> None:
+    def on_connection_change(self, name: str) -> None:
         """Handle the opening or closing of the connection to a server."""
 
 
 class Transport:
-    """Carries frames to other servers: unreliable, in order per connection.
+    """Carries frames to other servers. Frames may be lost, but keep their order on a connection.
 
-    This one has no port and no connection: it is that of a single server without a mesh.
+    This base class has no port and no connections. A single server without a mesh uses it as it is.
     """
 
     async def start(self) -> None:
-        """Listen and begin to dial; raises LogError where the address cannot be bound."""
+        """Start listening and dialling. Raises LogError if the address cannot be bound."""
 
     async def stop(self) -> None:
-        """Close everything."""
+        """Close the port and all connections."""
 
     def check(self) -> None:
-        """Close what has been silent too long; to be called a few times per second."""
+        """Close connections that have timed out. Call this a few times per second."""
 
     def send(self, name: str, frame: bytes) -> None:
-        """Send a frame, or drop it where there is no connection."""
+        """Buffer a frame until ``flush``, or drop it if the server is not connected."""
 
     def flush(self) -> None:
-        """Pass on to the system what send() collected."""
+        """Write the buffered frames to their sockets."""
 
     def connected(self, name: str) -> bool:  # noqa: ARG002
-        """Tell whether there is a connection."""
+        """Return whether the server ``name`` is connected."""
         return False
 
     def backlog(self, name: str) -> int:  # noqa: ARG002
-        """Return how many bytes wait to be sent."""
+        """Return the number of bytes that wait to be sent to the server ``name``."""
         return 0
 
     def drop(self, name: str, reason: str) -> None:
-        """Close the connection: what comes over it makes no sense. It is dialled again later."""
+        """Close a connection after a protocol error. It is dialled again later."""
 
     def set_members(self, members: tuple[Member, ...]) -> None:
-        """Accept and seek connections with these servers and no other."""
+        """Keep connections to exactly these servers."""
 
 
 class _Connection(asyncio.Protocol):
-    """One TCP connection; ``peer`` is None until its hello was accepted."""
+    """One TCP connection, split into frames.
+
+    ``dialled`` names the server that was dialled, and is None for an incoming connection. ``peer``
+    names the other server once its hello is accepted.
+    """
 
     def __init__(self, owner: "MeshTransport", dialled: str | None) -> None:
-        self._owner, self.dialled = owner, dialled
+        self._owner = owner
+        self.dialled = dialled
         self.peer: str | None = None
         self.closed = asyncio.Event()
-        self.read_at = now()
+        self.last_read = now()
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._out: list[bytes] = []
         self._out_bytes = 0
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+    def connection_connection_made(self, transport: asyncio.BaseTransport) -> None:
         if not isinstance(transport, asyncio.Transport):
             raise TypeError(transport)
         self._transport = transport
-        transport.set_write_buffer_limits(high=1 << 30)  # this class bounds it itself
-        self._owner.on_made(self)
+        transport.set_write_buffer_limits(high=_NO_WRITE_LIMIT)  # MeshTransport.send has the limit.
+        self._owner.on_connection_made(self)
 
-    def remote(self) -> str:
-        """Return the other end's address, without port."""
+    def remote_address(self) -> str:
+        """Return the IP address of the other end, or "" if it is unknown."""
         name = None if self._transport is None else self._transport.get_extra_info("peername")
         return "" if name is None else str(name[0])
 
     def data_received(self, data: bytes) -> None:
-        self.read_at = now()
+        self.last_read = now()
         self._buffer += data
         start = 0
         while len(self._buffer) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer, start)
-            if length > (_HELLO_BYTES if self.peer is None else MAX_FRAME_BYTES):
+            if length > (_MAX_HELLO_BYTES if self.peer is None else MAX_FRAME_BYTES):
                 self.abort(f"a frame of {length} bytes")
                 return
             end = start + _LENGTH.size + length
@@ -138,46 +149,48 @@ class _Connection(asyncio.Protocol):
         del self._buffer[:start]
 
     def send(self, frame: bytes) -> None:
-        """Collect a frame for the next flush."""
+        """Buffer a frame until the next flush."""
         self._out += (_LENGTH.pack(len(frame)), frame)
         self._out_bytes += len(frame)
 
     def flush(self) -> None:
-        """Hand what was collected to the system."""
+        """Write all buffered frames in one call."""
         if self._out and self._transport is not None and not self._transport.is_closing():
             self._transport.write(b"".join(self._out))
         self._out.clear()
         self._out_bytes = 0
 
     def backlog(self) -> int:
-        """Return the bytes not yet taken by the system."""
+        """Return the number of bytes that the kernel has not accepted yet."""
         waiting = 0 if self._transport is None else self._transport.get_write_buffer_size()
         return waiting + self._out_bytes
 
     def abort(self, reason: str) -> None:
-        """Close at once, dropping what was not sent; nothing is read from it any more."""
-        log.info("connection with %s closed: %s", self.peer or self.remote(), reason)
-        self._owner.on_lost(self)
+        """Close at once. Unsent data is dropped, and no further frame is delivered."""
+        _LOG.debug("connection closed", server=self.peer or self.remote_address(), reason=reason)
+        self._owner.on_connection_lost(self)
         if self._transport is not None:
             self._transport.abort()
 
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        self._owner.on_lost(self)
+    def connection_connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._owner.on_connection_lost(self)
         self.closed.set()
 
 
 class MeshTransport(Transport):
-    """The connections of one server; all methods belong to its loop."""
+    """The real transport of the server ``own``. Use it only on the event loop that started it."""
 
     def __init__(
-        self, own: Member, settings: Settings, bind_device: str | None, log: TransportUser
+        self, own: Member, settings: Settings, bind_device: str | None, user: TransportUser
     ) -> None:
-        self._own, self._settings, self._device = own, settings, bind_device
-        self._log = log
+        self._own = own
+        self._settings = settings
+        self._device = bind_device
+        self._user = user
         self._endpoint = parse_address(own)
         self._members: dict[str, Member] = {}
         self._connections: dict[str, _Connection] = {}
-        self._unknown: set[_Connection] = set()
+        self._unidentified: set[_Connection] = set()
         self._dialling: dict[str, asyncio.Task[None]] = {}
         self._server: asyncio.Server | None = None
         self._running = False
@@ -185,51 +198,51 @@ class MeshTransport(Transport):
         self._relistening: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """See Transport."""
+        """Start listening and dialling. Raises LogError if the address cannot be bound."""
         await self._listen()
         self._running = True
         self._dial_missing()
 
     async def _listen(self) -> None:
-        listener = await self._await_listener()
-        self._device_index = self._index()
+        listener = await self._bind_with_retry()
+        self._device_index = self._current_device_index()
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
             lambda: _Connection(self, None),
             sock=listener,
-            backlog=tcp_listener.ACCEPT_BATCH,
-            start_serving=False,  # so that a stop meanwhile finds it
+            backlog=tcp_listener.TURN,
+            start_serving=False,  # Store the server first, so that a concurrent stop() closes it.
         )
         await self._server.start_serving()
         tcp_listener.set_backlog(self._server.sockets)
 
-    async def _await_listener(self) -> socket.socket:
-        """Wait a moment for the address: after a boot it may come up after this process."""
-        end = now() + _ADDRESS_WAIT_S
+    async def _bind_with_retry(self) -> socket.socket:
+        """Return a listening socket. After a boot, the address may appear after this process."""
+        deadline = now() + _BIND_TIMEOUT_S
         while True:
             try:
                 return self._listener()
             except LogError:
-                if now() >= end:
+                if now() >= deadline:
                     raise
-            await asyncio.sleep(_ADDRESS_RETRY_S)
+            await asyncio.sleep(_BIND_RETRY_S)
 
-    def _index(self) -> int | None:
-        """Return the number of the device now; None where it is gone, or none is asked for."""
+    def _current_device_index(self) -> int | None:
+        """Return the index of the bound interface; None if it is missing or not configured."""
         try:
             return None if self._device is None else socket.if_nametoindex(self._device)
         except OSError:
             return None
 
-    def _follow_device(self) -> None:
-        """Listen again on a device that was recreated: the old sockets are bound to the old one."""
-        index = self._index()
+    def _rebind_if_recreated(self) -> None:
+        """Listen again if the interface was recreated: sockets stay bound to the old index."""
+        index = self._current_device_index()
         if index in (None, self._device_index) or self._relistening is not None:
             return
-        log.warning("%s was recreated; listening again", self._device)
+        _LOG.warning(f"{self._device} was recreated; listening again")
         if self._server is not None:
             self._server.close()
-        for connection in [*self._connections.values(), *self._unknown]:
+        for connection in [*self._connections.values(), *self._unidentified]:
             connection.abort("the device is gone")
         self._relistening = asyncio.ensure_future(self._relisten())
 
@@ -237,7 +250,7 @@ class MeshTransport(Transport):
         try:
             await self._listen()
         except (LogError, OSError) as error:
-            log.warning("%s; trying again", error)
+            _LOG.warning("cannot listen; trying again", reason=error)
         self._relistening = None
 
     def _listener(self) -> socket.socket:
@@ -245,7 +258,7 @@ class MeshTransport(Transport):
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind((str(self._endpoint.address), self._endpoint.port))
-            sock.listen(_MAX_UNKNOWN)
+            sock.listen(_MAX_UNIDENTIFIED)
         except OSError as error:
             sock.close()
             msg = f"cannot listen on {self._own.address}: {error.strerror}"
@@ -267,15 +280,16 @@ class MeshTransport(Transport):
         return sock
 
     async def stop(self) -> None:
-        """See Transport."""
+        """Close the port and all connections, and wait until they are closed."""
         self._running = False
         tasks = [*self._dialling.values()]
-        tasks += [] if self._relistening is None else [self._relistening]
+        if self._relistening is not None:
+            tasks.append(self._relistening)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self._dialling.clear()
-        connections = [*self._connections.values(), *self._unknown]
+        connections = [*self._connections.values(), *self._unidentified]
         for connection in connections:
             connection.abort("stopping")
         if self._server is not None:
@@ -283,38 +297,39 @@ class MeshTransport(Transport):
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
 
     def send(self, name: str, frame: bytes) -> None:
-        """See Transport."""
+        """Buffer a frame until ``flush``. Disconnect a server whose backlog is too large."""
         connection = self._connections.get(name)
         if connection is None:
             return
         connection.send(frame)
-        if connection.backlog() > 4 * self._settings.window_bytes + MAX_FRAME_BYTES:
-            connection.abort("it does not read")
+        max_backlog = _MAX_BACKLOG_WINDOWS * self._settings.window_bytes + MAX_FRAME_BYTES
+        if connection.backlog() > max_backlog:
+            connection.abort("the server does not read")
 
     def flush(self) -> None:
-        """See Transport."""
+        """Write the buffered frames to their sockets."""
         for connection in self._connections.values():
             connection.flush()
 
     def connected(self, name: str) -> bool:
-        """See Transport."""
+        """Return whether the server ``name`` is connected, with an accepted hello."""
         return name in self._connections
 
     def drop(self, name: str, reason: str) -> None:
-        """See Transport."""
+        """Close a connection after a protocol error. It is dialled again later."""
         connection = self._connections.get(name)
         if connection is not None:
             connection.abort(reason)
 
     def backlog(self, name: str) -> int:
-        """See Transport."""
+        """Return the number of bytes that wait to be sent to the server ``name``."""
         connection = self._connections.get(name)
         return 0 if connection is None else connection.backlog()
 
     def set_members(self, members: tuple[Member, ...]) -> None:
-        """See Transport."""
+        """Keep connections to exactly these servers. A changed address closes the connection."""
         before = self._members
-        self._members = {m.name: m for m in members if m.name != self._own.name}
+        self._members = {member.name: member for member in members if member.name != self._own.name}
         for name, connection in list(self._connections.items()):
             if self._members.get(name) != before.get(name):
                 connection.abort("no longer a server")
@@ -323,25 +338,28 @@ class MeshTransport(Transport):
         self._dial_missing()
 
     def check(self) -> None:
-        """See Transport."""
-        self._follow_device()
+        """Close connections that have timed out, and follow a recreated interface."""
+        self._rebind_if_recreated()
         time = now()
         for connection in list(self._connections.values()):
-            if time - connection.read_at > self._settings.connection_timeout_s:
+            if time - connection.last_read > self._settings.connection_timeout_s:
                 connection.abort("unresponsive")
-        for connection in list(self._unknown):
-            if time - connection.read_at > self._settings.connect_timeout_s:
+        for connection in list(self._unidentified):
+            if time - connection.last_read > self._settings.connect_timeout_s:
                 connection.abort("no hello")
 
     # Dialling.
     def _dial_missing(self) -> None:
-        for name, member in self._members.items() if self._running else ():
+        if not self._running:
+            return
+        for name, member in self._members.items():
             if self._own.name > name and name not in self._dialling:
                 self._dialling[name] = asyncio.ensure_future(self._dial(member))
 
     async def _dial(self, member: Member) -> None:
+        """Keep a connection to ``member`` open, redialling whenever it closes."""
         while self._running:
-            # A LogError: the device is gone for now.
+            # A LogError means that the interface is missing at the moment.
             with contextlib.suppress(OSError, TimeoutError, LogError):
                 async with asyncio.timeout(self._settings.connect_timeout_s):
                     connection = await self._connect(member)
@@ -349,10 +367,11 @@ class MeshTransport(Transport):
             await asyncio.sleep(self._settings.retry_s)
 
     async def _connect(self, member: Member) -> _Connection:
-        loop, endpoint = asyncio.get_running_loop(), parse_address(member)
+        loop = asyncio.get_running_loop()
+        endpoint = parse_address(member)
         sock = self._socket()
         try:
-            sock.bind((str(self._endpoint.address), 0))  # the other end knows us by it
+            sock.bind((str(self._endpoint.address), 0))  # The other server checks this address.
             await loop.sock_connect(sock, (str(endpoint.address), endpoint.port))
             _, connection = await loop.create_connection(
                 lambda: _Connection(self, member.name), sock=sock
@@ -360,80 +379,88 @@ class MeshTransport(Transport):
         except BaseException:
             sock.close()
             raise
-        self._greet(connection, member.name)
+        self._send_hello(connection, member.name)
         return connection
 
-    def _greet(self, connection: _Connection, to: str) -> None:
-        hello = [_HELLO, [OLDEST, NEWEST], self._own.name, to, self._log.store()]
+    def _send_hello(self, connection: _Connection, receiver: str) -> None:
+        versions = [MIN_VERSION, MAX_VERSION]
+        hello = [_HELLO, versions, self._own.name, receiver, self._user.identity()]
         connection.send(msgpack.packb(hello))
         connection.flush()
 
-    # From connections.
-    def on_made(self, connection: _Connection) -> None:
-        """Await the hello of a new connection."""
-        self._unknown.add(connection)
-        if len(self._unknown) > _MAX_UNKNOWN:
+    # Callbacks from _Connection.
+    def on_connection_made(self, connection: _Connection) -> None:
+        """Start waiting for the hello of a new connection."""
+        self._unidentified.add(connection)
+        if len(self._unidentified) > _MAX_UNIDENTIFIED:
             connection.abort("too many unknown connections")
 
-    def on_lost(self, connection: _Connection) -> None:
-        """Forget a connection that is gone, or of no use any more."""
-        self._unknown.discard(connection)
-        name, connection.peer = connection.peer, None
+    def on_connection_lost(self, connection: _Connection) -> None:
+        """Forget a closed or aborted connection. Idempotent."""
+        self._unidentified.discard(connection)
+        name = connection.peer
+        connection.peer = None
         if name is not None and self._connections.get(name) is connection:
             del self._connections[name]
-            self._log.on_change(name)
+            self._user.on_connection_change(name)
 
     def on_frame(self, connection: _Connection, frame: bytes) -> None:
-        """Take a whole frame."""
+        """Pass a complete frame to the log, or handle it as the connection's hello."""
         if connection.peer is not None:
-            self._log.on_frame(connection.peer, frame)
-        elif connection in self._unknown:
+            self._user.on_frame(connection.peer, frame)
+        elif connection in self._unidentified:
             self._on_hello(connection, frame)
 
     def _on_hello(self, connection: _Connection, frame: bytes) -> None:
-        name = self._greeted(connection, frame)
+        name = self._verify_hello(connection, frame)
         if name is None:
             connection.abort("not a configured server")
             return
-        self._unknown.discard(connection)
+        self._unidentified.discard(connection)
         replaced = self._connections.get(name)
         if replaced is not None:
-            replaced.abort("replaced")  # a stale socket is never read again
+            replaced.abort("replaced")  # Frames of the old connection must not arrive any more.
         connection.peer = name
         self._connections[name] = connection
         if connection.dialled is None:
-            self._greet(connection, name)
-        self._log.on_change(name)
+            self._send_hello(connection, name)
+        self._user.on_connection_change(name)
 
-    def _greeted(self, connection: _Connection, frame: bytes) -> str | None:
-        """Return who greets, None where it is none of the servers, or not from its address."""
+    def _verify_hello(self, connection: _Connection, frame: bytes) -> str | None:
+        """Return the sender's name, or None if the hello is invalid or the sender not admitted."""
         try:
-            word, versions, name, to, store, *_ = msgpack.unpackb(frame)
+            magic, versions, name, receiver, identity, *_ = msgpack.unpackb(frame)
         except (ValueError, TypeError, msgpack.UnpackException):
             return None
         member = self._members.get(name) if isinstance(name, str) else None
-        if member is None or (word, to) != (_HELLO, self._own.name):
+        if member is None or magic != _HELLO or receiver != self._own.name:
             return None
-        if not _meets(versions):
-            log.error("%s speaks versions %r; this server %d to %d", name, versions, OLDEST, NEWEST)
+        if not _is_compatible(versions):
+            _LOG.error(
+                f"{name} uses an incompatible protocol version",
+                versions=versions,
+                supported=[MIN_VERSION, MAX_VERSION],
+            )
             return None
-        remote = ipaddress.ip_address(connection.remote().partition("%")[0])
-        expected = (parse_address(member).address, connection.dialled or name)
-        admitted = (remote, name) == expected and isinstance(store, bytes)
-        return name if admitted and self._log.admit(name, store) else None
+        remote = ipaddress.ip_address(connection.remote_address().partition("%")[0])
+        if remote != parse_address(member).address or name != (connection.dialled or name):
+            return None
+        if not isinstance(identity, bytes) or not self._user.admit(name, identity):
+            return None
+        return member.name
 
 
-def _meets(versions: object) -> bool:
-    """Tell whether there is a version that both ends read."""
+def _is_compatible(versions: object) -> bool:
+    """Return whether the version range of a hello overlaps this server's range."""
     match versions:
         case [int(oldest), int(newest)]:
-            return oldest <= NEWEST and newest >= OLDEST
+            return oldest <= MAX_VERSION and newest >= MIN_VERSION
         case _:
             return False
 
 
 def parse_address(member: Member) -> Endpoint:
-    """Return a member's address; IP literals only. Raises LogError."""
+    """Parse a member's address. Raises LogError unless it is an IP address with a port."""
     try:
         return Endpoint.parse(member.address)
     except ValueError as error:

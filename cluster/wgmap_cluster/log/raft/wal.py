@@ -1,21 +1,21 @@
-"""The write-ahead log: term, vote and entries, append-only, one sync a tick.
+"""The write-ahead log: Raft's persistent state (term, vote and entries) in an append-only file.
 
-Fixes, of the library's journal: rewriting in place (P4: a kill during compaction loses the log),
-the forgotten vote, the missing CRC and the missing sync.
+It replaces PySyncObj's journal, which has no checksums and no fsync, forgets the vote, and is
+compacted in place, so that a kill during compaction loses the log (P4).
 
     file:   "wgmapwal" | version u32 | nonce u64, then batches
     batch:  "WGB1" | length u32 | own offset u64 | CRC of payload u32 | CRC of header u32 | payload
     record: kind u8 | length u32 | body
 
-A batch is what one sync made durable, and the next is written only after that sync. So a broken
-batch at the end was never acknowledged: it is cut. A broken batch with another one behind it was
-acknowledged: the server must not start. The nonce keeps a command's bytes from passing for a
-batch header. All numbers are little-endian.
+A payload is a sequence of records, and all numbers are little-endian. The file's random nonce seeds
+the header CRC, so that the bytes of a command cannot pass for a batch header.
 
-What this cannot tell apart from a torn write: a bit that flips, later, inside the last batch.
+Each tick writes at most one batch and syncs it before the next is written. A broken batch at the
+end of the file is therefore a torn write that was never acknowledged, and is discarded. A broken
+batch followed by another was acknowledged, so the server refuses to start. Later corruption within
+the last batch cannot be told from a torn write.
 """
 
-import logging
 import os
 import struct
 import zlib
@@ -25,208 +25,246 @@ from typing import TypeAlias
 
 import msgpack
 
+from wgmap.daemon.log import Log
 from wgmap_cluster.log.raft.disk import CorruptError, Disk, OutFile, sibling
 
-log = logging.getLogger(__name__)
+_LOG = Log("raft")
 
-Entry: TypeAlias = tuple[bytes, int, int]  # command, index, term: the library's order
+Entry: TypeAlias = tuple[bytes, int, int]  # (command, index, term), as in the library
 
-_FILE = struct.Struct("<8sIQ")
-_BATCH = struct.Struct("<4sIQII")
-_RECORD = struct.Struct("<BI")
-_PAIR = struct.Struct("<QQ")
-_ENTRY_HEAD = struct.Struct("<BIQQ")  # a record's head and the two numbers of an entry
-_MAGIC, _VERSION, _BATCH_MAGIC = b"wgmapwal", 1, b"WGB1"
-_BASE, _ENTRY, _TRUNCATE, _TERM, _COMMIT, _STORES = 1, 2, 3, 4, 5, 6
-OWN = ""  # the key of this server's own store among the stores
-PLACEHOLDER = b"\x01"  # stands for the command of the first entry, which is never applied again
+_MAGIC = b"wgmapwal"
+_VERSION = 1
+_BATCH_MAGIC = b"WGB1"
+_FILE_HEADER = struct.Struct("<8sIQ")
+_BATCH_HEADER = struct.Struct("<4sIQII")
+_RECORD_HEADER = struct.Struct("<BI")
+_INDEX_AND_TERM = struct.Struct("<QQ")
+_ENTRY_HEADER = struct.Struct("<BIQQ")  # _RECORD_HEADER and _INDEX_AND_TERM in one call
+_CRC_BYTES = 4
+_CRC_SEED_MASK = 0xFFFFFFFF  # The low 32 bits of the nonce seed the header CRC.
+_REWRITE_BATCH_ENTRIES = 1000
+
+# The kinds of records, and their bodies.
+_BASE = 1  # index and term of the log's first entry
+_ENTRY = 2  # index, term and command
+_TRUNCATE = 3  # the first index to remove
+_TERM = 4  # msgpack [term, vote]
+_COMMIT = 5  # the commit index
+_DISK_IDS = 6  # msgpack {server name: disk ID}
+
+DISK_ID_BYTES = 8
+OWN_DISK = ""  # this server's key in LogImage.disk_ids
+PLACEHOLDER = b"\x01"  # a no-op in place of the first entry's command, which is not applied again
 
 
 def _record(kind: int, body: bytes) -> bytes:
-    return _RECORD.pack(kind, len(body)) + body
+    return _RECORD_HEADER.pack(kind, len(body)) + body
 
 
-def _entry_head(entry: Entry) -> bytes:
-    """Return the record of an entry up to its command, which is the rest of it."""
+def _entry_header(entry: Entry) -> bytes:
+    """Return an entry's record without the command, which the caller appends without a copy."""
     command, index, term = entry
-    return _ENTRY_HEAD.pack(_ENTRY, _PAIR.size + len(command), index, term)
+    return _ENTRY_HEADER.pack(_ENTRY, _INDEX_AND_TERM.size + len(command), index, term)
 
 
-def _batch(offset: int, nonce: int, payload: bytes) -> bytes:
+def _header_crc(header: bytes, nonce: int) -> int:
+    """Return the CRC of a batch header's fields before that CRC."""
+    return zlib.crc32(header[:-_CRC_BYTES], nonce & _CRC_SEED_MASK)
+
+
+def _pack_batch(offset: int, nonce: int, payload: bytes) -> bytes:
     fields = (_BATCH_MAGIC, len(payload), offset, zlib.crc32(payload))
-    header = _BATCH.pack(*fields, 0)[:-4]
-    return header + zlib.crc32(header, nonce & 0xFFFFFFFF).to_bytes(4, "little") + payload
+    crc = _header_crc(_BATCH_HEADER.pack(*fields, 0), nonce)
+    return _BATCH_HEADER.pack(*fields, crc) + payload
 
 
-def _header_length(data: bytes, offset: int, nonce: int) -> int | None:
-    """Return the payload length of the batch header at ``offset``, None if there is none."""
-    if offset + _BATCH.size > len(data):
+def _read_batch_header(data: bytes, offset: int, nonce: int) -> tuple[int, int] | None:
+    """Return the length and CRC of the payload, or None if no valid header is at ``offset``."""
+    header = data[offset : offset + _BATCH_HEADER.size]
+    if len(header) < _BATCH_HEADER.size:
         return None
-    magic, length, own, _, crc = _BATCH.unpack_from(data, offset)
-    header = data[offset : offset + _BATCH.size - 4]
-    good = magic == _BATCH_MAGIC and own == offset
-    return int(length) if good and crc == zlib.crc32(header, nonce & 0xFFFFFFFF) else None
-
-
-def _whole_batch(data: bytes, offset: int, nonce: int) -> bytes | None:
-    length = _header_length(data, offset, nonce)
-    if length is None:
+    magic, length, own_offset, payload_crc, header_crc = _BATCH_HEADER.unpack(header)
+    if magic != _BATCH_MAGIC or own_offset != offset or header_crc != _header_crc(header, nonce):
         return None
-    start = offset + _BATCH.size
+    return length, payload_crc
+
+
+def _read_batch(data: bytes, offset: int, nonce: int) -> bytes | None:
+    """Return the payload of the batch at ``offset``, or None if it is incomplete or corrupt."""
+    header = _read_batch_header(data, offset, nonce)
+    if header is None:
+        return None
+    length, crc = header
+    start = offset + _BATCH_HEADER.size
     payload = data[start : start + length]
-    crc = _BATCH.unpack_from(data, offset)[3]
     return payload if len(payload) == length and zlib.crc32(payload) == crc else None
 
 
 def _has_later_batch(data: bytes, offset: int, nonce: int) -> bool:
     position = data.find(_BATCH_MAGIC, offset + 1)
     while position >= 0:
-        if _header_length(data, position, nonce) is not None:
+        if _read_batch_header(data, position, nonce) is not None:
             return True
         position = data.find(_BATCH_MAGIC, position + 1)
     return False
 
 
 class LogImage:
-    """What the records of a file say; also what the running log keeps in memory."""
+    """The content of a write-ahead log in memory, obtained by replaying the file's records."""
 
     def __init__(self, path: Path, data: bytes | None = None) -> None:
-        """Read a whole file; raises CorruptError. A torn tail shows as valid_size < file_size."""
+        """Parse ``data``, the whole file at ``path``. Raises CorruptError.
+
+        A torn write at the end is no error; it leaves ``valid_size`` below ``file_size``.
+        """
         self.path = path
         self.nonce = 0
         self.entries: list[Entry] = []
         self.term = 0
         self.vote: str | None = None
-        self.commit = 0  # known to be; written with the next batch, so on disk it may lag
-        self.stores: dict[str, bytes] = {}  # server -> identity of its disk; OWN: of this one
-        self.valid_size = 0  # bytes up to the end of the last whole batch
+        self.commit = 0  # The commit index is written with the next batch, so it may lag on disk.
+        self.disk_ids: dict[str, bytes] = {}  # by server name; see OtherServers.admit
+        self.valid_size = 0  # bytes up to the end of the last complete batch
         self.file_size = 0
         if data is not None:
             self._parse(data)
 
     @property
     def first(self) -> int:
-        """Index of the first entry; its command is a placeholder."""
+        """The index of the first entry, whose command is a placeholder."""
         return self.entries[0][1]
 
     @property
+    def first_term(self) -> int:
+        """The term of the first entry."""
+        return self.entries[0][2]
+
+    @property
     def last(self) -> int:
-        """Index of the last entry."""
+        """The index of the last entry."""
         return self.entries[-1][1]
+
+    @property
+    def last_term(self) -> int:
+        """The term of the last entry."""
+        return self.entries[-1][2]
 
     def _parse(self, data: bytes) -> None:
         self.file_size = len(data)
-        if len(data) < _FILE.size:
+        if len(data) < _FILE_HEADER.size:
             raise CorruptError(self.path, 0, "the file header is cut short")
-        magic, version, self.nonce = _FILE.unpack_from(data)
+        magic, version, self.nonce = _FILE_HEADER.unpack_from(data)
         if magic != _MAGIC or version != _VERSION:
             raise CorruptError(self.path, 0, "not a write-ahead log of this version")
-        offset = _FILE.size
+        offset = _FILE_HEADER.size
         while offset < len(data):
-            payload = _whole_batch(data, offset, self.nonce)
+            payload = _read_batch(data, offset, self.nonce)
             if payload is None:
                 if _has_later_batch(data, offset, self.nonce):
                     raise CorruptError(self.path, offset, "a broken batch, followed by another one")
                 break
-            self._replay(payload, offset + _BATCH.size)
-            offset += _BATCH.size + len(payload)
+            self._replay_batch(payload, offset + _BATCH_HEADER.size)
+            offset += _BATCH_HEADER.size + len(payload)
         self.valid_size = offset
         if not self.entries:
-            raise CorruptError(self.path, offset, "it holds no first entry")
+            raise CorruptError(self.path, offset, "the log has no first entry")
         self.commit = max(min(self.commit, self.last), self.first)
 
-    def _replay(self, payload: bytes, offset: int) -> None:
+    def _replay_batch(self, payload: bytes, offset: int) -> None:
         position = 0
         while position < len(payload):
-            kind, length = _RECORD.unpack_from(payload, position)
-            start = position + _RECORD.size
-            self._take(kind, payload[start : start + length], offset + position)
+            kind, length = _RECORD_HEADER.unpack_from(payload, position)
+            start = position + _RECORD_HEADER.size
+            self._replay_record(kind, payload[start : start + length], offset + position)
             position = start + length
 
-    def _take(self, kind: int, body: bytes, offset: int) -> None:
-        """Do what one record says."""
+    def _replay_record(self, kind: int, body: bytes, offset: int) -> None:
         if kind == _BASE:
-            index, term = _PAIR.unpack(body)
+            index, term = _INDEX_AND_TERM.unpack(body)
             self.entries = [(PLACEHOLDER, index, term)]
         elif kind == _ENTRY:
-            index, term = _PAIR.unpack_from(body)
+            index, term = _INDEX_AND_TERM.unpack_from(body)
             if not self.entries or index != self.last + 1:
-                raise CorruptError(self.path, offset, f"entry {index} does not follow")
-            self.entries.append((body[_PAIR.size :], index, term))
+                raise CorruptError(self.path, offset, f"entry {index} is out of sequence")
+            self.entries.append((body[_INDEX_AND_TERM.size :], index, term))
         elif kind == _TRUNCATE:
             index = int.from_bytes(body, "little")
             if not self.entries or index <= self.first:
-                raise CorruptError(self.path, offset, f"it truncates everything ({index})")
+                raise CorruptError(self.path, offset, f"truncation at {index} leaves no entry")
             del self.entries[index - self.first :]
         elif kind == _TERM:
             self.term, self.vote = msgpack.unpackb(body)
         elif kind == _COMMIT:
             self.commit = int.from_bytes(body, "little")
-        elif kind == _STORES:
-            self.stores = msgpack.unpackb(body)
+        elif kind == _DISK_IDS:
+            self.disk_ids = msgpack.unpackb(body)
         else:
             raise CorruptError(self.path, offset, f"unknown record {kind}")
 
 
 class WriteAheadLog(LogImage):
-    """The log of one server, on disk and in memory.
+    """The log of a running server, in memory and on disk.
 
-    A new one is created by its first sync. Changes are visible in memory at once and durable
-    after ``sync``. Every method that touches the disk raises LogError where that fails.
+    Changes are visible in memory at once, and durable after ``sync``. The first sync of a new log
+    creates the file. Every method that uses the disk raises LogError if the disk fails.
     """
 
     def __init__(self, disk: Disk, path: Path) -> None:
         data = disk.read(path)
         super().__init__(path, data)
         self._disk = disk
-        self.fresh = data is None
-        self._buffer: list[bytes] = []
+        self.is_new = data is None  # There was no file at the start.
+        self._buffer: list[bytes] = []  # the records for the next batch
         self._file: OutFile | None = None
         self._commit_written = 0
-        self.size = self.valid_size
+        self.size = self.valid_size  # of the file, in bytes
         if data is None:
             self.commit = 1
             self.entries = [(PLACEHOLDER, 1, 0)]
-            self.stores = {OWN: os.urandom(8)}
-            self.synced = 0  # index up to which entries are durable
+            self.disk_ids = {OWN_DISK: os.urandom(DISK_ID_BYTES)}
+            self.synced = 0  # the index of the last durable entry
         else:
             self.synced = self.last
             self._reopen()
 
     def _reopen(self) -> None:
         if self.valid_size < self.file_size:
-            log.warning(
-                "%s: cut %d bytes of an unfinished write at offset %d",
-                self.path, self.file_size - self.valid_size, self.valid_size,
-            )  # fmt: skip
+            _LOG.warning(
+                "discarded an unfinished write",
+                path=self.path,
+                offset=self.valid_size,
+                bytes=self.file_size - self.valid_size,
+            )
             self._disk.truncate(self.path, self.valid_size)
         self._file = self._disk.append(self.path)
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry, None where it is not held."""
+        """Return the term of the entry at ``index``, or None if it is not in the log."""
         if not self.first <= index <= self.last:
             return None
         return self.entries[index - self.first][2]
 
     def slice(self, start: int, stop: int) -> list[Entry]:
-        """Return the entries with start <= index < stop; start is not below first."""
+        """Return the entries with start <= index < stop. ``start`` must not be below ``first``."""
         first = self.first
         return self.entries[start - first : stop - first]
 
-    # Changes; durable after sync.
+    # Changes that become durable with the next sync.
     def append(self, *entries: Entry) -> None:
-        """Add entries that follow the last one."""
-        held, buffer = self.entries, self._buffer
-        following = held[-1][1] + 1
+        """Append entries, whose indexes must continue the log without a gap."""
+        stored = self.entries
+        buffer = self._buffer
+        next_index = self.last + 1
         for entry in entries:
-            if entry[1] != following:
-                raise AssertionError(f"entry {entry[1]} after {following - 1}")
-            held.append(entry)
-            buffer += (_entry_head(entry), entry[0])
-            following += 1
+            command, index, _ = entry
+            if index != next_index:
+                raise AssertionError(f"entry {index} after {next_index - 1}")
+            stored.append(entry)
+            buffer += (_entry_header(entry), command)
+            next_index += 1
 
     def truncate(self, index: int) -> None:
-        """Remove the entries from ``index`` on, which must not be committed."""
+        """Remove the entries from ``index`` on. They must not be committed."""
         if index <= self.commit:
             raise AssertionError(f"truncation at {index}, committed {self.commit}")
         del self.entries[index - self.first :]
@@ -234,30 +272,34 @@ class WriteAheadLog(LogImage):
         self._buffer.append(_record(_TRUNCATE, index.to_bytes(8, "little")))
 
     def set_term(self, term: int, vote: str | None) -> None:
-        """Store the current term and the candidate voted for in it."""
-        self.term, self.vote = term, vote
+        """Store the current term, and the candidate that got this server's vote in it."""
+        self.term = term
+        self.vote = vote
         self._buffer.append(_record(_TERM, msgpack.packb([term, vote])))
 
-    def set_stores(self, stores: dict[str, bytes]) -> None:
-        """Store which disk belongs to which server; this one's own stays."""
-        self.stores = {**stores, OWN: self.stores[OWN]}
-        self._buffer.append(_record(_STORES, msgpack.packb(self.stores)))
+    def set_disk_ids(self, disk_ids: dict[str, bytes]) -> None:
+        """Replace the other servers' disk IDs. This server's own ID is kept."""
+        self.disk_ids = {**disk_ids, OWN_DISK: self.disk_ids[OWN_DISK]}
+        self._buffer.append(_record(_DISK_IDS, msgpack.packb(self.disk_ids)))
 
     def flush_commit(self) -> None:
-        """Write the commit hint even where nothing else is to be written; not urgent."""
+        """Make the next sync write the commit index, even if nothing else has changed.
+
+        Safety does not depend on this. It lets a restarted server apply entries without a leader.
+        """
         if self._commit_written != self.commit:
-            self._buffer.append(b"")
+            self._buffer.append(b"")  # A sync skips only a buffer without items.
 
     def sync(self) -> bool:
-        """Make all changes durable: one write, one fdatasync. True if there were any."""
+        """Make all changes durable, with one write and one fdatasync. Return False if none."""
         if not self._buffer:
             return False
-        if self.fresh and self._file is None:
+        if self.is_new and self._file is None:
             self._rewrite(self.entries)
             return True
         if self._commit_written != self.commit:
-            self._buffer.append(_record(_COMMIT, self.commit.to_bytes(8, "little")))
-        data = _batch(self.size, self.nonce, b"".join(self._buffer))
+            self._buffer.append(self._commit_record())
+        data = self._next_batch(self._buffer)
         file = self._open_file()
         file.write(data)
         file.sync()
@@ -267,19 +309,19 @@ class WriteAheadLog(LogImage):
         self.synced = self.last
         return True
 
-    # Compaction.
+    # Compaction, which is durable when the method returns.
     def compact(self, index: int) -> None:
-        """Drop what is before ``index``, which stays as first entry; durable at once."""
-        kept = self.slice(index, self.last + 1)
-        self._rewrite([(PLACEHOLDER, index, kept[0][2]), *kept[1:]])
+        """Discard the entries before ``index``, which becomes the first entry."""
+        (_, _, term), *later = self.slice(index, self.last + 1)
+        self._rewrite([(PLACEHOLDER, index, term), *later])
 
     def reset(self, index: int, term: int) -> None:
-        """Start an empty log after a snapshot; durable at once, term and vote stay."""
+        """Discard all entries and continue after a snapshot's last entry. Term and vote stay."""
         self.commit = index
         self._rewrite([(PLACEHOLDER, index, term)])
 
     def _rewrite(self, entries: list[Entry]) -> None:
-        """Replace the file as a whole (P4): new file, sync, rename, sync of the directory."""
+        """Replace the file atomically (P4): write a new file, sync it, and rename it durably."""
         self.close()
         self._buffer.clear()
         self.nonce = int.from_bytes(os.urandom(8), "little")
@@ -287,7 +329,7 @@ class WriteAheadLog(LogImage):
         temporary = sibling(self.path, ".new")
         file = self._disk.create(temporary)
         self.size = 0
-        for block in self._file_blocks(entries):
+        for block in self._file_blocks():
             file.write(block)
             self.size += len(block)
         file.sync()
@@ -297,24 +339,29 @@ class WriteAheadLog(LogImage):
         self.synced = self.last
         self._file = self._disk.append(self.path)
 
-    def _file_blocks(self, entries: list[Entry]) -> Iterator[bytes]:
-        yield _FILE.pack(_MAGIC, _VERSION, self.nonce)
-        head = [
-            _record(_BASE, _PAIR.pack(entries[0][1], entries[0][2])),
+    def _file_blocks(self) -> Iterator[bytes]:
+        """Yield a whole file. The caller adds each block to ``size``, the next batch's offset."""
+        yield _FILE_HEADER.pack(_MAGIC, _VERSION, self.nonce)
+        state = [
+            _record(_BASE, _INDEX_AND_TERM.pack(self.first, self.first_term)),
             _record(_TERM, msgpack.packb([self.term, self.vote])),
-            _record(_STORES, msgpack.packb(self.stores)),
+            _record(_DISK_IDS, msgpack.packb(self.disk_ids)),
         ]
-        yield self._framed(head)
-        for start in range(1, len(entries), 1000):
-            some = entries[start : start + 1000]
-            yield self._framed(part for entry in some for part in (_entry_head(entry), entry[0]))
-        yield self._framed([_record(_COMMIT, self.commit.to_bytes(8, "little"))])
+        yield self._next_batch(state)
+        for start in range(1, len(self.entries), _REWRITE_BATCH_ENTRIES):
+            entries = self.entries[start : start + _REWRITE_BATCH_ENTRIES]
+            parts = (part for entry in entries for part in (_entry_header(entry), entry[0]))
+            yield self._next_batch(parts)
+        yield self._next_batch([self._commit_record()])
 
-    def _framed(self, records: Iterable[bytes]) -> bytes:
-        return _batch(self.size, self.nonce, b"".join(records))
+    def _commit_record(self) -> bytes:
+        return _record(_COMMIT, self.commit.to_bytes(8, "little"))
+
+    def _next_batch(self, records: Iterable[bytes]) -> bytes:
+        return _pack_batch(self.size, self.nonce, b"".join(records))
 
     def close(self) -> None:
-        """Close without a sync."""
+        """Close the file without a sync."""
         if self._file is not None:
             self._file.close()
             self._file = None
