@@ -178,7 +178,7 @@ class ReplicatedLog(OperatorsLog, Protocol):
         ...
 
     def histograms(self) -> dict[str, Buckets]:
-        """Return histograms of durations by name (``fsync``); empty while the log does not run."""
+        """Return latency histograms by name (``fsync``); empty while the log is stopped."""
         ...
 
     def stats(self) -> dict[str, int]:

@@ -1,1 +1,1 @@
-"""The replica process: owns the log and the state, and feeds the other processes."""
+"""The replica process: it owns the log and the state, and streams changes to the others."""

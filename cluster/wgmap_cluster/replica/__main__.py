@@ -1,7 +1,7 @@
-"""``python -m wgmap_cluster.replica --config FILE``; started by the supervisor.
+"""The replica process, which the supervisor starts: ``python -m wgmap_cluster.replica``.
 
-Ends with 0 after SIGTERM, 2 for a configuration that is wrong, 74 where the log or its disk failed
-and another start would not help, 1 otherwise (a full disk); always with one line that says why.
+The exit code is 0 after SIGTERM, 2 for an invalid configuration, 74 for a failure of the log that a
+restart cannot repair, and 1 for other errors, such as a full disk. An error prints one line.
 """
 
 import argparse
@@ -38,8 +38,9 @@ from wgmap_cluster.replica.identity import ClusterIdentity
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state.machine import Machine, SnapshotError
 
-ENDPOINTS = "control-endpoints"  # in the state directory: where agents were, for after a reboot
-Expected = (LogError, SnapshotError, WgmapError)
+# This file in the state directory keeps the agents' last endpoints across a reboot.
+ENDPOINTS_FILE = "control-endpoints"
+EXPECTED_ERRORS = (LogError, SnapshotError, WgmapError)
 
 
 def main() -> int:
@@ -52,7 +53,7 @@ def main() -> int:
     try:
         with contextlib.suppress(asyncio.CancelledError):
             asyncio.run(_run(load(options.config, ServerConfig), errors))
-    except* Expected as group:
+    except* EXPECTED_ERRORS as group:
         errors.append(first_error(group))
     if not errors:
         return ExitCode.OK
@@ -64,7 +65,7 @@ def main() -> int:
 
 
 async def _run(config: ServerConfig, errors: list[Exception]) -> None:
-    """Run until cancelled; the first error is why the log failed, for others follow from it."""
+    """Run until cancelled. A fatal error of the log goes into ``errors``, ahead of its effects."""
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
 
@@ -72,14 +73,17 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
         errors.append(error)
         task.cancel()
 
-    machine, directory = Machine(), config.server.state_dir
+    machine = Machine()
+    directory = config.server.state_dir
     with on_shutdown_signal(task.cancel):
         spec = mesh_tunnel(config)
         async with Network() as network:
             control = None
             if not config.control.insecure_listen:
                 opening = partial(open_interface, config.control.interface)
-                control = ControlPeers(opening, machine, directory / ENDPOINTS, relay_key(config))
+                control = ControlPeers(
+                    opening, machine, directory / ENDPOINTS_FILE, relay_key(config)
+                )
             mesh = await _open_mesh(config, spec, network, machine) if spec else None
             identity = ClusterIdentity(machine, directory)
             raft = open_log(config, machine, identity, on_fatal)
@@ -92,14 +96,18 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
 async def _open_mesh(
     config: ServerConfig, spec: TunnelSpec, network: Network, machine: Machine
 ) -> MeshPeers:
-    """Return what keeps the peers of the mesh, once its interface is there; raises WgmapError."""
+    """Create the mesh interface and return the manager of its peers. Raises WgmapError."""
 
     async def open_device() -> Device:
         return await ensure_interface(await probe.choose(), network, spec)
 
-    await (await open_device()).close()  # the log binds its port to it
+    # The interface must exist before the log binds its port to it.
+    device = await open_device()
+    await device.close()
     mesh = MeshPeers(spec, network, open_device, machine)
-    mesh.plan.update({one.name: server_row(config, one) for one in config.bootstrap.server})
+    mesh.plan.update(
+        {server.name: server_row(config, server) for server in config.bootstrap.server}
+    )
     return mesh
 
 
@@ -109,13 +117,15 @@ def open_log(
     identity: Callable[[], bytes],
     on_fatal: Callable[[LogError], None],
 ) -> RaftLog:
-    """Return the log, not started.
+    """Create the state directory and the Raft log, without starting the log.
 
-    ``identity`` gives the id of its cluster; ``on_fatal`` is called once when it fails.
+    ``identity`` returns the cluster ID. ``on_fatal`` is called once if the log fails.
     """
-    directory, name, mesh = config.server.state_dir, config.server.name, config.mesh
+    directory = config.server.state_dir
+    name = config.server.name
+    mesh = config.mesh
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    members = [Member(name, f"127.0.0.1:{RAFT_PORT}")]  # without a mesh: nobody listens or dials
+    members = [Member(name, f"127.0.0.1:{RAFT_PORT}")]  # Without a mesh, the address is unused.
     if mesh is not None:
         members = [
             Member(server.name, str(Endpoint(server.mesh_address, mesh.raft_port)))

@@ -1,9 +1,11 @@
-"""The replicated clock and the end of registrations: decided by the leader, applied by all.
+"""The replicated clock and the expiry of registrations. The leader decides, and all servers apply.
 
-The clock is the last replicated value plus the leader's own time since. A new leader starts the
-grace of every peer again: those who were seen may have been noted by a server that died with
-its note. So does one that was away itself (its machine was suspended, its process stopped): nobody
-could be seen by it meanwhile, and perhaps by no other server either.
+The state machine reads no clock, so the leader proposes the time: the last replicated value plus
+the time that has passed on the leader since.
+
+A new leader restarts every peer's grace period, because a server that died may have received
+renewals that it never replicated. So does a leader that was suspended or stopped: it received no
+renewals meanwhile, and perhaps no other server did.
 """
 
 from collections.abc import Iterator
@@ -16,42 +18,44 @@ from wgmap_cluster.state.registration import expires_at
 from wgmap_cluster.state.state import State
 
 TICK_S = 5.0
-AWAY_S = 3 * TICK_S  # without a tick: far less than the shortest grace, which is 180 s
-CHECKED = 10_000  # registrations in one tick, a few milliseconds; where there are more, in turn
-BATCH = 100  # peers in one Expire
+# A longer gap between ticks counts as a suspension. The shortest grace period is far longer: 180 s.
+MAX_TICK_GAP_S = 3 * TICK_S
+MAX_CHECKED = 10_000  # registrations per tick, a few milliseconds; later ticks check the rest
+MAX_EXPIRED = 100  # peers in one Expire command
 
 
 class LeaderClock:
-    """Decides what a leader proposes at each tick; knows when it became one."""
+    """Computes the ``Expire`` command that the leader proposes every TICK_S."""
 
     def __init__(self) -> None:
-        """Start as no leader."""
-        self._term: int | None = None
-        self._ticked = 0.0  # own time of the last tick
-        self._since = 0.0  # own time
-        self._base = 0.0  # replicated clock at that moment
-        self._unchecked: Iterator[int] = iter(())  # peers, in this turn
+        self._term: int | None = None  # the term that this server leads
+        self._last_tick = 0.0  # local time
+        self._local_base = 0.0  # the local time at which the grace periods restarted
+        self._replicated_base = 0.0  # the replicated clock at that moment
+        self._unchecked: Iterator[int] = iter(())  # the remaining peers of the current pass
 
     def tick(self, now: float, term: int | None, state: State) -> Expire | None:
         """Return the command to propose now. ``term`` is None while this is not the leader."""
         if term is None or not state.cluster.id:
             self._term = None
             return None
-        if term != self._term or now - self._ticked > AWAY_S:
-            self._term, self._since, self._base = term, now, state.cluster.clock
-        self._ticked = now
-        clock = max(state.cluster.clock, self._base + now - self._since)
-        return Expire(clock, tuple(islice(self._due(state, clock), BATCH)))
+        if term != self._term or now - self._last_tick > MAX_TICK_GAP_S:
+            self._term = term
+            self._local_base = now
+            self._replicated_base = state.cluster.clock
+        self._last_tick = now
+        clock = max(state.cluster.clock, self._replicated_base + now - self._local_base)
+        return Expire(clock, tuple(islice(self._expired_peers(state, clock), MAX_EXPIRED)))
 
-    def _due(self, state: State, clock: float) -> Iterator[int]:
-        """Yield peers whose grace is over, again and again until their mappings are gone."""
-        peers = list(islice(self._unchecked, CHECKED))
+    def _expired_peers(self, state: State, clock: float) -> Iterator[int]:
+        """Yield the peers whose grace period is over. A peer recurs until its expiry is applied."""
+        peers = list(islice(self._unchecked, MAX_CHECKED))
         if not peers:
             self._unchecked = iter(list(state.registrations))
-            peers = list(islice(self._unchecked, CHECKED))
+            peers = list(islice(self._unchecked, MAX_CHECKED))
         for peer in peers:
             last = state.registrations.get(peer)
             if last is None or not last.ttl_minutes or expires_at(last) > clock:
                 continue
-            if expires_at(replace(last, seen=max(last.seen, self._base))) <= clock:
+            if expires_at(replace(last, seen=max(last.seen, self._replicated_base))) <= clock:
                 yield peer

@@ -1,8 +1,8 @@
-"""Which cluster a server belongs to, known before its log is applied: servers of two never mix.
+"""The cluster ID, kept in a file so that a server knows it before its log is applied.
 
-A server that was lost and comes back after its cluster was restored elsewhere has the names, keys
-and addresses of a server, an old log and perhaps the higher term. The id of its cluster, which it
-keeps next to its log, is what shuts it out (``raft.log.RaftLog``: the hello).
+A lost server may return after its cluster was restored from a backup. It has a valid name, keys and
+addresses, but an old log and perhaps a higher term. A restored cluster has a new ID, so the check
+of the Raft hello (``RaftLog.admit``) shuts that server out.
 """
 
 from pathlib import Path
@@ -15,37 +15,38 @@ from wgmap_cluster.state.rows import Cluster
 from wgmap_cluster.stream.watch import follow
 
 FILE = "cluster_id"
-LENGTH = 16
+ID_BYTES = 16
 _LOG = Log("replica.identity")
 
 
 class ClusterIdentity:
-    """The id from the state, and until that is there the one of before; b"" on a new server."""
+    """A callable that returns the cluster ID from the state, or else from the file."""
 
     def __init__(self, machine: Machine, directory: Path) -> None:
-        """``run`` follows the machine. Raises LogError where the file cannot be read."""
-        self._machine, self._path = machine, directory / FILE
-        self._known = b""
+        """Read the file in ``directory``, if it exists. Raises LogError if it is unusable."""
+        self._machine = machine
+        self._path = directory / FILE
+        self._saved = b""
         try:
-            self._known = bytes.fromhex(self._path.read_text("ascii"))
+            self._saved = bytes.fromhex(self._path.read_text("ascii"))
         except FileNotFoundError:
             return
         except (OSError, ValueError) as error:
             raise LogError(f"{self._path}: {error}") from error
-        if len(self._known) != LENGTH:
-            raise LogError(f"{self._path}: not the id of a cluster")
+        if len(self._saved) != ID_BYTES:
+            raise LogError(f"{self._path}: not a cluster ID")
 
     def __call__(self) -> bytes:
-        """Return the id, 16 bytes, or b"" before this server belongs to any cluster."""
-        return self._machine.state.cluster.id or self._known
+        """Return the ID (16 bytes), or b"" if this server belongs to no cluster yet."""
+        return self._machine.state.cluster.id or self._saved
 
     async def run(self) -> None:
-        """Keep the file up to date until cancelled: what the log says is always right."""
+        """Keep the file equal to the ID in the state, which takes precedence, until cancelled."""
         async for _ in follow(self._machine, Cluster):
-            if (present := self()) == self._known:
+            if (current := self()) == self._saved:
                 continue
-            if self._known:
-                former = self._known.hex()
-                _LOG.warning("cluster ID changed", was=former, now=present.hex())
-            self._known = present
-            state_dir.write(self._path, present.hex() + "\n")
+            if self._saved:
+                former = self._saved.hex()
+                _LOG.warning("cluster ID changed", was=former, now=current.hex())
+            self._saved = current
+            state_dir.write(self._path, current.hex() + "\n")

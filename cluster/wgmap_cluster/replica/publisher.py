@@ -1,9 +1,12 @@
-"""Keeps the tables of responders and admin process exact, and does what they ask of the replica.
+"""The replica's end of the change stream: it streams rows to followers and serves their requests.
 
-Each of them is an index in the changes of the state. One that is new, or was away too long, gets
-all rows as well, by a walk through the tables: before each piece it gets all changes so far, so no
-row is older than a change that it has. Everything else that it is sent waits until it has all
-changes, so whatever was true here is true of its tables.
+A *follower* here is a responder or the admin process, not a Raft follower. Its session is a
+position in ``Machine.changes``. A follower that is new or too far behind gets a full copy of the
+tables, in pieces. All pending changes are sent before each piece, so a piece never overwrites a
+newer row.
+
+Leases and replies wait until the follower has been sent all changes. So a statement that is true
+of the replica's state is also true of the follower's tables when it arrives.
 """
 
 import asyncio
@@ -52,299 +55,334 @@ from wgmap_cluster.stream.messages import (
 )
 from wgmap_cluster.stream.proposer import Proposer, UpgradeRequiredError
 
-# What a responder answers from.
+# The tables that a responder needs. The admin process gets all tables.
 RESPONDER_TABLES = tuple(kind for kind in TABLES if kind not in {Audit, VersionFloor})
-FRAME_ROWS = 256  # together: under 2 ms of work for who writes or reads them
-CHANGE_ROWS = 16  # of changes together: agents are notified of each, and lookups wait meanwhile
+FRAME_ROWS = 256  # rows per frame of a full copy: under 2 ms of work on either side
+# Frames of changes are smaller: each row causes notifications, and lookups wait meanwhile.
+CHANGE_ROWS = 16
 MAX_SESSIONS = 16
-MAX_WAITING = 10_000  # messages behind the changes; more are left out
-BARRIER_S = 1.0
-ANSWER_S = 0.5  # of a responder to an operator's request
-NOTES_S = 3.0  # without a note: a responder that is stopped or hangs
-CLONED_AGAIN_S = 600.0  # between two notes of one peer
-_WANTED = msgspec.msgpack.Decoder(tuple[int, int, Annotated[int, msgspec.Meta(ge=0)]])
+MAX_WAITING = 10_000  # messages that wait for the changes to be sent; more are dropped
+BARRIER_TIMEOUT_S = 1.0
+QUERY_TIMEOUT_S = 0.5  # for a responder's reply to a PeerQuery
+REPORT_TIMEOUT_S = 3.0  # A responder that has not reported for this long counts as hung.
+CLONE_REPORT_INTERVAL_S = 600.0  # the minimum time between two audit entries about one cloned peer
+_QUERY_DECODER = msgspec.msgpack.Decoder(tuple[int, int, Annotated[int, msgspec.Meta(ge=0)]])
 _LOG = Log("replica.feed")
 
 
 class Session:
-    """One process that follows."""
+    """The connection to one follower, and its position in the change stream."""
 
-    def __init__(self, link: Link[ToFollower, ToReplica], feeder: "Publisher") -> None:
+    def __init__(self, link: Link[ToFollower, ToReplica], publisher: "Publisher") -> None:
         self.is_admin = False
-        self.counters: dict[str, int] = {}  # of a responder, as in its last note
+        self.counters: dict[str, int] = {}  # from a responder's last ResponderNote
         self.histograms = dict[str, Buckets]()
-        self.noted_at = float("-inf")  # when that came
-        self._link, self._feeder, self._machine = link, feeder, feeder.machine
+        self.last_report = float("-inf")
+        self._link = link
+        self._publisher = publisher
+        self._machine = publisher.machine
         self._attached = asyncio.Event()
-        self._index = -1  # it was sent all changes up to here; -1: it needs all rows
-        self._is_whole = False  # False: these are still to be sent
-        self._sent = 0  # index of the last changes that it was sent
-        self._has = 0  # index that it reported to have
+        self._index = -1  # All changes up to this index were sent; -1 forces a full copy.
+        self._has_full_copy = False
+        self._sent_index = 0  # the last index that had rows for this follower
+        self._reported_index = 0  # the index that the follower last reported
         self._waiting: deque[ToFollower] = deque()
         self._wake = asyncio.Event()
         self._requests: dict[int, asyncio.Future[tuple[Contact, ...]]] = {}
 
     @property
-    def streaming(self) -> bool:
-        """Whether it has all that was applied here, or will have in a moment."""
-        return self._is_whole and self._index <= self._machine.index
+    def is_streaming(self) -> bool:
+        """Whether the follower was sent a full copy, and is not ahead of this replica."""
+        return self._has_full_copy and self._index <= self._machine.index
 
     @property
-    def served(self) -> int:
-        """The index whose state it answers with, as far as it reported; -1: not known."""
-        if not self.streaming:
+    def served_index(self) -> int:
+        """The log index that the follower's answers are known to reflect, or -1 if unknown."""
+        if not self.is_streaming:
             return -1
-        return self._index if self._has >= self._sent else min(self._has, self._index)
+        return (
+            self._index
+            if self._reported_index >= self._sent_index
+            else min(self._reported_index, self._index)
+        )
 
     async def run(self) -> None:
-        """Serve it until its connection ends; raises groups of what ``Link.receive`` raises."""
+        """Serve the follower until the connection ends. Raises a group of ``Link``'s errors."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._feed())
+            tasks.create_task(self._send_loop())
             while True:
                 for message in await self._link.receive():
-                    self._take(message, tasks)
+                    self._on_message(message, tasks)
 
-    # ---------------------------------------------------------------------- what it is sent
+    # To the follower.
 
     def send(self, message: ToFollower) -> None:
-        """Have it sent, behind all changes that were applied before."""
+        """Queue a message, to be sent after all changes that have been applied so far."""
         if len(self._waiting) < MAX_WAITING:
             self._waiting.append(message)
             self._wake.set()
         else:
-            self._feeder.counters["feed.dropped"] += 1
+            self._publisher.counters["feed.dropped"] += 1
 
-    def look(self) -> None:
-        """Show it how the server is: at once, for without a quorum no changes may come."""
-        self._link.send(self._feeder.glance())
+    def send_status(self) -> None:
+        """Send the server's status at once: without a quorum, the queue might never be sent."""
+        self._link.send(self._publisher.status())
 
-    async def _feed(self) -> None:
+    async def _send_loop(self) -> None:
         await self._attached.wait()
         while True:
             if not await self._send_changes():
-                await self._walk()
-            elif self._waiting and self.streaming:
-                together = range(min(len(self._waiting), FRAME_ROWS))
-                self._link.send(*[self._waiting.popleft() for _ in together])
+                await self._send_full_copy()
+            elif self._waiting and self.is_streaming:
+                batch_size = min(len(self._waiting), FRAME_ROWS)
+                self._link.send(*[self._waiting.popleft() for _ in range(batch_size)])
             else:
                 self._machine.changes.once(self._wake.set)
                 await self._wake.wait()
                 self._wake.clear()
 
     async def _send_changes(self) -> bool:
-        """Send all changes so far, and wait for room; False: it needs all rows."""
-        most = 1 if self.is_admin else CHANGE_ROWS  # operators see each command by itself
-        while (change := self._machine.changes.since(self._index, most)) is not None:
+        """Send all pending changes and wait for room. Return False if a full copy is needed."""
+        max_rows = 1 if self.is_admin else CHANGE_ROWS  # Operators see each command separately.
+        while (change := self._machine.changes.since(self._index, max_rows)) is not None:
             if self._link.is_full:
                 await self._link.drain()
             elif change.index <= self._index:
                 return True
             else:
                 self._index = change.index
-                if rows := tuple(
-                    change.rows if self.is_admin else about(change.rows, RESPONDER_TABLES)
-                ):
-                    self._sent = change.index
+                rows = tuple(change.rows if self.is_admin else about(change.rows, RESPONDER_TABLES))
+                if rows:
+                    self._sent_index = change.index
                     self._link.send(Frame(change.index, rows))
         return False
 
-    async def _walk(self) -> None:
-        """Send all rows; ends early where changes come faster, and then begins again."""
+    async def _send_full_copy(self) -> None:
+        """Send all rows. Return early if the changes outrun the follower; the caller restarts."""
         await self._link.drain()
-        self._index = self._sent = self._machine.index
-        self._is_whole = False
+        self._index = self._machine.index
+        self._sent_index = self._index
+        self._has_full_copy = False
         self._link.send(Frame(self._index, begins=True))
         pieces = self._machine.state.walk(TABLES if self.is_admin else RESPONDER_TABLES, FRAME_ROWS)
-        while not self._is_whole:
+        while not self._has_full_copy:
             if not await self._send_changes():
                 return
-            rows = next(pieces, ())  # not before: while there is no room they may change
-            self._is_whole = not rows
+            # Read the piece only now: its rows may have changed during the wait for room.
+            rows = next(pieces, ())
+            self._has_full_copy = not rows
             self._link.send(Frame(self._index, rows, ends=not rows))
             await asyncio.sleep(0)
 
-    def lease(self, lease: Lease) -> None:
-        """Send that answers are authoritative until then: all is applied that must be.
+    def send_lease(self, lease: Lease) -> None:
+        """Queue a lease for the follower.
 
-        So a follower that has more has it of a log that is no more.
+        A lease proves that this replica has caught up. A follower that is still ahead of it has
+        tables from a log that no longer exists, and gets a full copy.
         """
         if self._index > self._machine.index:
             _LOG.warning("a follower is ahead of the log", name=self.name, index=self._index)
-            self._index, self._is_whole = -1, False
+            self._index = -1
+            self._has_full_copy = False
         self.send(lease)
 
-    async def ask(self, peer: int, other: int, most: int) -> tuple[Contact, ...] | None:
-        """Ask which agents a responder notified, see PeerQuery; None without an answer in time."""
-        number = next(self._feeder.numbers)
+    async def query_contacts(self, peer: int, other: int, limit: int) -> tuple[Contact, ...] | None:
+        """Send a ``PeerQuery`` to the responder. Return its contacts, or None on timeout."""
+        number = next(self._publisher.request_numbers)
         answer: asyncio.Future[tuple[Contact, ...]] = asyncio.get_running_loop().create_future()
         self._requests[number] = answer
-        self.send(PeerQuery(number, peer, other, most))
+        self.send(PeerQuery(number, peer, other, limit))
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
                 return await answer
         except TimeoutError:
             return None
         finally:
             del self._requests[number]
 
-    # ----------------------------------------------------------------------- what it sends
+    # From the follower.
 
     @property
     def name(self) -> str:
-        """Who it is, for the log."""
+        """The kind of follower, for log messages."""
         return "admin" if self.is_admin else "responder"
 
-    def _take(self, message: ToReplica, tasks: asyncio.TaskGroup) -> None:
+    def _on_message(self, message: ToReplica, tasks: asyncio.TaskGroup) -> None:
         match message:
             case Attach():
-                self._attach(message)
+                self._on_attach(message)
             case Propose():
-                tasks.create_task(self._propose(message))
+                tasks.create_task(self._on_propose(message))
             case Call():
-                tasks.create_task(self._call(message))
+                tasks.create_task(self._on_call(message))
             case Cloned():
-                tasks.create_task(self._note_clone(message))
+                tasks.create_task(self._on_cloned(message))
             case Barrier(number):
-                tasks.create_task(self._confirm(number))
+                tasks.create_task(self._on_barrier(number))
             case ContactsReply(number, contacts):
                 request = self._requests.get(number)
                 if request is not None and not request.done():
                     request.set_result(contacts)
             case ResponderNote(counters, histograms):
                 self.histograms = histograms
-                self.counters, self.noted_at = counters, now()
-                self._has = counters.get("index", 0)
+                self.counters = counters
+                self.last_report = now()
+                self._reported_index = counters.get("index", 0)
 
-    def _attach(self, message: Attach) -> None:
-        """Continue where its tables are, if they are of this log."""
-        self._has, self.is_admin = message.index, message.is_admin
+    def _on_attach(self, message: Attach) -> None:
+        """Resume the stream at the follower's index, if its tables belong to this cluster."""
+        self._reported_index = message.index
+        self.is_admin = message.is_admin
         if self.is_admin:
-            self.look()
-        # A replica that has just started may not know yet which cluster its log is of.
+            self.send_status()
+        # A replica that has just started may not know yet the ID of its cluster.
         cluster = self._machine.state.cluster.id or message.cluster
         if message.index and message.cluster == cluster:
-            self._index, self._is_whole = message.index, True
+            self._index = message.index
+            self._has_full_copy = True
         self._attached.set()
         _LOG.info(f"{self.name} attached", index=message.index, applied=self._machine.index)
 
-    async def _propose(self, asked: Propose) -> None:
-        """Have a command committed; the end is sent behind what it changed."""
-        applied, reason, command = False, None, asked.command
+    async def _on_propose(self, request: Propose) -> None:
+        """Commit a responder's command, and send the result after the changed rows."""
+        command = request.command
+        applied = False
+        reason = None
         if isinstance(command, Join):
-            origin = self._feeder.proposer.origin(f"invitation {command.invitation}")
+            origin = self._publisher.proposer.origin(f"invitation {command.invitation}")
             command = msgspec.structs.replace(command, origin=origin)
         try:
-            proposal = await self._feeder.proposer.propose_with_retry(command)
+            proposal = await self._publisher.proposer.propose_with_retry(command)
             applied = proposal.outcome is Outcome.APPLIED
             if isinstance(proposal.result, Refused):
-                applied, reason = False, proposal.result.reason
+                applied = False
+                reason = proposal.result.reason
         except UpgradeRequiredError as error:
-            self._feeder.counters["registration.needs_upgrade"] += 1
+            self._publisher.counters["registration.needs_upgrade"] += 1
             _LOG.warning("a command cannot be committed", reason=error)
-        self.send(ProposeResult(asked.number, applied, reason))
+        self.send(ProposeResult(request.number, applied, reason))
 
-    async def _call(self, asked: Call) -> None:
-        """Do what the admin process asks; the result is sent behind what it changed."""
-        kinds, _ = CALLS[asked.what]
+    async def _on_call(self, request: Call) -> None:
+        """Call a method of the log, and send the result after the changed rows."""
+        argument_types, _ = CALLS[request.what]
         try:
-            do = getattr(self._feeder.log, asked.what)
-            returned = Returned(asked.number, await do(*msgspec.convert(asked.arguments, kinds)))
+            method = getattr(self._publisher.log, request.what)
+            arguments = msgspec.convert(request.arguments, argument_types)
+            returned = Returned(request.number, await method(*arguments))
         except (RefusedError, LogError) as error:
             ends = isinstance(error, LogError)
-            returned = Returned(asked.number, refused=str(error), ends=ends)
-        self.look()  # members and leader are not in the stream, and the call may have changed them
+            returned = Returned(request.number, refused=str(error), ends=ends)
+        # The call may have changed the members or the leader, which are not rows of the stream.
+        self.send_status()
         self.send(returned)
 
-    async def _note_clone(self, cloned: Cloned) -> None:
-        """Note what an agent reports, with the addresses of both hosts if they are known.
+    async def _on_cloned(self, cloned: Cloned) -> None:
+        """Add an audit entry about a cloned peer, with the addresses of both hosts if known.
 
-        Servers that hear of it in the same moment may each do so.
+        Servers that get the report at the same moment may each add an entry.
         """
-        state, proposer = self._machine.state, self._feeder.proposer
-        peer = state.peers.get(cloned.peer)  # none: this log is being read still
-        if peer is None or peer.name in clones(state, CLONED_AGAIN_S):
+        state = self._machine.state
+        proposer = self._publisher.proposer
+        peer = state.peers.get(cloned.peer)  # It may be missing while the log is replayed.
+        if peer is None or peer.name in clones(state, CLONE_REPORT_INTERVAL_S):
             return
-        stored = [at.address for one in standing(state, peer.number)[:1] for at in one.locators[:1]]
-        hosts = (str(ip_address(at)) for at in (cloned.address, *stored) if at)
+        stored = [
+            locator.address
+            for mapping in standing(state, peer.number)[:1]
+            for locator in mapping.locators[:1]
+        ]
+        hosts = (str(ip_address(address)) for address in (cloned.address, *stored) if address)
         detail = f"two hosts have its keys: {' and '.join(dict.fromkeys(hosts))}"
         await proposer.propose(Note(CLONED, peer.name, detail, proposer.origin()))
 
-    async def _confirm(self, number: int) -> None:
-        """Answer once the log has confirmed that all that was committed is applied here."""
-        index = await self._feeder.log.read_barrier(BARRIER_S)
+    async def _on_barrier(self, number: int) -> None:
+        """Run a read barrier for a responder, and send its result."""
+        index = await self._publisher.log.read_barrier(BARRIER_TIMEOUT_S)
         self.send(BarrierDone(number, ok=index is not None))
 
 
 class Publisher:
-    """Accepts responders and admin process, and keeps them fed."""
+    """Accepts followers on a Unix socket, and runs a ``Session`` for each."""
 
     def __init__(
         self,
         machine: Machine,
         log: ReplicatedLog,
         proposer: Proposer,
-        glance: Callable[[], ReplicaStatus],
+        status: Callable[[], ReplicaStatus],
     ) -> None:
-        """``glance`` at the server, for operators."""
-        self.machine, self.log, self.proposer, self.glance = machine, log, proposer, glance
+        """``status`` returns the server's current status, for the admin process."""
+        self.machine = machine
+        self.log = log
+        self.proposer = proposer
+        self.status = status
         self.counters: Counter[str] = Counter()
-        self.numbers = count(1)  # of requests to responders
+        self.request_numbers = count(1)  # for requests to responders
         self._sessions: set[Session] = set()
 
     @property
     def responders(self) -> list[Session]:
-        """Return the sessions of responders."""
-        return [one for one in self._sessions if not one.is_admin]
+        """The sessions of responders."""
+        return [session for session in self._sessions if not session.is_admin]
 
-    def look(self) -> None:
-        """Show the admin process how the server is."""
-        for one in self._sessions:
-            if one.is_admin:
-                one.look()
+    def send_status(self) -> None:
+        """Send the server's status to the admin process."""
+        for session in self._sessions:
+            if session.is_admin:
+                session.send_status()
 
-    def served(self) -> int | None:
-        """Return the index whose state all responders answer with; None without any."""
-        return min((one.served for one in self.responders), default=None)
+    def served_index(self) -> int | None:
+        """Return the log index that all responders have reached, or None without responders."""
+        return min((session.served_index for session in self.responders), default=None)
 
-    def responding(self) -> int:
-        """Return how many responders have all that was applied, and reported lately."""
-        since = now() - NOTES_S
-        return sum(one.streaming and one.noted_at > since for one in self.responders)
+    def count_responding(self) -> int:
+        """Return how many responders are up to date and have reported recently."""
+        since = now() - REPORT_TIMEOUT_S
+        return sum(
+            session.is_streaming and session.last_report > since for session in self.responders
+        )
 
-    async def contacts(self, request: bytes) -> bytes:
-        """Answer a server that asks which agents were notified; b"": no responder answers.
+    async def answer_contacts(self, request: bytes) -> bytes:
+        """Answer a server's request for contacts, or return b"" if no responder replies.
 
-        Request and answer are msgpack: the last three fields of PeerQuery, and contacts with their
-        age in place of a time that only this host understands.
+        The request is msgpack [peer, other, most], as in ``PeerQuery``. The reply is a msgpack list
+        of contacts, each with its age: this host's clock means nothing to another server.
         """
         try:
-            wanted = _WANTED.decode(request)
-        except msgspec.DecodeError:  # of another version
+            query = _QUERY_DECODER.decode(request)
+        except msgspec.DecodeError:  # The asking server runs another version.
             return b""
-        asked = (one.ask(*wanted) for one in self.responders if one.streaming)
-        found = [answer for answer in await asyncio.gather(*asked) if answer is not None]
-        at = now()
-        aged = [msgspec.structs.replace(one, at=at - one.at) for one in chain(*found)]
-        return msgspec.msgpack.encode(aged) if found else b""
+        queries = (
+            session.query_contacts(*query) for session in self.responders if session.is_streaming
+        )
+        replies = [reply for reply in await asyncio.gather(*queries) if reply is not None]
+        time = now()
+        aged = [
+            msgspec.structs.replace(contact, at=time - contact.at) for contact in chain(*replies)
+        ]
+        return msgspec.msgpack.encode(aged) if replies else b""
 
-    def lease(self, until: float) -> None:
-        """Tell all that answers are authoritative until then."""
-        lease = Lease(until)  # one object, however many sessions have it queued
+    def send_lease(self, until: float) -> None:
+        """Tell all followers that answers are authoritative until ``until`` (CLOCK_BOOTTIME)."""
+        lease = Lease(until)  # All sessions share this object.
         for session in self._sessions:
-            session.lease(lease)
+            session.send_lease(lease)
 
     async def serve(self, path: Path) -> None:
-        """Accept responders at ``path`` until cancelled; raises ConfigError."""
-        server = StreamServer(self._session, MAX_SESSIONS, MAX_BUFFERED_BYTES, _LOG)
+        """Accept followers at ``path`` until cancelled. Raises ConfigError if it cannot listen."""
+        server = StreamServer(self._on_connection, MAX_SESSIONS, MAX_BUFFERED_BYTES, _LOG)
         await server.start(unix.listen(path))
         try:
             await asyncio.Event().wait()
         finally:
             await server.close()
 
-    async def _session(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _on_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         link: Link[ToFollower, ToReplica] = Link(reader, writer, TO_REPLICA)
-        session, started = Session(link, self), now()
+        session = Session(link, self)
+        started = now()
         self._sessions.add(session)
         try:
             await session.run()

@@ -1,4 +1,4 @@
-"""The replica as a whole: which parts there are, and how they hang together."""
+"""The replica's long-running tasks: lease renewal, bootstrap, status, tunnels and expiry."""
 
 import asyncio
 import os
@@ -28,17 +28,20 @@ from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredE
 
 BOOTSTRAP_RETRY_S = 0.3
 PUBLISH_S = 0.1
-RENEWALS = 8  # of a lease within its length, and so many under way at most
-FULL_GC_EVERY = 360  # collections, an hour: operators' requests leave more behind than datagrams
-# Between two counts of the agents that can be reached: 60 times what one takes, for that grows
-# with the peers (mostly for the device), within these bounds.
-REACHABLE_S, REACHABLE_MOST_S, REACHABLE_REST = 1.0, 30.0, 60
+RENEWALS = 8  # renewals per lease duration, and so also the maximum in flight
+# A full collection runs once an hour: operators' requests leave more garbage than datagrams do.
+FULL_GC_EVERY = 360
+# Counting the reachable agents dumps the device, which takes longer with more peers. So the pause
+# between two counts is a multiple of the last count's duration, within these bounds.
+COUNT_PAUSE_FACTOR = 60
+MIN_COUNT_PAUSE_S = 1.0
+MAX_COUNT_PAUSE_S = 30.0
 _LOG = Log("replica")
 Part: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Replica:
-    """Runs until it is cancelled or a part of it fails."""
+    """Connects the log, the state machine and the followers, and runs the tasks around them."""
 
     def __init__(
         self,
@@ -48,59 +51,68 @@ class Replica:
         control: ControlPeers | None,
         moved: Callable[[], Iterable[tuple[str, IPAddress]]] = tuple,
     ) -> None:
-        """Put the parts together; nothing is read or started yet.
+        """Assemble the replica, without reading or starting anything.
 
-        ``control``: the peers of that interface; None: there is none. ``moved``: the servers that
-        come from another address than the table has.
+        ``control`` manages the peers of the control interface, if there is such an interface.
+        ``moved`` returns (name, address) of each server whose packets come from a new address.
         """
-        self._config, self._moved = config, moved
+        self._config = config
+        self._moved = moved
         self._control = control
         self.machine = machine
         self.log = log
         self._proposer = Proposer(config.server.name, log)
         self._lease_until = 0.0  # by this server's own clock
-        self._held_lease = False
-        self.feeder = Publisher(machine, log, self._proposer, self.glance)
-        log.on_asked(self.feeder.contacts)
+        self._had_lease = False
+        self.publisher = Publisher(machine, log, self._proposer, self.status)
+        log.on_asked(self.publisher.answer_contacts)
         self._reachable: int | None = None
         self._caught_up = asyncio.Event()
 
     def note(self) -> ServerNote:
-        """Return what this server tells others about itself, as of now."""
+        """Return the current note that this server publishes to the others."""
         status = self.log.status()
         return ServerNote(
             applied=status.applied,
             authoritative=now() < self._lease_until,
             reachable_agents=self._reachable,
             candidate=status.role is Role.CANDIDATE,
-            served=self.feeder.served(),
+            served=self.publisher.served_index(),
             free_bytes=free_bytes(self._config.server.state_dir),
             wall_s=int(datetime.now(UTC).timestamp()),
         )
 
-    def glance(self) -> ReplicaStatus:
-        """Return what operators are shown; responders reported their counters a second ago."""
+    def status(self) -> ReplicaStatus:
+        """Return the status for the admin process. Responders' counters may be a second old."""
         histograms = self.log.histograms()
-        for responder in self.feeder.responders:
+        for responder in self.publisher.responders:
             histograms |= responder.histograms
         counters: CountersView = {
-            "replica": dict(self.feeder.counters),
+            "replica": dict(self.publisher.counters),
             "log": self.log.stats(),
-            "responders": [one.counters for one in self.feeder.responders],
+            "responders": [responder.counters for responder in self.publisher.responders],
             "histograms": histograms,
         }
-        state = self.log.status(), self.log.members(), self.note().encode()
-        return ReplicaStatus(*state, self.feeder.responding(), counters)
+        return ReplicaStatus(
+            status=self.log.status(),
+            members=self.log.members(),
+            note=self.note().encode(),
+            responding=self.publisher.count_responding(),
+            counters=counters,
+        )
 
     async def run(self, *others: Part) -> None:
-        """Open the log and serve, with ``others`` as well; raises LogError, groups."""
+        """Start the log, and run the replica's tasks and ``others`` until cancelled.
+
+        Raises LogError if the log cannot start, and an ExceptionGroup if a task fails.
+        """
         parts: list[Part] = [
             partial(collector.collect, full_every=FULL_GC_EVERY),
-            partial(self.feeder.serve, self._config.server.state_dir / SOCKET_NAME),
+            partial(self.publisher.serve, self._config.server.state_dir / SOCKET_NAME),
             self._keep_lease,
-            self._found,
-            self._publish,
-            self._count,
+            self._bootstrap,
+            self._publish_status,
+            self._count_reachable,
             self._keep_tunnels,
             self._keep_clock,
         ]
@@ -114,12 +126,12 @@ class Replica:
             await self.log.stop()
 
     async def _keep_lease(self) -> None:
-        """Keep this server's answers authoritative, without comparing the clocks of two machines.
+        """Keep renewing the lease that makes this server's answers authoritative.
 
-        A read barrier that was asked for at this server's own time r proves, once it has been
-        passed, that all that was acknowledged before r is applied here: so until r + staleness no
-        answer is older than the staleness bound. Renewals overlap, for each takes four times the
-        way to a leader that is far away.
+        A successful read barrier that began at local time t proves that every change acknowledged
+        before t is applied here. So until t + staleness_s, no answer is staler than staleness_s.
+        This compares no clocks of different machines. Renewals overlap, because each takes two
+        round trips to the leader, which may be far away.
         """
         async with asyncio.TaskGroup() as renewals:
             while True:
@@ -133,14 +145,16 @@ class Replica:
         if index is not None and max(now(), self._lease_until) < until:
             self._lease_until = until
             self._caught_up.set()
-            self.feeder.lease(until)
-        holds = now() < self._lease_until
-        if holds != self._held_lease:
-            self._held_lease = holds
-            (_LOG.info if holds else _LOG.warning)("lease " + ("acquired" if holds else "expired"))
+            self.publisher.send_lease(until)
+        has_lease = now() < self._lease_until
+        if has_lease and not self._had_lease:
+            _LOG.info("lease acquired")
+        elif self._had_lease and not has_lease:
+            _LOG.warning("lease expired")
+        self._had_lease = has_lease
 
-    async def _found(self) -> None:
-        """Found the cluster where there is none: every server tries, one takes effect."""
+    async def _bootstrap(self) -> None:
+        """Create the cluster if it does not exist. All servers try, and the first command wins."""
         cluster_id = os.urandom(16)
         while not self.machine.state.cluster.id:
             if await self.log.read_barrier() is not None and not self.machine.state.cluster.id:
@@ -156,30 +170,31 @@ class Replica:
         if set(state.cluster.overlay) != set(map(prefix_to_bytes, self._config.overlay.prefixes)):
             _LOG.warning("overlay.prefixes differs from the cluster's overlay and is ignored")
 
-    async def _publish(self) -> None:
+    async def _publish_status(self) -> None:
         while True:
             self.log.publish(self.note().encode())
-            self.feeder.look()
+            self.publisher.send_status()
             await asyncio.sleep(PUBLISH_S)
 
-    async def _count(self) -> None:
-        """Keep what the note says of the agents that can be reached."""
+    async def _count_reachable(self) -> None:
+        """Periodically count the reachable agents, for this server's note."""
         while self._control is not None:
             began = now()
             self._reachable = await self._control.count_reachable()
-            rest = REACHABLE_REST * (now() - began)
-            await asyncio.sleep(min(max(REACHABLE_S, rest), REACHABLE_MOST_S))
+            pause_s = COUNT_PAUSE_FACTOR * (now() - began)
+            await asyncio.sleep(min(max(MIN_COUNT_PAUSE_S, pause_s), MAX_COUNT_PAUSE_S))
 
     async def _keep_tunnels(self) -> None:
-        """Leave the tunnels as they are until this server has caught up.
+        """Keep the control tunnels in line with the state, once this server has caught up.
 
-        Before that its table may be empty or old: established tunnels would be torn down.
+        Until then its table of peers may be empty or old, and would tear down working tunnels.
         """
         await self._caught_up.wait()
         if self._control is not None:
             await self._control.run()
 
     async def _keep_clock(self) -> None:
+        """On the leader, advance the replicated clock and expire registrations."""
         clock = LeaderClock()
         while True:
             await asyncio.sleep(TICK_S)
@@ -188,12 +203,12 @@ class Replica:
             command = clock.tick(now(), term, self.machine.state)
             if command is not None:
                 await self._propose(command)
-            await self._follow_servers(status.leader)
+            await self._update_moved_servers(status.leader)
 
-    async def _follow_servers(self, leader: str | None) -> None:
-        """Have the table name the address from which another server comes: it has moved.
+    async def _update_moved_servers(self, leader: str | None) -> None:
+        """Record the new underlay address of each server that has moved.
 
-        The leader sees to that, and for a leader that has moved the others.
+        The leader does this for its followers, and the followers do it for the leader.
         """
         own = self._config.server.name
         for name, address in self._moved():
@@ -207,9 +222,9 @@ class Replica:
         try:
             proposal = await self._proposer.propose(command)
         except UpgradeRequiredError:
-            self.feeder.counters["housekeeping.needs_upgrade"] += 1
+            self.publisher.counters["housekeeping.needs_upgrade"] += 1
             return
         if proposal.outcome is not Outcome.APPLIED:
-            self.feeder.counters["housekeeping.not_committed"] += 1
+            self.publisher.counters["housekeeping.not_committed"] += 1
         if isinstance(proposal.result, Refused):
             _LOG.debug("refused", command=type(command).__name__, reason=proposal.result)

@@ -1,6 +1,6 @@
-"""The change stream: what the log commits, as rows, to every process and part that needs it.
+"""The change stream: the rows that committed commands change, delivered to all consumers.
 
-``Machine.changes`` keeps the newest changes once, and a reader is an index in them. ``following``
-has the readers inside of a replica. Other processes exchange ``messages`` with it. ``calls`` puts
-commands into the log.
+``Machine.changes`` holds the recent changes once, and each consumer is a position in them.
+``watch`` serves consumers in the same process. ``messages`` is the protocol between the replica and
+the other processes. ``proposer`` is the opposite direction: it submits commands to the log.
 """

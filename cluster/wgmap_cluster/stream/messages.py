@@ -1,8 +1,10 @@
-"""What a replica and the processes that follow it say to each other; all are of one version.
+"""The protocol between the replica and its followers: the responder and the admin process.
 
-All messages of one direction keep their order: a lease that comes after changes was true with these
-changes applied. The replica listens. On the wire: the length of what comes (4 bytes), then a
-msgpack array of messages.
+The replica listens on a Unix socket. Messages travel in batches: a length (4 bytes, big-endian),
+then a msgpack array. All processes run the same release, so the protocol has no versions.
+
+Each direction is ordered. A lease or result that follows some frames is thus valid for the tables
+with these frames applied. A reply carries the ``number`` of its request.
 """
 
 import asyncio
@@ -21,19 +23,21 @@ from wgmap_cluster.state.commands import Join, Reason, Register, Renew
 from wgmap_cluster.state.rows import Row
 
 SOCKET_NAME = "stream.sock"  # in the state directory
-MAX_BUFFERED_BYTES = 256 * 1024  # that wait for the other end; also of what is read ahead
-TOGETHER_BYTES = 16 * 1024  # of one turn: under a millisecond of work for who reads them
-MAX_BATCH_BYTES = 64 << 20  # bytes of messages that were sent together
-FIRST_S, MOST_S = 0.02, 0.5  # between two attempts to connect
+MAX_BUFFERED_BYTES = 256 * 1024  # the limit of the write buffer, and of the read buffer
+FLUSH_BYTES = 16 * 1024  # A batch of this size takes the receiver less than a millisecond.
+MAX_BATCH_BYTES = 64 * 1024 * 1024
+MIN_RECONNECT_S = 0.02
+MAX_RECONNECT_S = 0.5
+_MSGPACK_ARRAY32 = b"\xdd"  # the type byte of an array with a 32-bit count
 Source: TypeAlias = tuple[str, int]  # address as text, UDP port
 
 
 class Message(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A message."""
+    """Base class of the messages. Each docstring begins with the sender."""
 
 
 class Attach(Message, frozen=True, tag=1):
-    """Responder or admin, first: the last index that its tables have (0: none), and whose."""
+    """Follower: its first message, with the index (0 if empty) and cluster ID of its tables."""
 
     index: int
     cluster: bytes
@@ -41,10 +45,10 @@ class Attach(Message, frozen=True, tag=1):
 
 
 class Frame(Message, frozen=True, tag=2):
-    """Replica: rows as of an index.
+    """Replica: rows that are current at the log index ``index``.
 
-    ``begins``: a walk through the whole state begins; the tables that the responder has stay
-    in use until one comes that ``ends``.
+    ``begins`` starts a full copy of the state. The follower keeps serving from its old tables until
+    a frame with ``ends`` completes the copy.
     """
 
     index: int
@@ -60,14 +64,14 @@ class Lease(Message, frozen=True, tag=3):
 
 
 class Propose(Message, frozen=True, tag=4):
-    """Responder: have a command committed."""
+    """Responder: a request to commit a command."""
 
     number: int
     command: Register | Renew | Join
 
 
 class ProposeResult(Message, frozen=True, tag=5):
-    """Replica: what became of that; if it was applied, the frames before this have its changes."""
+    """Replica: the result of a ``Propose``. Its rows were sent in earlier frames."""
 
     number: int
     applied: bool
@@ -75,36 +79,36 @@ class ProposeResult(Message, frozen=True, tag=5):
 
 
 class Cloned(Message, frozen=True, tag=11):
-    """Responder: a peer says that another host has its keys, too."""
+    """Responder: a peer reports that another host uses the same keys."""
 
     peer: int
-    address: bytes  # of an endpoint that it registers; b"": none
+    address: bytes  # of an endpoint that the peer registers, or b""
 
 
 class Barrier(Message, frozen=True, tag=6):
-    """Responder: have a read barrier for the refreshes that carry this number."""
+    """Responder: a request for a read barrier, for the refreshes that wait for this number."""
 
     number: int
 
 
 class BarrierDone(Message, frozen=True, tag=7):
-    """Replica: all that was committed before Barrier came is in the frames before this; or not."""
+    """Replica: if ``ok``, earlier frames hold every change committed before the ``Barrier``."""
 
     number: int
     ok: bool
 
 
 class Contact(Struct, frozen=True, array_like=True):
-    """That an agent was notified of a peer, when, and whether it acknowledged that."""
+    """A record that ``agent`` was notified about the peer ``subject``. Both are peer numbers."""
 
     agent: int
     subject: int
-    at: float  # CLOCK_BOOTTIME seconds; between servers how long ago
+    at: float  # CLOCK_BOOTTIME seconds; between servers, the age in seconds
     state: str  # acknowledged, pending or timed_out
 
 
 class PeerQuery(Message, frozen=True, tag=8):
-    """Replica: which agents were notified of which peers? Only ``peer`` and ``other``, if not 0."""
+    """Replica: a request for up to ``most`` contacts of ``peer`` and ``other``; 0 matches all."""
 
     number: int
     peer: int
@@ -113,21 +117,21 @@ class PeerQuery(Message, frozen=True, tag=8):
 
 
 class ContactsReply(Message, frozen=True, tag=9):
-    """Responder: the answer, the newest first."""
+    """Responder: the reply to ``PeerQuery``, with the newest contact first."""
 
     number: int
     contacts: tuple[Contact, ...]
 
 
 class ResponderNote(Message, frozen=True, tag=10):
-    """Responder: counters for the replica's status and metrics, every second or so."""
+    """Responder: counters for the replica's status and metrics, about once a second."""
 
     counters: dict[str, int]
     histograms: dict[str, Buckets] = {}
 
 
 class Call(Message, frozen=True, tag=12):
-    """Admin: have something done, see CALLS."""
+    """Admin: a remote call of the log's method ``what``; see CALLS."""
 
     number: int
     what: str
@@ -135,16 +139,16 @@ class Call(Message, frozen=True, tag=12):
 
 
 class Returned(Message, frozen=True, tag=13):
-    """Replica: what came of it. The frames before this have all that it changed."""
+    """Replica: the result of a ``Call``. Its rows were sent in earlier frames."""
 
     number: int
     value: Any = None
-    refused: str | None = None  # why nothing came of it
-    ends: bool = False  # for the log goes no further: the replica ends, too
+    refused: str | None = None  # the error message, if the call failed
+    ends: bool = False  # The error is a LogError, so the replica is about to exit.
 
 
 class CountersView(TypedDict):
-    """What a server counted, by name; each responder for itself."""
+    """A server's counters by name, grouped by their source."""
 
     replica: dict[str, int]
     log: dict[str, int]
@@ -153,22 +157,22 @@ class CountersView(TypedDict):
 
 
 def no_counters() -> CountersView:
-    """Return the counters of a server that counts nothing."""
+    """Return an empty ``CountersView``."""
     return {"replica": {}, "log": {}, "responders": [], "histograms": {}}
 
 
 class ReplicaStatus(Message, frozen=True, tag=14):
-    """Replica: how the server is, to the admin process every 0.1 s."""
+    """Replica: the server's status, sent to the admin process every 0.1 s."""
 
     status: LogStatus
     members: tuple[Member, ...]
-    note: bytes  # the server's own
-    responding: int  # responders that have everything and report
+    note: bytes  # this server's encoded ServerNote
+    responding: int  # the number of responders that are up to date and have reported recently
     counters: CountersView
 
 
-# What the admin process calls by name, with the types of arguments and result: methods of
-# ``raft.interface.ReplicatedLog``.
+# The methods of ``log.interface.OperatorsLog`` that the admin process may call, with the types of
+# their arguments and result.
 CALLS: dict[str, tuple[Any, Any]] = {
     "propose": (tuple[bytes, float], Proposal),
     "read_barrier": (tuple[float], int | None),
@@ -188,87 +192,90 @@ Received = TypeVar("Received", ToReplica, ToFollower)
 
 
 class Link(Generic[Sent, Received]):
-    """One end of a connection, with what it sends and receives."""
+    """One end of a connection. It batches outgoing messages, and bounds their buffer."""
 
     def __init__(
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        received: msgspec.msgpack.Decoder[tuple[Received, ...]],
+        decoder: msgspec.msgpack.Decoder[tuple[Received, ...]],
     ) -> None:
-        """Take over a connection; it belongs to the running loop."""
-        self._reader, self._writer = reader, writer
-        self._received: msgspec.msgpack.Decoder[tuple[Received, ...]] = received
+        """Wrap a connection of the running loop. ``decoder`` is TO_REPLICA or TO_FOLLOWER."""
+        self._reader = reader
+        self._writer = writer
+        self._decoder: msgspec.msgpack.Decoder[tuple[Received, ...]] = decoder
         writer.transport.set_write_buffer_limits(MAX_BUFFERED_BYTES)
-        self._together: list[bytes] = []  # messages of this turn of the loop
-        self._size = 0  # of these
-        self._taken = 0  # bytes that were received since others had their turn
+        self._batch: list[bytes] = []  # encoded messages that wait for the next flush
+        self._batch_bytes = 0
+        self._received_bytes = 0  # bytes received since the last yield to the event loop
 
     @property
     def is_full(self) -> bool:
-        """Whether the other end does not read, or is gone."""
+        """Whether the write buffer is over its limit, or the connection is closing."""
         transport = self._writer.transport
-        size = transport.get_write_buffer_size() + self._size
+        size = transport.get_write_buffer_size() + self._batch_bytes
         return transport.is_closing() or size > MAX_BUFFERED_BYTES
 
     def send(self, *messages: Sent) -> bool:
-        """Send messages together, with others of this turn of the loop where they are small.
+        """Send messages in one batch. Small sends of one loop iteration share a batch.
 
-        False: the link is full, and they are left out.
+        Returns False, and drops the messages, if the link is full.
         """
         if self.is_full:
             return False
-        if not self._together:
+        if not self._batch:
             asyncio.get_running_loop().call_soon(self._flush)
         encoded = list(map(msgspec.msgpack.encode, messages))
-        self._together += encoded
-        self._size += sum(map(len, encoded))
-        if self._size > TOGETHER_BYTES:
+        self._batch += encoded
+        self._batch_bytes += sum(map(len, encoded))
+        if self._batch_bytes > FLUSH_BYTES:
             self._flush()
         return True
 
     def _flush(self) -> None:
-        if self._together:
-            array = b"\xdd" + len(self._together).to_bytes(4)  # as msgpack writes a long one
-            size = (len(array) + self._size).to_bytes(4)
-            self._writer.write(b"".join((size, array, *self._together)))
-            self._together, self._size = [], 0
+        if self._batch:
+            array = _MSGPACK_ARRAY32 + len(self._batch).to_bytes(4)
+            size = (len(array) + self._batch_bytes).to_bytes(4)
+            self._writer.write(b"".join((size, array, *self._batch)))
+            self._batch = []
+            self._batch_bytes = 0
 
     async def drain(self) -> None:
-        """Wait until there is room; raises ConnectionError."""
+        """Flush, and wait until the write buffer has room. Raises ConnectionError."""
         self._flush()
         await self._writer.drain()
 
     async def receive(self) -> tuple[Received, ...]:
-        """Wait for what was sent together; others have their turn after TOGETHER_BYTES.
+        """Return the next batch. Yields to the event loop after every FLUSH_BYTES.
 
-        Raises EOFError and ConnectionError at the end, ValueError for what are no messages.
+        Raises EOFError or ConnectionError when the connection ends, and ValueError for a malformed
+        batch.
         """
-        if self._taken > TOGETHER_BYTES:
-            self._taken = 0
+        if self._received_bytes > FLUSH_BYTES:
+            self._received_bytes = 0
             await asyncio.sleep(0)
         size = int.from_bytes(await self._reader.readexactly(4))
-        self._taken += size
+        self._received_bytes += size
         if size > MAX_BATCH_BYTES:
             raise ValueError(f"{size} bytes of messages")
-        messages: tuple[Received, ...] = self._received.decode(await self._reader.readexactly(size))
+        messages: tuple[Received, ...] = self._decoder.decode(await self._reader.readexactly(size))
         return messages
 
     async def close(self) -> None:
-        """Close this end; what still waits is dropped."""
+        """Close the connection, and drop any unsent messages."""
         self._writer.transport.abort()
         with contextlib.suppress(ConnectionError):
             await self._writer.wait_closed()
 
 
 async def connect(path: Path) -> Link[ToReplica, ToFollower]:
-    """Connect to a replica; while there is none, try again, less and less often."""
-    pause = FIRST_S
+    """Connect to the replica's socket, retrying with exponential backoff until it succeeds."""
+    pause = MIN_RECONNECT_S
     while True:
         try:
             with unix.short_path(path) as name:
                 reader, writer = await asyncio.open_unix_connection(name, limit=MAX_BUFFERED_BYTES)
             return Link(reader, writer, TO_FOLLOWER)
-        except OSError:  # absent, refused, or its queue full: all pass
+        except OSError:  # A missing socket, a refusal and a full backlog are all temporary.
             await asyncio.sleep(pause)
-            pause = min(2 * pause, MOST_S)
+            pause = min(2 * pause, MAX_RECONNECT_S)

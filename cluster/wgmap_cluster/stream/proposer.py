@@ -1,8 +1,8 @@
-"""What a server gives to the log: its note, and commands, for which this is the one way in.
+"""The single entry point for commands into the log, and the note that each server publishes.
 
-While servers are upgraded one by one, a new command is used only when every server reads it: one
-that met a command it does not read would have to stop (``state.commands``). Each says in its note
-what it reads; one that is silent is taken for an old one.
+A server must stop at a command that is too new for it (``state.commands``). So during a rolling
+upgrade a command is proposed only if every member supports its version. Each server announces its
+version in its note, and a server without a note counts as outdated.
 """
 
 import asyncio
@@ -20,39 +20,40 @@ from wgmap.errors import UnavailableError
 from wgmap_cluster.log.interface import Member, MemberStatus, OperatorsLog, Outcome, Proposal
 from wgmap_cluster.state.commands import VERSION, Command, Origin, encode, version_of
 
-INSIST_S = 1.5  # for all attempts at one command
-ATTEMPTS = 3
-RETRY_S = 0.02  # between them
+RETRY_DEADLINE_S = 1.5  # for all attempts at one command together
+MAX_ATTEMPTS = 3
+RETRY_S = 0.02  # between two attempts
+_MIB = 1024 * 1024
 
 
 class UpgradeRequiredError(UnavailableError):
-    """Some server has to be upgraded before this command may be used."""
+    """A member must be upgraded before this command can be used."""
 
 
 class ServerNote(msgspec.Struct, frozen=True, array_like=True):
-    """What a server publishes about itself (``ReplicatedLog.publish``): others cannot know it.
+    """The local status that a server publishes to the others (``ReplicatedLog.publish``).
 
-    Sent unreliably, so it may be half a second old. A later version may add fields at the end; this
-    one passes them by.
+    A note is not replicated, and may be half a second old. Later versions may append fields, which
+    this version ignores.
     """
 
     applied: int  # index of the last command that this server applied
     authoritative: bool  # whether its answers are authoritative (the lease holds)
-    reachable_agents: int | None  # control peers with a recent handshake; None: not known
+    reachable_agents: int | None  # control peers with a recent handshake; None if unknown
     candidate: bool = False  # whether it is trying to become the leader
-    served: int | None = None  # all its responders answer with what this index has; None: none does
-    reads: int = VERSION  # the newest version of commands that it reads
-    release: str = __version__  # which one its process runs
+    served: int | None = None  # the index that all its responders have reached; None without any
+    reads: int = VERSION  # the newest version of commands that it supports
+    release: str = __version__  # of the running process
     free_bytes: int | None = None  # on the file system of its state directory
-    wall_s: int | None = None  # its wall clock, since 1970: only to warn operators of a wrong one
+    wall_s: int | None = None  # its Unix time, used only to warn operators of clock skew
 
     def encode(self) -> bytes:
-        """Write the note."""
+        """Encode the note as msgpack."""
         return msgspec.msgpack.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> Self | None:
-        """Read a note; None for none (b"") and for what is not understood."""
+        """Decode a note. Return None if it is empty or malformed."""
         try:
             return msgspec.msgpack.decode(data, type=cls)
         except msgspec.DecodeError:
@@ -60,30 +61,30 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
 
 
 def free_bytes(directory: Path) -> int | None:
-    """Return the free space, None if unknown; in whole MiB, so that notes seldom change."""
+    """Return the free bytes, or None if unknown. Whole MiB only, so that notes seldom change."""
     try:
-        return shutil.disk_usage(directory).free >> 20 << 20
+        return shutil.disk_usage(directory).free // _MIB * _MIB
     except OSError:
         return None
 
 
 class Proposer:
-    """Proposes the commands of one server: of agents, of operators and of its housekeeping."""
+    """Proposes commands on behalf of agents, operators and the server's own housekeeping."""
 
     def __init__(self, name: str, log: OperatorsLog) -> None:
-        """``name`` is this server, which reads whatever it proposes."""
+        """``name`` is this server's name."""
         self.name = name
         self._log = log
 
     def origin(self, operator: str = "wgmap") -> Origin:
-        """Return who asks, for the audit trail; by default the server itself."""
+        """Return a command's origin for the audit trail. The default is the server itself."""
         return Origin(self.name, operator, datetime.now(UTC).isoformat(timespec="seconds"))
 
     async def propose(self, command: Command, deadline_s: float = 1.5) -> Proposal:
-        """Have a command committed and applied here; see OperatorsLog.propose.
+        """Commit a command and wait until it is applied here; see ``OperatorsLog.propose``.
 
-        Raises UpgradeRequiredError, and CommandError for what is larger than the log takes: in both
-        cases nothing was proposed.
+        Raises UpgradeRequiredError, or CommandError if the command is too large for the log. In
+        both cases nothing was proposed.
         """
         version = version_of(command)
         if version > 1:
@@ -93,16 +94,17 @@ class Proposer:
         return await self._log.propose(encode(command), deadline_s)
 
     async def propose_with_retry(self, command: Command) -> Proposal:
-        """Propose what may be repeated, and again where a leader took it along when it died.
+        """Propose an idempotent command, and retry if it fails, as it does when the leader dies.
 
-        It may have been committed after all, which does no harm. The agent itself would repeat it
-        only later, and its flows would wait meanwhile.
+        An earlier attempt may have been committed, which is harmless. Without these retries, the
+        agent's traffic would wait for the agent's own, slower retransmission.
         """
-        end, attempts = now() + INSIST_S, 1
+        deadline = now() + RETRY_DEADLINE_S
+        attempts = 1
         while True:
-            proposal = await self.propose(command, end - now())
-            over = proposal.outcome is Outcome.APPLIED or attempts >= ATTEMPTS
-            if over or now() + 2 * RETRY_S >= end:
+            proposal = await self.propose(command, deadline - now())
+            is_final = proposal.outcome is Outcome.APPLIED or attempts >= MAX_ATTEMPTS
+            if is_final or now() + 2 * RETRY_S >= deadline:
                 return proposal
             attempts += 1
             await asyncio.sleep(RETRY_S)
@@ -111,10 +113,10 @@ class Proposer:
 def require_version_support(
     version: int, own: str, members: Iterable[Member], others: Mapping[str, MemberStatus]
 ) -> None:
-    """See to it that all members read a version of commands; raises UpgradeRequiredError."""
+    """Raise UpgradeRequiredError unless all members support ``version``; ``own`` always does."""
     notes = {name: ServerNote.decode(other.note) for name, other in others.items()}
     ready = {own, *(name for name, note in notes.items() if note and note.reads >= version)}
-    if behind := sorted({member.name for member in members} - ready):
+    if outdated := sorted({member.name for member in members} - ready):
         raise UpgradeRequiredError(
-            f"not every server supports this command; upgrade {', '.join(behind)}"
+            f"not every server supports this command; upgrade {', '.join(outdated)}"
         )

@@ -1,4 +1,4 @@
-"""How the parts of a replica hear of what changed: each reads on where it was, at its own pace."""
+"""Watch the state machine from within its process. Each watcher reads at its own pace."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -12,14 +12,16 @@ BATCH_ROWS = 256
 async def follow(
     machine: Machine, *kinds: type[Row], index: int = -1
 ) -> AsyncIterator[ChangeSet | None]:
-    """Yield what changes after ``index``: each command, or the rows of some ``kinds`` in batches.
+    """Yield the changes after ``index``: per command, or in batches if filtered by row ``kinds``.
 
-    None: look at the whole state. That comes first (but for an index that is known), and whenever
-    the state was replaced or more had changed than is kept.
+    None tells the watcher to read the whole state. It comes first unless ``index`` is given, and
+    again whenever a snapshot replaces the state or the watcher falls behind the retained changes.
     """
-    state, changes, most = machine.state, machine.changes, BATCH_ROWS if kinds else 1
+    state = machine.state
+    changes = machine.changes
+    max_rows = BATCH_ROWS if kinds else 1
     while True:
-        change = changes.since(index, most) if machine.state is state else None
+        change = changes.since(index, max_rows) if machine.state is state else None
         state = machine.state
         index = changes.index if change is None else change.index
         if change and kinds:
@@ -27,6 +29,6 @@ async def follow(
         if change is None or change.rows:
             yield change
         elif index >= changes.index:
-            grown = asyncio.Event()
-            changes.once(grown.set)
-            await grown.wait()
+            changed = asyncio.Event()
+            changes.once(changed.set)
+            await changed.wait()

@@ -11,7 +11,7 @@ import msgpack
 from support.sim.disk import SimDisk
 from wgmap_cluster.log.interface import Member, Proposal, StateMachine
 from wgmap_cluster.log.raft import library
-from wgmap_cluster.log.raft.membership import REGULAR
+from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.messages import Message, decode, encode
 from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
@@ -41,7 +41,7 @@ class RecordingMachine:
         return [command for _, command in self.rows]
 
 
-class RigWire(Transport):
+class RigTransport(Transport):
     """Frames wait in ``rig.frames`` until the test delivers them."""
 
     def __init__(self, rig: "Rig", name: str) -> None:
@@ -95,7 +95,7 @@ class Rig:
         disk = self.disks.setdefault(name, SimDisk())
         disk.incarnation += 1
         self.nodes[name] = RaftNode(
-            name, members or self.members, Path("/"), machine, RigWire(self, name), disk=disk,
+            name, members or self.members, Path("/"), machine, RigTransport(self, name), disk=disk,
             settings=self.settings, rng=Random(len(self.nodes)), background=at_once,
         )  # fmt: skip
         return self.nodes[name]
@@ -114,7 +114,7 @@ class Rig:
     def connect(self, one: str, two: str) -> None:
         self.links.add(frozenset((one, two)))
         for name, other in ((one, two), (two, one)):
-            self.nodes[name].connection_changed(other)
+            self.nodes[name].on_connection_change(other)
 
     def disconnect(self, one: str, two: str) -> None:
         if frozenset((one, two)) not in self.links:
@@ -123,7 +123,7 @@ class Rig:
         self.frames[one, two].clear()
         self.frames[two, one].clear()
         for name, other in ((one, two), (two, one)):
-            self.nodes[name].connection_changed(other)
+            self.nodes[name].on_connection_change(other)
 
     def isolate(self, name: str) -> None:
         for other in self.names:
@@ -186,18 +186,20 @@ class Rig:
         """Let ``name`` win an election among ``names``."""
         self.time += 1.0  # every leader is silent long enough
         node = self.nodes[name]
-        node.elections._won_prevote = True
-        node.election_now()
+        node.elections._won_pre_vote = True
+        node.expire_election_timer()
         self.tick(name)
         self.run(0.1, names)
-        if not node.leading:
+        if not node.is_leader:
             raise AssertionError(f"{name} was not elected")
         return node
 
     def propose(self, name: str, command: bytes, deadline_s: float = 1.5) -> list[Proposal]:
         """Propose; the list gets the outcome. The server does not tick by itself."""
         result: list[Proposal] = []
-        self.nodes[name].proposals.add(REGULAR + command, self.time + deadline_s, result.append)
+        self.nodes[name].proposals.add(
+            COMMAND_ENTRY + command, self.time + deadline_s, result.append
+        )
         return result
 
     def read(self, name: str, deadline_s: float = 1.0) -> list[int | None]:

@@ -12,6 +12,7 @@ from random import Random
 from typing import TypeVar
 
 from wgmap.daemon.log import Log
+from wgmap.daemon.metrics.histogram import Buckets
 from wgmap_cluster.log.interface import (
     MAX_COMMAND_BYTES,
     LogError,
@@ -274,7 +275,7 @@ class RaftLog:
         return LogStatus(node.role, leader, node.term, node.last_applied, node.others.status())
 
     def histograms(self) -> dict[str, Buckets]:
-        """See ReplicatedLog."""
+        """Return latency histograms by name (``fsync``); empty while the log is stopped."""
         return {} if self._node is None else {"fsync": self._node.fsyncs.snapshot()}
 
     def stats(self) -> dict[str, int]:

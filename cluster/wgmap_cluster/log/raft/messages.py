@@ -158,9 +158,22 @@ class Answer(Base, frozen=True, tag=16):
 
 
 Message: TypeAlias = (
-    AppendEntries | AppendReply | PreVote | PreVoteReply | RequestVote | VoteReply | TimeoutNow
-    | InstallSnapshot | InstallSnapshotReply | Propose | Proposed | ReadRequest | ReadReply | Note
-    | Ask | Answer
+    AppendEntries
+    | AppendReply
+    | PreVote
+    | PreVoteReply
+    | RequestVote
+    | VoteReply
+    | TimeoutNow
+    | InstallSnapshot
+    | InstallSnapshotReply
+    | Propose
+    | Proposed
+    | ReadRequest
+    | ReadReply
+    | Note
+    | Ask
+    | Answer
 )
 
 encode = msgspec.msgpack.encode

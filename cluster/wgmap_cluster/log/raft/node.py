@@ -93,7 +93,7 @@ class RaftNode(RaftCore):
         self.proposals = Proposals(self, self.elections, self._entry_for, self._on_appended)
         self.bridge = Bridge(self, self.elections, self.proposals)
         self.transfer = LeadershipTransfer(self, self.proposals, transport.connected)
-        self._sync_times = Histogram(FINE_S)
+        self.fsyncs = Histogram(FINE_S)
         self._inbox: list[tuple[str, bytes]] = []
         self._send_before_sync: list[tuple[str, messages.Message]] = []
         self._send_after_sync: list[tuple[str, messages.Message]] = []
@@ -236,7 +236,7 @@ class RaftNode(RaftCore):
         started = now()
         if self.wal.sync():
             duration_s = now() - started
-            self._sync_times.observe(duration_s)
+            self.fsyncs.observe(duration_s)
             self.counters["slow_fsyncs"] += duration_s > _SLOW_SYNC_S
 
     def _transmit(self, queue: list[tuple[str, messages.Message]]) -> None:
@@ -475,7 +475,6 @@ class RaftNode(RaftCore):
         meta = self.snapshots.meta
         stats = {
             **self.counters,
-            **self._sync_times.flat("fsync"),
             "term": self.term,
             "is_leader": int(self.is_leader),
             "first_index": wal.first,

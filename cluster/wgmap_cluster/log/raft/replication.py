@@ -104,7 +104,7 @@ class Leader:
         return recent & in_term
 
     def on_connection_change(self, name: str) -> None:
-        """Treat all data in flight to ``name`` as lost, and resend from its last acknowledgement."""
+        """Treat data in flight to ``name`` as lost, and resend from its last acknowledgement."""
         for node, match_index in self._core.match_index.items():
             if node.id == name and match_index:
                 self._core.next_index[node] = match_index + 1

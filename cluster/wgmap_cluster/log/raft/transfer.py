@@ -20,7 +20,7 @@ _REQUEST_TIMEOUT_S = 1.5
 
 
 class LeadershipTransfer:
-    """The leader's side of a transfer: pause proposals, let the target catch up, send TimeoutNow."""
+    """On the leader: pauses proposals, lets the target catch up, and sends it TimeoutNow."""
 
     def __init__(
         self, core: RaftCore, proposals: Proposals, connected: Callable[[str], bool]

@@ -120,7 +120,7 @@ class _Connection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._out_bytes = 0
 
-    def connection_connection_made(self, transport: asyncio.BaseTransport) -> None:
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
         if not isinstance(transport, asyncio.Transport):
             raise TypeError(transport)
         self._transport = transport
@@ -172,7 +172,7 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def connection_connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._owner.on_connection_lost(self)
         self.closed.set()
 
@@ -210,7 +210,7 @@ class MeshTransport(Transport):
         self._server = await loop.create_server(
             lambda: _Connection(self, None),
             sock=listener,
-            backlog=tcp_listener.TURN,
+            backlog=tcp_listener.ACCEPT_BATCH,
             start_serving=False,  # Store the server first, so that a concurrent stop() closes it.
         )
         await self._server.start_serving()

@@ -55,7 +55,7 @@ class Checks:
                 self._voted(sender, term, receiver)
             case messages.RequestVote(term=term):
                 self._voted(sender, term, sender)
-            case messages.Install():
+            case messages.InstallSnapshot():
                 self.count("chunks")
             case _:
                 pass
@@ -98,15 +98,19 @@ class Checks:
         self.count("reads" if at is not None else "reads refused")
         if at is not None:
             self.require(at >= floor, f"{node.name} read at {at}, {floor} was acknowledged before")
-            self.require(node.applied >= at, f"{node.name} read at {at}, applied {node.applied}")
+            self.require(
+                node.last_applied >= at, f"{node.name} read at {at}, applied {node.last_applied}"
+            )
 
     def on_step(self, node: RaftNode, before: tuple[int, int, int]) -> None:
         term, commit, applied = before
         self.require(node.term >= term, f"{node.name}: term back from {term} to {node.term}")
-        self.require(node.commit >= commit, f"{node.name}: commit back from {commit}")
-        self.require(node.applied >= applied, f"{node.name}: applied back from {applied}")
-        self.require(node.applied <= node.commit <= node.wal.last, f"{node.name}: beyond its log")
-        if node.leading:
+        self.require(node.commit_index >= commit, f"{node.name}: commit back from {commit}")
+        self.require(node.last_applied >= applied, f"{node.name}: applied back from {applied}")
+        self.require(
+            node.last_applied <= node.commit_index <= node.wal.last, f"{node.name}: beyond its log"
+        )
+        if node.is_leader:
             self.on_leader(node)
 
     def logs_match(self, nodes: list[RaftNode]) -> None:

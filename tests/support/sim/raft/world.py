@@ -15,7 +15,7 @@ from support.sim.raft.network import Network
 from wgmap_cluster.log.interface import LogError, Member, Outcome, Proposal, RefusedError
 from wgmap_cluster.log.raft import library, messages
 from wgmap_cluster.log.raft.directory import WAL_NAME
-from wgmap_cluster.log.raft.membership import REGULAR, MembershipChange
+from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, MembershipChange
 from wgmap_cluster.log.raft.messages import decode
 from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
@@ -91,7 +91,7 @@ class Server:
         return LogImage(WAL, bytes(inode.data[: inode.synced]))
 
 
-class _Wire(Transport):
+class _Transport(Transport):
     def __init__(self, world: "World", name: str) -> None:
         self._world, self._network, self._name = world, world.network, name
 
@@ -139,7 +139,7 @@ class World:
         try:
             server.node = RaftNode(
                 server.name, self.members, Path("/"), Machine(server.name, self.checks),
-                _Wire(self, server.name), disk=server.disk, settings=SETTINGS,
+                _Transport(self, server.name), disk=server.disk, settings=SETTINGS,
                 rng=Random(self.rng.random()), background=self._background,
             )  # fmt: skip
         except PowerLossError:
@@ -177,7 +177,7 @@ class World:
 
         ``voters`` were those before the step; in it the set may have changed, after the count.
         """
-        index, term = node.commit, node.wal.term_at(node.commit)
+        index, term = node.commit_index, node.wal.term_at(node.commit_index)
         held = {name for name in self.servers if self._holds(name, index, term)}
         sets = [names | {node.name} for names in (voters, node.voters())]
         text = f"{node.name} commits {index} of term {term}, which only {sorted(held)} have on disk"
@@ -193,7 +193,7 @@ class World:
     def _changed(self, server: str, other: str) -> None:
         node = self.servers[server].node
         if node is not None:
-            node.connection_changed(other)
+            node.on_connection_change(other)
 
     def _deliver(self, server: str, sender: str, data: bytes) -> None:
         self.checks.on_frame(sender, server, data)
@@ -231,7 +231,7 @@ class World:
         victim.paused_until = victim.busy_since = self.time + self.rng.uniform(0.2, 3.0)
 
     def _victim(self) -> Server:
-        leading = [s for s in self.up() if s.node is not None and s.node.leading]
+        leading = [s for s in self.up() if s.node is not None and s.node.is_leader]
         if leading and self.rng.random() < 0.5:
             return self.rng.choice(leading)
         return self.rng.choice(list(self.servers.values()))
@@ -250,10 +250,10 @@ class World:
     def _operator(self) -> None:
         """Hand over, remove a server, add it again."""
         dice, active = self.rng.random(), self.active()
-        leading = [s.node for s in active if s.node is not None and s.node.leading]
+        leading = [s.node for s in active if s.node is not None and s.node.is_leader]
         if dice < 0.003 and leading:
             with contextlib.suppress(RefusedError):
-                leading[0].handover.begin(None)
+                leading[0].transfer.begin(None)
                 self.checks.count("transfers")
         elif dice < 0.008 and leading and len(self.servers) > 2:
             self._change(leading[0], self.rng.choice(self.members))
@@ -275,7 +275,7 @@ class World:
         """Add whoever is missing; True once nobody is, as all servers know."""
         for node in self.nodes():
             missing = [m for m in self.members if m not in node.membership.members]
-            if node.leading and node.commit >= node.membership.index:
+            if node.is_leader and node.commit_index >= node.membership.index:
                 if not missing:
                     return all(len(n.membership.members) == len(self.servers) for n in self.nodes())
                 if self.rng.random() < 0.1:
@@ -308,7 +308,7 @@ class World:
                 self.checks.on_outcome(command, proposal)
                 result.append(proposal)
 
-        node.proposals.add(REGULAR + command, self.time + DEADLINE_S, done)
+        node.proposals.add(COMMAND_ENTRY + command, self.time + DEADLINE_S, done)
         return result
 
     def read(self, server: Server) -> None:
@@ -337,7 +337,7 @@ class World:
             return
         self.network.deliver_to(server.name)
         node = server.node
-        before, voters = (node.term, node.commit, node.applied), node.voters()
+        before, voters = (node.term, node.commit_index, node.last_applied), node.voters()
         try:
             for _ in range(3):
                 if not node.tick():
@@ -346,7 +346,7 @@ class World:
             self._crash(server)
             return
         self.checks.on_step(node, before)
-        if node.leading and node.commit > before[1]:
+        if node.is_leader and node.commit_index > before[1]:
             self._require_on_quorum(node, voters)
         self._check_deadlines(server)
 
@@ -387,7 +387,7 @@ class World:
         self.until(lambda: self._all_members() and self._one_leader(), 50, "a leader of all")
         for server in self.servers.values():
             self._require_progress(server)
-        self.until(lambda: len({n.applied for n in self.nodes()}) == 1, 20, "equal states")
+        self.until(lambda: len({n.last_applied for n in self.nodes()}) == 1, 20, "equal states")
         self.checks.logs_match(self.nodes())
         for server in self.servers.values():
             self._require_state(server)

@@ -16,14 +16,14 @@ def founded() -> Driver:
 
 
 def test_many_registrations_are_looked_at_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "CHECKED", 2)
+    monkeypatch.setattr(expiry, "MAX_CHECKED", 2)
     driver = founded()
     for number in (2, 3):
         driver.done(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
         driver.registered(register(number, 1, f"10.66.{number}.0/24", ttl=1))
     clock, state = LeaderClock(), driver.machine.state
     commands = [clock.tick(1000.0 + passed, 3, state) for passed in range(0, 195, 5)]
-    assert [one.peers for one in commands[-4:] if one] == [(), (1, 2), (3,), (1, 2)]
+    assert [command.peers for command in commands[-4:] if command] == [(), (1, 2), (3,), (1, 2)]
 
 
 def test_the_clock_continues_where_the_last_leader_left_it() -> None:

@@ -34,20 +34,20 @@ from wgmap_cluster.stream.messages import (
     connect,
     no_counters,
 )
-from wgmap_cluster.stream.proposer import ATTEMPTS, Proposer
+from wgmap_cluster.stream.proposer import MAX_ATTEMPTS, Proposer
 
 PREFIX = "10.66.1.0/24"
 
 
 class Bench:
-    """A machine on a memory log, with a feeder around it."""
+    """A machine on a memory log, with a publisher around it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.machine = Machine()
         self.log = MemoryLog(self.machine)
         proposer = Proposer("ms1", self.log)
-        self.feeder = Publisher(
+        self.publisher = Publisher(
             self.machine, self.log, proposer, lambda: pytest.fail("nobody asks for it")
         )
 
@@ -55,14 +55,14 @@ class Bench:
         await self.log.propose(commands.encode(command))
 
     def counted(self) -> dict[str, int]:
-        return dict(self.feeder.counters)
+        return dict(self.publisher.counters)
 
 
 @asynccontextmanager
 async def bench_at(path: Path) -> AsyncIterator[Bench]:
     bench = Bench(path)
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(bench.feeder.serve(path))
+        task = group.create_task(bench.publisher.serve(path))
         try:
             yield bench
         finally:
@@ -120,7 +120,7 @@ async def test_a_command_that_a_dying_leader_took_along_is_proposed_again(
 async def test_a_command_is_not_proposed_for_ever(bench: Bench, client: Client) -> None:
     bench.log.deaths = [False] * 10
     assert not (await client.propose(register(1, 9, PREFIX))).applied
-    assert len(bench.log.deaths) == 10 - ATTEMPTS
+    assert len(bench.log.deaths) == 10 - MAX_ATTEMPTS
 
 
 async def test_a_command_that_another_server_does_not_read_yet_is_not_proposed(
@@ -150,7 +150,7 @@ async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: 
         await bench.do(commands.Expire(clock))
         client.link.send(Cloned(1, ipaddress.ip_address("192.0.2.11").packed))
         await client.barrier(number)  # the clock is stopped until it has arrived
-        await eventually(lambda: "a1" in audit.clones(state, publisher.CLONED_AGAIN_S))
+        await eventually(lambda: "a1" in audit.clones(state, publisher.CLONE_REPORT_INTERVAL_S))
     assert clocks() == [1.0, 602.0]
     assert audit.clones(state) == {"a1": "two hosts have its keys: 192.0.2.11 and 192.0.2.13"}
     await bench.do(commands.Expire(602.0 + audit.SHOWN_S))
@@ -184,7 +184,7 @@ async def test_a_responder_ahead_of_a_restarted_replica_waits_for_it(
 ) -> None:
     index = bench.machine.index
     ahead = await Client.attach(bench.path, index + 1)
-    await eventually(lambda: len(bench.feeder.responders) == 2)
+    await eventually(lambda: len(bench.publisher.responders) == 2)
     await bench.do(enrol("b", 2, "10.66.2.0/24"))
     await bench.do(enrol("c", 3, "10.66.3.0/24"))
     await ahead.until(lambda: ahead.state.names)
@@ -196,22 +196,22 @@ async def test_a_responder_ahead_of_a_restarted_replica_waits_for_it(
 async def test_an_admin_process_ahead_of_a_restarted_replica_is_shown_how_the_server_is(
     bench: Bench,
 ) -> None:
-    glance = ReplicaStatus(LogStatus(Role.FOLLOWER, None, 1, 1), (), b"", 1, no_counters())
-    bench.feeder.glance = lambda: glance
+    status = ReplicaStatus(LogStatus(Role.FOLLOWER, None, 1, 1), (), b"", 1, no_counters())
+    bench.publisher.status = lambda: status
     link = await connect(bench.path)
     index, cluster = bench.machine.index + 1, bench.machine.state.cluster.id
     link.send(Attach(index, cluster, is_admin=True))
     async with asyncio.timeout(TIMEOUT_S):
         for _ in range(3):
-            assert await link.receive() == (glance,)
-            bench.feeder.look()
+            assert await link.receive() == (status,)
+            bench.publisher.send_status()
     await link.close()
 
 
 async def test_a_responder_that_claims_too_much_gets_a_copy(bench: Bench) -> None:
     ahead = await Client.attach(bench.path, 10_000)
-    await eventually(lambda: any(one._index == 10_000 for one in bench.feeder.responders))
-    bench.feeder.lease(5.0)
+    await eventually(lambda: any(one._index == 10_000 for one in bench.publisher.responders))
+    bench.publisher.send_lease(5.0)
     await ahead.until(lambda: ahead.copies)
     assert same_tables(bench, ahead)
     await ahead.close()
@@ -222,7 +222,7 @@ async def test_a_restored_state_is_copied_to_everybody(bench: Bench, client: Cli
     other.apply(1, commands.encode(bootstrap()))
     other.apply(9, commands.encode(enrol("x", 8, "10.66.8.0/24")))
     bench.machine.restore(iter(list(other.snapshot())))
-    bench.feeder.lease(5.0)
+    bench.publisher.send_lease(5.0)
     await client.until(lambda: client.lease == 5.0)
     assert list(client.state.names) == ["x"], "it comes behind the state that it is about"
     assert client.copies == 2
@@ -294,9 +294,9 @@ async def test_rows_that_change_while_there_is_no_room_are_sent_as_they_are(
             await bench.do(Revoke(f"a{len(sent.peers) + 1}", ORIGIN))
 
     link: Any = Busy(revoke_the_next)
-    session = publisher.Session(link, bench.feeder)
+    session = publisher.Session(link, bench.publisher)
     serving = asyncio.create_task(session.run())
-    await eventually(lambda: session.streaming)
+    await eventually(lambda: session.is_streaming)
     serving.cancel()
     assert link.state.peers == bench.machine.state.peers
 
@@ -316,7 +316,7 @@ async def test_many_commits_at_once_reach_a_responder_in_small_frames(bench: Ben
 
 
 async def test_leases_and_barriers_come_in_order(bench: Bench, client: Client) -> None:
-    bench.feeder.lease(123.5)
+    bench.publisher.send_lease(123.5)
     await client.until(lambda: client.lease == 123.5)
     await bench.do(enrol("b", 2, "10.66.2.0/24"))
     assert await client.barrier(5)
@@ -336,15 +336,17 @@ async def test_a_responder_that_talks_nonsense_is_cut_off(bench: Bench) -> None:
 async def test_responders_report_their_notifications(
     bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publisher, "ANSWER_S", 0.2)
+    monkeypatch.setattr(publisher, "QUERY_TIMEOUT_S", 0.2)
     asked = msgspec.msgpack.encode((0, 0, 9))
-    assert await bench.feeder.contacts(asked) == b"", "it does not answer"
+    assert await bench.publisher.answer_contacts(asked) == b"", "it does not answer"
     client.known = (Contact(1, 2, now() - 1.5, "acknowledged"),)
-    (told,) = msgspec.msgpack.decode(await bench.feeder.contacts(asked), type=list[Contact])
+    (told,) = msgspec.msgpack.decode(
+        await bench.publisher.answer_contacts(asked), type=list[Contact]
+    )
     assert (told.agent, told.subject, told.state) == (1, 2, "acknowledged")
     assert 1.5 <= told.at < 60
     for nonsense in (b"", b"\xc1", msgspec.msgpack.encode((0, 0, -1))):
-        assert await bench.feeder.contacts(nonsense) == b""
+        assert await bench.publisher.answer_contacts(nonsense) == b""
     await client.close()
-    await eventually(lambda: not bench.feeder.responders)
-    assert await bench.feeder.contacts(asked) == b"", "there is none"
+    await eventually(lambda: not bench.publisher.responders)
+    assert await bench.publisher.answer_contacts(asked) == b"", "there is none"

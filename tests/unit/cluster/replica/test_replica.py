@@ -157,7 +157,7 @@ async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_y
     async with whole.running():
         await eventually(lambda: whole.replica.note().authoritative)
         proposed = len(whole.log.commands)
-        await eventually(lambda: whole.replica.feeder.counters["housekeeping.needs_upgrade"] > 1)
+        await eventually(lambda: whole.replica.publisher.counters["housekeeping.needs_upgrade"] > 1)
         assert len(whole.log.commands) == proposed
         del whole.log.servers["ms2"]
         await eventually(lambda: whole.machine.state.cluster.clock > 0)
@@ -169,9 +169,9 @@ async def test_an_operator_has_the_numbers_of_replica_log_and_responders(whole: 
         client = await Client.attach(whole.directory / SOCKET_NAME)
         client.link.send(ResponderNote({"index": 1, "lookup.received": 7}))
         told = {"index": 1, "lookup.received": 7}
-        await eventually(lambda: told in whole.replica.glance().counters["responders"])
-        whole.replica.feeder.counters["feed.errors"] += 3
-        counters = whole.replica.glance().counters
+        await eventually(lambda: told in whole.replica.status().counters["responders"])
+        whole.replica.publisher.counters["feed.errors"] += 3
+        counters = whole.replica.status().counters
         assert counters["replica"]["feed.errors"] == 3
         assert counters["log"]["commit_index"] == len(whole.log.commands) > 0
         await client.close()

@@ -47,7 +47,7 @@ def test_a_leader_that_dies_before_its_sync_may_have_sent_what_then_holds() -> N
         rig.deliver("a", name)
     term, last = rig.nodes["a"].term, rig.nodes["b"].wal.last
     again = rig.crash("a")
-    assert (again.term, again.vote, again.wal.last) == (term, "a", last - 1)
+    assert (again.term, again.voted_for, again.wal.last) == (term, "a", last - 1)
     rig.elect("b")
     rig.run(0.2)
     assert {tuple(machine.commands) for machine in rig.machines.values()} == {(b"x",)}
@@ -82,20 +82,20 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     rig.isolate("e")
     for name in "bcd":
         rig.connect("a", name)
-    rig.nodes["a"].enter_term(rig.nodes["e"].term, None)
+    rig.nodes["a"].set_term(rig.nodes["e"].term, None)
     rig.time += 1.0
     leader = rig.nodes["a"]
-    commit = leader.commit
-    leader.follow(None)
-    leader.enter_term(leader.term + 1, "a")
-    leader.lead()
+    commit = leader.commit_index
+    leader.become_follower(None)
+    leader.set_term(leader.term + 1, "a")
+    leader.become_leader()
     rig.tick("a")
     assert leader.wal.last == old + 1  # the empty entry of its term
     for at, committed in ((old, commit), (old + 1, old + 1)):
         for name in "bc":
-            leader.receive(name, _reply(leader.term, leader.leading_side.round, at))
+            leader.receive(name, _reply(leader.term, leader.as_leader.round, at))
         rig.tick("a")
-        assert leader.commit == committed
+        assert leader.commit_index == committed
 
 
 def _reply(term: int, number: int, at: int) -> bytes:
@@ -112,11 +112,11 @@ def test_a_follower_commits_only_what_is_known_to_match() -> None:
     rig.tick("a")
     rig.deliver("a", "b")
     node = rig.nodes["b"]
-    commit, last = node.commit, node.wal.last
+    commit, last = node.commit_index, node.wal.last
     assert last == commit + 3
     term = node.wal.term_at(commit) or 0
     rig.inject("c", "b", AppendEntries(node.term + 1, 0, commit, term, last, ()))
-    assert (node.commit, rig.machines["b"].commands) == (commit, [])
+    assert (node.commit_index, rig.machines["b"].commands) == (commit, [])
 
 
 @pytest.mark.parametrize("names", ["a", "ab", "abc", "abcd", "abcde"])
@@ -140,13 +140,13 @@ def test_a_server_counts_with_nothing_that_it_has_said_to_lack() -> None:
     rig.run(0.1)
     ended = rig.propose("a", b"x")
     rig.tick("a")
-    late = AppendReply(leader.term, leader.leading_side.round, success=True, at=leader.wal.last)
+    late = AppendReply(leader.term, leader.as_leader.round, success=True, at=leader.wal.last)
     rig.inject("b", "a", late)
     rig.inject("b", "a", replace(late, success=False))
     rig.inject("b", "a", late)
     rig.inject("c", "a", late)
     assert ended == []
-    rig.inject("b", "a", replace(late, round=leader.leading_side.round))
+    rig.inject("b", "a", replace(late, round=leader.as_leader.round))
     assert ended[0].outcome is Outcome.APPLIED
 
 
@@ -173,7 +173,7 @@ def test_a_server_that_is_put_back_to_a_snapshot_gets_what_it_had(retained: int)
 
 
 def test_a_server_that_has_what_all_others_lost_stops_and_they_continue() -> None:
-    """Its log begins behind the end of theirs: whoever led them had nothing to send to it."""
+    """Its log begins after the last frame of theirs: whoever led them had nothing to send to it."""
     rig = Rig(settings=Settings(snapshot_entries=10, retain_entries=1))
     rig.elect("a")
     rig.run(0.1)

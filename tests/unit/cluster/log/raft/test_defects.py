@@ -50,8 +50,8 @@ def test_p1_entries_sent_again_truncate_nothing() -> None:
     rig.tick("a")
     rig.deliver("a", "b")
     acknowledged = node.wal.last
-    entries = node.wal.slice(node.commit + 1, node.commit + 4)
-    before = node.commit
+    entries = node.wal.slice(node.commit_index + 1, node.commit_index + 4)
+    before = node.commit_index
     again = AppendEntries(
         leader.term, 0, before, node.wal.term_at(before) or 0, before, tuple(entries)
     )
@@ -126,9 +126,9 @@ def test_p4_a_kill_during_compaction_leaves_the_old_log_or_the_new_one() -> None
         assert node.snapshots.poll()
         rig.disks["a"].power_lost_in = operation
         with pytest.raises(PowerLossError):
-            node.wal.compact(node.applied - 5)
+            node.wal.compact(node.last_applied - 5)
         again = rig.crash("a")
-        assert again.wal.last >= again.applied == node.applied
+        assert again.wal.last >= again.last_applied == node.last_applied
         assert len(rig.machines["a"].commands) == 40
 
 
@@ -161,11 +161,11 @@ def test_p6_an_acknowledgement_of_an_old_term_does_not_count() -> None:
     rig.isolate("a")
     rig.propose("a", b"x")
     rig.tick("a")
-    last, commit = leader.wal.last, leader.commit
+    last, commit = leader.wal.last, leader.commit_index
     assert last > commit
     for name in "de":
         rig.inject(name, "a", AppendReply(leader.term - 1, 0, success=True, at=last))
-    assert leader.commit == commit
+    assert leader.commit_index == commit
 
 
 def test_p7_one_file_without_the_other_is_refused() -> None:
@@ -248,7 +248,7 @@ def test_p12_an_old_leader_is_back_after_a_few_rounds() -> None:
     rig.connect("a", "b")
     rig.connect("a", "c")
     rounds = 0
-    while rig.nodes["a"].applied < rig.nodes["c"].applied and rounds < 100:
+    while rig.nodes["a"].last_applied < rig.nodes["c"].last_applied and rounds < 100:
         rig.run(0.05)
         rounds += 1
     assert rounds <= 4
@@ -263,15 +263,15 @@ def test_p13_a_second_install_rolls_nothing_back() -> None:
     rig.time += 0.06
     rig.tick("a")
     install = list(rig.frames["a", "b"])  # the snapshot, to be delivered again later
-    assert any(type(m).__name__ == "Install" for m in rig.sent("a", "b"))
+    assert any(type(m).__name__ == "InstallSnapshot" for m in rig.sent("a", "b"))
     rig.run(0.3)
     commit_many(rig, "a", 25, "ab", b"acked")
-    last, applied = rig.nodes["b"].wal.last, rig.nodes["b"].applied
-    assert applied == leader.applied
+    last, applied = rig.nodes["b"].wal.last, rig.nodes["b"].last_applied
+    assert applied == leader.last_applied
     for frame in install:
         rig.nodes["b"].receive("a", frame)
     rig.tick("b")
-    assert (rig.nodes["b"].wal.last, rig.nodes["b"].applied) == (last, applied)
+    assert (rig.nodes["b"].wal.last, rig.nodes["b"].last_applied) == (last, applied)
 
 
 def test_a_leader_that_contradicts_what_is_committed_stops_the_server() -> None:
@@ -279,7 +279,7 @@ def test_a_leader_that_contradicts_what_is_committed_stops_the_server() -> None:
     leader = rig.elect("a")
     commit_many(rig, "a", 5, "abc")
     node = rig.nodes["b"]
-    term, commit = leader.term + 3, node.commit
+    term, commit = leader.term + 3, node.commit_index
     before = node.wal.term_at(commit - 1) or 0
     entries = ((b"\x00other", commit, term),)
     with pytest.raises(ContradictionError, match=f"wants to replace entry {commit}"):

@@ -33,7 +33,7 @@ def test_everything_is_reported() -> None:
     assert report.problems == ()
     assert (report.term, report.vote) == (node.term, "a")
     assert (report.first_index, report.last_index) == (node.wal.first, node.wal.last)
-    assert report.commit_index == node.commit
+    assert report.commit_index == node.commit_index
     assert report.snapshot_index >= report.first_index > 1
     assert report.members == ("a",)
     assert report.wal_bytes > 100

@@ -19,7 +19,7 @@ from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
 def test_servers_elect_one_leader_by_themselves() -> None:
     rig = Rig()
     rig.run(2.5)
-    assert sorted(node.leading for node in rig.nodes.values()) == [False, False, True]
+    assert sorted(node.is_leader for node in rig.nodes.values()) == [False, False, True]
     assert len({node.leader for node in rig.nodes.values()}) == 1
 
 
@@ -33,7 +33,7 @@ def test_a_server_that_was_cut_off_disturbs_nobody() -> None:
     rig.connect("a", "c")
     rig.connect("b", "c")
     rig.run(2.0)
-    assert leader.leading
+    assert leader.is_leader
     assert {node.term for node in rig.nodes.values()} == {term}
 
 
@@ -79,7 +79,7 @@ def test_nobody_votes_while_a_leader_is_alive() -> None:
     (reply,) = [m for m in rig.sent("b", "c") if isinstance(m, PreVoteReply)]
     assert not reply.granted
     rig.inject("c", "b", replace(asked, transfer=True))  # unless the leader asks for it
-    assert rig.nodes["b"].vote == "c"
+    assert rig.nodes["b"].voted_for == "c"
 
 
 def test_a_leader_that_responds_again_is_not_deposed_by_a_late_answer() -> None:
@@ -99,32 +99,32 @@ def test_a_leader_that_responds_again_is_not_deposed_by_a_late_answer() -> None:
     rig.deliver("b", "a")
     rig.deliver("a", "b")
     rig.run(0.5)
-    assert (leader.leading, leader.term) == (True, term)
+    assert (leader.is_leader, leader.term) == (True, term)
 
 
 def test_one_voter_counts_once() -> None:
     rig = Rig("abcde")
     rig.time += 5
     node = rig.nodes["a"]
-    node.elections._won_prevote = True
-    node.election_now()
+    node.elections._won_pre_vote = True
+    node.expire_election_timer()
     rig.tick("a")
     for _ in range(5):
         rig.inject("b", "a", VoteReply(node.term))
-    assert not node.leading
+    assert not node.is_leader
     rig.inject("c", "a", VoteReply(node.term))
-    assert node.leading
+    assert node.is_leader
 
 
 def test_votes_of_another_term_do_not_count() -> None:
     rig = Rig()
     rig.time += 5
     node = rig.nodes["a"]
-    node.elections._won_prevote = True
-    node.election_now()
+    node.elections._won_pre_vote = True
+    node.expire_election_timer()
     rig.tick("a")
     rig.inject("b", "a", VoteReply(node.term - 1))
-    assert not node.leading
+    assert not node.is_leader
 
 
 def test_a_leader_without_quorum_steps_down_and_has_acknowledged_nothing_since() -> None:
@@ -133,7 +133,7 @@ def test_a_leader_without_quorum_steps_down_and_has_acknowledged_nothing_since()
     rig.isolate("a")
     result = rig.propose("a", b"x")
     begun = rig.time
-    while leader.leading:
+    while leader.is_leader:
         rig.run(0.01)
     assert rig.time - begun <= rig.settings.fallback_s + 0.05
     assert result == []
@@ -154,9 +154,9 @@ def test_leadership_is_handed_over_at_once() -> None:
     leader = rig.elect("a")
     rig.propose("a", b"x")
     rig.run(0.2)
-    assert leader.handover.begin("b") == "b"
+    assert leader.transfer.begin("b") == "b"
     rig.run(0.05)
-    assert rig.nodes["b"].leading
+    assert rig.nodes["b"].is_leader
     result = rig.propose("c", b"y")
     rig.run(0.1)
     assert result[0].outcome is Outcome.APPLIED
@@ -168,9 +168,9 @@ def test_leadership_is_not_handed_to_one_that_lags() -> None:
     rig.isolate("c")
     rig.run(0.2, "ab")
     with pytest.raises(RefusedError, match="c is not connected or lags far behind"):
-        leader.handover.begin("c")
-    with pytest.raises(RefusedError, match="it does not lead; a does"):
-        rig.nodes["b"].handover.begin("a")
+        leader.transfer.begin("c")
+    with pytest.raises(RefusedError, match="not the leader; the leader is a"):
+        rig.nodes["b"].transfer.begin("a")
 
 
 def test_only_the_leader_can_make_a_server_campaign() -> None:
@@ -178,7 +178,7 @@ def test_only_the_leader_can_make_a_server_campaign() -> None:
     leader = rig.elect("a")
     rig.inject("c", "b", TimeoutNow(leader.term))
     rig.run(0.1)
-    assert leader.leading
+    assert leader.is_leader
 
 
 def test_a_successor_that_was_overtaken_leaves_the_new_leader_alone() -> None:
@@ -188,7 +188,7 @@ def test_a_successor_that_was_overtaken_leaves_the_new_leader_alone() -> None:
     rig.run(0.2)
     rig.inject("a", "b", TimeoutNow(leader.term))  # b campaigns, and nobody hears of it
     candidate = rig.nodes["b"]
-    assert candidate.elections.transfer
+    assert candidate.elections.is_transfer
     rig.frames["b", "a"].clear()
     rig.frames["b", "c"].clear()
     winner = rig.elect("c", "ac")
@@ -196,7 +196,7 @@ def test_a_successor_that_was_overtaken_leaves_the_new_leader_alone() -> None:
         winner = rig.elect("a" if winner.name == "c" else "c", "ac")
     term = winner.term
     rig.run(3.0)
-    assert winner.leading
+    assert winner.is_leader
     assert winner.term == term
 
 
@@ -207,13 +207,13 @@ def test_a_leader_whose_process_ends_is_replaced_sooner_than_one_that_falls_sile
     for name in "bc":
         rig.disconnect(name, "a")  # both notice, as they do when a process ends
     rig.run(0.3, "bc")
-    assert sum(rig.nodes[name].leading for name in "bc") == 1
+    assert sum(rig.nodes[name].is_leader for name in "bc") == 1
 
     silent = Rig()
     silent.elect("a")
     silent.run(0.2)
     silent.run(0.3, "bc")
-    assert not any(silent.nodes[name].leading for name in "bc")
+    assert not any(silent.nodes[name].is_leader for name in "bc")
 
 
 def test_one_broken_connection_deposes_no_leader() -> None:
@@ -223,7 +223,7 @@ def test_one_broken_connection_deposes_no_leader() -> None:
     term = leader.term
     rig.disconnect("b", "a")
     rig.run(2.0)
-    assert leader.leading
+    assert leader.is_leader
     assert leader.term == term
 
 
@@ -234,14 +234,14 @@ def test_leadership_moves_to_where_everybody_hears_it() -> None:
     rig.run(0.2)
     rig.disconnect("a", "c")
     rig.run(2.0)
-    assert leader.leading  # it may pass by itself
+    assert leader.is_leader  # it may pass by itself
     rig.propose("a", b"x")
     rig.run(BRIDGE_TIMEOUT_S)
     assert {node.leader for node in rig.nodes.values()} == {"b"}
     assert rig.machines["c"].commands == [b"x"]
     term = rig.nodes["b"].term
     rig.run(5.0)
-    assert (rig.nodes["b"].leading, rig.nodes["b"].term) == (True, term)
+    assert (rig.nodes["b"].is_leader, rig.nodes["b"].term) == (True, term)
 
 
 @pytest.mark.slow
@@ -253,6 +253,6 @@ def test_where_moving_helps_nobody_it_is_tried_less_and_less() -> None:
     rig.elect("a")
     rig.run(100.0)
     assert sum(node.counters["bridge_elections"] for node in rig.nodes.values()) <= 20
-    result = rig.propose(next(n for n, node in rig.nodes.items() if node.leading), b"x")
+    result = rig.propose(next(n for n, node in rig.nodes.items() if node.is_leader), b"x")
     rig.run(0.2)
     assert result[0].outcome is Outcome.APPLIED

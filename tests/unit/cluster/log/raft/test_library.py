@@ -24,10 +24,10 @@ def test_the_standard_library_is_whole_after_the_import() -> None:
 
 
 def test_another_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    library._check()
+    library._check_library()
     monkeypatch.setattr(library, "VERSION", "0.3.18")
     with pytest.raises(ImportError, match=r"PySyncObj 0.3.18 is installed, 0.3.17 is required"):
-        library._check()
+        library._check_library()
 
 
 @pytest.mark.parametrize("name", ["_onTick", "_SyncObj__onBecomeLeader"])
@@ -36,4 +36,4 @@ def test_a_library_without_what_is_overridden_is_refused(
 ) -> None:
     monkeypatch.delattr(SyncObj, name)
     with pytest.raises(ImportError, match=f"PySyncObj has no {name}"):
-        library._check()
+        library._check_library()

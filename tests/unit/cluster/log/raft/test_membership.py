@@ -3,7 +3,7 @@
 import pytest
 
 from support.sim.disk import SimDisk
-from support.sim.raft_stepper import Rig, RigWire
+from support.sim.raft_stepper import Rig, RigTransport
 from wgmap_cluster.log.interface import Member, Outcome, Proposal
 from wgmap_cluster.log.raft.membership import MembershipChange
 from wgmap_cluster.log.raft.settings import Settings
@@ -23,9 +23,9 @@ def names(rig: Rig, server: str) -> set[str]:
     return {member.name for member in rig.nodes[server].membership.members}
 
 
-def wire(rig: Rig, server: str) -> RigWire:
-    found = rig.nodes[server]._wire
-    assert isinstance(found, RigWire)
+def transport(rig: Rig, server: str) -> RigTransport:
+    found = rig.nodes[server]._transport
+    assert isinstance(found, RigTransport)
     return found
 
 
@@ -72,17 +72,17 @@ def test_a_server_keeps_its_connection_when_its_vote_begins_to_count(
     leader = rig.elect("a", "a")
     rig.names += "d"
     rig.boot("d", (*rig.members, D))
-    set_members = RigWire.set_members
+    set_members = RigTransport.set_members
 
-    def close_others(self: RigWire, members: tuple[Member, ...]) -> None:
+    def close_others(self: RigTransport, members: tuple[Member, ...]) -> None:
         set_members(self, members)
-        if self is wire(rig, "a") and D not in members:
+        if self is transport(rig, "a") and D not in members:
             rig.disconnect("a", "d")
 
     change(rig, "a", add=True, member=D)
     rig.tick("a")
     rig.connect("a", "d")
-    monkeypatch.setattr(RigWire, "set_members", close_others)
+    monkeypatch.setattr(RigTransport, "set_members", close_others)
     add_d(rig)
     assert rig.nodes["d"].leader == "a"
     assert leader.membership.learner is None
@@ -126,11 +126,11 @@ def test_the_first_entry_of_a_term_comes_before_a_change() -> None:
     rig.run(0.2)
     node = rig.nodes["b"]
     rig.time += 1
-    node.elections._won_prevote = True
-    node.election_now()
+    node.elections._won_pre_vote = True
+    node.expire_election_timer()
     rig.tick("b")
     node.elections._votes = {"c"}
-    node.lead()
+    node.become_leader()
     result = change(rig, "b", add=False, member=Member("c", ""))
     rig.tick("b")
     assert result[0].outcome is Outcome.NOT_APPLIED
@@ -145,7 +145,7 @@ def test_a_removed_server_counts_no_more_and_stays_quiet() -> None:
     assert leader.voters() == {"b"}
     term = leader.term
     rig.run(5.0)
-    assert leader.leading
+    assert leader.is_leader
     assert leader.term == term
 
 
@@ -199,9 +199,9 @@ def test_a_leader_that_was_removed_without_commit_can_take_that_back() -> None:
     change(rig, "a", add=False, member=Member("c", ""))
     rig.tick("a")
     assert names(rig, "a") == set("ab")
-    wire = rig.nodes["a"]._wire
-    assert isinstance(wire, RigWire)
-    assert {member.name for member in wire.members} == set("abc")
+    transport = rig.nodes["a"]._transport
+    assert isinstance(transport, RigTransport)
+    assert {member.name for member in transport.members} == set("abc")
     rig.elect("c", "bc")
     rig.connect("a", "c")
     rig.run(0.3, "ac")
@@ -227,7 +227,7 @@ def test_nobody_is_removed_where_those_who_stay_could_do_nothing() -> None:
     rig.run(0.5, "ab")
     refused = change(rig, "a", add=False, member=rig.members[1])
     rig.run(0.1, "ab")
-    assert "too many of those that stay do not answer: c" in refused[0].reason
+    assert "too many of the remaining servers do not answer: c" in refused[0].reason
     allowed = change(rig, "a", add=False, member=rig.members[2])
     rig.run(0.2, "ab")
     assert allowed[0].outcome is Outcome.APPLIED
@@ -241,7 +241,7 @@ def test_a_server_that_was_away_takes_the_new_disk_of_another_one(entries: int) 
     """Removed and added under its old name meanwhile: by entries, or by a snapshot."""
     rig = Rig("abcd", settings=Settings(snapshot_entries=50, retain_entries=5))
     rig.elect("a")
-    stores = {name: node.others.store() for name, node in rig.nodes.items()}
+    stores = {name: node.others.own_disk_id() for name, node in rig.nodes.items()}
     for one, node in rig.nodes.items():
         assert all(node.others.admit(other, stores[other]) for other in "abcd" if other != one)
     rig.run(0.2)
@@ -251,7 +251,7 @@ def test_a_server_that_was_away_takes_the_new_disk_of_another_one(entries: int) 
     rig.run(0.3, "abd")
     rig.isolate("b")
     rig.disks["b"] = SimDisk()
-    new = rig.boot("b").others.store()
+    new = rig.boot("b").others.own_disk_id()
     assert new != stores["b"]
     assert not away.others.admit("b", new)  # as far as it knows, a disk that was wiped
     for name in "ad":
@@ -291,11 +291,11 @@ def test_a_server_that_does_not_know_the_leader_learns_of_it() -> None:
         if added[0].outcome is Outcome.APPLIED:
             break
     rig.elect("b", "ab")
-    assert rig.members[1] not in wire(rig, "c").members
+    assert rig.members[1] not in transport(rig, "c").members
     rig.connect("a", "c")
     rig.run(BRIDGE_TIMEOUT_S + 2.0)
     assert names(rig, "c") == set("abc")
-    assert rig.members[1] in wire(rig, "c").members
+    assert rig.members[1] in transport(rig, "c").members
     assert {node.leader for node in rig.nodes.values()} == {"a"}
 
 

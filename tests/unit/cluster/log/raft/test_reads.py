@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from support.sim.raft_stepper import Rig
 from wgmap_cluster.log.interface import Outcome, Proposal
-from wgmap_cluster.log.raft.messages import AppendReply, Install, Propose, ReadRequest
+from wgmap_cluster.log.raft.messages import AppendReply, InstallSnapshot, Propose, ReadRequest
 from wgmap_cluster.log.raft.settings import Settings
 
 
@@ -24,14 +24,14 @@ def test_one_round_serves_all_reads_of_a_tick() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.1)
-    before = leader.leading_side.round
+    before = leader.as_leader.round
     local = [rig.read("a") for _ in range(50)]
     remote = [rig.read("b") for _ in range(50)]
     rig.tick("b")
     rig.deliver("b", "a")
     rig.run(0.03)
-    assert all(read == [leader.applied] for read in local + remote)
-    assert leader.leading_side.round - before <= 2
+    assert all(read == [leader.last_applied] for read in local + remote)
+    assert leader.as_leader.round - before <= 2
 
 
 def test_a_read_needs_answers_given_after_it_was_asked() -> None:
@@ -42,11 +42,11 @@ def test_a_read_needs_answers_given_after_it_was_asked() -> None:
     rig.isolate("a")
     read = rig.read("a")
     rig.tick("a")
-    old = AppendReply(leader.term, leader.leading_side.round - 1, success=True, at=leader.commit)
+    old = AppendReply(leader.term, leader.as_leader.round - 1, success=True, at=leader.commit_index)
     rig.inject("b", "a", old)
     assert read == []
-    rig.inject("b", "a", replace(old, round=leader.leading_side.round))
-    assert read == [leader.applied]
+    rig.inject("b", "a", replace(old, round=leader.as_leader.round))
+    assert read == [leader.last_applied]
 
 
 def test_a_fresh_leader_does_not_answer_before_its_first_commit() -> None:
@@ -55,18 +55,18 @@ def test_a_fresh_leader_does_not_answer_before_its_first_commit() -> None:
     rig.run(0.1)
     node = rig.nodes["b"]
     rig.time += 1
-    node.elections._won_prevote = True
-    node.election_now()
+    node.elections._won_pre_vote = True
+    node.expire_election_timer()
     rig.tick("b")
     rig.deliver("b", "c")
     rig.deliver("c", "b")  # elected; its entry is under way
-    assert node.leading
+    assert node.is_leader
     read = rig.read("b")
     rig.tick("b")
     assert read == []
     rig.run(0.05, "bc")
-    assert read == [node.applied]
-    assert node.applied >= (node.first_of_term or 0)
+    assert read == [node.last_applied]
+    assert node.last_applied >= (node.noop_index or 0)
 
 
 def test_a_read_on_a_follower_waits_until_it_has_applied() -> None:
@@ -93,7 +93,7 @@ def test_a_read_on_a_follower_waits_until_it_has_applied() -> None:
         rig.nodes["b"].receive("a", frame)
     rig.connect("a", "b")
     rig.run(0.1)
-    assert read == [rig.nodes["a"].applied]
+    assert read == [rig.nodes["a"].last_applied]
     assert rig.machines["b"].commands == [b"x"]
 
 
@@ -116,7 +116,7 @@ def test_a_read_waits_for_a_leader_that_is_far_away(one_way_s: float) -> None:
     rig.run(0.1)
     read = rig.read("b", 4 * one_way_s + 0.1)
     rig.run_far(4 * one_way_s + 0.1, "a", one_way_s)
-    assert read == [rig.nodes["a"].commit]
+    assert read == [rig.nodes["a"].commit_index]
 
 
 def test_a_read_is_asked_again_where_its_request_may_be_lost() -> None:
@@ -129,7 +129,7 @@ def test_a_read_is_asked_again_where_its_request_may_be_lost() -> None:
     rig.disconnect("a", "b")
     rig.connect("a", "b")
     rig.run(0.2)
-    assert read == [rig.nodes["a"].commit]
+    assert read == [rig.nodes["a"].commit_index]
 
 
 def test_reads_are_bounded_wherever_they_wait() -> None:
@@ -146,7 +146,7 @@ def test_reads_are_bounded_wherever_they_wait() -> None:
     rig.run(0.2)
     again = rig.read("a")
     rig.run(0.1)
-    assert again == [rig.nodes["a"].applied]
+    assert again == [rig.nodes["a"].last_applied]
 
 
 def test_who_is_refused_asks_again_when_the_leader_responds_and_not_before() -> None:
@@ -154,7 +154,7 @@ def test_who_is_refused_asks_again_when_the_leader_responds_and_not_before() -> 
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.2)
-    leader.proposals.hold_until = rig.time + 0.3  # as while it hands over
+    leader.proposals.paused_until = rig.time + 0.3  # as while it hands over
     result = rig.propose("b", b"x")
     asked = 0
     for _ in range(50):  # no time passes
@@ -176,7 +176,7 @@ def test_proposals_are_bounded_by_their_size_as_well() -> None:
     assert [r[0].reason for r in results if r] == ["too many proposals"]
     last: list[Proposal] = []
     for _ in range(10):
-        rig.nodes["a"].proposals.end_all("the test")
+        rig.nodes["a"].proposals.cancel_all("the test")
         last = rig.propose("a", b"x" * 299)
         rig.tick("a")
     assert last[0].reason == "the leader has no quorum"
@@ -235,7 +235,7 @@ def test_a_snapshot_on_its_way_is_bounded(window: int) -> None:
         rig.tick("a")
         rig.deliver("c", "a")
         rig.deliver("a", "c")
-    installs = [m for m in rig.sent("a", "b") if isinstance(m, Install)]
+    installs = [m for m in rig.sent("a", "b") if isinstance(m, InstallSnapshot)]
     in_flight = sum(len(message.data) for message in installs)
     assert 0 < in_flight <= window + 100
     rig.run(3.0)

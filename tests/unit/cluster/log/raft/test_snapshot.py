@@ -13,7 +13,7 @@ from support.sim.raft_stepper import Rig
 from wgmap_cluster.log.interface import LogError, Member, Outcome
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
-from wgmap_cluster.log.raft.messages import Install
+from wgmap_cluster.log.raft.messages import InstallSnapshot
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
 
@@ -83,7 +83,7 @@ def test_any_broken_byte_and_any_cut_is_noticed() -> None:
         with pytest.raises(CorruptError):
             read_meta(disk, PATH)
     disk.files[PATH].data = bytearray(data + b"x")
-    with pytest.raises(CorruptError, match="behind the end"):
+    with pytest.raises(CorruptError, match="after the last frame"):
         read_meta(disk, PATH)
 
 
@@ -188,7 +188,7 @@ def test_a_server_that_dies_while_it_is_sent_one_holds_the_log_for_a_while_only(
     rig.connect("a", "b")
     rig.time += 0.06
     rig.tick("a")
-    (first, *_) = [m for m in rig.sent("a", "b") if isinstance(m, Install)]
+    (first, *_) = [m for m in rig.sent("a", "b") if isinstance(m, InstallSnapshot)]
     rig.deliver("a", "b", 1)
     rig.deliver("b", "a")
     rig.isolate("b")
