@@ -228,7 +228,7 @@ class RaftLog:
         cluster_id = identity[DISK_ID_BYTES:]
         own_cluster_id = self._cluster_id()
         if own_cluster_id and cluster_id and own_cluster_id != cluster_id:
-            _LOG.error(f"{name} belongs to another cluster", cluster=cluster_id.hex())
+            _LOG.error(f"{name} belongs to another cluster, {cluster_id.hex()}")
             return False
         if self._node is None or not self._node.others.admit(name, disk_id):
             return False

@@ -340,7 +340,7 @@ class RaftNode(RaftCore):
                 "applying an entry failed; this is a bug",
                 index=index,
                 reason=repr(error),
-                traceback=traceback.format_exc(limit=-1),
+                detail=traceback.format_exc(limit=-1),
             )
             return Proposal(Outcome.NOT_APPLIED, reason=f"a bug: {type(error).__name__}")
 

@@ -126,4 +126,4 @@ class Bridge:
 
 
 def _log_outcome(proposal: Proposal) -> None:
-    _LOG.debug("leadership requested", reply=proposal.reason)
+    _LOG.debug("leadership requested", detail=proposal.reason)

@@ -438,8 +438,7 @@ class MeshTransport(Transport):
         if not _is_compatible(versions):
             _LOG.error(
                 f"{name} uses an incompatible protocol version",
-                versions=versions,
-                supported=[MIN_VERSION, MAX_VERSION],
+                detail=f"it supports {versions!r}, this server {MIN_VERSION} to {MAX_VERSION}",
             )
             return None
         remote = ipaddress.ip_address(connection.remote_address().partition("%")[0])

@@ -232,8 +232,7 @@ class WriteAheadLog(LogImage):
             _LOG.warning(
                 "discarded an unfinished write",
                 path=self.path,
-                offset=self.valid_size,
-                bytes=self.file_size - self.valid_size,
+                detail=f"{self.file_size - self.valid_size} bytes at offset {self.valid_size}",
             )
             self._disk.truncate(self.path, self.valid_size)
         self._file = self._disk.append(self.path)
