@@ -18,7 +18,7 @@ import click
 from wgmap import __version__
 from wgmap.cli.exit import EPILOG, finish
 from wgmap.cli.output import echo
-from wgmap.errors import ExitCode
+from wgmap.errors import ConfigError, ExitCode
 
 SHELLS = ("bash", "zsh", "fish")
 # The command that opens a file reports its errors, so click must not check the permissions first.
@@ -91,7 +91,9 @@ def run(program: click.Command, arguments: Sequence[str] | None = None) -> int:
                 return program.invoke(context) or ExitCode.OK
         except click.exceptions.Exit as request:  # after --help or --version
             return request.exit_code
-        except click.ClickException as error:
+        except click.UsageError as error:
+            if error.ctx is None:  # click would print the message without the program's name.
+                raise ConfigError(error.format_message()) from error
             error.show()
             return error.exit_code
 
