@@ -1,6 +1,6 @@
 """Write docs/reference from the code, and the generated sections of other pages.
 
-``--check`` writes nothing and ends with 1 where a file is not what would be written.
+``--check`` writes nothing, and exits with 1 if a page is out of date.
 """
 
 import inspect
@@ -37,9 +37,9 @@ from wgmap_cluster.cli import main as cli_main
 from wgmap_cluster.config import ServerConfig, ServerSection
 from wgmap_cluster.state.machine import Machine
 
-FOLDER = ROOT / "docs/reference"
-MADE = "<!-- Made by scripts/reference.py from the code: change it there. -->\n\n"
-KINDS: dict[object, str] = {
+REFERENCE_DIR = ROOT / "docs/reference"
+GENERATED_NOTICE = "<!-- Made by scripts/reference.py from the code: change it there. -->\n\n"
+TYPE_NAMES: dict[object, str] = {
     str: "text",
     int: "whole number",
     float: "number",
@@ -62,7 +62,7 @@ BOUNDS = {"gt": "above", "ge": "from", "lt": "below", "le": "to"}
 def configuration() -> str:
     """Describe the keys of both programs' files."""
     return (
-        MADE
+        GENERATED_NOTICE
         + "# Configuration\n\nTOML. An unknown key, or a value out of its bounds, is an error that"
         " names it. A key without a default must be given.\n\n## wgmap-server\n\n"
         + "\n".join(sections(ServerConfig, ""))
@@ -72,16 +72,18 @@ def configuration() -> str:
 
 
 def sections(model: type[BaseModel], path: str) -> Iterator[str]:
-    """Describe a section and those inside it."""
+    """Yield the table of a section's keys, then a heading and a table for each subsection."""
     rows = []
     inner: list[tuple[str, type[BaseModel]]] = []
     for name, info in model.model_fields.items():
-        section, several = _section(info.annotation)
-        here = f"{path}.{name}" if path else name
+        section, is_array = _section_model(info.annotation)
+        key_path = f"{path}.{name}" if path else name
         if section is None:
-            rows.append((f"`{name}`", _kind(info), _default(info), _meaning(here, info)))
+            rows.append(
+                (f"`{name}`", _describe_type(info), _default(info), _description(key_path, info))
+            )
         else:
-            inner.append((f"[[{here}]]" if several else f"[{here}]", section))
+            inner.append((f"[[{key_path}]]" if is_array else f"[{key_path}]", section))
     if rows:
         yield table(("key", "value", "default", "meaning"), rows)
     for title, section in inner:
@@ -90,40 +92,41 @@ def sections(model: type[BaseModel], path: str) -> Iterator[str]:
         yield from sections(section, title.strip("[]"))
 
 
-def _section(annotation: object) -> tuple[type[BaseModel] | None, bool]:
+def _section_model(annotation: object) -> tuple[type[BaseModel] | None, bool]:
+    """Return the model of a field that is a TOML table, and whether it is an array of tables."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation, False
     if typing.get_origin(annotation) in (typing.Union, types.UnionType):
-        found = (_section(each)[0] for each in typing.get_args(annotation))
-        return next(filter(None, found), None), False
+        models = (_section_model(member)[0] for member in typing.get_args(annotation))
+        return next(filter(None, models), None), False
     if typing.get_origin(annotation) is tuple:
-        return _section(typing.get_args(annotation)[0])[0], True
+        return _section_model(typing.get_args(annotation)[0])[0], True
     return None, False
 
 
-def _kind(info: FieldInfo) -> str:
-    kind = _named(info.annotation)
+def _describe_type(info: FieldInfo) -> str:
+    kind = _type_name(info.annotation)
     bounds = [
         f"{word} {value:.10g}"
         for name, word in BOUNDS.items()
-        for each in info.metadata
-        if (value := getattr(each, name, None)) is not None
+        for constraint in info.metadata
+        if (value := getattr(constraint, name, None)) is not None
     ]
     return f"{kind}, {' '.join(bounds)}" if bounds else kind
 
 
-def _named(annotation: object) -> str:
+def _type_name(annotation: object) -> str:
     origin = typing.get_origin(annotation)
     if origin is typing.Annotated:
-        return _named(typing.get_args(annotation)[0])
+        return _type_name(typing.get_args(annotation)[0])
     if origin is tuple:
-        return f"list of {_named(typing.get_args(annotation)[0])}"
+        return f"list of {_type_name(typing.get_args(annotation)[0])}"
     if origin in (typing.Union, types.UnionType):
-        names = [_named(each) for each in typing.get_args(annotation)]
+        names = [_type_name(member) for member in typing.get_args(annotation)]
         if {"address", "prefix"} & set(names):
-            names = [each for each in names if not each.startswith("IPv6")]
+            names = [name for name in names if not name.startswith("IPv6")]
         return " or ".join(filter(None, names))
-    return KINDS[annotation]
+    return TYPE_NAMES[annotation]
 
 
 def _default(info: FieldInfo) -> str:
@@ -135,7 +138,7 @@ def _default(info: FieldInfo) -> str:
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 
 
-def _meaning(path: str, info: FieldInfo) -> str:
+def _description(path: str, info: FieldInfo) -> str:
     if not info.description:
         sys.exit(f"{path} has no description")
     return " ".join(info.description.split())
@@ -149,10 +152,10 @@ def metrics() -> str:
     agent = agent_metrics.page(Status(registered=False, servers=(), peers=(), counters={}))
     servers = (server_metrics.RESPONDER, server_metrics.REPLICA, server_metrics.RAFT)
     return (
-        MADE
+        GENERATED_NOTICE
         + "# Metrics\n\n`GET /metrics` at `metrics.listen`, in Prometheus' text format, next to"
-        " `GET /health/live` and `GET /health/ready` (see [monitoring](../monitoring.md)). What"
-        " counts begins at 0 when its process starts. The names in the last column are those of"
+        " `GET /health/live` and `GET /health/ready` (see [monitoring](../monitoring.md)). A"
+        " counter starts at 0 when its process starts. The names in the last column are those of"
         " `GET /v1/counters` and of `wgmap-agent status`.\n\n## wgmap-server\n\n"
         + _metrics(server_metrics.families(Replica(Path()), {}), *servers)
         + "\n## wgmap-agent\n\n"
@@ -161,7 +164,7 @@ def metrics() -> str:
 
 
 def _metrics(families: Iterable[Metric], *catalogues: Catalogue) -> str:
-    sources = {one.text: one for catalogue in catalogues for one in catalogue}
+    sources = {spec.text: spec for catalogue in catalogues for spec in catalogue}
     rows = []
     for family in families:
         source = sources.get(family.documentation)
@@ -207,7 +210,7 @@ def api() -> str:
         what = (f"`{route.method}`", f"`{route.path}`", route.role.name.lower())
         rows.append((*what, summary.replace("``", "`"), query, body))
     head = ("method", "path", "role", "what", "query", "body")
-    return MADE + API + table(head, sorted(rows, key=lambda row: row[1]))
+    return GENERATED_NOTICE + API + table(head, sorted(rows, key=lambda row: row[1]))
 
 
 # -------------------------------------------------------------------------------- command line
@@ -217,7 +220,7 @@ CLI = f"""\
 
 {EPILOG}
 
-`--socket` and `--json` can come before or after the command. To give several values, repeat the
+`--socket` and `--json` can come before or after the command. To give is_array values, repeat the
 option. In JSON, unknown values are null, never absent.
 Errors go to standard error. `WG_COLOR_MODE` (`auto`, `always`, `never`) controls
 colours, and `WG_HIDE_KEYS=always` hides keys.
@@ -226,7 +229,7 @@ colours, and `WG_HIDE_KEYS=always` hides keys.
 
 def cli() -> str:
     """Describe the commands of the three programs."""
-    parts = [MADE + CLI]
+    parts = [GENERATED_NOTICE + CLI]
     for program in (cli_main.program, agent_main.program, server_main.program):
         for context in walk(program):
             parts += _describe_command(context)
@@ -248,7 +251,10 @@ def _describe_command(context: click.Context) -> Iterator[str]:
 
 def ansible() -> str:
     """Describe the variables of each role."""
-    parts = [MADE + "# Ansible variables\n\nSet them in the [inventory](../ansible.md#deploy).\n"]
+    parts = [
+        GENERATED_NOTICE
+        + "# Ansible variables\n\nSet them in the [inventory](../ansible.md#deploy).\n"
+    ]
     for role in sorted((ROOT / "deploy/ansible/roles").iterdir()):
         specs = yaml.safe_load((role / "meta/argument_specs.yml").read_text())["argument_specs"]
         defaults = yaml.safe_load((role / "defaults/main.yml").read_text())
@@ -267,9 +273,9 @@ def ansible() -> str:
 @click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
 def main(check: bool) -> None:
     """Write the reference pages and the generated sections of other pages."""
-    pages = {path: filled(path.read_text()) for path in FOLDER.parent.glob("*.md")}
+    pages = {path: filled(path.read_text()) for path in REFERENCE_DIR.parent.glob("*.md")}
     for write in (configuration, metrics, api, cli, ansible):
-        pages[FOLDER / f"{write.__name__}.md"] = write()
+        pages[REFERENCE_DIR / f"{write.__name__}.md"] = write()
     stale = [path for path, text in pages.items() if not path.exists() or path.read_text() != text]
     if check and stale:
         sys.exit(f"out of date, run scripts/reference.py: {', '.join(map(str, stale))}")

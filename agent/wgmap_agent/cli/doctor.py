@@ -1,8 +1,8 @@
-"""``wgmap-agent doctor``: what is wrong with this host, and what to do.
+"""``wgmap-agent doctor``: diagnoses this host's agent and network, and suggests fixes.
 
-WireGuard is silent about why it is. A probe of a map server's port (``wgmap.protocol.nat_probe``)
-is not: it tells a host whose key is not known from one whose UDP is blocked, and has the server's
-time.
+WireGuard never reports why a handshake fails. So the checks also send NAT probes
+(``wgmap.protocol.nat_probe``) to the map servers, outside the tunnels. An answer shows that UDP is
+not blocked, which leaves an unknown key as the cause. It also carries the server's time.
 """
 
 import os
@@ -38,17 +38,21 @@ from wgmap_agent.host.dns import LISTEN
 from wgmap_agent.host.kernel import FAMILIES, Kernel
 from wgmap_agent.host.store import learned_servers, wall_time
 
-TRIES, TRY_S = 3, 0.7  # of a probe
-TUNNEL_S = 5.0  # until a map server answers through its tunnel
-OPEN_PORT = 443  # networks that block other UDP often allow it, for QUIC
-CLOCK_OFF_S = 30
-MAX_ROUTES = 8  # of other programs, inside one prefix of the overlay, that are reported
-HEADERS = 48  # bytes of IPv6 and UDP inside a tunnel
-_ALL_PROTOCOLS = 3  # linux/if_ether.h
+PROBE_ATTEMPTS = 3
+PROBE_TIMEOUT_S = 0.7  # for each attempt
+TUNNEL_TIMEOUT_S = 5.0  # for a lookup through the control tunnels
+FALLBACK_PORT = 443  # Networks that block other UDP often allow this port, for QUIC.
+MAX_CLOCK_OFFSET_S = 30
+MAX_ROUTES = 8  # foreign routes to check in each prefix of the overlay
+HEADER_BYTES = 48  # IPv6 and UDP, inside a tunnel
+_ETH_P_ALL = 3  # linux/if_ether.h
 
 
 def check(path: Path) -> list[Finding]:
-    """Look at everything, the causes first; raises UnavailableError for others than root."""
+    """Run all checks for the configuration file ``path``, and list causes before their symptoms.
+
+    Raises UnavailableError unless the caller is root.
+    """
     if os.geteuid():
         raise UnavailableError("permission denied: run as root")
     try:
@@ -56,54 +60,62 @@ def check(path: Path) -> list[Finding]:
     except WgmapError as error:
         advice = "`wgmap invite` on a map server, and `wgmap-agent join` here"
         return [failed("configuration", str(error), advice)]
-    found = [*_ipv6(config), *_agent(config)]
-    own = {"op": "resolve", "eid": str(config.agent.prefixes[0].network_address)}
+    findings = [*_check_ipv6(config), *_check_agent(config)]
+    own_lookup = {"op": "resolve", "eid": str(config.agent.prefixes[0].network_address)}
     try:
-        control_client.request(config.agent.socket, own, TUNNEL_S)
+        control_client.request(config.agent.socket, own_lookup, TUNNEL_TIMEOUT_S)
         is_connected = True
     except WgmapError:
         is_connected = False
-    # Without a connection the agent also tries the configured servers, which people can correct.
-    if is_connected and (learnt := learned_servers(config.agent.state_dir)):
-        servers = tuple(ServerEntry.model_construct(**asdict(one)) for one in learnt)
+    # A connected agent uses the servers that it has learned. Otherwise it also tries the configured
+    # servers, and those are probed, because the user can correct them.
+    if is_connected and (learned := learned_servers(config.agent.state_dir)):
+        servers = tuple(ServerEntry.model_construct(**asdict(server)) for server in learned)
         config = config.model_copy(update={"server": servers})
-    found += _servers(config, is_connected=is_connected)
+    findings += _check_servers(config, is_connected=is_connected)
     with closing(Kernel(desired.names(config), config.table)) as kernel:
-        found += _routes(config, kernel)
-        mtus = {one.name: one.mtu for one in kernel.links()}
+        findings += _check_routes(config, kernel)
+        mtus = {link.name: link.mtu for link in kernel.links()}
     if is_connected:
-        found += [*_mtu(config, mtus[config.control.interface]), *_names(config, path)]
-    elif exit_code(found) is ExitCode.OK:
+        findings += [
+            *_check_mtu(config, mtus[config.control.interface]),
+            *_check_names(config, path),
+        ]
+    elif exit_code(findings) is ExitCode.OK:
         detail = "the map servers do not know the key of this host: it was revoked or not enrolled"
-        found.append(failed("identity", detail, "on a map server: wgmap peer list"))
-    return found
+        findings.append(failed("identity", detail, "on a map server: wgmap peer list"))
+    return findings
 
 
-def _ipv6(config: AgentConfig) -> Iterator[Finding]:
+def _check_ipv6(config: AgentConfig) -> Iterator[Finding]:
     name = config.control.interface
-    with suppress(NetworkError):  # the agent has not made it yet
+    with suppress(NetworkError):  # The agent has not created the interface yet.
         if sysctl.read("net", "ipv6", "conf", name, "disable_ipv6") == "1":
             detail = f"it is switched off on {name}, which needs it; the network need not have it"
             yield failed("IPv6", detail, f"sysctl -w net.ipv6.conf.{name}.disable_ipv6=0")
 
 
-def _agent(config: AgentConfig) -> Iterator[Finding]:
-    """Ask the agent, which says what is not as it should be."""
+def _check_agent(config: AgentConfig) -> Iterator[Finding]:
+    """Report the problems that the running agent knows about, and any relayed traffic."""
     try:
         status = control_client.request(config.agent.socket, {"op": "status"})
     except WgmapError as error:
         advice = "as root: systemctl start wgmap-agent; journalctl -u wgmap-agent says why it ended"
         yield failed("agent", str(error), advice)
         return
-    for one in status["problems"]:
-        if not one["what"].startswith(BLOCKED):  # the probes find out why
-            yield failed("agent", one["what"], one["fix"])
+    for problem in status["problems"]:
+        if not problem["what"].startswith(BLOCKED):  # The probes report the cause of that problem.
+            yield failed("agent", problem["what"], problem["fix"])
     if status["registered"]:
         yield passed("agent", f"it runs as {config.agent.name} and is registered")
-    port, peers = config.data.port, status["peers"]
-    relayed = [one["eids"][0] for one in peers if (one["path"], one["state"]) == ("relay", "up")]
+    port = config.data.port
+    relayed = [
+        peer["eids"][0]
+        for peer in status["peers"]
+        if peer["path"] == "relay" and peer["state"] == "up"
+    ]
     if relayed:
-        others = f" and {len(relayed) - 1} more" if relayed[1:] else ""
+        others = f" and {len(relayed) - 1} more" if len(relayed) > 1 else ""
         detail = f"a map server relays traffic to {relayed[0]}{others}: no direct path was found"
         advice = f"ask the network's owner to allow outgoing UDP and to forward UDP port {port}"
         yield warned("relay", detail, f"{advice} to this host")
@@ -111,59 +123,64 @@ def _agent(config: AgentConfig) -> Iterator[Finding]:
         yield passed("data port", f"{port}: servers relay to it if it is in control.relay_ports")
 
 
-def _servers(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding]:
-    """Ask the map servers past the tunnels; ``is_connected``: one answers through its tunnel."""
+def _check_servers(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding]:
+    """Probe the map servers outside the tunnels, and compare the clock with theirs.
+
+    ``is_connected`` is whether a server has answered through its tunnel.
+    """
     servers, answers = _probe_all(config, config.agent.control_port)
-    there = [one for one in answers if isinstance(one, Reflection)]
-    if not there and is_connected:
+    reflections = [answer for answer in answers if isinstance(answer, Reflection)]
+    if not reflections and is_connected:
         yield passed("map servers", "they answer through the tunnel")
-    elif not there:
-        ports = ", ".join(str(one.endpoint) for one in servers)
-        whys = "; ".join(sorted({str(one) for one in answers}))
+        return
+    if not reflections:
+        ports = ", ".join(str(server.endpoint) for server in servers)
+        reasons = "; ".join(sorted({str(answer) for answer in answers}))
         advice = (
-            "allow outgoing UDP to there in this host's firewall (nft list ruleset); log in if the"
+            "allow outgoing UDP to them in this host's firewall (nft list ruleset); log in if the"
             " network has a login page, or ask its owner to allow it: wgmap does not work over TCP"
         )
-        if any(isinstance(one, Reflection) for one in _probe_all(config, OPEN_PORT)[1]):
-            advice = f"port {OPEN_PORT} is open: set control_port = {OPEN_PORT} in [agent]"
-        yield failed("map servers", f"none is reached at {ports} (UDP): {whys}", advice)
+        _, fallback_answers = _probe_all(config, FALLBACK_PORT)
+        if any(isinstance(answer, Reflection) for answer in fallback_answers):
+            advice = f"port {FALLBACK_PORT} is open: set control_port = {FALLBACK_PORT} in [agent]"
+        yield failed("map servers", f"none is reached at {ports} (UDP): {reasons}", advice)
         return
-    for server, answer in zip(servers, answers, strict=True) if there else ():
+    for server, answer in zip(servers, answers, strict=True):
         if isinstance(answer, Reflection):
             yield passed(server.name, f"it answers at {server.endpoint} (UDP)")
         else:
-            advice = "look at that server: wgmap status, on another one"
+            advice = "run wgmap status on another server"
             yield warned(server.name, f"{server.endpoint} (UDP): {answer}", advice)
-    for one in there[:1]:
-        ahead_s = wall_time() - one.time
-        if abs(ahead_s) > CLOCK_OFF_S:
-            which = "ahead of" if ahead_s > 0 else "behind"
-            detail = f"it is {abs(ahead_s):.0f} s {which} the map servers'"
-            yield failed("clock", detail, "run chrony or systemd-timesyncd")
+    ahead_s = wall_time() - reflections[0].time
+    if abs(ahead_s) > MAX_CLOCK_OFFSET_S:
+        direction = "ahead of" if ahead_s > 0 else "behind"
+        detail = f"it is {abs(ahead_s):.0f} s {direction} the map servers'"
+        yield failed("clock", detail, "run chrony or systemd-timesyncd")
 
 
 def _probe_all(
     config: AgentConfig, port: int | None
 ) -> tuple[list[ServerEntry], list[Reflection | str]]:
-    """Probe all map servers at ``port``, or else their own; return them and their answers."""
-    servers = [
-        one.model_copy(update={"endpoint": one.endpoint._replace(port=port or one.endpoint.port)})
-        for one in config.server
-    ]
+    """Probe all servers at ``port`` (None: their own). Return the servers and the results."""
+    servers = []
+    for server in config.server:
+        endpoint = server.endpoint._replace(port=port or server.endpoint.port)
+        servers.append(server.model_copy(update={"endpoint": endpoint}))
     with ThreadPoolExecutor(len(servers)) as pool:
         return servers, list(pool.map(partial(_probe, config.underlay.fwmark), servers))
 
 
 def _probe(mark: int, server: ServerEntry) -> Reflection | str:
-    """Return what a map server answers to a probe, or why nothing comes."""
+    """Return a server's answer to a probe, or the reason why there is none."""
     nonce = secrets.token_bytes(nat_probe.NONCE_BYTES)
     probe = nat_probe.probe(nat_probe.mac_key(server.control_key), nonce)
     address, port = server.endpoint
-    wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(_ALL_PROTOCOLS))
-    with wire, socket.socket(FAMILIES[address.version], socket.SOCK_DGRAM) as udp:
+    # A packet socket also sees an answer that this host's firewall drops.
+    capture = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(_ETH_P_ALL))
+    with capture, socket.socket(FAMILIES[address.version], socket.SOCK_DGRAM) as udp:
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
-        udp.settimeout(TRY_S)
-        for _ in range(TRIES):
+        udp.settimeout(PROBE_TIMEOUT_S)
+        for _ in range(PROBE_ATTEMPTS):
             try:
                 udp.sendto(probe, (str(address), port))
                 if answer := nat_probe.read(udp.recv(nat_probe.PROBE_BYTES), nonce):
@@ -174,39 +191,39 @@ def _probe(mark: int, server: ServerEntry) -> Reflection | str:
                 return "this host's firewall lets nothing out"
             except OSError as error:
                 return error.strerror or str(error)
-        if any(nonce in packet for packet in _came(wire)):
+        if any(nonce in packet for packet in _captured_packets(capture)):
             return "this host's firewall drops the answers"
     return "no answer"
 
 
-def _came(wire: socket.socket) -> Iterator[bytes]:
-    """Yield the packets that came in, as they were before any firewall."""
-    wire.setblocking(False)
+def _captured_packets(capture: socket.socket) -> Iterator[bytes]:
+    """Yield the incoming packets that a packet socket has queued."""
+    capture.setblocking(False)
     with suppress(BlockingIOError):
         while True:
-            data, (_, _, kind, *_) = wire.recvfrom(2048)
-            if kind != socket.PACKET_OUTGOING:
+            data, (_, _, packet_type, *_) = capture.recvfrom(2048)
+            if packet_type != socket.PACKET_OUTGOING:
                 yield data
 
 
-def _mtu(config: AgentConfig, mtu: int) -> Iterator[Finding]:
-    """Send DNS queries of full size through the control tunnels, and small ones."""
-    if _is_answered(config, mtu - HEADERS):
+def _check_mtu(config: AgentConfig, mtu: int) -> Iterator[Finding]:
+    """Detect an MTU black hole with full-size and small DNS queries through the tunnels."""
+    if _is_answered(config, mtu - HEADER_BYTES):
         yield passed("MTU", f"packets of {mtu} bytes reach the map servers")
     elif _is_answered(config, 0):
         detail = f"packets of {mtu} bytes do not reach the map servers, small ones do"
-        advice = "set less in [tun] mtu of the agent's configuration: 1280, for instance"
+        advice = "lower [tun] mtu in the agent's configuration, for example to 1280"
         yield failed("MTU", detail, advice)
 
 
 def _is_answered(config: AgentConfig, size: int) -> bool:
-    """Say whether a map server answers a query of so many bytes."""
+    """Return whether any map server answers a DNS query that is padded to ``size`` bytes."""
     query = dns.message.make_query(DOMAIN, A, use_edns=0, payload=MAX_DATAGRAM, pad=size)
 
     def ask(server: ServerEntry) -> bool:
-        for _ in range(TRIES):
+        for _ in range(PROBE_ATTEMPTS):
             with suppress(DNSException, OSError):
-                dns.query.udp(query, str(server.control_address), TRY_S, DNS_PORT)
+                dns.query.udp(query, str(server.control_address), PROBE_TIMEOUT_S, DNS_PORT)
                 return True
         return False
 
@@ -214,13 +231,14 @@ def _is_answered(config: AgentConfig, size: int) -> bool:
         return any(pool.map(ask, config.server))
 
 
-def _names(config: AgentConfig, path: Path) -> Iterator[Finding]:
-    """Resolve this host's own name, as its programs do."""
-    own = {str(one.network_address) for one in config.agent.prefixes}
+def _check_names(config: AgentConfig, path: Path) -> Iterator[Finding]:
+    """Resolve this host's name through the system's resolver, as applications do."""
+    own_addresses = {str(prefix.network_address) for prefix in config.agent.prefixes}
     domain = config.names.domain
     name = f"{config.agent.name}.{domain}"
     with suppress(OSError):
-        if own & {str(one[4][0]) for one in socket.getaddrinfo(name, None)}:
+        resolved = {str(address[0]) for *_, address in socket.getaddrinfo(name, None)}
+        if own_addresses & resolved:
             yield passed("names", f"{name} is found")
             return
     advice = f"wgmap-agent use-names --config {path}; without systemd-resolved have the host's"
@@ -228,20 +246,22 @@ def _names(config: AgentConfig, path: Path) -> Iterator[Finding]:
     yield warned("names", f"{name} is not found: programs need addresses", advice)
 
 
-def _routes(config: AgentConfig, kernel: Kernel) -> Iterator[Finding]:
-    """Find other VPNs, and networks of containers, that take the overlay's packets."""
-    interfaces, own = {config.tun.interface, config.data.interface, "lo"}, config.agent.prefixes
-    # With a mark the overlay may cover the networks that this host is in.
+def _check_routes(config: AgentConfig, kernel: Kernel) -> Iterator[Finding]:
+    """Find routes of other VPNs or container networks that capture the overlay's packets."""
+    own_interfaces = {config.tun.interface, config.data.interface, "lo"}
+    own_prefixes = config.agent.prefixes
+    # With a firewall mark, the overlay is allowed to cover the host's local networks.
     foreign = set() if config.underlay.fwmark else kernel.foreign_routes()
-    foreign = {one for one in foreign if not any(is_inside(one, ours) for ours in own)}
+    foreign = {route for route in foreign if not any(is_inside(route, own) for own in own_prefixes)}
     for overlay in config.agent.overlay:
-        parts = (one for one in foreign if is_inside(one, overlay))
-        for prefix in sorted({overlay, *islice(parts, MAX_ROUTES)}, key=str):
+        inner_routes = (route for route in foreign if is_inside(route, overlay))
+        for prefix in sorted({overlay, *islice(inner_routes, MAX_ROUTES)}, key=str):
             address = prefix[-2] if prefix.num_addresses > 1 else prefix[0]
-            there = kernel.interface_to(address)
-            if there not in interfaces:
-                detail = f"packets to {prefix} leave by {there or 'no interface'}, not by ours"
+            interface = kernel.interface_to(address)
+            if interface not in own_interfaces:
+                detail = f"packets to {prefix} leave by {interface or 'no interface'}, not by ours"
                 advice = f"have the other VPN or network leave it out: ip route get {address}"
-                # Another part may be a network that this host is in, and that a peer routes.
-                is_wrong = prefix == overlay or overlaps(prefix, own)
-                yield (failed if is_wrong else warned)("routes", detail, advice)
+                # Any other route may lead to a local network for which a peer is the router.
+                is_fault = prefix == overlay or overlaps(prefix, own_prefixes)
+                report = failed if is_fault else warned
+                yield report("routes", detail, advice)

@@ -1,8 +1,8 @@
-"""What a host asks the map servers by an invitation: through a control tunnel for this alone.
+"""Sends a host's join request to the map servers, through a temporary control tunnel.
 
-Each attempt has an interface of its own, and one of the invitation's keys by chance: of two hosts
-that use one key at a time, one gets no answer. The servers are asked in turn, so one that is dead
-costs next to nothing.
+Each attempt creates a new interface and picks one of the invitation's keys at random, because only
+one of two hosts that use the same key at the same time gets an answer. The servers are asked in
+quick succession, so a dead server causes almost no delay.
 """
 
 import asyncio
@@ -25,70 +25,76 @@ from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 
 PORT = 4342
-ATTEMPTS_S = 1.0, 2.0, 3.0, 4.0, 5.0  # how long each waits for an answer
-HEDGE_S = 0.15  # until the next server is asked
+ATTEMPT_TIMEOUTS_S = (1.0, 2.0, 3.0, 4.0, 5.0)
+HEDGE_S = 0.15  # How long to wait for a server before asking the next.
 NO_QUORUM = "the map servers have no quorum; nothing was changed, try again later"
 
 
 async def ask(invitation: Invitation, interface: str, control_key: PublicKey) -> Answer:
-    """Hand over this host's key; raises UnavailableError, DeviceError, NetworkError, ConfigError.
+    """Ask the servers to enrol ``control_key``, and return their acceptance or refusal.
 
-    ``interface``: what to call the one that is made for it.
+    ``interface`` is the name of the temporary WireGuard interface. Raises UnavailableError if no
+    server decides, and DeviceError, NetworkError or ConfigError if the tunnel cannot be set up.
     """
     request = encode(Request(bytes(control_key), socket.gethostname()[:MAX_HOST]))
-    backend, answer = await probe.choose(), None
+    backend = await probe.choose()
+    control_network = IPv6Network((invitation.prefix << 64, 64))
+    answer = None
     async with Network() as network:
-        for wait_s in ATTEMPTS_S:
-            key = random.choice(invitation.private_keys())  # noqa: S311  # no secret
+        for timeout_s in ATTEMPT_TIMEOUTS_S:
+            key = random.choice(invitation.private_keys())  # noqa: S311  # the choice is no secret
             try:
                 device = await backend.open(interface)
-                await device.configure(DeviceConfig(key, peers=_peers(invitation)))
+                await device.configure(DeviceConfig(key, peers=_server_peers(invitation)))
                 await device.close()
                 await network.up(interface)
-                address = control_address(IPv6Network((invitation.prefix << 64, 64)), key.public)
+                address = control_address(control_network, key.public)
                 await network.add_address(interface, ip_interface((address, 64)))
-                with closing(open_socket(address, 0, interface)) as opened:
-                    answer = await _exchange(opened, invitation, request, now() + wait_s) or answer
+                with closing(open_socket(address, 0, interface)) as udp:
+                    answer = await _exchange(udp, invitation, request, now() + timeout_s) or answer
             finally:
                 await backend.remove(interface)
             if answer is not None and answer.status is not Status.UNAVAILABLE:
                 return answer
-    raise UnavailableError(_silence(invitation) if answer is None else NO_QUORUM)
+    raise UnavailableError(_no_answer_message(invitation) if answer is None else NO_QUORUM)
 
 
-def _peers(invitation: Invitation) -> tuple[PeerConfig, ...]:
+def _server_peers(invitation: Invitation) -> tuple[PeerConfig, ...]:
     return tuple(
         PeerConfig(
-            PublicKey(one.key), one.endpoint, (host_prefix(invitation.control_address(one)),)
+            PublicKey(server.key),
+            server.endpoint,
+            (host_prefix(invitation.control_address(server)),),
         )
-        for one in invitation.servers
+        for server in invitation.servers
     )
 
 
 async def _exchange(
-    opened: socket.socket, invitation: Invitation, request: bytes, end: float
+    udp: socket.socket, invitation: Invitation, request: bytes, deadline: float
 ) -> Answer | None:
-    """Ask one server after the other until one has decided; None: none answers."""
-    loop, answer = asyncio.get_running_loop(), None
+    """Ask the servers in turn until one decides. Return the last answer, or None if none came."""
+    loop = asyncio.get_running_loop()
+    answer = None
     for server in cycle(invitation.servers):
-        if now() >= end:
+        if now() >= deadline:
             break
         with suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(HEDGE_S):
                 await loop.sock_sendto(
-                    opened, request, (str(invitation.control_address(server)), PORT)
+                    udp, request, (str(invitation.control_address(server)), PORT)
                 )
-                answer = decode(await loop.sock_recv(opened, MAX_DATAGRAM), Answer)
+                answer = decode(await loop.sock_recv(udp, MAX_DATAGRAM), Answer)
         if answer is not None and answer.status is not Status.UNAVAILABLE:
             break
     return answer
 
 
-def _silence(invitation: Invitation) -> str:
-    *others, last = (str(one.endpoint) for one in invitation.servers)
+def _no_answer_message(invitation: Invitation) -> str:
+    *others, last = (str(server.endpoint) for server in invitation.servers)
     tried = f"{', '.join(others)} and {last}" if others else last
-    until = datetime.fromtimestamp(invitation.expires, UTC)
+    expiry = datetime.fromtimestamp(invitation.expires, UTC)
     return (
         f"no map server answers at {tried} (UDP). Is that blocked on the way?"
-        f" Or the invitation is gone: it was valid until {until:%Y-%m-%d %H:%M} UTC"
+        f" Or the invitation is gone: it was valid until {expiry:%Y-%m-%d %H:%M} UTC"
     )

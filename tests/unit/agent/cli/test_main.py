@@ -1,4 +1,4 @@
-"""The command line: options, exit codes, keys, and what people read."""
+"""The `wgmap-agent` command: options, exit codes, key generation and text output."""
 
 import asyncio
 import json

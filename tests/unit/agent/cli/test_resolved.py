@@ -1,4 +1,4 @@
-"""How systemd-resolved is set to ask the agent; its program is a fake that keeps a list."""
+"""`wgmap-agent use-names`, against a fake resolvectl that records its calls."""
 
 import ipaddress
 from pathlib import Path
@@ -70,7 +70,7 @@ def test_reverse_names_cover_a_prefix_and_nothing_else(text: str) -> None:
     prefix = ipaddress.ip_network(text)
     zones = list(resolved.reverse_zones(prefix))
     for address in (prefix[0], prefix[-1]):
-        assert any(f".{address.reverse_pointer}".endswith(f".{one}") for one in zones)
+        assert any(f".{address.reverse_pointer}".endswith(f".{zone}") for zone in zones)
     bits, step = (32, 8) if prefix.version == 4 else (128, 4)
-    sizes = [2 ** (bits - step * (one.count(".") - 1)) for one in zones]
+    sizes = [2 ** (bits - step * (zone.count(".") - 1)) for zone in zones]
     assert sum(sizes) == prefix.num_addresses

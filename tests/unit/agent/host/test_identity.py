@@ -80,7 +80,7 @@ def test_joining_follows_no_link_of_the_agents_user(tmp_path: Path) -> None:
     victim.write_text("root's")
     for name in (f"{IDENTITY}.new", "data-next.key"):
         (directory / name).symlink_to(victim)
-    join._save(directory, IDENTITY_TEXT)
+    join._save_identity(directory, IDENTITY_TEXT)
     assert (victim.read_text(), victim.stat().st_uid) == ("root's", 0)
     assert (directory / IDENTITY).stat().st_uid == 4242
 

@@ -1,4 +1,4 @@
-"""Daily work with the program: changing, importing, looking back, following, backing up."""
+"""The commands `peer set`, `peer import`, `audit`, `instance`, `events`, `backup`, `restore`."""
 
 import asyncio
 import json
@@ -157,7 +157,7 @@ async def test_lines_without_a_space_fit_their_batches(cluster: Cluster, tmp_pat
     file = tmp_path / "peers.jsonl"
     allow = [f"{n + 101}.100.100.0/24" for n in range(64)]
     peers = ({**peer, "allowed_endpoints": allow} for peer in lines(200))
-    file.write_text("".join(json.dumps(one, separators=(",", ":")) + "\n" for one in peers))
+    file.write_text("".join(json.dumps(peer, separators=(",", ":")) + "\n" for peer in peers))
     assert (await good(cluster, "peer", "import", str(file)))["enrolled"] == 200
 
 
@@ -259,7 +259,7 @@ async def test_events_of_before_and_those_that_come(cluster: Cluster) -> None:
     try:
         hub = cluster.api.events
         async with asyncio.timeout(TIMEOUT_S):
-            while not hub.followers:  # noqa: ASYNC110  # tells by no event
+            while not hub.followers:  # noqa: ASYNC110  # there is no event to wait for
                 await asyncio.sleep(0.01)
             await cluster.api.revocations.revoke_peer("a1", state_machine.ORIGIN)
             event = json.loads(await process.stdout.readline())

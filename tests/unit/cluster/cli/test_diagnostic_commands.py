@@ -1,4 +1,4 @@
-"""Finding out: mapping, trace, doctor, and how people see it."""
+"""The commands `mapping`, `trace`, `doctor`, `test-alert` and `ui`, and coloured output."""
 
 import asyncio
 import json
@@ -230,7 +230,7 @@ async def test_colours_and_hidden_keys(cluster: Cluster) -> None:
     key = str(PublicKey(state_machine.key(1)))
     plain = await wgmap(cluster, *show)
     assert key in plain.out
-    assert "\033" not in plain.out  # no terminal reads
+    assert "\033" not in plain.out  # The output is not a terminal.
     coloured = await wgmap(cluster, *show, WG_COLOR_MODE="always")
     assert re.sub("\033\\[[0-9;]*m", "", coloured.out) == plain.out != coloured.out
     hidden = await wgmap(cluster, *show, WG_HIDE_KEYS="always")
@@ -250,7 +250,7 @@ def test_the_web_ui_requires_the_printed_address(tmp_path: Path) -> None:
         assert proxy.ask("POST", "/session", {**code, "Origin": "http://evil.example"})[0] == 403
         own = {"Authorization": f"Bearer {proxy.sign_in()}"}  # guesses have not used the code up
         assert proxy.get("/v1/status", own)[0] == 200
-        assert proxy.ask("POST", "/session", code)[0] == 401  # good once
+        assert proxy.ask("POST", "/session", code)[0] == 401  # The code is single-use.
         assert proxy.get("/v1/status", {**own, "Host": "evil.example"})[0] == 403
         assert proxy.get("/v1/status", {**own, "Origin": "http://evil.example"})[0] == 403
         assert proxy.get("/v1/backup", {**own, "Wgmap-Role": "admin"})[0] == 403

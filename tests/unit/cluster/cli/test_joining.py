@@ -1,4 +1,4 @@
-"""Invitations on the command line: the line alone is printed, so it can go into a pipe."""
+"""The commands `invite` and `invitation`."""
 
 import json
 from collections.abc import AsyncIterator
@@ -26,9 +26,11 @@ async def test_an_invitation_has_three_servers_and_its_keys(cluster: Cluster) ->
     note = f"invitation {row['id']}: 100 hosts, within 2 d; on the host: sudo wgmap-agent join"
     assert ended.err == f"wgmap: {note}\n"
     assert (row["state"], row["joined"], row["uses"], row["last"]) == ("open", 0, 100, None)
-    servers = {(str(one.endpoint), invitation.control_address(one)) for one in invitation.servers}
+    servers = {
+        (str(server.endpoint), invitation.control_address(server)) for server in invitation.servers
+    }
     rows = map(state_machine.server, (1, 2, 3))
-    assert {at.packed for _, at in servers} == {one.control_address for one in rows}
+    assert {at.packed for _, at in servers} == {row.control_address for row in rows}
     keys = [bytes(key.public) for key in invitation.private_keys()]
     assert set(map(state_machine.address_of, keys)) == set(cluster.machine.state.invited)
 

@@ -1,4 +1,4 @@
-"""Whatever takes over a second says so on a terminal, and nowhere else."""
+"""A command that takes over a second shows a progress line, but only on a terminal."""
 
 import asyncio
 import json
@@ -55,7 +55,7 @@ COMMANDS = {
     "server remove": ("ms3", "waiting until ms3 does not vote any more"),
     "server transfer-leader": ("ms2", "waiting for ms2 to lead"),
 }
-ALONE = {"completion", "manual", "token create"}  # they ask nobody
+ALONE = {"completion", "manual", "token create"}  # These contact no server.
 
 
 @pytest.fixture
@@ -171,7 +171,7 @@ async def test_elsewhere_nothing_is_drawn(cluster: Cluster, tmp_path: Path, wher
 
     async def let_go() -> None:
         await cluster.log.asked.wait()
-        await asyncio.sleep(QUIET_S + 0.3)  # longer than it would have kept quiet
+        await asyncio.sleep(QUIET_S + 0.3)  # long enough for a line to appear
         cluster.log.gate.set()
 
     waiting = asyncio.create_task(let_go())

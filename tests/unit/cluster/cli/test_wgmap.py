@@ -1,4 +1,4 @@
-"""The program as operators run it: a process against a real admin socket."""
+"""The basic `wgmap` commands and global options, against a real admin socket."""
 
 import asyncio
 import ipaddress
