@@ -16,7 +16,8 @@ from wgmap.lisp.records import AfiList, write_node
 from wgmap.lisp.sync_token import NOTHING_HELD, TRACED, SyncToken
 from wgmap.protocol import joining, nat_probe
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.state.commands import MAX_PREFIXES
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.rows import (
     MAX_LOCATORS,
     Cluster,
@@ -65,14 +66,16 @@ def _rows(*, is_hostile_large: bool) -> Iterator[Row]:
     for peer in (HOSTILE, HONEST, ROUTER, *ONLINE, *OFFLINE):
         packed = IPv4Address(address(peer)).packed
         subnet = prefix_to_bytes(host(peer).supernet(new_prefix=24))
-        yield Peer(peer, f"p{peer}", _key(peer)[::-1], packed, 0, (subnet,), id=peer)
+        yield Peer(peer, f"p{peer}", _key(peer)[::-1], packed, 0, PeerSpec((subnet,)), id=peer)
         is_large = peer == ROUTER or (peer == HOSTILE and is_hostile_large)
         ports = range(1, MAX_LOCATORS + 1 if is_large else 2)
         locators = tuple(Locator(packed, port, 1, 100) for port in ports)
         for index in range(MAX_PREFIXES if is_large else 1):
             yield Mapping(0, prefix_to_bytes(host(peer, index)), peer, _key(peer), locators, 60, 1)
     tunnel = IPv4Address(address(INVITED)).packed
-    yield Invitation("i1", "{host}", 0, (), (_key(INVITED),), (tunnel,), 3600.0, 1000, replaces=0)
+    yield Invitation(
+        "i1", "{host}", 0, PeerSpec(), (_key(INVITED),), (tunnel,), 3600.0, 1000, replaces=0
+    )
     for number in range(1, REVOCATIONS + 1):
         peer = OFFLINE.stop + number
         yield Revocation(number, peer, 0, (prefix_to_bytes(host(peer)),), _key(peer), peer)

@@ -10,6 +10,7 @@ from wgmap.addresses import prefix_to_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
 from wgmap_cluster.responder.answers import record_bytes
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Cluster, Locator, Mapping, Peer, Row
 
 CLIENTS = 16  # peers that send lookups; they have no mapping, so they cause no notifications
@@ -35,7 +36,7 @@ def rows(mappings: int, *, with_keys: bool) -> Iterator[Row]:
 
 def _peer(number: int, name: str, address: IPv4Address, *prefixes: bytes) -> Peer:
     key = name.encode().ljust(32, b".")
-    return Peer(number, name, key, address.packed, 0, prefixes, id=number)
+    return Peer(number, name, key, address.packed, 0, PeerSpec(prefixes), id=number)
 
 
 def _mapping(number: int, *, with_key: bool) -> Mapping:

@@ -5,8 +5,8 @@ from ipaddress import ip_address
 
 from wgmap.addresses import Endpoint
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.state.prefixes import covers, text
-from wgmap_cluster.state.rows import Peer, Prefixes, Server
+from wgmap_cluster.state.prefixes import Prefixes, covers, text
+from wgmap_cluster.state.rows import Peer, Server
 from wgmap_cluster.state.state import State
 
 HEAD = """\
@@ -51,11 +51,11 @@ def render(peer: Peer, state: State) -> str:
 def identity(peer: Peer, state: State) -> str:
     """Write what an agent has to know of itself and the map servers, and nothing else."""
     overlay = state.overlay(peer.instance)
-    outside = [own for own in peer.prefixes if not any(covers(wide, own) for wide in overlay)]
+    outside = [own for own in peer.spec.prefixes if not any(covers(wide, own) for wide in overlay)]
     agent = AGENT.format(
         name=peer.name,
         instance=peer.instance,
-        prefixes=_texts(peer.prefixes),
+        prefixes=_texts(peer.spec.prefixes),
         overlay=_texts((*overlay, *outside)),
         control_prefix=json.dumps(text(state.cluster.control_prefix)),
     )

@@ -41,7 +41,7 @@ class Overlay:
     def enrolled(self, owner: int) -> list[str]:
         peer = self.cluster.state.peer(f"a{owner}")
         assert peer is not None
-        return [str(prefix_from_bytes(prefix)) for prefix in peer.prefixes]
+        return [str(prefix_from_bytes(prefix)) for prefix in peer.spec.prefixes]
 
     def enrol(self, owner: int, prefix: IPv4Network) -> None:
         """Give a prefix to a peer, which does not register it yet."""

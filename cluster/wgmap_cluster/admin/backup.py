@@ -46,7 +46,7 @@ from wgmap_cluster.state.rows import (
 )
 from wgmap_cluster.state.state import State
 
-MAGIC: Final = b"wgmap backup, format 3\n"
+MAGIC: Final = b"wgmap backup, format 4\n"
 ROWS_BYTES: Final = 24 * 1024
 MAX_FRAME: Final = 256 * 1024
 # No invitations: one that was used since the backup could be used again.
@@ -330,7 +330,7 @@ class RowConverter:
                 self._last += 1
                 key = self._keys[peer.number]
                 yield Revocation(
-                    self._last, peer.number, peer.instance, peer.prefixes, key, peer.id
+                    self._last, peer.number, peer.instance, peer.spec.prefixes, key, peer.id
                 )
                 yield replace(peer, revoked=True, revision=peer.revision + 1)
             else:

@@ -145,7 +145,9 @@ def _summarize(path: Path) -> Summary:
             case Rows():
                 rows = frame.rows()
                 counts.update(map(type, rows))
-                lisp_secrets += sum(isinstance(row, Peer) and bool(row.lisp_key) for row in rows)
+                lisp_secrets += sum(
+                    isinstance(row, Peer) and bool(row.spec.lisp_key) for row in rows
+                )
     return Summary(heads[0], keys, counts[Peer], counts[Mapping], counts[Audit], lisp_secrets)
 
 

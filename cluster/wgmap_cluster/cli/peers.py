@@ -78,11 +78,6 @@ shared_settings = _combine(
         metavar="PREFIX",
         help="Overlay prefix that the peer may register. Repeatable.",
     ),
-)
-# `peer add` and `peer set` also take the settings that an invitation cannot carry:
-all_settings = _combine(
-    shared_settings,
-    click.option("--control-key", metavar="KEY", help="Public control key of the peer's agent."),
     click.option(
         "--allowed-endpoint",
         "allowed_endpoints",
@@ -96,6 +91,11 @@ all_settings = _combine(
         metavar="N",
         help="Maximum number of prefixes and mappings. 0 means the default, 64.",
     ),
+)
+# `peer add` and `peer set` also take the credentials, which an invitation cannot carry:
+all_settings = _combine(
+    shared_settings,
+    click.option("--control-key", metavar="KEY", help="Public control key of the peer's agent."),
     click.option(
         "--lisp-key",
         metavar="SECRET",

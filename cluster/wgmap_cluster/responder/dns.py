@@ -170,5 +170,7 @@ def _reverse_address(labels: list[bytes]) -> bytes:
 def _addresses(peer: Peer, kind: int) -> list[bytes]:
     """Return a peer's host addresses for a record type."""
     size = _SIZES.get(kind)
-    own = [prefix[1:] for prefix in peer.prefixes if len(prefix) - 1 == size and is_host(prefix)]
+    own = [
+        prefix[1:] for prefix in peer.spec.prefixes if len(prefix) - 1 == size and is_host(prefix)
+    ]
     return own[:MAX_ADDRESSES]

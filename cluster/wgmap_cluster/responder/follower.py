@@ -66,7 +66,7 @@ def _peer(tables: Tables, number: int, new: Peer | None, effects: Effects) -> No
 def _enrolled(peer: Peer | None) -> set[Place]:
     if peer is None or peer.revoked:
         return set()
-    return {(peer.instance, prefix) for prefix in peer.prefixes}
+    return {(peer.instance, prefix) for prefix in peer.spec.prefixes}
 
 
 def compare(former: Tables, present: Tables, subjects: list[int]) -> Effects:

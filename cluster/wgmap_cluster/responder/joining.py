@@ -14,7 +14,7 @@ from wgmap_cluster import agent_config
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
-from wgmap_cluster.state import commands, joining
+from wgmap_cluster.state import commands, invitations
 from wgmap_cluster.state.commands import Join, Origin
 from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
@@ -79,7 +79,7 @@ class Joining:
         """Return the answer that follows from the tables; None: the log has to decide."""
         state = self._follower.tables
         try:
-            if joining.join(state, command).rows:
+            if invitations.join(state, command).rows:
                 return None
         except commands.RefusedError as error:
             return Answer(Status.REFUSED, str(error))

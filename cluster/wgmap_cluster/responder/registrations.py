@@ -36,8 +36,8 @@ from wgmap_cluster.responder.answers import record_bytes
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
 from wgmap_cluster.state import commands, registration
-from wgmap_cluster.state.commands import MAX_BATCH, MAX_PREFIXES, Offer, Reason, Register, Renew
-from wgmap_cluster.state.prefixes import covers, host, is_host
+from wgmap_cluster.state.commands import MAX_BATCH, Offer, Reason, Register, Renew
+from wgmap_cluster.state.prefixes import MAX_PREFIXES, covers, host, is_host
 from wgmap_cluster.state.registration import Taken, classify, is_in_force
 from wgmap_cluster.state.rows import MAX_LOCATORS, Peer
 from wgmap_cluster.state.rows import Locator as Row
@@ -81,9 +81,9 @@ def read(peer: Peer, datagram: bytes) -> MapRegister:
     message = decode(datagram)
     assert isinstance(message, MapRegister), "only those are read here"
     algorithm = message.authentication.algorithm
-    if peer.lisp_key:
-        legacy = peer.lisp_auth == AuthAlgorithm.HMAC_SHA1
-        is_authentic = verify(datagram, message, peer.lisp_key, legacy_sha1=legacy)
+    if peer.spec.lisp_key:
+        legacy = peer.spec.lisp_auth == AuthAlgorithm.HMAC_SHA1
+        is_authentic = verify(datagram, message, peer.spec.lisp_key, legacy_sha1=legacy)
     else:
         is_authentic = algorithm == AuthAlgorithm.NONE
     if not is_authentic:
@@ -94,7 +94,7 @@ def read(peer: Peer, datagram: bytes) -> MapRegister:
 def unproven(peer: Peer, message: MapRegister) -> set[IPAddress]:
     """Return the locators that are accepted only if the control tunnel comes from there."""
     addresses = [locator.address for record in message.records for locator in record.locators]
-    return {address for address in addresses if not _inside(address, peer.allowed_endpoints)}
+    return {address for address in addresses if not _inside(address, peer.spec.allowed_endpoints)}
 
 
 def admit(
@@ -113,7 +113,7 @@ def admit(
     if len(instances) > 1 or len(keys) > 1:
         raise RefusedError("invalid", f"{name}: several instances or keys in one registration")
     own = (host(peer.control_address),) if peer.control_key else ()
-    allowed, overlay = (*peer.allowed_endpoints, *own), state.overlay(peer.instance)
+    allowed, overlay = (*peer.spec.allowed_endpoints, *own), state.overlay(peer.instance)
     accepted = [tuple(_accepted(record, outer, allowed, overlay)) for record in records]
     offers = tuple(map(_offer, records, accepted))
     for record, offer in zip(records, offers, strict=True):
@@ -273,7 +273,7 @@ class Registrations:
         yield from self._unchanged(peer, source, answered, taken, now)
         # The owner of a withdrawn prefix shows only in mappings that are there.
         withdraws = any(offer.ttl_minutes == WITHDRAWS for offer in command.offers)
-        if taken is Taken.UNCHANGED and not withdraws and not peer.lisp_key:
+        if taken is Taken.UNCHANGED and not withdraws and not peer.spec.lisp_key:
             self._repetitions.keep(state, peer, data, answered)
 
     def _outer(self, peer: Peer, max_age_s: float) -> IPAddress | None:
@@ -313,7 +313,7 @@ class Registrations:
         waiting, nonce = self._next.get(lane), admitted.message.nonce
         if admitted.command == current.command:
             self._current[lane] = admitted
-        elif waiting is None or admitted.peer.lisp_key or nonce >= waiting.message.nonce:
+        elif waiting is None or admitted.peer.spec.lisp_key or nonce >= waiting.message.nonce:
             self._next[lane] = admitted
 
     def _propose(self, what: Renew | Hashable, command: Register | Renew, now: float) -> Propose:
@@ -364,7 +364,7 @@ class Registrations:
         xtr = message.xtr.xtr_id + message.xtr.site_id if message.xtr else b""
         header = map_notify_header(nonce, len(records), identified=bool(xtr))
         datagram = b"".join((header, *records, xtr))
-        key = peer.lisp_key
+        key = peer.spec.lisp_key
         return sign_like(datagram, message.authentication, key) if key else datagram
 
     def _records(self, admitted: Admitted, taken: Taken) -> Iterator[bytes]:
@@ -418,6 +418,6 @@ class Registrations:
 
 def _lane(admitted: Admitted) -> Hashable:
     """Give one lane to an agent, and one to each set of prefixes of a plain LISP client."""
-    if not admitted.peer.lisp_key:
+    if not admitted.peer.spec.lisp_key:
         return admitted.peer.number
     return admitted.peer.number, tuple(offer.prefix for offer in admitted.command.offers)

@@ -124,7 +124,7 @@ class Tables(State):
         super()._index_peer(peer, by)
         if peer is None:
             return
-        for prefix in peer.prefixes:
+        for prefix in peer.spec.prefixes:
             self.space(peer.instance, len(prefix) - 1).index_enrolled(prefix)
         if (name := peer.name.lower()) == peer.name:
             return
@@ -179,7 +179,7 @@ class Tables(State):
         """
         for mapping in self.mappings_of(peer.number):
             return bool(mapping.data_key)
-        return bool(peer.control_key) and not peer.lisp_key
+        return bool(peer.control_key) and not peer.spec.lisp_key
 
     def find(self, place: Place) -> Mapping | None:
         """Return the mapping that serves a host."""

@@ -22,7 +22,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES
-from wgmap_cluster.state.prefixes import is_prefix
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefix, Prefixes, is_prefix
 from wgmap_cluster.state.rows import (
     MAX_LOCATORS,
     Address,
@@ -31,9 +32,6 @@ from wgmap_cluster.state.rows import (
     Long,
     Name,
     Nonce,
-    Octet,
-    Prefix,
-    Prefixes,
     Row,
     Server,
     Word,
@@ -41,7 +39,6 @@ from wgmap_cluster.state.rows import (
 )
 
 VERSION = 1  # the newest that this server reads
-MAX_PREFIXES = 64  # enrolled for one peer, and registered by one
 MAX_SERVERS = 32
 MAX_ENROLLED = 500  # peers in one command: a few ms to apply
 MAX_TUNNELS = 8  # of one invitation: so many hosts can join by it in the same moment
@@ -49,9 +46,7 @@ MAX_BATCH = 2048  # peers in one Seen or Expire
 
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock
-LispKey = Annotated[bytes, Meta(max_length=128)]
 Text = Annotated[str, Meta(max_length=256)]
-Limit = Annotated[int, Meta(ge=0, le=MAX_PREFIXES)]
 
 
 class CommandError(ValueError):
@@ -118,18 +113,14 @@ class NewPeer(Struct, frozen=True, array_like=True):
 
     name: Name
     instance: Word
-    prefixes: Prefixes
+    spec: PeerSpec
     control_key: Key = b""
-    control_address: Address = b""  # only without a key: with one it is derived
-    allowed_endpoints: Prefixes = ()
-    lisp_key: LispKey = b""
-    lisp_auth: Octet = 0
-    limit: Limit = 0
+    control_address: Address = b""  # only without a key, from which it is otherwise derived
 
     def __post_init__(self) -> None:
         """Check the form."""
-        prefixes = *self.prefixes, *self.allowed_endpoints
-        check((self.control_address,), prefixes, (self.control_key,))
+        check(addresses=(self.control_address,), keys=(self.control_key,))
+        self.spec.validate()
 
 
 class Enrol(Command, frozen=True, tag=2):
@@ -140,27 +131,25 @@ class Enrol(Command, frozen=True, tag=2):
 
 
 class SetPeer(Command, frozen=True, tag=3):
-    """Change an enrolled peer; None leaves a field as it is.
+    """Replace the name, control key and settings of a peer; with ``if_match`` only at a revision.
 
-    With a new control key the peer starts again: without mappings and without a last nonce. A new
-    name changes nothing else. With ``if_match`` it takes effect on that revision only.
+    The sender merges an operator's changes into the values that it has read, and passes their
+    revision. It names the peer by number, because by then a name may belong to another peer.
+
+    A new control key removes the peer's mappings and its last nonce. A new name affects neither.
     """
 
+    number: Long
     name: Name
+    control_key: Key
+    spec: PeerSpec
     origin: Origin
-    prefixes: Prefixes | None = None
-    allowed_endpoints: Prefixes | None = None
-    control_key: Key | None = None
-    lisp_key: LispKey | None = None
-    lisp_auth: Octet | None = None
-    new_name: Name | None = None
-    limit: Limit | None = None  # 0: the default
     if_match: Long | None = None
 
     def __post_init__(self) -> None:
         """Check the form."""
-        prefixes = *(self.prefixes or ()), *(self.allowed_endpoints or ())
-        check(prefixes=prefixes, keys=(self.control_key or b"",))
+        check(keys=(self.control_key,))
+        self.spec.validate()
 
 
 class Revoke(Command, frozen=True, tag=4):
@@ -238,7 +227,7 @@ class RemoveServer(Command, frozen=True, tag=9):
 class SetInstance(Command, frozen=True, tag=10):
     """Set values of an instance; None leaves a field, empty or 0 means the default.
 
-    With ``if_match`` it takes effect on the values of that tag only (``cluster.tag``).
+    With ``if_match`` it takes effect on the values of that tag only (``instances.tag``).
     """
 
     instance: Word
@@ -294,7 +283,7 @@ class Invite(Command, frozen=True, tag=15):
     id: Name
     name: Text
     instance: Word
-    prefixes: Prefixes
+    spec: PeerSpec
     keys: Annotated[tuple[Key, ...], Meta(min_length=1, max_length=MAX_TUNNELS)]
     valid_s: Time
     uses: Annotated[int, Meta(ge=1, lt=1 << 32)]
@@ -303,7 +292,8 @@ class Invite(Command, frozen=True, tag=15):
 
     def __post_init__(self) -> None:
         """Check the form."""
-        check(prefixes=self.prefixes, keys=self.keys)
+        check(keys=self.keys)
+        self.spec.validate()
 
 
 class Join(Command, frozen=True, tag=16):

@@ -7,12 +7,22 @@ from itertools import chain
 import msgspec
 
 from wgmap_cluster.log.interface import CannotApplyError
-from wgmap_cluster.state import audit, cluster, commands, joining, peers, registration, restore
+from wgmap_cluster.state import (
+    audit,
+    cluster,
+    commands,
+    instances,
+    invitations,
+    peers,
+    registration,
+    restore,
+    servers,
+)
 from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, RefusedError
 from wgmap_cluster.state.rows import Row, pack, unpack
 from wgmap_cluster.state.state import State
 
-SNAPSHOT_FORMAT = 3
+SNAPSHOT_FORMAT = 4
 PIECE_BYTES = 64 * 1024
 MAX_ROWS = 200_000  # of changes that are kept; the oldest go
 # What is possible while a backup is being restored.
@@ -22,9 +32,9 @@ DURING_RESTORE = (
 )
 RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Bootstrap: cluster.bootstrap,
-    commands.SetServer: cluster.set_server,
-    commands.RemoveServer: cluster.remove_server,
-    commands.SetInstance: cluster.set_instance,
+    commands.SetServer: servers.set_server,
+    commands.RemoveServer: servers.remove_server,
+    commands.SetInstance: instances.set_instance,
     commands.Enrol: peers.enrol,
     commands.SetPeer: peers.set_peer,
     commands.Revoke: peers.revoke,
@@ -35,9 +45,9 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.RestoreRows: restore.rows,
     commands.RestoreEnd: restore.end,
     commands.Note: audit.note,
-    commands.Invite: joining.invite,
-    commands.Join: joining.join,
-    commands.Withdraw: joining.withdraw,
+    commands.Invite: invitations.invite,
+    commands.Join: invitations.join,
+    commands.Withdraw: invitations.withdraw,
 }
 _HEAD = msgspec.msgpack.Decoder(tuple[int, int, int])  # format, index, version of the rows
 

@@ -1,6 +1,6 @@
-"""Decisions about peers: who is enrolled, with what, until when, and which mappings go then.
+"""Rules for peers: enrolment, changes and revocation, and the mappings that these remove.
 
-Every function reads the state, raises RefusedError or returns what shall change.
+Like all rules, they only read the state. They return the rows that change, or raise RefusedError.
 """
 
 from collections.abc import Iterable, Iterator
@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
-from wgmap_cluster.state.commands import MAX_PREFIXES, Applied, Reason, RefusedError
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.peer_spec import describe_prefixes
 from wgmap_cluster.state.prefixes import covers, problem, text
 from wgmap_cluster.state.rows import (
     Mapping,
@@ -26,117 +27,159 @@ from wgmap_cluster.state.rows import (
 from wgmap_cluster.state.state import State
 
 
-def peer_limit(peer: Peer) -> int:
-    """Return how many prefixes, and how many mappings, a peer may have."""
-    return peer.limit or MAX_PREFIXES
-
-
 def enrol(state: State, command: commands.Enrol) -> Applied:
-    """Let all of these peers in, or none; the refusal says which of them is the first at fault."""
-    rows: list[Row] = []
-    entries, seen, number = [], set[object](), state.cluster.last_peer
-    for position, asked in enumerate(command.peers):
+    """Enrol all peers of a batch, or none. A refusal has the position of the first invalid peer."""
+    added: list[Peer] = []
+    claimed = set[object]()
+    last_number = state.cluster.last_peer
+    for position, requested in enumerate(command.peers):
         try:
-            peer = _new(state, asked, number + 1)
-            check_apart(peer, seen)
+            peer = _make_row(state, requested, last_number + 1)
+            claim_in_batch(peer, claimed)
         except RefusedError as error:
-            reason, detail, _ = error.refused
-            raise RefusedError(reason, detail, position) from error
-        if peer.number > number:  # else it is there already
-            number = peer.number
-            rows.append(peer)
-            detail = f"instance {peer.instance}: {_texts(peer.prefixes)}"
-            entries.append(("enrol", peer.name, detail))
-    lost = {
-        one.key: one
-        for peer in rows
-        if isinstance(peer, Peer)
-        for one in _displaced_by(state, peer)
-    }
-    cluster = replace(state.cluster, last_peer=number)
-    noted = record(state, command.origin, *entries, cluster=cluster) if rows else ()
-    return Applied((*withdraw(state, lost.values()), *rows, *noted), len(rows))
+            raise RefusedError(error.refused.reason, error.refused.detail, position) from error
+        if peer.number > last_number:  # Otherwise it is enrolled already.
+            last_number = peer.number
+            added.append(peer)
+    if not added:
+        return Applied(subjects=0)
+    displaced = {mapping.key: mapping for peer in added for mapping in _displaced_by(state, peer)}
+    cluster = replace(state.cluster, last_peer=last_number)
+    entries = [("enrol", peer.name, _describe_enrolment(peer)) for peer in added]
+    audit_rows = record(state, command.origin, *entries, cluster=cluster)
+    return Applied((*withdraw(state, displaced.values()), *added, *audit_rows), len(added))
 
 
-def _new(state: State, asked: commands.NewPeer, number: int) -> Peer:
-    """Return the row of a peer that may be enrolled, or the one that is there already."""
-    if bool(asked.control_key) == bool(asked.control_address):
+def _make_row(state: State, requested: commands.NewPeer, number: int) -> Peer:
+    """Return the row for a new peer, or the existing row if it has the same values."""
+    if bool(requested.control_key) == bool(requested.control_address):
         raise RefusedError(Reason.INVALID, "either a control key or a control address")
     peer = Peer(
         number,
-        asked.name,
-        asked.control_key,
-        asked.control_address or address(state, asked.control_key),
-        asked.instance,
-        tuple(sorted(set(asked.prefixes))),
-        tuple(sorted(set(asked.allowed_endpoints))),
-        asked.lisp_key,
-        asked.lisp_auth,
-        asked.limit,
+        requested.name,
+        requested.control_key,
+        requested.control_address or derive_address(state, requested.control_key),
+        requested.instance,
+        requested.spec.normalize(),
         id=peer_id(state.cluster.id, number),
     )
-    present = state.peer(asked.name)
+    present = state.peer(requested.name)
     if present is None:
-        check(state, peer)
+        check_conflicts(state, peer)
         return peer
     if replace(peer, number=present.number, revision=present.revision, id=present.id) == present:
         return present
-    why = "a revoked peer" if present.revoked else "a peer with other values"
-    raise RefusedError(Reason.NAME_TAKEN, f"{asked.name}: by {why}")
+    holder = "a revoked peer" if present.revoked else "a peer with other values"
+    raise RefusedError(Reason.NAME_TAKEN, f"{requested.name}: by {holder}")
+
+
+def _describe_enrolment(peer: Peer) -> str:
+    addresses = f"instance {peer.instance}: {describe_prefixes(peer.spec.prefixes)}"
+    return "; ".join((addresses, *peer.spec.describe_options()))
 
 
 def peer_id(cluster_id: bytes, number: int) -> int:
     """Return the 63-bit ID for the peer that a cluster enrols under a number.
 
-    Agents remember revoked IDs. Numbers would not do: a cluster that is founded anew, or restored
-    from a backup, gives them out again.
+    Agents remember revoked IDs. Numbers would not do: a cluster that is bootstrapped again, or
+    restored from a backup, gives them out again.
     """
     digest = sha256(cluster_id + number.to_bytes(8)).digest()
     return int.from_bytes(digest[:8]) >> 1
 
 
-def check_apart(peer: Peer, seen: set[object]) -> None:
-    """Refuse what an earlier peer of the same command has; adds to ``seen``."""
-    wanted: list[tuple[Reason, object]] = [(Reason.NAME_TAKEN, peer.name)]
-    if peer.control_key:
-        wanted.append((Reason.KEY_TAKEN, peer.control_key))
-    wanted.append((Reason.ADDRESS_TAKEN, peer.control_address))
-    wanted += [(Reason.PREFIX_TAKEN, (peer.instance, one)) for one in peer.prefixes]
-    for one in wanted:
-        if one in seen:
-            raise RefusedError(one[0], f"{peer.name}: by an earlier peer of the same batch")
-    seen.update(wanted)
+def derive_address(state: State, control_key: bytes) -> bytes:
+    """Return the control address of a key, as ``wgmap.addresses.control_address`` does."""
+    return state.cluster.control_prefix[1:9] + sha256(control_key).digest()[:8]
 
 
 def set_peer(state: State, command: commands.SetPeer) -> Applied:
-    """Change what a peer may register, from where, its control key, its limit or its name."""
-    old = state.peer(command.name)
-    if old is None or old.revoked:
-        raise RefusedError(Reason.REVOKED if old else Reason.UNKNOWN_PEER, command.name)
-    _check_revision(command, old)
-    new = _changed(state, command, old)
+    """Replace a peer's name, control key and settings, and remove the mappings that it loses."""
+    old = state.peers.get(command.number)
+    if old is None:
+        raise RefusedError(Reason.UNKNOWN_PEER, command.name)
+    if old.revoked:
+        raise RefusedError(Reason.REVOKED, old.name)
+    _check_revision(old, command.if_match)
+    new = replace(old, name=command.name, spec=command.spec.normalize())
+    has_new_key = command.control_key != old.control_key
+    if has_new_key:
+        if not (old.control_key and command.control_key):
+            raise RefusedError(Reason.INVALID, "a peer enrolled by its address has no key")
+        control_address = derive_address(state, command.control_key)
+        new = replace(new, control_key=command.control_key, control_address=control_address)
     if new.name != old.name and new.name in state.names:
         raise RefusedError(Reason.NAME_TAKEN, new.name)
     if new == old:
         return Applied(subjects=0)
     new = replace(new, revision=old.revision + 1)
-    check(state, new)
-    is_new = new.control_key != old.control_key
-    held = state.held.get(old.number, {}).values()
-    lost = [one for one in held if is_new or not _will_own(state, new, one)]
-    last = state.registrations.get(old.number) if is_new else None
-    entry = "set", old.name, "; ".join(_differences(old, new))
-    rows = (
-        *withdraw(state, [*lost, *_displaced_by(state, new)]),
-        new,
-        *((tombstone(last),) if last else ()),
-        *record(state, command.origin, entry),
-    )
-    return Applied(rows)
+    check_conflicts(state, new)
+    mappings = state.held.get(old.number, {}).values()
+    lost = [mapping for mapping in mappings if has_new_key or not _will_own(state, new, mapping)]
+    rows = [*withdraw(state, [*lost, *_displaced_by(state, new)]), new]
+    if has_new_key and old.number in state.registrations:
+        rows.append(tombstone(state.registrations[old.number]))
+    rows += record(state, command.origin, ("set", old.name, _describe_change(old, new)))
+    return Applied(tuple(rows))
 
 
-def check(state: State, peer: Peer) -> None:
-    """Refuse a row that contradicts the servers, invitations or other peers."""
+def _describe_change(old: Peer, new: Peer) -> str:
+    phrases = []
+    if new.name != old.name:
+        phrases.append(f"renamed to {new.name}")
+    if new.control_key != old.control_key:
+        phrases.append("control key")
+    phrases += new.spec.describe_changes(old.spec)
+    return "; ".join(phrases)
+
+
+def revoke(state: State, command: commands.Revoke) -> Applied:
+    """Revoke a peer: remove its mappings, and add a numbered revocation for the agents."""
+    peer = state.peer(command.name)
+    if peer is None:
+        raise RefusedError(Reason.UNKNOWN_PEER, command.name)
+    if peer.revoked:
+        return Applied(subjects=0)
+    _check_revision(peer, command.if_match)
+    number = state.cluster.last_revocation + 1
+    registration = state.registrations.get(peer.number)
+    key = registration.data_key if registration else b""
+    rows = [
+        *withdraw(state, state.held.get(peer.number, {}).values()),
+        replace(peer, revoked=True, revision=peer.revision + 1),
+        Revocation(number, peer.number, peer.instance, peer.spec.prefixes, key, peer.id),
+    ]
+    if registration is not None:
+        rows.append(tombstone(registration))
+    cluster = replace(state.cluster, last_revocation=number)
+    entry = ("revoke", peer.name, f"number {number}")
+    rows += record(state, command.origin, entry, cluster=cluster)
+    return Applied(tuple(rows))
+
+
+def _check_revision(peer: Peer, if_match: int | None) -> None:
+    if if_match not in {None, peer.revision}:
+        raise RefusedError(Reason.CHANGED, f"{peer.name} is at revision {peer.revision}")
+
+
+def claim_in_batch(peer: Peer, claimed: set[object]) -> None:
+    """Add a peer's name, key, address and prefixes to those that its batch has ``claimed``.
+
+    Raises RefusedError if an earlier peer of the batch has one of them.
+    """
+    claims: list[tuple[Reason, object]] = [(Reason.NAME_TAKEN, peer.name)]
+    if peer.control_key:
+        claims.append((Reason.KEY_TAKEN, peer.control_key))
+    claims.append((Reason.ADDRESS_TAKEN, peer.control_address))
+    claims += [(Reason.PREFIX_TAKEN, (peer.instance, prefix)) for prefix in peer.spec.prefixes]
+    for reason, value in claims:
+        if (reason, value) in claimed:
+            raise RefusedError(reason, f"{peer.name}: by an earlier peer of the same batch")
+    claimed.update(claims)
+
+
+def check_conflicts(state: State, peer: Peer) -> None:
+    """Raise RefusedError if a peer conflicts with a server, an invitation or another peer."""
     _check_identity(state, peer)
     _check_prefixes(state, peer)
 
@@ -149,7 +192,7 @@ def _check_identity(state: State, peer: Peer) -> None:
         holder = index.get(value, peer.number)
         if holder != peer.number:
             raise RefusedError(reason, f"by peer {state.peers[holder].name}")
-    if peer.control_address in state.invited:  # one tunnel would be both
+    if peer.control_address in state.invited:  # Both would share one control tunnel.
         raise RefusedError(Reason.KEY_TAKEN, "by an invitation")
     for server in state.servers.values():
         if peer.control_address == server.control_address:
@@ -159,117 +202,56 @@ def _check_identity(state: State, peer: Peer) -> None:
 
 
 def _check_prefixes(state: State, peer: Peer) -> None:
-    if len(peer.prefixes) > peer_limit(peer):
-        detail = f"{peer.name}: {len(peer.prefixes)} prefixes, its limit is {peer_limit(peer)}"
+    spec = peer.spec
+    if len(spec.prefixes) > spec.effective_limit:
+        detail = f"{peer.name}: {len(spec.prefixes)} prefixes, its limit is {spec.effective_limit}"
         raise RefusedError(Reason.LIMIT, detail)
     reserved = tuple(state.reserved())
-    for prefix in peer.prefixes:
-        if why := problem(prefix, reserved):
-            raise RefusedError(Reason.PREFIX_RESERVED, why)
-        place = peer.instance, prefix
-        wide, owner = state.owner(place)
-        if wide == place and owner not in {0, peer.number}:
+    for prefix in spec.prefixes:
+        if reason := problem(prefix, reserved):
+            raise RefusedError(Reason.PREFIX_RESERVED, reason)
+        place = (peer.instance, prefix)
+        enrolled, owner = state.owner(place)
+        if enrolled == place and owner not in {0, peer.number}:
             detail = f"{text(prefix)} by peer {state.peers[owner].name}"
             raise RefusedError(Reason.PREFIX_TAKEN, detail)
 
 
-def revoke(state: State, command: commands.Revoke) -> Applied:
-    """Shut a peer out; agents learn the number of the revocation."""
-    peer = state.peer(command.name)
-    if peer is None:
-        raise RefusedError(Reason.UNKNOWN_PEER, command.name)
-    if peer.revoked:
-        return Applied(subjects=0)
-    _check_revision(command, peer)
-    number = state.cluster.last_revocation + 1
-    last = state.registrations.get(peer.number)
-    key = last.data_key if last else b""
-    cluster = replace(state.cluster, last_revocation=number)
-    entry = "revoke", peer.name, f"number {number}"
-    rows = (
-        *withdraw(state, state.held.get(peer.number, {}).values()),
-        replace(peer, revoked=True, revision=peer.revision + 1),
-        Revocation(number, peer.number, peer.instance, peer.prefixes, key, peer.id),
-        *((tombstone(last),) if last else ()),
-        *record(state, command.origin, entry, cluster=cluster),
-    )
-    return Applied(rows)
-
-
 def withdraw(state: State, mappings: Iterable[Mapping]) -> Iterator[Row]:
-    """Yield what removes mappings; the newest version is kept under the enrolled prefix.
+    """Yield tombstones for mappings, and version floors above which their successors start.
 
-    One number for each of those bounds what is kept, however many more-specific prefixes come and
-    go; a mapping that comes back starts above it.
+    The floor is stored under the enrolled prefix, not the mapping's own. This bounds the number of
+    floors, however many more-specific prefixes come and go.
     """
-    left: dict[Place, VersionFloor] = {}
+    floors: dict[Place, VersionFloor] = {}
     for mapping in mappings:
         place, _ = state.owner(mapping.key)
-        version, known = mapping.version, left.get(place) or state.past.get(place)
-        left[place] = VersionFloor(*place, newest(version, known.version) if known else version)
+        floor = floors.get(place) or state.past.get(place)
+        version = newest(mapping.version, floor.version) if floor else mapping.version
+        floors[place] = VersionFloor(*place, version)
         yield tombstone(mapping)
-    yield from left.values()
+    yield from floors.values()
 
 
 def _will_own(state: State, peer: Peer, mapping: Mapping) -> bool:
-    """Say whether the prefix of a mapping will be a peer's, once its row is this one.
+    """Return whether a peer will own a mapping's prefix once ``peer`` is its row.
 
-    It belongs to the peer with the longest enrolled prefix over it.
+    A prefix belongs to the peer with the longest enrolled prefix that covers it.
     """
-    own = (one[0] for one in peer.prefixes if covers(one, mapping.prefix))
-    others = (wide[0] for (_, wide), other in state.owners(mapping.key) if other != peer.number)
-    return max(own, default=-1) > next(others, -1)
+    own_lengths = (prefix[0] for prefix in peer.spec.prefixes if covers(prefix, mapping.prefix))
+    other_lengths = (
+        prefix[0] for (_, prefix), owner in state.owners(mapping.key) if owner != peer.number
+    )
+    return max(own_lengths, default=-1) > next(other_lengths, -1)
 
 
 def _displaced_by(state: State, peer: Peer) -> list[Mapping]:
-    """Return the mappings of others that lie inside prefixes that a peer is about to own.
+    """Return the mappings of other peers inside the prefixes that a peer is about to own.
 
     Enrolling a more-specific prefix takes it from the peer that has the wider one.
     """
-    wider = chain.from_iterable(state.owners((peer.instance, one)) for one in peer.prefixes)
-    others = dict.fromkeys(other for _, other in wider if other != peer.number)
-    held = chain.from_iterable(state.held.get(other, {}).values() for other in others)
-    return [one for one in held if _will_own(state, peer, one)]
-
-
-def _check_revision(command: commands.SetPeer | commands.Revoke, peer: Peer) -> None:
-    if command.if_match not in {None, peer.revision}:
-        raise RefusedError(Reason.CHANGED, f"{peer.name} is at revision {peer.revision}")
-
-
-def _changed(state: State, command: commands.SetPeer, old: Peer) -> Peer:
-    fields = "prefixes", "allowed_endpoints", "control_key", "lisp_key", "lisp_auth", "limit"
-    asked = {name: getattr(command, name) for name in fields}
-    changed = {name: value for name, value in asked.items() if value is not None}
-    for name in changed.keys() & {"prefixes", "allowed_endpoints"}:
-        changed[name] = tuple(sorted(set(changed[name])))
-    if command.control_key is not None:
-        if not old.control_key:
-            raise RefusedError(Reason.INVALID, "a peer enrolled by its address has no key")
-        changed["control_address"] = address(state, command.control_key)
-    return replace(old, name=command.new_name or old.name, **changed)
-
-
-def address(state: State, key: bytes) -> bytes:
-    """Derive a control address, as ``wgmap.addresses.control_address`` does."""
-    return state.cluster.control_prefix[1:9] + sha256(key).digest()[:8]
-
-
-def _differences(old: Peer, new: Peer) -> Iterator[str]:
-    """Say what was changed, without any secret."""
-    if new.name != old.name:
-        yield f"renamed to {new.name}"
-    if new.prefixes != old.prefixes:
-        yield f"prefixes {_texts(new.prefixes)}"
-    if new.allowed_endpoints != old.allowed_endpoints:
-        yield f"endpoints {_texts(new.allowed_endpoints)}"
-    if new.control_key != old.control_key:
-        yield "control key"
-    if (new.lisp_key, new.lisp_auth) != (old.lisp_key, old.lisp_auth):
-        yield "LISP authentication"
-    if new.limit != old.limit:
-        yield f"limit {peer_limit(new)}"
-
-
-def _texts(prefixes: tuple[bytes, ...]) -> str:
-    return " ".join(map(text, prefixes)) or "none"
+    places = ((peer.instance, prefix) for prefix in peer.spec.prefixes)
+    covering = chain.from_iterable(map(state.owners, places))
+    others = dict.fromkeys(owner for _, owner in covering if owner != peer.number)
+    mappings = chain.from_iterable(state.held.get(other, {}).values() for other in others)
+    return [mapping for mapping in mappings if _will_own(state, peer, mapping)]

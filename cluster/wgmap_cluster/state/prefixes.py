@@ -5,10 +5,14 @@ servers must decide alike.
 """
 
 import socket
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from typing import Annotated
 
-from wgmap_cluster.state.rows import Place
+from msgspec import Meta
+
+MAX_PREFIXES = 64  # enrolled for one peer, and registered by one peer
+Prefix = Annotated[bytes, Meta(min_length=5, max_length=17)]
+Prefixes = Annotated[tuple[Prefix, ...], Meta(max_length=MAX_PREFIXES)]
 
 MESH_BITS = {4: 32, 16: 64}  # around a server's mesh address nobody may enrol anything
 _NEVER_UNICAST = (
@@ -77,29 +81,3 @@ def problem(prefix: bytes, reserved: Iterable[bytes]) -> str | None:
         if overlaps(prefix, special):
             return f"{text(prefix)} is not unicast: it overlaps {text(special)}"
     return None
-
-
-class Lengths:
-    """Which prefix lengths a table has: a longest match tries only those, a handful in practice."""
-
-    def __init__(self) -> None:
-        """Start without any prefix."""
-        self._counts: dict[tuple[int, int], Counter[int]] = defaultdict(Counter)
-        self._longest_first: dict[tuple[int, int], tuple[int, ...]] = {}
-
-    def count(self, place: Place, by: int) -> None:
-        """Count one more prefix, or (-1) one less."""
-        space, length = (place[0], len(place[1])), place[1][0]
-        counts = self._counts[space]
-        before, counts[length] = counts[length], counts[length] + by
-        if not (before and counts[length]):
-            self._longest_first[space] = tuple(sorted(+counts, reverse=True))
-
-    def covering(self, place: Place) -> Iterator[Place]:
-        """Yield the places of all lengths in use around a prefix, itself first."""
-        instance, prefix = place
-        for length in self._longest_first.get((instance, len(prefix)), ()):
-            if length == prefix[0]:
-                yield place
-            elif length < prefix[0]:
-                yield instance, around(prefix[1:], length)

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
-from wgmap_cluster.state.joining import forgotten
-from wgmap_cluster.state.peers import peer_limit, withdraw
+from wgmap_cluster.state.invitations import delete_old
+from wgmap_cluster.state.peers import withdraw
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Registration, Row, next_version
 from wgmap_cluster.state.state import State
@@ -72,7 +72,7 @@ def classify(state: State, peer: Peer, command: commands.Register) -> Taken:
     last = state.registrations.get(peer.number)
     if last is None:
         return Taken.APPLIED
-    if peer.lisp_key:
+    if peer.spec.lisp_key:
         return Taken.UNCHANGED if is_in_force(state, peer, command) else Taken.APPLIED
     if command.nonce == last.nonce:
         return Taken.UNCHANGED if last.digest == command.digest() else Taken.OUTDATED
@@ -125,7 +125,7 @@ def expire(state: State, command: commands.Expire) -> Applied:
 
     A peer that was seen meanwhile keeps them.
     """
-    rows: list[Row] = list(forgotten(state, command.clock))
+    rows: list[Row] = list(delete_old(state, command.clock))
     for number in dict.fromkeys(command.peers):
         last = state.registrations.get(number)
         if last is not None and last.ttl_minutes and expires_at(last) <= command.clock:
@@ -143,7 +143,7 @@ def _set_mappings(
     mappings = dict(state.held.get(peer.number, {}))
     offers = {(command.instance, offer.prefix): offer for offer in command.offers}
     left = [place for place, offer in offers.items() if not offer.ttl_minutes and place in mappings]
-    if not peer.lisp_key:  # a plain LISP client registers each of its prefixes alone
+    if not peer.spec.lisp_key:  # a plain LISP client registers each of its prefixes alone
         left += [place for place in mappings if place not in offers]
     rows = list(withdraw(state, [mappings.pop(place) for place in left])) if left else []
     for place, offer in offers.items():
@@ -168,8 +168,9 @@ def _check_limits(state: State, peer: Peer, instance: int, count: int) -> None:
     added = count - len(state.held.get(peer.number, ()))
     if added <= 0:
         return
-    if count > peer_limit(peer):
-        detail = f"{peer.name}: {count} mappings, its limit is {peer_limit(peer)}"
+    limit = peer.spec.effective_limit
+    if count > limit:
+        detail = f"{peer.name}: {count} mappings, its limit is {limit}"
         raise RefusedError(Reason.LIMIT, detail)
     most = instance_limit(state, instance)
     if state.sizes[instance] + added > most:

@@ -112,8 +112,8 @@ def _checked(state: State, data: bytes) -> Iterator[Row]:
         except ValueError as error:
             raise RefusedError(Reason.INVALID, f"{type(row).__name__}: {error}") from error
         if isinstance(row, Peer) and not row.revoked:
-            peers.check(state, row)
-            peers.check_apart(row, seen)
+            peers.check_conflicts(state, row)
+            peers.claim_in_batch(row, seen)
         yield row
 
 
@@ -121,8 +121,8 @@ def _check(row: Row) -> None:
     """See to it that a row is one of a backup, and well formed; raises ValueError."""
     match row:
         case Peer():
-            prefixes = *row.prefixes, *row.allowed_endpoints
-            check((row.control_address,), prefixes, (row.control_key,))
+            check(addresses=(row.control_address,), keys=(row.control_key,))
+            row.spec.validate()
         case Mapping():
             check((at.address for at in row.locators), (row.prefix,), (row.data_key,))
         case Cluster(overlay=prefixes):

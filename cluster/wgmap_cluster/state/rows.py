@@ -12,6 +12,9 @@ from typing import Annotated, TypeAlias, get_args
 import msgspec
 from msgspec import Meta, Struct
 
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.prefixes import Prefix, Prefixes
+
 Octet = Annotated[int, Meta(ge=0, le=255)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
 Word = Annotated[int, Meta(ge=0, lt=1 << 32)]  # 32 bits
@@ -20,8 +23,6 @@ Nonce = Annotated[int, Meta(ge=0)]  # 64 bits
 Name = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z")]
 Key = Annotated[bytes, Meta(max_length=32)]  # of WireGuard; b"": none
 Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
-Prefix = Annotated[bytes, Meta(min_length=5, max_length=17)]
-Prefixes = Annotated[tuple[Prefix, ...], Meta(max_length=64)]
 MAX_LOCATORS = 8  # of a mapping
 # Map-Versions: 12 bits, 1 to 4095, in the circular order of RFC 9302, section 6.
 NO_VERSION = 0  # the null Map-Version: no statement
@@ -77,11 +78,7 @@ class Peer(Base, frozen=True, tag=2):
     control_key: Key  # b"" for a plain LISP client
     control_address: Address
     instance: Word
-    prefixes: Prefixes
-    allowed_endpoints: Prefixes = ()
-    lisp_key: Annotated[bytes, Meta(max_length=128)] = b""
-    lisp_auth: Octet = 0  # AuthAlgorithm
-    limit: Octet = 0  # most prefixes and mappings at one time; 0: the default
+    spec: PeerSpec
     revoked: bool = False
     revision: Long = 1  # rises with every change by an operator
     id: Long = 0  # by which agents know it: unlike its number, unique among all clusters
@@ -174,7 +171,7 @@ class Invitation(Base, frozen=True, tag=9):
     id: Name
     name: str  # of who joins: {host} is its own name, {n} the number in its addresses
     instance: Word
-    prefixes: Prefixes  # empty: the next free addresses
+    spec: PeerSpec  # of each host that joins; without prefixes it gets the next free addresses
     keys: tuple[Key, ...]  # public ones of its control tunnels, ...
     addresses: tuple[Address, ...]  # ... and their control addresses
     expires: float  # replicated clock

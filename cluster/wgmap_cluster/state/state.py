@@ -3,7 +3,7 @@
 Everything is changed through ``put``, row by row, so that indexes and tables cannot disagree.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Any, NamedTuple
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import force_setattr
 from sortedcontainers import SortedDict
 
-from wgmap_cluster.state.prefixes import MESH_BITS, Lengths, around
+from wgmap_cluster.state.prefixes import MESH_BITS, around
 from wgmap_cluster.state.rows import (
     NO_VERSION,
     TABLES,
@@ -32,6 +32,32 @@ from wgmap_cluster.state.rows import (
     newest,
     table_of,
 )
+
+
+class Lengths:
+    """Which prefix lengths a table has: a longest match tries only those, a handful in practice."""
+
+    def __init__(self) -> None:
+        """Start without any prefix."""
+        self._counts: dict[tuple[int, int], Counter[int]] = defaultdict(Counter)
+        self._longest_first: dict[tuple[int, int], tuple[int, ...]] = {}
+
+    def count(self, place: Place, by: int) -> None:
+        """Count one more prefix, or (-1) one less."""
+        space, length = (place[0], len(place[1])), place[1][0]
+        counts = self._counts[space]
+        before, counts[length] = counts[length], counts[length] + by
+        if not (before and counts[length]):
+            self._longest_first[space] = tuple(sorted(+counts, reverse=True))
+
+    def covering(self, place: Place) -> Iterator[Place]:
+        """Yield the places of all lengths in use around a prefix, itself first."""
+        instance, prefix = place
+        for length in self._longest_first.get((instance, len(prefix)), ()):
+            if length == prefix[0]:
+                yield place
+            elif length < prefix[0]:
+                yield instance, around(prefix[1:], length)
 
 
 class Counts(NamedTuple):
@@ -111,8 +137,9 @@ class State:
         """Reuse equal values of the peer's other rows: each decoded row has its own copies."""
         if (peer := self.peers.get(row.peer)) is not None:
             force_setattr(row, "peer", peer.number)
-            if row.prefix in peer.prefixes:
-                force_setattr(row, "prefix", peer.prefixes[peer.prefixes.index(row.prefix)])
+            enrolled = peer.spec.prefixes
+            if row.prefix in enrolled:
+                force_setattr(row, "prefix", enrolled[enrolled.index(row.prefix)])
         for other in islice(self.held.get(row.peer, {}).values(), 1):
             if row.data_key == other.data_key:
                 force_setattr(row, "data_key", other.data_key)
@@ -148,7 +175,7 @@ class State:
             return
         self.members[peer.instance] += by
         owners = self._owners.setdefault(peer.instance, {})
-        for prefix in peer.prefixes:
+        for prefix in peer.spec.prefixes:
             self._owned.count((peer.instance, prefix), by)
             if by < 0:
                 owners.pop(prefix, None)

@@ -31,6 +31,7 @@ from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state.machine import Copy
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer
 
 LONG = bool(os.environ.get("WGMAP_LONG"))
@@ -85,7 +86,7 @@ async def server(
     """Run the server's part of it, with one agent in the table."""
     spec = TunnelSpec(bed.name("c"), key, SERVER.port, OWN, CONTROL)
     address, machine = control_address(CONTROL, agent.public).packed, Copy()
-    machine.put(1, (Peer(1, "a1", bytes(agent.public), address, 0, ()),))
+    machine.put(1, (Peer(1, "a1", bytes(agent.public), address, 0, PeerSpec()),))
     with namespace.entered():
         network = Network()
         await network.__aenter__()

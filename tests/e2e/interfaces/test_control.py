@@ -21,6 +21,7 @@ from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state.machine import Copy
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer
 
 pytestmark = pytest.mark.netns
@@ -49,7 +50,7 @@ async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(
 
             with agent.entered():
                 tunnel = await backend.open(bed.name("t"))
-            machine, peer = Copy(), Peer(1, "a", bytes(key.public), own.packed, 0, ())
+            machine, peer = Copy(), Peer(1, "a", bytes(key.public), own.packed, 0, PeerSpec())
             machine.put(1, (peer,))
             peers = ControlPeers(opened, machine, tmp_path / "endpoints")
             running = asyncio.create_task(peers.run())

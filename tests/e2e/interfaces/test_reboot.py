@@ -26,6 +26,7 @@ from wgmap_cluster.interfaces import control
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.setup import TunnelSpec, ensure_interface
 from wgmap_cluster.state.machine import Copy
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
@@ -74,7 +75,7 @@ class Machines:
         machine = Copy()
         for number, key in enumerate(self.keys, 1):
             at = control_address(CONTROL, key.public).packed
-            machine.put(number, (Peer(number, f"a{number}", bytes(key.public), at, 0, ()),))
+            machine.put(number, (Peer(number, f"a{number}", bytes(key.public), at, 0, PeerSpec()),))
         with self.server.entered():
             network = Network()
             await network.__aenter__()

@@ -2,7 +2,9 @@
 
 import ipaddress
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from wgmap.addresses import control_address, prefix_to_bytes
 from wgmap_cluster.state.commands import (
@@ -16,11 +18,13 @@ from wgmap_cluster.state.commands import (
     Reason,
     Refused,
     Register,
+    SetPeer,
     encode,
 )
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.registration import Taken, classify, find_peer, standing
-from wgmap_cluster.state.rows import Locator, Mapping, Row, Server
+from wgmap_cluster.state.rows import Locator, Mapping, Peer, Row, Server
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
 CLUSTER_ID = b"c" * 16
@@ -67,7 +71,23 @@ def enrol(name: str, number: int, *prefixes: str, instance: int = 0) -> Enrol:
 
 
 def new(name: str, number: int, *prefixes: str, instance: int = 0) -> NewPeer:
-    return NewPeer(name, instance, tuple(map(prefix, prefixes)), key(number))
+    return NewPeer(name, instance, PeerSpec(tuple(map(prefix, prefixes))), key(number))
+
+
+def set_peer(
+    machine: Machine,
+    name: str,
+    *,
+    new_name: str = "",
+    control_key: bytes = b"",
+    if_match: int | None = None,
+    **settings: Any,
+) -> SetPeer:
+    """Return the command that changes some of a peer's current values; the peer need not exist."""
+    peer = machine.state.peer(name) or Peer(0, name, b"", b"", 0, PeerSpec())
+    spec = replace(peer.spec, **settings)
+    control_key = control_key or peer.control_key
+    return SetPeer(peer.number, new_name or name, control_key, spec, ORIGIN, if_match)
 
 
 def locator(address: str = "192.0.2.11", port: int = 51820) -> Locator:

@@ -22,6 +22,7 @@ from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.responder.actions import Action, AwaitDump, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
     Cluster,
     Locator,
@@ -81,7 +82,7 @@ def enrolled(
         b"" if plain else key("control " + name),
         packed(control(name)),
         instance,
-        tuple(map(prefix, prefixes or own_prefixes(name))),
+        PeerSpec(tuple(map(prefix, prefixes or own_prefixes(name)))),
         revoked=revoked,
         id=number(name),
     )

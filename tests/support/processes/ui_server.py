@@ -20,6 +20,7 @@ from support.builders.admin_cluster import Cluster, serving
 from support.fakes.contacts import Responders
 from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
 from wgmap_cluster.state.commands import Revoke
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Registration
 from wgmap_cluster.state.state import State
 
@@ -35,7 +36,7 @@ def fill(state: State, count: int) -> None:
         prefix = bytes((32,)) + (FIRST + number).to_bytes(4)
         control = ipaddress.ip_address("fd77:676d:6170::").packed[:8] + (1000 + number).to_bytes(8)
         key = number.to_bytes(4) * 8
-        state.put(Peer(peer, f"cpe-{number:06d}", key, control, 0, (prefix,)))
+        state.put(Peer(peer, f"cpe-{number:06d}", key, control, 0, PeerSpec((prefix,))))
         if number % 10 == 9:
             continue
         state.put(Registration(peer, 1, b"", 0.0, 60, key))

@@ -52,6 +52,7 @@ from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import Expire, Invite, Revoke
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.stream.messages import Barrier, BarrierDone
 
 EPOCH = 1_700_000_000.0
@@ -115,7 +116,9 @@ class MapServer(Registering):
         driver.done(enrol("hostile", HOSTILE, *map(str, SUBNETS)))
         driver.done(enrol("observer", OBSERVER, str(eid(OBSERVER))))
         keys = (key(INVITED),)
-        driver.done(Invite("i", "{host}", 0, (), keys, 3600.0, INVITATION_USES, False, ORIGIN))
+        driver.done(
+            Invite("i", "{host}", 0, PeerSpec(), keys, 3600.0, INVITATION_USES, False, ORIGIN)
+        )
         super().__init__(driver, OuterAddresses())
 
     def do(self, actions: Iterable[Action]) -> list[Send]:

@@ -8,13 +8,14 @@ from math import inf
 from msgspec.structs import replace
 
 from support.builders import state_machine
+from support.builders.state_machine import set_peer
 from support.core_net import Host, Net, server_info
 from wgmap.lisp.messages import LISP_PORT
 from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.responder.actions import Action, AwaitDump, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
-from wgmap_cluster.state.commands import Command, Done, Enrol, Refused, Revoke, SetPeer
+from wgmap_cluster.state.commands import Command, Done, Enrol, Refused, Revoke
 from wgmap_cluster.stream.messages import Barrier, BarrierDone, Frame, Lease, Propose, ProposeResult
 
 TICK_S = 0.05
@@ -42,9 +43,8 @@ class Cluster:
 
     def enrol(self, number: int, *prefixes: str) -> IPv6Address:
         """Enrol a peer, and return its control address."""
-        peer = replace(
-            state_machine.new(f"a{number}", number, *prefixes), allowed_endpoints=(UNDERLAY,)
-        )
+        peer = state_machine.new(f"a{number}", number, *prefixes)
+        peer = replace(peer, spec=replace(peer.spec, allowed_endpoints=(UNDERLAY,)))
         assert isinstance(self.apply(Enrol((peer,), state_machine.ORIGIN)), Done)
         return IPv6Address(state_machine.address_of(state_machine.key(number)))
 
@@ -54,7 +54,7 @@ class Cluster:
 
     def set_prefixes(self, number: int, *prefixes: str) -> Done | Refused:
         packed = tuple(map(state_machine.prefix, prefixes))
-        return self.apply(SetPeer(f"a{number}", state_machine.ORIGIN, prefixes=packed))
+        return self.apply(set_peer(self.driver.machine, f"a{number}", prefixes=packed))
 
     def revoke(self, number: int) -> None:
         assert isinstance(self.apply(Revoke(f"a{number}", state_machine.ORIGIN)), Done)

@@ -9,7 +9,8 @@ from pydantic import Field
 from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.config import NetworkField
 from wgmap.errors import UnavailableError
-from wgmap_cluster.state.commands import MAX_PREFIXES, Reason
+from wgmap_cluster.state.commands import Reason
+from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.state import State
 
 Number: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 63)]  # of a row or a sample

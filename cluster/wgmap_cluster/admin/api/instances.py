@@ -12,8 +12,8 @@ from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import InstanceNumber, Prefixes, format_prefixes, pack_prefixes
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
-from wgmap_cluster.state.cluster import tag
 from wgmap_cluster.state.commands import Origin, SetInstance
+from wgmap_cluster.state.instances import tag
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.registration import instance_limit
 from wgmap_cluster.state.rows import Instance

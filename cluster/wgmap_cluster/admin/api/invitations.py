@@ -7,15 +7,17 @@ from typing import Annotated
 from pydantic import Field, StrictBool, StringConstraints
 from typing_extensions import TypedDict
 
-from wgmap.config import NameField, Section
+from wgmap.config import NameField
 from wgmap.protocol import joining
 from wgmap_cluster.admin.api.executor import Execute
-from wgmap_cluster.admin.api.fields import InstanceField, Prefixes, format_prefixes, pack_prefixes
+from wgmap_cluster.admin.api.fields import InstanceField, Prefixes
+from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, settings_view
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
-from wgmap_cluster.state.joining import why_over
+from wgmap_cluster.state.invitations import why_over
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Server
 
 MAX_VALID_S = 366 * 86400
@@ -25,24 +27,23 @@ _RANDOM = secrets.SystemRandom()
 _STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "expired"}
 
 
-class Invitation(Section):
+class Invitation(PeerSettings):
     """An invitation. In the name, {host} is the host's name and {n} the number in its addresses."""
 
     name: Annotated[str, StringConstraints(strict=True, pattern=NAME_PATTERN)] = "{host}"
-    prefixes: Prefixes = ()
+    prefixes: Prefixes | None = None  # without any, each host gets the next free addresses
     instance: InstanceField = 0
     uses: Annotated[int, Field(strict=True, ge=1, le=MAX_USES)] = 1
     valid_s: Annotated[int, Field(strict=True, ge=1, le=MAX_VALID_S)] = 3600
     replace: StrictBool = False  # the peer of this name gets the host's key and keeps its settings
 
 
-class InvitationView(TypedDict):
+class InvitationView(SettingsView):
     """An invitation in ``wgmap invitation list``. The servers do not store its secret."""
 
     id: str
     name: str
     instance: int
-    prefixes: list[str]  # if empty, each host gets the next free addresses
     state: str  # open | used | expired | withdrawn
     uses: int
     joined: int
@@ -88,7 +89,7 @@ class Invitations:
             id=secrets.token_hex(4),
             name=body.name,
             instance=body.instance,
-            prefixes=pack_prefixes(body.prefixes),
+            spec=body.merge_into(PeerSpec()),
             keys=tuple(bytes(key.public) for key in invitation.private_keys()),
             valid_s=body.valid_s,
             uses=body.uses,
@@ -115,7 +116,7 @@ class Invitations:
             "id": row.id,
             "name": row.name,
             "instance": row.instance,
-            "prefixes": format_prefixes(row.prefixes),
+            **settings_view(row.spec),
             "state": _STATES[closed[0]] if closed else "open",
             "uses": row.uses,
             "joined": row.joined,

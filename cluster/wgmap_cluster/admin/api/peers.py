@@ -5,14 +5,15 @@ from collections.abc import Iterator
 from operator import attrgetter, itemgetter
 from typing import Annotated, Literal, Self, TypeAlias
 
+from msgspec.structs import replace
 from pydantic import AfterValidator, Field, StringConstraints, model_validator
 from typing_extensions import TypedDict
 
 from wgmap.config import AddressField, KeyField, NameField, NetworkField, Section
-from wgmap.errors import ConfigError, NotFoundError, WgmapError
+from wgmap.errors import ChangedError, ConfigError, NotFoundError, UnavailableError, WgmapError
 from wgmap.lisp.messages import AuthAlgorithm
 from wgmap_cluster import agent_config
-from wgmap_cluster.admin.api.executor import Execute
+from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.admin.api.fields import (
     InstanceField,
     InstanceNumber,
@@ -34,15 +35,19 @@ from wgmap_cluster.admin.api.paging import (
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.config import check_unicast
+from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.audit import clones
-from wgmap_cluster.state.commands import MAX_ENROLLED, MAX_PREFIXES, Enrol, NewPeer, Origin, SetPeer
+from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, NewPeer, Origin, Reason, SetPeer
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.peers import peer_limit
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.registration import standing
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 
 MAX_SECRET_BYTES = 128
+MAX_MERGE_ATTEMPTS = 32  # of one PATCH; an attempt fails only if another request succeeded
+BARRIER_TIMEOUT_S = 1.5
 LISP_AUTH = {"sha256": AuthAlgorithm.HMAC_SHA256_128, "sha1": AuthAlgorithm.HMAC_SHA1}
 LISP_AUTH_NAMES = {int(algorithm): name for name, algorithm in LISP_AUTH.items()}
 
@@ -69,18 +74,54 @@ LispAuth: TypeAlias = Literal["sha256", "sha1"]
 PeerState: TypeAlias = Literal["registered", "enrolled", "revoked"]
 
 
-class Enrolment(Section):
+class PeerSettings(Section):
+    """The settings of a peer, declared once for POST, PATCH, imports and invitations.
+
+    A field that is absent or null keeps its current value, or for a new peer its default.
+    """
+
+    prefixes: OwnPrefixes | None = None
+    allowed_endpoints: Prefixes | None = None
+    limit: Limit | None = None  # of prefixes and of mappings; 0 means the default
+
+    def merge_into(self, spec: PeerSpec) -> PeerSpec:
+        """Return ``spec`` with the settings that this request gives."""
+        if self.prefixes is not None:
+            spec = replace(spec, prefixes=pack_prefixes(self.prefixes))
+        if self.allowed_endpoints is not None:
+            spec = replace(spec, allowed_endpoints=pack_prefixes(self.allowed_endpoints))
+        if self.limit is not None:
+            spec = replace(spec, limit=self.limit)
+        return spec
+
+
+class SettingsWithKeys(PeerSettings):
+    """The settings and the credentials. An invitation has none: a host brings its own key."""
+
+    control_key: KeyField | None = None
+    lisp_key: Annotated[Secret | None, Field(repr=False)] = None
+    lisp_auth: LispAuth | None = None
+
+    def merge_into(self, spec: PeerSpec) -> PeerSpec:
+        """Merge the LISP key as well; raises ConfigError for an algorithm without a key."""
+        spec = super().merge_into(spec)
+        if self.lisp_key is not None:
+            algorithm = spec.lisp_auth if spec.lisp_key else LISP_AUTH["sha256"]
+            spec = replace(spec, lisp_key=self.lisp_key.encode(), lisp_auth=algorithm)
+        if self.lisp_auth is not None:
+            if not spec.lisp_key:
+                raise ConfigError("lisp_auth: the peer has no LISP key")
+            spec = replace(spec, lisp_auth=LISP_AUTH[self.lisp_auth])
+        return spec
+
+
+class Enrolment(SettingsWithKeys):
     """A peer to enrol: an agent by its control key, or a plain LISP client by its address."""
 
     name: NameField
     prefixes: OwnPrefixes
-    control_key: KeyField | None = None
-    control_address: AddressField | None = None
-    allowed_endpoints: Prefixes = ()
     instance: InstanceField = 0
-    lisp_key: Annotated[Secret | None, Field(repr=False)] = None
-    lisp_auth: LispAuth | None = None
-    limit: Limit = 0  # of prefixes and mappings; 0: the default
+    control_address: AddressField | None = None
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -97,41 +138,26 @@ class Enrolment(Section):
         return NewPeer(
             self.name,
             self.instance,
-            pack_prefixes(self.prefixes),
+            self.merge_into(PeerSpec()),
             control_key=bytes(self.control_key or b""),
             control_address=self.control_address.packed if self.control_address else b"",
-            allowed_endpoints=pack_prefixes(self.allowed_endpoints),
-            lisp_key=(self.lisp_key or "").encode(),
-            lisp_auth=LISP_AUTH[self.lisp_auth or "sha256"] if self.lisp_key else 0,
-            limit=self.limit,
         )
 
 
-class PeerChange(Section):
-    """Changes to a peer. Absent fields keep their values."""
+class PeerChange(SettingsWithKeys):
+    """Changes to a peer. Absent fields keep their values, and a list is replaced as a whole."""
 
     name: NameField | None = None
-    prefixes: OwnPrefixes | None = None
-    allowed_endpoints: Prefixes | None = None
-    control_key: KeyField | None = None
-    lisp_key: Annotated[Secret | None, Field(repr=False)] = None
-    lisp_auth: LispAuth | None = None
-    limit: Limit | None = None
 
-    def command(self, name: str, revision: int | None, origin: Origin) -> SetPeer:
-        """Return the command that changes a peer, if given only at ``revision``."""
-        endpoints = self.allowed_endpoints
+    def command(self, peer: Peer, origin: Origin) -> SetPeer:
+        """Return the command that makes these changes, provided the row is still ``peer``."""
         return SetPeer(
-            name,
+            peer.number,
+            self.name or peer.name,
+            bytes(self.control_key or peer.control_key),
+            self.merge_into(peer.spec),
             origin,
-            prefixes=None if self.prefixes is None else pack_prefixes(self.prefixes),
-            allowed_endpoints=None if endpoints is None else pack_prefixes(endpoints),
-            control_key=None if self.control_key is None else bytes(self.control_key),
-            lisp_key=None if self.lisp_key is None else self.lisp_key.encode(),
-            lisp_auth=None if self.lisp_auth is None else LISP_AUTH[self.lisp_auth],
-            new_name=self.name,
-            limit=self.limit,
-            if_match=revision,
+            if_match=peer.revision,
         )
 
 
@@ -144,15 +170,30 @@ class Import(Section):
 # Responses.
 
 
-class PeerView(TypedDict):
+class SettingsView(TypedDict):
+    """The settings of a peer, or those that an invitation gives to its hosts."""
+
+    prefixes: list[str]
+    allowed_endpoints: list[str]
+    limit: int  # the maximum number of prefixes, and of mappings
+
+
+def settings_view(spec: PeerSpec) -> SettingsView:
+    """Convert settings to JSON, without the LISP key."""
+    return {
+        "prefixes": format_prefixes(spec.prefixes),
+        "allowed_endpoints": format_prefixes(spec.allowed_endpoints),
+        "limit": spec.effective_limit,
+    }
+
+
+class PeerView(SettingsView):
     """A peer in ``wgmap peer list``."""
 
     name: str
     instance: int
     control_key: str | None  # null for a plain LISP client
     control_address: str
-    prefixes: list[str]
-    allowed_endpoints: list[str]
     registered: bool
     last_seen_s: float | None  # by the replicated clock; null if it never registered
     revoked: bool
@@ -162,7 +203,6 @@ class PeerDetailView(PeerView):
     """A peer in ``wgmap peer show``. Its LISP key is never shown."""
 
     lisp_auth: str | None
-    limit: int  # the maximum number of prefixes, and of mappings
     revision: int  # rises with every change by an operator
     revocation: int | None  # the number of its revocation
     cloned: str | None  # if two hosts use its keys, a description of both
@@ -200,8 +240,7 @@ def _peer_view(peer: Peer, state: State) -> PeerView:
         "instance": peer.instance,
         "control_key": format_key(peer.control_key),
         "control_address": str(ipaddress.ip_address(peer.control_address)),
-        "prefixes": format_prefixes(peer.prefixes),
-        "allowed_endpoints": format_prefixes(peer.allowed_endpoints),
+        **settings_view(peer.spec),
         "registered": _peer_state(peer, state) == "registered",
         "last_seen_s": last_seen_s,
         "revoked": peer.revoked,
@@ -222,8 +261,9 @@ def _peer_state(peer: Peer, state: State) -> PeerState:
 class Peers:
     """The handlers of /v1/peers and /v1/imports."""
 
-    def __init__(self, machine: Machine, execute: Execute) -> None:
+    def __init__(self, machine: Machine, log: OperatorsLog, execute: Execute) -> None:
         self._machine = machine
+        self._log = log
         self._execute = execute
 
     def routes(self) -> list[Route]:
@@ -266,7 +306,7 @@ class Peers:
             return (
                 instance in (None, peer.instance)
                 and (state is None or _peer_state(peer, self._machine.state) == state)
-                and term.matches(peer.name, peer.prefixes, peer.control_key, addresses)
+                and term.matches(peer.name, peer.spec.prefixes, peer.control_key, addresses)
             )
 
         matching, total = await scan(peers, matches, by_name, after, limit)
@@ -281,8 +321,7 @@ class Peers:
         revocations = (row.number for row in state.revocations.values() if row.peer == peer.number)
         return {
             **_peer_view(peer, state),
-            "lisp_auth": LISP_AUTH_NAMES[peer.lisp_auth] if peer.lisp_key else None,
-            "limit": peer_limit(peer),
+            "lisp_auth": LISP_AUTH_NAMES[peer.spec.lisp_auth] if peer.spec.lisp_key else None,
             "revision": peer.revision,
             "revocation": next(revocations, None),
             "cloned": clones(state).get(name),
@@ -317,12 +356,23 @@ class Peers:
         Mappings outside its new prefixes are removed at once. A new control key removes all of its
         mappings.
         """
-        if (body.lisp_key or body.lisp_auth) and not self._find(name).lisp_key:
-            if body.lisp_key is None:
-                raise ConfigError("lisp_auth: the peer has no LISP key")
-            body = body.model_copy(update={"lisp_auth": body.lisp_auth or "sha256"})
-        done = await self._execute(body.command(name, revision, origin))
-        return {"peer": self.show_peer(body.name or name), "changed": done.count > 0}
+        for _ in range(MAX_MERGE_ATTEMPTS):
+            peer = await self._find_current(name)
+            if revision not in (None, peer.revision) and not peer.revoked:
+                raise ChangedError(f"{Reason.CHANGED}: {name} is at revision {peer.revision}")
+            try:
+                done = await self._execute(body.command(peer, origin))
+            except ChangedError:
+                continue  # Another request changed the peer after it was read here.
+            return {"peer": self.show_peer(body.name or name), "changed": done.count > 0}
+        raise UnavailableError(f"not done: other requests keep changing {name}; try again")
+
+    async def _find_current(self, name: str) -> Peer:
+        """Return a peer with every change that any server has acknowledged so far."""
+        if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
+            raise UnavailableError("not done: no quorum of servers answered; try again")
+        require_complete(self._machine.state)
+        return self._find(name)
 
     def _find(self, name: str) -> Peer:
         peer = self._machine.state.peer(name)

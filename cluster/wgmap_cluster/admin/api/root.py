@@ -41,7 +41,7 @@ class AdminApi:
         staleness_s = config.server.staleness_s
         execute = Executor(self.name, log).execute
         self.status = Status(self.name, machine, log, note, counters)
-        self.peers = Peers(machine, execute)
+        self.peers = Peers(machine, log, execute)
         self.revocations = Revocations(machine, execute, self.status.collect_notes, staleness_s)
         self.mappings = Mappings(machine, log, staleness_s)
         self.instances = Instances(machine, execute)

@@ -14,6 +14,7 @@ from support.builders.admin_cluster import Cluster, serving
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.state.commands import Revoke
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Mapping, Peer
 
 MANY = 20_000
@@ -123,7 +124,7 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
     state = cluster.machine.state
     for number in range(MANY):
         address = number.to_bytes(4)
-        state.put(Peer(100 + number, f"x{number}", b"", address, 0, (), revoked=True))
+        state.put(Peer(100 + number, f"x{number}", b"", address, 0, PeerSpec(), revoked=True))
         state.put(Mapping(0, bytes((32,)) + address, 100, b"", (), 60, 1))
     beats = 0
 

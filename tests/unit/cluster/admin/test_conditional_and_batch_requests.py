@@ -17,7 +17,8 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.events import MAX_RECENT
 from wgmap_cluster.admin.api.revocations import MAX_REVOCATIONS
-from wgmap_cluster.state.commands import Enrol, Revoke
+from wgmap_cluster.log.interface import Proposal
+from wgmap_cluster.state.commands import Command, Enrol, Revoke, encode
 
 Http = aiohttp.ClientSession
 
@@ -47,6 +48,48 @@ async def test_etag_and_if_match(http: Http) -> None:
             assert (response.status, response.headers.get("ETag")) == (status, wanted)
     async with http.patch("/v1/peers/a1", json={}, headers={"If-Match": "*"}) as response:
         assert (await response.json())["changed"] is False
+
+
+def interleave(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *commands: Command) -> None:
+    """Apply commands after the next request has read its peer, and before its own command."""
+    propose = cluster.log.propose
+    waiting = list(commands)
+
+    async def propose_late(command: bytes, deadline_s: float = 1.5) -> Proposal:
+        while waiting:
+            await propose(encode(waiting.pop(0)))
+        return await propose(command, deadline_s)
+
+    monkeypatch.setattr(cluster.log, "propose", propose_late)
+
+
+@pytest.mark.parametrize(("if_match", "status", "endpoints"), [("*", 200, 1), ('"1"', 412, 0)])
+async def test_a_change_never_undoes_a_concurrent_change(
+    cluster: Cluster,
+    http: Http,
+    monkeypatch: pytest.MonkeyPatch,
+    if_match: str,
+    status: int,
+    endpoints: int,
+) -> None:
+    interleave(cluster, monkeypatch, state_machine.set_peer(cluster.machine, "a1", limit=5))
+    body = {"allowed_endpoints": ["192.0.2.0/24"]}
+    async with http.patch("/v1/peers/a1", json=body, headers={"If-Match": if_match}) as response:
+        assert response.status == status
+    spec = cluster.machine.state.peers[1].spec
+    assert (spec.limit, len(spec.allowed_endpoints)) == (5, endpoints)
+
+
+async def test_a_peer_that_took_over_the_name_keeps_its_own_key_and_prefixes(
+    cluster: Cluster, http: Http, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rename = state_machine.set_peer(cluster.machine, "a1", new_name="old")
+    interleave(cluster, monkeypatch, rename, state_machine.enrol("a1", 2, "10.66.2.0/24"))
+    async with http.patch("/v1/peers/a1", json={"limit": 5}) as response:
+        peer = (await response.json())["peer"]
+    assert (peer["prefixes"], peer["limit"]) == (["10.66.2.0/24"], 5)
+    assert peer["control_key"] == str(PublicKey(state_machine.key(2)))
+    assert cluster.machine.state.peers[1].spec.limit == 0
 
 
 async def test_an_instance_is_changed_where_its_values_are_those_that_were_seen(http: Http) -> None:

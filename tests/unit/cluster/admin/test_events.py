@@ -11,11 +11,12 @@ import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
+from support.builders.state_machine import set_peer
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.api.events import MAX_CLIENTS, MAX_PER_CALLER, MAX_RECENT
 from wgmap_cluster.admin.api.route import Pieces
-from wgmap_cluster.state.commands import Expire, Origin, Renew, SetPeer
+from wgmap_cluster.state.commands import Expire, Origin, Renew
 
 READER = Origin("ms1", "token grafana", "")
 
@@ -42,7 +43,7 @@ async def test_a_peers_life(cluster: Cluster) -> None:
     await cluster.apply(Renew((1,)))
     await cluster.apply(state_machine.register(1, 3, "10.66.1.1/32", ttl=1))
     await cluster.apply(Expire(999.0, (1,)))
-    await cluster.apply(SetPeer("a1", state_machine.ORIGIN, new_name="b1"))
+    await cluster.apply(set_peer(cluster.machine, "a1", new_name="b1"))
     await eventually(lambda: events_of(cluster)[-1][0] == "changed")
     assert [each for each in events_of(cluster) if "leader" not in each[0]][2:-1] == [
         ("registered", "a1", "10.66.1.1/32"),

@@ -96,7 +96,7 @@ BAD_BODIES: dict[str, tuple[bytes, str]] = {
     "empty": (b"", "the body"),
     "no JSON": (b"{", "the body"),
     "not UTF-8": (b'{"name": "\xff"}', "the body"),
-    "NaN": (b'{"name": NaN}', "name"),
+    "NaN": (b'{"name": NaN, "prefixes": ["10.66.1.1/32"]}', "name"),
     "a number": (b"7", "the body"),
     "an array": (b"[]", "the body"),
     "null": (b"null", "the body"),

@@ -291,7 +291,9 @@ async def test_a_backup_comes_back_in_an_empty_cluster(cluster: Cluster, tmp_pat
         view = json.loads(restored.out)
         assert (view["peers"], view["mappings"], view["servers_missing"]) == (1, 2, [])
         state, old = other.machine.state, cluster.machine.state
-        assert state.peers[1] == replace(old.peers[1], limit=0, revision=1)
+        assert state.peers[1] == replace(
+            old.peers[1], spec=replace(old.peers[1].spec, limit=0), revision=1
+        )
         assert state.registrations[1].nonce == 1
         assert {row.version for row in state.mappings.values()} == {1025}
         actions = [row.action for row in state.audit.values()]

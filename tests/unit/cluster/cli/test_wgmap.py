@@ -85,8 +85,8 @@ async def test_plain_lisp_client(cluster: Cluster) -> None:
     assert "hush" not in ended.out
 
     row = cluster.machine.state.peers[1]
-    assert (row.lisp_key, row.lisp_auth, row.control_key) == (b"hush", 1, b"")
-    assert row.allowed_endpoints == (state_machine.prefix("192.0.2.0/24"),)
+    assert (row.spec.lisp_key, row.spec.lisp_auth, row.control_key) == (b"hush", 1, b"")
+    assert row.spec.allowed_endpoints == (state_machine.prefix("192.0.2.0/24"),)
     (shown,) = await json_of(cluster, "peer", "list")
     assert (shown["control_key"], shown["control_address"]) == (None, "192.0.2.99")
     detail = await wgmap(cluster, "peer", "show", "x1", "--json")
@@ -97,7 +97,7 @@ async def test_plain_lisp_client(cluster: Cluster) -> None:
 async def test_lisp_authentication_is_sha256_unless_said(cluster: Cluster) -> None:
     client = ("peer", "add", "x1", "--prefix", "10.66.9.0/24", "--control-address", "192.0.2.99")
     await wgmap(cluster, *client, "--lisp-key", "hush")
-    assert cluster.machine.state.peers[1].lisp_auth == 2
+    assert cluster.machine.state.peers[1].spec.lisp_auth == 2
 
 
 @pytest.mark.parametrize(
@@ -169,6 +169,7 @@ async def test_peer_list(cluster: Cluster) -> None:
             "allowed_endpoints": [],
             "registered": True,
             "last_seen_s": 0.0,
+            "limit": 64,
             "revoked": False,
         }
     ]

@@ -29,6 +29,7 @@ from wgmap_cluster.interfaces.control import (
     ControlPlan,
 )
 from wgmap_cluster.state.machine import Copy
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Invitation, Peer
 from wgmap_cluster.state.state import State
 
@@ -47,7 +48,9 @@ def address(number: int) -> IPv6Address:
 def row(number: int, *, revoked: bool = False, key_of: int = 0) -> Peer:
     """Return a peer's row; its key and its address are of the same number unless others are."""
     of = key_of or number
-    return Peer(number, f"p{number}", bytes(key(of)), address(of).packed, 0, (), revoked=revoked)
+    return Peer(
+        number, f"p{number}", bytes(key(of)), address(of).packed, 0, PeerSpec(), revoked=revoked
+    )
 
 
 def called(number: int) -> tuple[PeerConfig, PeerConfig]:
@@ -109,7 +112,7 @@ async def test_a_server_that_relays_has_a_second_address_for_each_peer() -> None
 
 def test_plain_clients_are_no_wireguard_peers() -> None:
     plan = ControlPlan()
-    plan.change(Peer(1, "oor", b"", address(1).packed, 0, ()))
+    plan.change(Peer(1, "oor", b"", address(1).packed, 0, PeerSpec()))
     assert plan.changes() == ()
 
 
@@ -117,7 +120,7 @@ async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> No
     """Whatever its clock: one that was used forgets who used it, and nobody is called."""
     device, plan = MemoryDevice(), ControlPlan()
     keys, addresses = (bytes(key(7)),), (address(7).packed,)
-    invitation = Invitation("i1", "{host}", 0, (), keys, addresses, 60.0, 1, replaces=0)
+    invitation = Invitation("i1", "{host}", 0, PeerSpec(), keys, addresses, 60.0, 1, replaces=0)
     plan.replace([row(1), invitation])
     await device.configure(DeviceConfig(peers=plan.changes()))
     assert {*device.peers} == {key(1), key(7)}

@@ -12,10 +12,11 @@ from wgmap.addresses import Endpoint, IPAddress
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces.endpoints import MAX_DUMP_AGE_S, ControlTunnels
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer
 
 HOME, AWAY, ELSEWHERE = (ipaddress.ip_address(f"192.0.2.{n}") for n in (11, 12, 13))
-ONE, TWO = (Peer(n, f"p{n}", n.to_bytes(32), n.to_bytes(16), 0, ()) for n in (1, 2))
+ONE, TWO = (Peer(n, f"p{n}", n.to_bytes(32), n.to_bytes(16), 0, PeerSpec()) for n in (1, 2))
 
 
 async def move(device: MemoryDevice, peer: Peer, where: IPAddress) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from support.builders.state_machine import ORIGIN, bootstrap, enrol, register
+from support.builders.state_machine import ORIGIN, bootstrap, enrol, register, set_peer
 from support.fakes.log import MemoryLog
 from support.fakes.responder import Client
 from support.waiting import TIMEOUT_S, eventually
@@ -19,7 +19,7 @@ from wgmap_cluster.log.interface import LogStatus, Member, Role
 from wgmap_cluster.replica import publisher
 from wgmap_cluster.replica.publisher import RESPONDER_TABLES, Publisher
 from wgmap_cluster.state import audit, commands
-from wgmap_cluster.state.commands import Command, Reason, Register, Revoke, SetPeer
+from wgmap_cluster.state.commands import Command, Reason, Register, Revoke
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import TABLES
 from wgmap_cluster.state.state import State
@@ -233,7 +233,7 @@ async def test_a_revocation_arrives_after_a_snapshot_that_gave_a_name_to_another
 ) -> None:
     other = Machine()
     other.restore(iter(list(bench.machine.snapshot())))
-    missed = SetPeer("a1", ORIGIN, new_name="old"), enrol("a1", 2, "10.66.2.0/24")
+    missed = set_peer(bench.machine, "a1", new_name="old"), enrol("a1", 2, "10.66.2.0/24")
     for command in missed:
         other.apply(other.index + 1, commands.encode(command))
     bench.machine.restore(iter(list(other.snapshot())))
@@ -253,7 +253,7 @@ async def test_changes_during_a_copy_are_neither_lost_nor_undone(
     late = await Client.attach(bench.path)
     await bench.do(commands.RemoveServer("ms3", ORIGIN))
     for number in reversed(range(2, 30)):  # the walk goes the other way
-        await bench.do(SetPeer(f"p{number}", ORIGIN, new_name=f"q{number}"))
+        await bench.do(set_peer(bench.machine, f"p{number}", new_name=f"q{number}"))
         await bench.do(enrol(f"r{number}", 100 + number, f"10.68.{number}.0/24"))
         await asyncio.sleep(0)
     await late.until(lambda: late.copies and late.index == bench.machine.index)

@@ -9,13 +9,16 @@ from wgmap.protocol.joining import MESSAGE, Answer, Request, Status, decode, enc
 from wgmap_agent.config import Identity
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, host_name
-from wgmap_cluster.state import joining
+from wgmap_cluster.state import invitations
 from wgmap_cluster.state.commands import Join
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Invitation
 from wgmap_cluster.stream.messages import Propose, ProposeResult
 
 AT = "fd77:676d:6170::abc"
-ROW = Invitation(*("i1", "{host}", 0, (), (key("tunnel"),), (packed(AT),), 3600.0, 1), replaces=0)
+ROW = Invitation(
+    "i1", "{host}", 0, PeerSpec(), (key("tunnel"),), (packed(AT),), 3600.0, 1, replaces=0
+)
 
 
 def network() -> Network:
@@ -41,7 +44,7 @@ def answer(actions: list[Action]) -> Answer:
 def committed(made: Network, proposed: Propose) -> list[Action]:
     """Have the log take a command, as replica and state machine do."""
     assert isinstance(proposed.command, Join)
-    made.change(*joining.join(made.service.follower.tables, proposed.command).rows)
+    made.change(*invitations.join(made.service.follower.tables, proposed.command).rows)
     return made.service.on_replica_message(ProposeResult(proposed.number, applied=True), made.now)
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from support.builders.state_machine import ORIGIN, enrol, prefix
+from support.builders.state_machine import ORIGIN, enrol, prefix, set_peer
 from support.builders.state_machine import key as control_key
 from support.builders.state_machine import register as registers
 from support.fakes.responder import map_register
@@ -33,8 +33,8 @@ from wgmap_cluster.state.commands import (
     Renew,
     Revoke,
     SetInstance,
-    SetPeer,
 )
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Registration
 from wgmap_cluster.stream.messages import Cloned, ProposeResult, Source
 
@@ -283,7 +283,9 @@ def test_locators_elsewhere_are_dropped_unless_enrolled(server: Registering) -> 
     notify = server.register(with_locators(OWN, VICTIM))
     assert [locator.address for locator in notify.records[0].locators] == [OUTER]
     assert server.counted("registration.endpoints_rejected") == 1
-    server.apply(SetPeer("a1", ORIGIN, allowed_endpoints=(prefix("198.51.100.0/24"),)))
+    server.apply(
+        set_peer(server.driver.machine, "a1", allowed_endpoints=(prefix("198.51.100.0/24"),))
+    )
     record = Record(Eid(ipaddress.ip_network("10.66.1.0/24")), (OWN, VICTIM))
     notify = server.register(encode(MapRegister(2, (record,))))
     assert len(notify.records[0].locators) == 2
@@ -347,10 +349,10 @@ def test_nobody_is_aimed_at_where_a_tunnel_was(server: Registering) -> None:
 def test_a_plain_client_proves_itself_and_is_answered_in_kind(server: Registering) -> None:
     address = ipaddress.ip_address(PLAIN[0]).packed
     oor = NewPeer(
-        *("oor", 0, (prefix("10.66.5.0/24"),)),
+        "oor",
+        0,
+        PeerSpec((prefix("10.66.5.0/24"),), lisp_key=b"hush", lisp_auth=AuthAlgorithm.HMAC_SHA1),
         control_address=address,
-        lisp_key=b"hush",
-        lisp_auth=AuthAlgorithm.HMAC_SHA1,
     )
     server.apply(Enrol((oor,), ORIGIN))
     locator = Locator(OUTER, form=LocatorForm.PLAIN)

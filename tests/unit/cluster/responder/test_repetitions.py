@@ -9,13 +9,15 @@ from typing import Any
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from support.builders.state_machine import ORIGIN, Driver, enrol, prefix
+from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix
 from support.fakes.responder import map_register
 from support.sim.registering import OUTER, Registering, agent
 from wgmap_cluster.responder import registrations
 from wgmap_cluster.responder.registrations import Repetitions
 from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetInstance, SetPeer
+from wgmap_cluster.state.peer_spec import PeerSpec
 
 RLOC, ELSEWHERE = str(OUTER), "192.0.2.12"
 ENROLLED = ("10.66.1.0/24", "fd66::1/128")
@@ -66,8 +68,9 @@ class Pair:
         assert changed[0] == changed[1]
 
 
-def setting(**values: Any) -> SetPeer:
-    return SetPeer(name="a1", origin=ORIGIN, **values)
+def setting(new_name: str = "a1", **values: Any) -> SetPeer:
+    spec = replace(PeerSpec(tuple(map(prefix, ENROLLED))), **values)
+    return SetPeer(1, new_name, key(1), spec, ORIGIN)
 
 
 COMMANDS: list[Command] = [

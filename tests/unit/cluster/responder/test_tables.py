@@ -27,6 +27,7 @@ from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.lookups import MAX_WAITING
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import host
 from wgmap_cluster.state.rows import Instance, Mapping, tombstone
 from wgmap_cluster.stream.messages import Attach, Barrier, Frame, ResponderNote
@@ -47,7 +48,7 @@ def _tables(rows: list[tuple[bytes, int]]) -> Tables:
     owner = dict(rows)
     for peer in set(owner.values()):
         prefixes = tuple(where for where in owner if owner[where] == peer)
-        tables.put(replace(enrolled(f"a{peer}"), prefixes=prefixes))
+        tables.put(replace(enrolled(f"a{peer}"), spec=PeerSpec(prefixes)))
     for where, peer in rows:
         tables.put(Mapping(0, where, peer, b"", (), 60, 1))
     return tables
@@ -151,7 +152,7 @@ def test_an_address_that_was_enrolled_again_belongs_to_the_new_peer() -> None:
     tables = Tables()
     former = enrolled("a1", "10.66.1.0/24")
     moved = replace(former, control_key=key("new"), control_address=packed(control("a9")))
-    again = replace(former, number=2, name="other", prefixes=())
+    again = replace(former, number=2, name="other", spec=PeerSpec())
     for row in (former, moved, again, replace(moved, revoked=True)):
         tables.put(row)
     assert tables.peer_at(control("a1")) == again

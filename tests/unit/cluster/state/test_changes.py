@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from support.builders.state_machine import Driver, enrol, register
 from wgmap_cluster.state.machine import Changes, ChangeSet, Machine
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import (
     TABLES,
     Audit,
@@ -87,7 +88,7 @@ def test_a_walk_during_a_restore_finds_the_rows_of_peers_that_come_later(peers: 
     rows: list[Row] = [replace(state.cluster, restoring=b"digest")]
     for number in (1, 2):
         address = number.to_bytes(4)
-        rows += [Peer(number, f"p{number}", b"", address, 0, ())] * (number <= peers)
+        rows += [Peer(number, f"p{number}", b"", address, 0, PeerSpec())] * (number <= peers)
         rows.append(Registration(number, 1, b"", 0.0, 1))
         rows.append(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
     for row in rows:
@@ -100,7 +101,7 @@ def test_a_walk_that_is_stuck_holds_no_copy_of_a_large_table() -> None:
     state, count = State(), 5000
     for number in range(1, count + 1):
         address = number.to_bytes(4)
-        state.put(Peer(number, f"p{number}", b"", address, 0, ()))
+        state.put(Peer(number, f"p{number}", b"", address, 0, PeerSpec()))
         state.put(Registration(number, 1, b"", 0.0, 1))
         state.put(Mapping(0, b"\x20" + address, number, b"", (), 1, 1))
     walks = [state.walk([kind], 1) for kind in (Peer, Registration, Mapping)]

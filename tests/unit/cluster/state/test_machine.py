@@ -17,6 +17,7 @@ from support.builders.state_machine import (
     prefix,
     register,
     server,
+    set_peer,
 )
 from wgmap_cluster.state import prefixes
 from wgmap_cluster.state.commands import (
@@ -29,10 +30,10 @@ from wgmap_cluster.state.commands import (
     RemoveServer,
     Renew,
     Revoke,
-    SetPeer,
     SetServer,
 )
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.registration import Taken, standing
 
 
@@ -85,7 +86,7 @@ def test_enrolment_is_idempotent_and_conflicts_are_typed(driver: Driver) -> None
     assert driver.refused(enrol("a1", 1, "10.66.2.0/24")) is Reason.NAME_TAKEN
     assert driver.refused(enrol("b", 1, "10.66.2.0/24")) is Reason.KEY_TAKEN
     assert driver.refused(enrol("b", 2, "10.66.1.0/24")) is Reason.PREFIX_TAKEN
-    client = NewPeer("b", 0, (), control_address=address_of(key(1)))
+    client = NewPeer("b", 0, PeerSpec(), control_address=address_of(key(1)))
     assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
     for wrong in (replace(client, control_address=b""), replace(client, control_key=key(7))):
         assert driver.refused(Enrol((wrong,), ORIGIN)) is Reason.INVALID
@@ -94,10 +95,10 @@ def test_enrolment_is_idempotent_and_conflicts_are_typed(driver: Driver) -> None
 
 def test_an_agent_cannot_be_enrolled_as_a_server(driver: Driver) -> None:
     its = server(1)
-    client = NewPeer("b", 0, (), control_address=its.control_address)
+    client = NewPeer("b", 0, PeerSpec(), control_address=its.control_address)
     assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
     for stolen in (its.control_key, its.mesh_key):
-        thief = NewPeer("b", 0, (), control_key=stolen)
+        thief = NewPeer("b", 0, PeerSpec(), control_key=stolen)
         assert driver.refused(Enrol((thief,), ORIGIN)) is Reason.KEY_TAKEN
 
 
@@ -105,7 +106,7 @@ def test_an_agent_cannot_be_enrolled_as_a_server(driver: Driver) -> None:
 def test_a_server_cannot_have_the_key_of_a_peer(driver: Driver, field: str) -> None:
     added = replace(server(4), **{field: key(1)})
     assert driver.refused(SetServer(added, ORIGIN)) is Reason.KEY_TAKEN
-    driver.done(SetPeer("a1", ORIGIN, limit=3))
+    driver.done(set_peer(driver.machine, "a1", limit=3))
 
 
 @pytest.mark.parametrize(
@@ -118,22 +119,22 @@ def test_a_server_cannot_have_the_key_of_a_peer(driver: Driver, field: str) -> N
 )
 def test_prefixes_of_the_cluster_and_not_unicast_are_refused(driver: Driver, text: str) -> None:
     assert driver.refused(enrol("b", 2, text)) is Reason.PREFIX_RESERVED
-    change = SetPeer("a1", ORIGIN, prefixes=(prefix(text),))
+    change = set_peer(driver.machine, "a1", prefixes=(prefix(text),))
     assert driver.refused(change) is Reason.PREFIX_RESERVED
 
 
 def test_set_peer_takes_mappings_outside_the_new_prefixes(driver: Driver) -> None:
     driver.registered(register(1, 1, "10.66.1.7/32", "fd66::1/128"))
-    driver.done(SetPeer("a1", ORIGIN, prefixes=(prefix("fd66::1/128"),)))
+    driver.done(set_peer(driver.machine, "a1", prefixes=(prefix("fd66::1/128"),)))
     assert list(versions(driver)) == ["fd66::1/128"]
     assert driver.refused(register(1, 1, "10.66.1.7/32", "fd66::1/128")) is Reason.NOT_OWNER
-    assert not driver.done(SetPeer("a1", ORIGIN)).count
-    assert driver.refused(SetPeer("nobody", ORIGIN)) is Reason.UNKNOWN_PEER
+    assert not driver.done(set_peer(driver.machine, "a1")).count
+    assert driver.refused(set_peer(driver.machine, "nobody")) is Reason.UNKNOWN_PEER
 
 
 def test_a_new_control_key_resets_the_peer(driver: Driver) -> None:
     driver.registered(register(1, 50, "fd66::1/128"))
-    driver.done(SetPeer("a1", ORIGIN, control_key=key(9)))
+    driver.done(set_peer(driver.machine, "a1", control_key=key(9)))
     assert versions(driver) == {}
     assert driver.refused(register(1, 51, "fd66::1/128")) is Reason.UNKNOWN_PEER
     assert driver.registered(register(9, 1, "fd66::1/128")).taken is Taken.APPLIED
@@ -150,7 +151,7 @@ def test_a_more_specific_enrolment_takes_the_mappings_inside_it(driver: Driver) 
 
 
 def test_audit_tells_who_did_what_and_no_secret(driver: Driver) -> None:
-    client = NewPeer("oor", 0, (), control_address=b"\x0a\0\0\1", lisp_key=b"hush!")
+    client = NewPeer("oor", 0, PeerSpec(lisp_key=b"hush!"), control_address=b"\x0a\0\0\1")
     driver.done(Enrol((client,), ORIGIN))
     driver.done(Revoke("a1", ORIGIN))
     rows = driver.machine.state.audit
@@ -177,7 +178,7 @@ def test_revocation_removes_and_reserves(driver: Driver) -> None:
     assert prefix("fd66::1/128") in state.revocations[1].prefixes
     assert not driver.done(Revoke("a1", ORIGIN)).count
     assert driver.refused(register(1, 2, "fd66::1/128")) is Reason.REVOKED
-    assert driver.refused(SetPeer("a1", ORIGIN)) is Reason.REVOKED
+    assert driver.refused(set_peer(driver.machine, "a1")) is Reason.REVOKED
     assert driver.refused(enrol("a1", 3, "10.66.9.0/24")) is Reason.NAME_TAKEN
     assert driver.refused(enrol("a1b", 1, "10.66.9.0/24")) is Reason.KEY_TAKEN
     driver.done(enrol("heir", 3, "fd66::1/128"))
@@ -188,7 +189,7 @@ def test_revocation_removes_and_reserves(driver: Driver) -> None:
 
 
 def test_a_revocation_on_condition_is_decided_where_it_is_applied(driver: Driver) -> None:
-    driver.done(SetPeer("a1", ORIGIN, limit=3))  # somebody else was faster
+    driver.done(set_peer(driver.machine, "a1", limit=3))  # somebody else was faster
     assert driver.refused(Revoke("a1", ORIGIN, if_match=1)) is Reason.CHANGED
     assert not driver.machine.state.revocations
     assert driver.done(Revoke("a1", ORIGIN, if_match=2)).count
@@ -219,7 +220,7 @@ def test_only_an_agent_is_registered_without_a_locator(driver: Driver) -> None:
     nowhere = (Offer(prefix("10.66.1.0/24"), (), 60),)
     driver.registered(replace(register(1, 1, "10.66.1.0/24"), offers=nowhere))
     address, own = b"\x0a\0\0\1", (prefix("10.66.5.0/24"),)
-    client = NewPeer("oor", 0, own, control_address=address, lisp_key=b"s", lisp_auth=1)
+    client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", lisp_auth=1), control_address=address)
     driver.done(Enrol((client,), ORIGIN))
     bare = Register(address, 1, 0, b"", (Offer(own[0], (), 60),))
     assert driver.refused(bare) is Reason.INVALID
@@ -274,7 +275,7 @@ def test_versions_rise_with_changes_only_and_survive(driver: Driver) -> None:
 def test_plain_clients_register_prefix_by_prefix_in_any_nonce_order(driver: Driver) -> None:
     address = ipaddress.ip_address("10.0.0.1").packed
     own = (prefix("10.66.5.0/24"), prefix("10.66.6.0/24"))
-    client = NewPeer("oor", 0, own, control_address=address, lisp_key=b"s", lisp_auth=1)
+    client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", lisp_auth=1), control_address=address)
     driver.done(Enrol((client,), ORIGIN))
 
     def one(nonce: int, each: bytes, at: str = "192.0.2.50") -> Register:

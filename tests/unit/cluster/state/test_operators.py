@@ -15,9 +15,9 @@ from support.builders.state_machine import (
     prefix,
     register,
     server,
+    set_peer,
 )
 from wgmap_cluster.state import audit
-from wgmap_cluster.state.cluster import tag
 from wgmap_cluster.state.commands import (
     Enrol,
     Expire,
@@ -29,8 +29,9 @@ from wgmap_cluster.state.commands import (
     RestoreRows,
     Revoke,
     SetInstance,
-    SetPeer,
 )
+from wgmap_cluster.state.instances import tag
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.registration import standing
 from wgmap_cluster.state.rows import (
     Cluster,
@@ -62,7 +63,7 @@ def driver() -> Driver:
 
 
 def test_a_change_takes_effect_on_the_revision_that_was_looked_at(driver: Driver) -> None:
-    change = SetPeer("a1", ORIGIN, prefixes=(prefix("fd66::1/128"),), if_match=1)
+    change = set_peer(driver.machine, "a1", prefixes=(prefix("fd66::1/128"),), if_match=1)
     driver.done(change)
     assert driver.refused(change) is Reason.CHANGED
     assert not driver.done(replace(change, if_match=2)).count
@@ -71,7 +72,7 @@ def test_a_change_takes_effect_on_the_revision_that_was_looked_at(driver: Driver
 
 def test_enrolling_again_asks_for_the_values_not_the_revision(driver: Driver) -> None:
     for prefixes in (("fd66::1/128",), ("10.66.1.0/24", "fd66::1/128")):
-        driver.done(SetPeer("a1", ORIGIN, prefixes=tuple(map(prefix, prefixes))))
+        driver.done(set_peer(driver.machine, "a1", prefixes=tuple(map(prefix, prefixes))))
     assert not driver.done(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128")).count
 
 
@@ -79,17 +80,17 @@ def test_a_renamed_peer_keeps_all_it_has(driver: Driver) -> None:
     driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128"))
     state = driver.machine.state
     before = standing(state, 1)
-    driver.done(SetPeer("a1", ORIGIN, new_name="b1"))
+    driver.done(set_peer(driver.machine, "a1", new_name="b1"))
     assert state.names == {"b1": 1}
     assert standing(state, 1) == before
     assert driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128")).peer == 1
     driver.done(enrol("a1", 2, "10.66.2.0/24"))
-    assert driver.refused(SetPeer("a1", ORIGIN, new_name="b1")) is Reason.NAME_TAKEN
+    assert driver.refused(set_peer(driver.machine, "a1", new_name="b1")) is Reason.NAME_TAKEN
 
 
 def test_renaming_and_losing_a_prefix_at_once(driver: Driver) -> None:
     driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128"))
-    driver.done(SetPeer("a1", ORIGIN, new_name="b1", prefixes=(prefix("fd66::1/128"),)))
+    driver.done(set_peer(driver.machine, "a1", new_name="b1", prefixes=(prefix("fd66::1/128"),)))
     assert [k[1] for k in driver.machine.state.mappings] == [prefix("fd66::1/128")]
 
 
@@ -98,14 +99,14 @@ def test_a_mapping_stays_while_it_is_inside_the_prefixes_of_its_peer(driver: Dri
     driver.registered(register(1, 7, "10.66.1.7/32"))
     before = standing(driver.machine.state, 1)
     for narrower_and_wider in ("10.66.1.0/28", "10.66.1.0/24"):
-        driver.done(SetPeer("a1", ORIGIN, prefixes=(prefix(narrower_and_wider),)))
+        driver.done(set_peer(driver.machine, "a1", prefixes=(prefix(narrower_and_wider),)))
         assert standing(driver.machine.state, 1) == before
-    driver.done(SetPeer("a1", ORIGIN, prefixes=(prefix("10.66.0.0/16"),)))
+    driver.done(set_peer(driver.machine, "a1", prefixes=(prefix("10.66.0.0/16"),)))
     assert not driver.machine.state.mappings, "the prefix of b is longer"
 
 
 def test_the_audit_says_what_was_changed_and_no_secret(driver: Driver) -> None:
-    driver.done(SetPeer("a1", ORIGIN, new_name="b1", limit=3, lisp_key=b"hush!"))
+    driver.done(set_peer(driver.machine, "a1", new_name="b1", limit=3, lisp_key=b"hush!"))
     row = list(driver.machine.state.audit.values())[-1]
     assert (row.action, row.subject) == ("set", "a1")
     assert row.detail == "renamed to b1; LISP authentication; limit 3"
@@ -168,15 +169,15 @@ def test_the_audit_keeps_the_newest_rows(driver: Driver, monkeypatch: pytest.Mon
 
 
 def test_a_peers_limit_holds_for_prefixes_and_mappings(driver: Driver) -> None:
-    driver.done(SetPeer("a1", ORIGIN, limit=2))
+    driver.done(set_peer(driver.machine, "a1", limit=2))
     driver.registered(register(1, 1, "10.66.1.1/32", "10.66.1.2/32"))
     three = register(1, 2, "10.66.1.1/32", "10.66.1.2/32", "10.66.1.3/32")
     assert driver.refused(three) is Reason.LIMIT
     more = tuple(map(prefix, ("10.66.1.0/24", "fd66::1/128", "fd66::2/128")))
-    assert driver.refused(SetPeer("a1", ORIGIN, prefixes=more)) is Reason.LIMIT
-    driver.done(SetPeer("a1", ORIGIN, limit=0, prefixes=more))
+    assert driver.refused(set_peer(driver.machine, "a1", prefixes=more)) is Reason.LIMIT
+    driver.done(set_peer(driver.machine, "a1", limit=0, prefixes=more))
     driver.registered(three)
-    driver.done(SetPeer("a1", ORIGIN, limit=3))
+    driver.done(set_peer(driver.machine, "a1", limit=3))
     moved = register(1, 3, "10.66.1.1/32", "10.66.1.2/32", at="192.0.2.77")
     driver.registered(moved)  # fewer, or the same, always goes
 
@@ -263,7 +264,7 @@ def piece(*rows: Row) -> bytes:
 
 def a_peer(name: str, number: int, *prefixes: str) -> Peer:
     its = tuple(map(prefix, prefixes))
-    return Peer(number, name, key(number), address_of(key(number)), 0, its)
+    return Peer(number, name, key(number), address_of(key(number)), 0, PeerSpec(its))
 
 
 def restoring() -> Driver:
@@ -356,7 +357,7 @@ def test_prefixes_that_nothing_is_known_of_start_above_the_floor() -> None:
 def test_a_plain_client_is_limited_too(driver: Driver) -> None:
     address = ipaddress.ip_address("10.0.0.1").packed
     own = (prefix("10.66.5.0/24"),)
-    client = NewPeer("oor", 0, own, control_address=address, lisp_key=b"s", limit=1)
+    client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", limit=1), control_address=address)
     driver.done(Enrol((client,), ORIGIN))
     one = replace(register(1, 1, "10.66.5.1/32"), control_address=address, data_key=b"")
     driver.registered(one)

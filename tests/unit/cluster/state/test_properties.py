@@ -25,10 +25,10 @@ from support.builders.state_machine import (
     prefix,
     register,
     server,
+    set_peer,
 )
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, CannotApplyError
 from wgmap_cluster.state import commands
-from wgmap_cluster.state.cluster import tag
 from wgmap_cluster.state.commands import (
     VERSION,
     Command,
@@ -49,7 +49,9 @@ from wgmap_cluster.state.commands import (
     decode,
     encode,
 )
+from wgmap_cluster.state.instances import tag
 from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.registration import standing
 from wgmap_cluster.state.rows import (
@@ -70,6 +72,11 @@ PEERS = st.integers(1, 4)
 PREFIXES = ("10.66.0.0/16", "10.66.1.0/24", "10.66.1.7/32", "10.66.2.0/24", "fd66::1/128")
 SOME_PREFIXES = st.lists(st.sampled_from(PREFIXES), max_size=3, unique=True)
 ADDRESSES = st.sampled_from(("192.0.2.11", "192.0.2.12", "2001:db8:6::11"))
+SPECS = st.builds(
+    lambda texts, limit: PeerSpec(tuple(map(prefix, texts)), limit=limit),
+    SOME_PREFIXES,
+    st.integers(0, 2),
+)
 TTLS = st.sampled_from((0, 1, 2))
 
 
@@ -79,25 +86,24 @@ def some_rows(number: int, prefixes: list[str], version: int) -> Iterator[Row]:
     yield Cluster(version_floor=version, last_peer=number)
     for one in wide:
         yield Mapping(0, one, number, key(9), (locator(),), 1, version)
-    yield Peer(number, f"p{number}", key(number), address_of(key(number)), 0, wide)
+    yield Peer(number, f"p{number}", key(number), address_of(key(number)), 0, PeerSpec(wide))
 
 
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.just(bootstrap()),
     st.builds(lambda n, p: enrol(f"p{n}", n, *p), PEERS, SOME_PREFIXES),
     st.builds(
-        lambda n, p: SetPeer(f"p{n}", ORIGIN, prefixes=tuple(map(prefix, p))), PEERS, SOME_PREFIXES
+        lambda n, revision: Revoke(f"p{n}", ORIGIN, revision), PEERS, st.none() | st.integers(1, 3)
     ),
-    st.builds(lambda n, k: SetPeer(f"p{n}", ORIGIN, control_key=key(k)), PEERS, PEERS),
+    st.builds(lambda n, spec: SetPeer(n, f"p{n}", key(n), spec, ORIGIN), PEERS, SPECS),
     st.builds(
-        lambda n, revision: Revoke(f"p{n}", ORIGIN, revision),
-        *(PEERS, st.none() | st.integers(1, 3)),
-    ),
-    st.builds(
-        lambda n, new, limit, revision: SetPeer(
-            f"p{n}", ORIGIN, new_name=f"p{new}", limit=limit, if_match=revision
-        ),
-        *(PEERS, PEERS, st.integers(0, 2), st.none() | st.integers(1, 3)),
+        SetPeer,
+        number=PEERS,
+        name=PEERS.map("p{}".format),
+        control_key=PEERS.map(key),
+        spec=SPECS,
+        origin=st.just(ORIGIN),
+        if_match=st.none() | st.integers(1, 3),
     ),
     st.builds(
         lambda ns, p: Enrol(tuple(new(f"p{n}", n, *p) for n in ns), ORIGIN),
@@ -239,7 +245,7 @@ def test_snapshot_pieces_are_bounded_and_a_picture_of_the_moment() -> None:
     driver = Driver()
     for number in range(2000):
         address = struct.pack(">I", 0x0A000000 + number)
-        client = commands.NewPeer(f"p{number}", 0, (), control_address=address)
+        client = commands.NewPeer(f"p{number}", 0, PeerSpec(), control_address=address)
         driver.done(Enrol((client,), ORIGIN))
     pieces = driver.machine.snapshot()
     before = driver.machine.copies()
@@ -346,7 +352,7 @@ class Registry(RuleBasedStateMachine):
     @rule(number=PEERS, prefixes=SOME_PREFIXES)
     def change(self, number: int, prefixes: list[str]) -> None:
         peer, own = self.peers.get(f"p{number}"), tuple(map(prefix, prefixes))
-        result = self.driver.apply(SetPeer(f"p{number}", ORIGIN, prefixes=own))
+        result = self.driver.apply(set_peer(self.driver.machine, f"p{number}", prefixes=own))
         others = (one for one in self.peers.values() if one is not peer and not one.revoked)
         taken = {p for one in others for p in one.prefixes}
         is_free = peer is not None and not peer.revoked and not taken & set(prefixes)

@@ -13,6 +13,7 @@ from wgmap_cluster.log.interface import CannotApplyError, Member, MemberStatus
 from wgmap_cluster.state import commands, rows
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine, SnapshotError
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.stream.proposer import ServerNote, require_version_support
 
 _TOO_NEW = f"version {commands.VERSION + 1}; this server reads up to {commands.VERSION}: start the"
@@ -63,7 +64,7 @@ def later_release(struct: type, field: str) -> Iterator[None]:
 
 
 def enrol(limit: int) -> commands.Command:
-    peers = commands.NewPeer("a1", 0, ()), commands.NewPeer("a2", 0, (), limit=limit)
+    peers = commands.NewPeer("a1", 0, PeerSpec()), commands.NewPeer("a2", 0, PeerSpec(limit=limit))
     return commands.Enrol(peers, ORIGIN)
 
 
@@ -88,7 +89,7 @@ def restore_rows(private_address: bytes) -> commands.Command:
 @pytest.mark.parametrize(
     ("struct", "field", "unused", "used"),
     [
-        (commands.NewPeer, "limit", enrol(0), enrol(5)),
+        (PeerSpec, "limit", enrol(0), enrol(5)),
         (rows.Locator, "private_address", register(b""), register(PRIVATE)),
         (rows.Locator, "private_address", restore_rows(b""), restore_rows(PRIVATE)),
     ],

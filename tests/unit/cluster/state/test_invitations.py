@@ -8,8 +8,17 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from msgspec.structs import replace
 
-from support.builders.state_machine import ORIGIN, Driver, address_of, enrol, key, prefix, register
-from wgmap_cluster.state import joining
+from support.builders.state_machine import (
+    ORIGIN,
+    Driver,
+    address_of,
+    enrol,
+    key,
+    prefix,
+    register,
+    set_peer,
+)
+from wgmap_cluster.state import invitations
 from wgmap_cluster.state.commands import (
     Done,
     Expire,
@@ -19,17 +28,19 @@ from wgmap_cluster.state.commands import (
     Refused,
     Revoke,
     SetInstance,
-    SetPeer,
     Withdraw,
 )
 from wgmap_cluster.state.machine import Machine, digest
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Peer
 
 
 def invite(name: str = "{host}", number: int = 1, **fields: object) -> Invite:
     """Return an invitation with a tunnel of its own."""
-    made = Invite(f"i{number}", name, 0, (), (key(1000 + number),), 3600.0, 1, False, ORIGIN)
+    made = Invite(
+        f"i{number}", name, 0, PeerSpec(), (key(1000 + number),), 3600.0, 1, False, ORIGIN
+    )
     return replace(made, **fields)
 
 
@@ -38,7 +49,7 @@ def join(number: int, host: str = "web", invitation: int = 1) -> Join:
 
 
 def texts(peer: Peer) -> list[str]:
-    return [*map(text, peer.prefixes)]
+    return [*map(text, peer.spec.prefixes)]
 
 
 @pytest.fixture
@@ -86,7 +97,7 @@ def test_an_invitation_ends_in_time_or_is_withdrawn(driver: Driver) -> None:
     driver.done(Expire(60.0))
     assert refusal(driver, join(3, invitation=3)) == "the invitation has expired"
     assert len(driver.machine.state.members) == 1, "who joined stays"
-    driver.done(Expire(60.0 + joining.KEPT_S))
+    driver.done(Expire(60.0 + invitations.KEPT_S))
     assert not driver.machine.state.invitations
     assert not driver.machine.state.invited
 
@@ -104,10 +115,10 @@ def test_a_name_that_is_not_to_be_had_gets_the_number(driver: Driver) -> None:
 
 
 def test_an_operator_gives_any_name_and_any_addresses(driver: Driver) -> None:
-    driver.done(invite("wpad", prefixes=(prefix("10.66.200.1/32"),)))
+    driver.done(invite("wpad", spec=PeerSpec((prefix("10.66.200.1/32"),))))
     driver.done(join(1))
     assert texts(peer(driver, "wpad")) == ["10.66.200.1/32"]
-    taken = invite("b", 2, prefixes=(prefix("10.66.200.1/32"),))
+    taken = invite("b", 2, spec=PeerSpec((prefix("10.66.200.1/32"),)))
     assert driver.refused(taken) is Reason.PREFIX_TAKEN
     assert driver.refused(invite("b", 2, uses=2)) is Reason.INVALID
 
@@ -129,7 +140,7 @@ def test_a_new_machine_takes_the_place_of_an_old_one(driver: Driver) -> None:
 def test_the_peer_that_was_meant_is_replaced_whatever_it_is_called_now(driver: Driver) -> None:
     driver.done(enrol("db", 1, "10.66.9.9/32"))
     driver.done(invite("db", replaces=True))
-    driver.done(SetPeer("db", ORIGIN, new_name="old"))
+    driver.done(set_peer(driver.machine, "db", new_name="old"))
     driver.done(enrol("db", 2, "10.66.9.10/32"))
     driver.done(join(3))
     assert (peer(driver, "old").control_key, peer(driver, "db").control_key) == (key(3), key(2))
@@ -152,7 +163,7 @@ def test_an_invitation_reveals_nothing_of_other_virtual_networks(driver: Driver)
 def test_the_search_for_an_address_skips_wide_prefixes(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "SEARCHED", 3)
+    monkeypatch.setattr(invitations, "MAX_SEARCH_STEPS", 3)
     driver.done(enrol("gateway", 90, "10.66.0.0/17", "fd66::8000/120"))
     driver.done(invite())
     driver.done(join(1))
@@ -182,7 +193,7 @@ def test_an_address_is_used_again_after_all_others(driver: Driver) -> None:
 def test_invitations_that_are_over_make_room(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "MAX_KEYS", 3)
+    monkeypatch.setattr(invitations, "MAX_KEYS", 3)
     for number in (1, 2, 3):
         driver.done(invite(number=number))
     assert driver.refused(invite(number=4)) is Reason.INVITATIONS
@@ -225,7 +236,7 @@ class AnyOrder(RuleBasedStateMachine):
     def revokes(self, name: str) -> None:
         self.both(Revoke(name, ORIGIN))
 
-    @rule(later_s=st.sampled_from((5.0, joining.KEPT_S)))
+    @rule(later_s=st.sampled_from((5.0, invitations.KEPT_S)))
     def waits(self, later_s: float) -> None:
         self.both(Expire(self.driver.machine.state.cluster.clock + later_s))
 
@@ -237,7 +248,7 @@ class AnyOrder(RuleBasedStateMachine):
     def holds(self) -> None:
         state = self.driver.machine.state
         there = (one for one in state.peers.values() if not one.revoked)
-        owned = Counter(each for one in there for each in one.prefixes)
+        owned = Counter(each for one in there for each in one.spec.prefixes)
         assert set(owned.values()) <= {1}
         assert all(not row.uses or row.joined <= row.uses for row in state.invitations.values())
         assert {*state.invited.values()} == {*state.invitations}

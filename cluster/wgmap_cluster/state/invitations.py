@@ -1,0 +1,182 @@
+"""Rules for invitations, and for the hosts that join with them: their names and addresses."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from wgmap_cluster.state import commands, peers
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.prefixes import Prefixes, nth_host
+from wgmap_cluster.state.rows import Allocation, Invitation, Peer, Place, Row, Tombstone, tombstone
+from wgmap_cluster.state.state import State
+
+MAX_KEYS = 16_384  # of all invitations together: each key is a WireGuard peer on every server
+KEPT_S = 86400.0  # after an invitation ends, so that a late host learns why it cannot join
+MAX_SEARCH_STEPS = 1 << 18  # for a free address; a step skips one address or one enrolled prefix
+# Other software trusts hosts with these names, so only an operator can assign them.
+RESERVED_NAMES = frozenset({"gateway", "isatap", "localhost", "wpad"})
+
+
+def invite(state: State, command: commands.Invite) -> Applied:
+    """Create an invitation, and delete ended ones if there is no room for its keys."""
+    name = command.name
+    spec = command.spec.normalize()
+    present = state.peer(name)
+    if command.replaces and present is None:
+        raise RefusedError(Reason.UNKNOWN_PEER, name)
+    if present is not None and present.revoked:
+        raise RefusedError(Reason.NAME_TAKEN, f"{name}: by a revoked peer")
+    if present is not None and not command.replaces:
+        advice = "a new machine takes over its name and addresses with --replace"
+        raise RefusedError(Reason.NAME_TAKEN, f"{name}; {advice}")
+    if command.uses > 1 and (spec.prefixes or "{" not in name):
+        detail = "several hosts need a name with {n} or {host}, and no prefix of their own"
+        raise RefusedError(Reason.INVALID, detail)
+    if command.replaces and spec != PeerSpec():
+        detail = f"a host that replaces {name} keeps its settings; change them with wgmap peer set"
+        raise RefusedError(Reason.INVALID, detail)
+    if command.id in state.invitations:
+        raise RefusedError(Reason.CHANGED, f"there is an invitation {command.id}")
+    peers.check_conflicts(state, Peer(0, name, b"", b"", command.instance, spec))
+    invitation = Invitation(
+        id=command.id,
+        name=name,
+        instance=present.instance if present else command.instance,
+        spec=spec,
+        keys=command.keys,
+        addresses=tuple(peers.derive_address(state, key) for key in command.keys),
+        expires=state.cluster.clock + command.valid_s,
+        uses=command.uses,
+        replaces=present.number if present else 0,
+    )
+    detail = "; ".join((f"{name}, {command.uses} to join", *spec.describe_options()))
+    audit_rows = record(state, command.origin, ("invite", command.id, detail))
+    return Applied((*_make_room(state, len(command.keys)), invitation, *audit_rows))
+
+
+def withdraw(state: State, command: commands.Withdraw) -> Applied:
+    """End an invitation. Its row stays for KEPT_S."""
+    invitation = state.invitations.get(command.invitation)
+    if invitation is None:
+        raise RefusedError(Reason.NO_INVITATION, command.invitation)
+    if not invitation.uses:
+        return Applied(subjects=0)
+    ended = replace(invitation, uses=0, expires=min(invitation.expires, state.cluster.clock))
+    entry = ("withdraw invitation", invitation.id, invitation.name)
+    return Applied((ended, *record(state, command.origin, entry)))
+
+
+def why_over(state: State, invitation: Invitation) -> tuple[Reason, str] | None:
+    """Return the reason and detail why an invitation admits no more hosts, or None if it does."""
+    if not invitation.uses:
+        return Reason.WITHDRAWN, ""
+    if invitation.joined >= invitation.uses:
+        return Reason.USED, f"{invitation.last} joined with it"
+    if invitation.expires <= state.cluster.clock:
+        return Reason.EXPIRED, ""
+    return None
+
+
+def delete_old(state: State, clock: float) -> Iterator[Tombstone]:
+    """Yield tombstones for the invitations that expired at least KEPT_S before ``clock``."""
+    return (tombstone(row) for row in state.invitations.values() if row.expires + KEPT_S <= clock)
+
+
+def _make_room(state: State, new_keys: int) -> Iterator[Tombstone]:
+    """Yield tombstones for ended invitations until the new keys fit; raises RefusedError."""
+    excess = sum(len(row.keys) for row in state.invitations.values()) + new_keys - MAX_KEYS
+    if excess <= 0:
+        return
+    ended = (row for row in state.invitations.values() if why_over(state, row))
+    for invitation in sorted(ended, key=lambda row: (row.expires, row.id)):
+        yield tombstone(invitation)
+        excess -= len(invitation.keys)
+        if excess <= 0:
+            return
+    advice = "withdraw some (wgmap invitation list), or make one with --uses"
+    raise RefusedError(Reason.INVITATIONS, advice)
+
+
+def join(state: State, command: commands.Join) -> Applied:
+    """Enrol a host. If its key is enrolled already, nothing changes and no use is counted."""
+    invitation = state.invitations.get(command.invitation)
+    if invitation is None:
+        raise RefusedError(Reason.NO_INVITATION, command.invitation)
+    if known := state.peers.get(state.keys.get(command.control_key, 0)):
+        # Anybody may know a public key, so it must reveal nothing about another instance.
+        if known.instance != invitation.instance:
+            raise RefusedError(Reason.KEY_TAKEN, "by a peer of another virtual network")
+        if known.revoked:
+            raise RefusedError(Reason.REVOKED, known.name)
+        return Applied(subjects=0)
+    if refusal := why_over(state, invitation):
+        raise RefusedError(*refusal)
+    if invitation.replaces:
+        peer = state.peers[invitation.replaces]  # By now another peer may have its former name.
+        name = peer.name
+        change = commands.SetPeer(peer.number, name, command.control_key, peer.spec, command.origin)
+        rows = peers.set_peer(state, change).rows
+    else:
+        name, rows = _enrol_host(state, invitation, command)
+    return Applied((*rows, replace(invitation, joined=invitation.joined + 1, last=name)))
+
+
+def _enrol_host(
+    state: State, invitation: Invitation, command: commands.Join
+) -> tuple[str, tuple[Row, ...]]:
+    """Return the name of a new peer with the invitation's settings, and the rows that change."""
+    spec = invitation.spec
+    host_number = 1
+    allocation: tuple[Allocation, ...] = ()
+    if not spec.prefixes:
+        prefixes, host_number = _find_free_addresses(state, invitation.instance)
+        spec = replace(spec, prefixes=prefixes)
+        allocation = (Allocation(invitation.instance, host_number),)
+    name = _expand_name(state, invitation.name, command.host, host_number)
+    peer = commands.NewPeer(name, invitation.instance, spec, command.control_key)
+    enrolled = peers.enrol(state, commands.Enrol((peer,), command.origin))
+    return name, (*enrolled.rows, *allocation)
+
+
+def _expand_name(state: State, pattern: str, host: str, number: int) -> str:
+    """Fill in the placeholders, and append the number if the result is taken or reserved."""
+    name = pattern.replace("{n}", str(number)).replace("{host}", host)[:50]
+    is_free = name not in state.names and name not in state.servers and name not in RESERVED_NAMES
+    return name if is_free or "{" not in pattern else f"{name}-{number}"
+
+
+def _find_free_addresses(state: State, instance: int) -> tuple[Prefixes, int]:
+    """Return one free address of each family, and the host number that they have in common.
+
+    The search starts after the last allocation, so a freed address is reused only after all others.
+    Raises RefusedError if no address is free.
+    """
+    row = state.instances.get(instance)
+    prefixes = (row.pool if row else ()) or state.overlay(instance)
+    pool = {len(prefix): prefix for prefix in reversed(prefixes)}.values()  # first of each family
+    host_bits = min((8 * (len(prefix) - 1) - prefix[0] for prefix in pool), default=0)
+    highest = (1 << host_bits) - 2  # The address after it is IPv4's broadcast address.
+    start = state.allocations.get(instance, Allocation(instance, 0)).last
+    skipped = 0
+    for _ in range(MAX_SEARCH_STEPS):
+        if skipped >= highest:
+            break
+        number = (start + skipped) % highest + 1
+        hosts = tuple(sorted(nth_host(prefix, number) for prefix in pool))
+        taken = max(_count_taken(state, (instance, host)) for host in hosts)
+        if not taken:
+            return hosts, number
+        skipped += min(taken, highest + 1 - number)
+    raise RefusedError(Reason.LIMIT, f"no address of instance {instance} is free")
+
+
+def _count_taken(state: State, host: Place) -> int:
+    """Count the addresses from this one to the end of its enrolled prefix; 0 if it is free."""
+    (_, enrolled), owner = state.owner(host)
+    if not owner:
+        return 0
+    _, prefix = host
+    size = 1 << (prefix[0] - enrolled[0])
+    return size - int.from_bytes(prefix[1:]) % size

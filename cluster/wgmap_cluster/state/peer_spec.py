@@ -1,0 +1,61 @@
+"""The settings of a peer, declared once for its row, for commands and for invitations.
+
+A new setting needs changes only in this file of the package: see "Add a field to a peer" in
+CONTRIBUTING.md. A peer's identity (name, instance, control key and address) is not a setting.
+"""
+
+from collections.abc import Iterator
+from typing import Annotated, Self
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefixes, is_prefix, text
+
+
+class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
+    """The values that an operator sets for a peer. A new field comes last and has a default."""
+
+    prefixes: Prefixes = ()  # in the overlay; the peer may register these, and prefixes inside them
+    allowed_endpoints: Prefixes = ()  # in the underlay, besides the source of its control tunnel
+    lisp_key: Annotated[bytes, Meta(max_length=128)] = b""  # the secret of a plain LISP client
+    lisp_auth: Annotated[int, Meta(ge=0, le=255)] = 0  # an AuthAlgorithm
+    limit: Annotated[int, Meta(ge=0, le=MAX_PREFIXES)] = 0  # 0 means MAX_PREFIXES
+
+    @property
+    def effective_limit(self) -> int:
+        """The maximum number of the peer's prefixes, and of its mappings."""
+        return self.limit or MAX_PREFIXES
+
+    def validate(self) -> None:
+        """Check the rules that the types cannot express; raises ValueError."""
+        if not all(map(is_prefix, (*self.prefixes, *self.allowed_endpoints))):
+            raise ValueError("not a prefix")
+
+    def normalize(self) -> Self:
+        """Sort the lists and remove duplicates, so that equal settings compare equal."""
+        return replace(
+            self,
+            prefixes=tuple(sorted(set(self.prefixes))),
+            allowed_endpoints=tuple(sorted(set(self.allowed_endpoints))),
+        )
+
+    def describe_changes(self, old: "PeerSpec") -> Iterator[str]:
+        """Yield a phrase for the audit trail for each changed setting, without any secret."""
+        if self.prefixes != old.prefixes:
+            yield f"prefixes {describe_prefixes(self.prefixes)}"
+        if self.allowed_endpoints != old.allowed_endpoints:
+            yield f"endpoints {describe_prefixes(self.allowed_endpoints)}"
+        if (self.lisp_key, self.lisp_auth) != (old.lisp_key, old.lisp_auth):
+            yield "LISP authentication"
+        if self.limit != old.limit:
+            yield f"limit {self.effective_limit}"
+
+    def describe_options(self) -> Iterator[str]:
+        """Yield a phrase for each setting, other than the prefixes, that is not the default."""
+        return self.describe_changes(PeerSpec(self.prefixes))
+
+
+def describe_prefixes(prefixes: Prefixes) -> str:
+    """Return prefixes as the audit trail shows them."""
+    return " ".join(map(text, prefixes)) or "none"

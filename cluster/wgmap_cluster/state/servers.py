@@ -1,0 +1,44 @@
+"""Rules for the table of servers, which gives the mesh and the agents their tunnels."""
+
+from collections.abc import Collection
+
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
+from wgmap_cluster.state.rows import Server, tombstone
+from wgmap_cluster.state.state import State
+
+
+def set_server(state: State, command: commands.SetServer) -> Applied:
+    """Add a server or change its keys and addresses."""
+    new = command.server
+    if state.servers.get(new.name) == new:
+        return Applied(subjects=0)
+    check_servers({**state.servers, new.name: new}.values())
+    for reason, owner in (
+        (Reason.ADDRESS_TAKEN, state.addresses.get(new.control_address)),
+        (Reason.KEY_TAKEN, state.keys.get(new.control_key) or state.keys.get(new.mesh_key)),
+    ):
+        if owner is not None:
+            raise RefusedError(reason, f"by peer {state.peers[owner].name}")
+    audit_rows = record(state, command.origin, ("set server", new.name, ""))
+    return Applied((new, *audit_rows))
+
+
+def remove_server(state: State, command: commands.RemoveServer) -> Applied:
+    """Take a server out of the set."""
+    if command.name not in state.servers:
+        raise RefusedError(Reason.UNKNOWN_SERVER, command.name)
+    if len(state.servers) == 1:
+        raise RefusedError(Reason.INVALID, "the last server cannot be removed")
+    audit_rows = record(state, command.origin, ("remove server", command.name, ""))
+    return Applied((tombstone(state.servers[command.name]), *audit_rows))
+
+
+def check_servers(servers: Collection[Server]) -> None:
+    """Raise RefusedError if there are too many servers, or if two share a value."""
+    if len(servers) > MAX_SERVERS:
+        raise RefusedError(Reason.LIMIT, f"more than {MAX_SERVERS} servers")
+    for field in ("name", "mesh_key", "control_key", "mesh_address", "control_address"):
+        if len({getattr(server, field) for server in servers}) != len(servers):
+            raise RefusedError(Reason.INVALID, f"two servers with one {field}")
