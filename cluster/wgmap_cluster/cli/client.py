@@ -114,7 +114,7 @@ def path_segment(name: str) -> str:
 
 
 def _with_query(path: str, query: Values | None) -> str:
-    return f"{path}?{urlencode(query)}" if query else path
+    return f"{path}?{urlencode(query, doseq=True)}" if query else path
 
 
 def _send(

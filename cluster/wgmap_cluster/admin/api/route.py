@@ -7,7 +7,7 @@ the names of its parameters say where their values come from:
 - ``pieces``: the request's body as a stream of bytes;
 - ``origin``: the caller, for the audit trail;
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
-- any other name: the path or the query.
+- any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
 It returns a JSON value, an iterator of values (streamed as an array), a ``Page``, or ``Pieces``.
 A WgmapError that it raises becomes application/problem+json (RFC 9457).
@@ -64,6 +64,11 @@ class Route:
                 is_required = parameter.default is parameter.empty
                 fields[name] = (self.hints[name], ... if is_required else parameter.default)
         return create_model("Parameters", __base__=Section, **fields)
+
+    def is_repeatable(self, name: str) -> bool:
+        """Return whether a query may give this parameter more than once."""
+        field = self.parameters.model_fields.get(name)
+        return field is not None and typing.get_origin(field.annotation) is tuple
 
 
 def parse(data: bytes, model: type[SectionT]) -> SectionT:

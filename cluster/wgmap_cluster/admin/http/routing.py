@@ -74,9 +74,12 @@ def _url_arguments(route: Route, request: web.Request) -> dict[str, Any]:
     """Validate the path and the query; raises ConfigError."""
     values: dict[str, Any] = {}
     for name, value in (*request.match_info.items(), *request.query.items()):
-        if name in values:
+        if route.is_repeatable(name):
+            values.setdefault(name, []).append(value)
+        elif name in values:
             raise ConfigError(f"{name}: more than once")
-        values[name] = value
+        else:
+            values[name] = value
     try:
         return dict(route.parameters.model_validate(values))
     except ValidationError as error:
