@@ -37,7 +37,7 @@ def enrol_liar(control: ControlHost) -> tuple[Done, list[str]]:
     directory = control.directory
     asked = directory / "asked"
     asked.touch()
-    peer = {"instance": 0, "revoked": False, "prefixes": [], "allowed_endpoints": []}
+    peer = {"instance": 0, "revoked": False, "prefixes": [], "allowed_endpoints": [], "tags": []}
     peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
     write_script(directory / "root/current/bin/wgmap", WGMAP.format(asked=asked, peers=peers))
     facts = {

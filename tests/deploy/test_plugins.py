@@ -97,6 +97,7 @@ AGENT = {
     "instance": 0,
     "prefixes": ["10.66.1.1/32", "fd66::1/128"],
     "allowed_endpoints": ["192.0.2.0/24"],
+    "tags": [],
 }
 PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False}
 
@@ -126,6 +127,26 @@ def test_who_is_enrolled_and_how(known: list[dict[str, Any]], todo: dict[str, An
     )
     assert len(found["refused"]) == ("refused" in todo)
     assert all(todo["refused"] in text for text in found["refused"])
+
+
+@pytest.mark.parametrize(
+    ("wanted", "present", "arguments"),
+    [
+        (["web", "env=prod"], ["env=prod", "web"], []),
+        (["web"], ["env=prod", "web"], [["--tag", "web"]]),
+        ([], ["web"], [["--no-tags"]]),
+    ],
+)
+def test_tags_follow_the_inventory(
+    wanted: list[str], present: list[str], arguments: list[list[str]]
+) -> None:
+    todo = ENROLMENT.enrolment([AGENT | {"tags": wanted}], json.dumps([PEER | {"tags": present}]))
+    assert [change["arguments"] for change in todo["changed"]] == arguments
+
+
+def test_a_new_host_has_its_tags_from_its_invitation() -> None:
+    todo = ENROLMENT.enrolment([AGENT | {"tags": ["web"]}], "[]")
+    assert todo["invitations"]["a1"][-2:] == ["--tag", "web"]
 
 
 def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
@@ -175,6 +196,7 @@ GOOD = {
     "agent_prefixes": ["10.66.1.1/32", "fd66::1/128"],
     "agent_overlay": ["10.66.0.0/16", "fd66::/32"],
     "agent_allowed_endpoints": [],
+    "agent_tags": ["web", "env=prod"],
     "agent_domain": "vpn.example",
     "agent_metrics": "192.0.2.1:9343",
     "common_keep_releases": 3,
@@ -211,6 +233,7 @@ WRONG: dict[str, list[Any]] = {
     "agent_prefixes": ["10.66.1.1/32", ["10.66.1.1"], ["10.67.0.1/32"], ["fd67::/64"]],
     "agent_overlay": [["10.66.0.0/33"]],
     "agent_allowed_endpoints": ["192.0.2.0/24", ["192.0.2.1/24"]],
+    "agent_tags": ["web", ["a b"], [7], ["env=a", "env=b"], [f"t{n}" for n in range(33)]],
     "agent_domain": ["", "Wgmap", "wgmap.", "-a"],
     "agent_metrics": ["no"],
     "common_keep_releases": [0, "all"],

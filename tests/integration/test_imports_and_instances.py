@@ -189,3 +189,33 @@ async def test_instances_over_a_real_log(tmp_path: Path, instance: str) -> None:
         listed = await good(replica, "instance", "list")
         overlays = {str(each["instance"]): each["overlay"] for each in listed}
         assert overlays[instance] == ["172.16.0.0/12"]
+
+
+async def test_tags_from_the_command_line_survive_a_restore(tmp_path: Path) -> None:
+    file = tmp_path / "peers.jsonl"
+    lines = [
+        {
+            "name": f"p{number}",
+            "prefixes": [f"10.66.{number >> 8}.{number & 255}/32"],
+            "control_address": f"10.200.{number >> 8}.{number & 255}",
+            "tags": ["cpe", f"customer={number}"],
+        }
+        for number in range(1001)  # more than one page
+    ]
+    file.write_text("\n".join(map(json.dumps, lines)))
+    backup = str(tmp_path / "wgmap.backup")
+    async with server(tmp_path / "old") as old:
+        await good(old, "peer", "import", str(file))
+        identity = ("--prefix", "10.66.250.0/24", "--control-address", PEER)
+        await good(old, "peer", "add", "a1", *identity, "--tag", "web", "--tag", "customer=7")
+        assert (await good(old, "peer", "set", "a1", "--no-tags"))["tags"] == []
+        await good(old, "peer", "set", "a1", "--tag", "db", "--tag", "customer=7")
+        await good(old, "invite", "--tag", "laptop")
+        assert [row["tags"] for row in await good(old, "invitation", "list")] == [["laptop"]]
+        await good(old, "backup", backup)
+    async with server(tmp_path / "new") as new:
+        await good(new, "restore", backup)
+        assert len(await good(new, "peer", "list", "--tag", "cpe", "--tag", "customer")) == 1001
+        peers = await good(new, "peer", "list", "--tag", "customer=7")
+    tags = {peer["name"]: peer["tags"] for peer in peers}
+    assert tags == {"a1": ["customer=7", "db"], "p7": ["cpe", "customer=7"]}

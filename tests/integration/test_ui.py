@@ -160,6 +160,18 @@ def focus(window: Browser) -> str:
     return key
 
 
+def test_tags_are_shown_and_found(window: Browser, tmp_path: Path) -> None:
+    with opened(window, tmp_path, 5) as server:
+        go(window, "peers")
+        window.says("#count", "10 peers")
+        server.do("tag router-office site=berlin")
+        window.one("input[type=search]").send_keys("site=ber")
+        window.says("#count", "1 peer")
+        window.says("tr[data-key=router-office]", "site=berlin")
+        window.one("tr[data-key=router-office]").click()
+        window.says("#panel .facts", "site=berlin")
+
+
 def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5) as server:
         go(window, "peers")

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 Decorator: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 
+PAGE_SIZE = 1000  # the API's maximum
 LIST_COLUMNS = {
     "name": "name",
     "instance": "instance",
@@ -34,6 +35,7 @@ LIST_COLUMNS = {
     "state": "state",
     "seen": "last_seen_s",
     "prefixes": "prefixes",
+    "tags": "tags",
 }
 DETAIL_FIELDS = {
     "name": "name",
@@ -43,6 +45,7 @@ DETAIL_FIELDS = {
     "control key": "control_key",
     "control address": "control_address",
     "prefixes": "prefixes",
+    "tags": "tags",
     "endpoints allowed": "allowed_endpoints",
     "LISP authentication": "lisp_auth",
     "limit": "limit",
@@ -90,6 +93,13 @@ shared_settings = _combine(
         type=int,
         metavar="N",
         help="Maximum number of prefixes and mappings. 0 means the default, 64.",
+    ),
+    click.option(
+        "--tag",
+        "tags",
+        multiple=True,
+        metavar="TAG",
+        help="Tag of the peer: WORD or KEY=VALUE. Repeatable, up to 32 times.",
     ),
 )
 # `peer add` and `peer set` also take the credentials, which an invitation cannot carry:
@@ -149,12 +159,14 @@ def add_peer(client: Client, **options: Any) -> Report:
 @click.option("--name", metavar="NEW", help="Rename the peer.")
 @all_settings
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
+@click.option("--no-tags", is_flag=True, help="Remove all tags.")
 @revision_option
 @with_client
 def set_peer(
     client: Client,
     current_name: str,
     no_allowed_endpoints: bool,
+    no_tags: bool,
     revision: int | None,
     **options: Any,
 ) -> Report:
@@ -167,16 +179,25 @@ def set_peer(
     changes = _request_body(client, options)
     if no_allowed_endpoints:
         clear_list(changes, "allowed_endpoints", "--no-allowed-endpoints")
+    if no_tags:
+        clear_list(changes, "tags", "--no-tags")
     require_change(changes)
     result: SetView = client.change("PATCH", path, changes, revision)
     return Report({**result["peer"], "changed": result["changed"]}, _format_peer(result["peer"]))
 
 
 @peer.command("list")
+@click.option(
+    "--tag",
+    "tags",
+    multiple=True,
+    metavar="TAG",
+    help="List only peers with this tag; KEY also matches KEY=VALUE. Repeatable: all must match.",
+)
 @with_client
-def list_peers(client: Client) -> Report:
-    """List all peers."""
-    peers: list[PeerView] = client.get("/v1/peers")
+def list_peers(client: Client, tags: tuple[str, ...]) -> Report:
+    """List all peers, or those with certain tags."""
+    peers: list[PeerView] = _fetch_tagged(client, tags) if tags else client.get("/v1/peers")
     return Report(peers, format_table(map(_with_state, peers), LIST_COLUMNS))
 
 
@@ -225,6 +246,18 @@ def fetch_peer(client: Client, name: str) -> "PeerDetailView":
     """Return a peer with its mappings. Raises NotFoundError if no peer has that name."""
     view: PeerDetailView = client.get(_peer_path(name))
     return view
+
+
+def _fetch_tagged(client: Client, tags: tuple[str, ...]) -> "list[PeerView]":
+    """Return all peers that have these tags. The API sends a filtered list page by page."""
+    peers: list[PeerView] = []
+    query: dict[str, Any] = {"tag": tags, "limit": PAGE_SIZE}
+    while True:
+        page = client.get("/v1/peers", query)
+        peers += page
+        if len(page) < PAGE_SIZE:
+            return peers
+        query["after"] = page[-1]["name"]
 
 
 def _peer_path(name: str) -> str:

@@ -4,13 +4,19 @@ A new setting needs changes only in this file of the package: see "Add a field t
 CONTRIBUTING.md. A peer's identity (name, instance, control key and address) is not a setting.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Self
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefixes, is_prefix, text
+
+MAX_TAGS = 32
+# A tag is WORD or KEY=VALUE. Without spaces, "*", "/" and ":", it cannot be mistaken for a list of
+# tags, a wildcard or a prefix.
+TAG_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}(=[A-Za-z0-9][A-Za-z0-9_.-]{0,62})?"
+Tag = Annotated[str, Meta(pattern=rf"\A{TAG_PATTERN}\Z")]
 
 
 class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
@@ -21,6 +27,7 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
     lisp_key: Annotated[bytes, Meta(max_length=128)] = b""  # the secret of a plain LISP client
     lisp_auth: Annotated[int, Meta(ge=0, le=255)] = 0  # an AuthAlgorithm
     limit: Annotated[int, Meta(ge=0, le=MAX_PREFIXES)] = 0  # 0 means MAX_PREFIXES
+    tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)] = ()  # never sent to agents
 
     @property
     def effective_limit(self) -> int:
@@ -31,6 +38,11 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
         """Check the rules that the types cannot express; raises ValueError."""
         if not all(map(is_prefix, (*self.prefixes, *self.allowed_endpoints))):
             raise ValueError("not a prefix")
+        check_tag_keys(self.tags)
+
+    def has_tag(self, wanted: str) -> bool:
+        """Return whether the peer has a tag. A bare KEY also matches every KEY=VALUE."""
+        return any(wanted in (tag, _tag_key(tag)) for tag in self.tags)
 
     def normalize(self) -> Self:
         """Sort the lists and remove duplicates, so that equal settings compare equal."""
@@ -38,6 +50,7 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
             self,
             prefixes=tuple(sorted(set(self.prefixes))),
             allowed_endpoints=tuple(sorted(set(self.allowed_endpoints))),
+            tags=tuple(sorted(set(self.tags))),
         )
 
     def describe_changes(self, old: "PeerSpec") -> Iterator[str]:
@@ -50,10 +63,25 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
             yield "LISP authentication"
         if self.limit != old.limit:
             yield f"limit {self.effective_limit}"
+        if self.tags != old.tags:
+            yield f"tags {' '.join(self.tags)}" if self.tags else "no tags"
 
     def describe_options(self) -> Iterator[str]:
         """Yield a phrase for each setting, other than the prefixes, that is not the default."""
         return self.describe_changes(PeerSpec(self.prefixes))
+
+
+def check_tag_keys(tags: Iterable[str]) -> None:
+    """Raise ValueError if two different tags have the same key. A plain word is its own key."""
+    by_key: dict[str, str] = {}
+    for tag in tags:
+        earlier = by_key.setdefault(_tag_key(tag), tag)
+        if earlier != tag:
+            raise ValueError(f"{earlier} and {tag} have the same key; give only one of them")
+
+
+def _tag_key(tag: str) -> str:
+    return tag.partition("=")[0]
 
 
 def describe_prefixes(prefixes: Prefixes) -> str:

@@ -1,7 +1,8 @@
 """A cluster in memory behind a real admin socket. Its arguments are SOCKET and PEERS.
 
 Lines on its standard input are commands: ``lose NAME`` and ``hear NAME`` cut a server off and bring
-it back, ``enrol NAME NUMBER`` enrols a peer, ``tell AGENT SUBJECT STATE`` has a server tell one of
+it back, ``enrol NAME NUMBER`` enrols a peer, ``tag NAME TAG`` tags it, and
+``tell AGENT SUBJECT STATE`` has a server tell one of
 another.
 """
 
@@ -80,6 +81,8 @@ async def _obey(cluster: Cluster, line: str) -> None:
             cluster.log.followers.add(name)
         case ["enrol", name, number]:
             await cluster.apply(state_machine.enrol(name, int(number), f"10.66.{number}.0/24"))
+        case ["tag", name, tag]:
+            await cluster.apply(state_machine.set_peer(cluster.machine, name, tags=(tag,)))
         case ["tell", agent, subject, state]:
             names = cluster.machine.state.names
             cluster.responders.tell(names[agent], names[subject], state=state)

@@ -1,6 +1,7 @@
 """Peers: enrol, import, change, show and search them. ``revocations`` revokes them."""
 
 import ipaddress
+import re
 from collections.abc import Iterator
 from operator import attrgetter, itemgetter
 from typing import Annotated, Literal, Self, TypeAlias
@@ -39,7 +40,7 @@ from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, NewPeer, Origin, Reason, SetPeer
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.peer_spec import MAX_TAGS, TAG_PATTERN, PeerSpec, check_tag_keys
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.registration import standing
 from wgmap_cluster.state.rows import Peer
@@ -61,6 +62,36 @@ def _check_secret(text: str) -> str:
     return text
 
 
+def _check_tag(tag: str) -> str:
+    if not re.fullmatch(TAG_PATTERN, tag):
+        raise ValueError(
+            f"{tag!r:.140} is not WORD or KEY=VALUE; each part has 1 to 63 letters, digits,"
+            " '_', '.' or '-', and begins with a letter or digit"
+        )
+    return tag
+
+
+def _check_tags(tags: tuple[str, ...]) -> tuple[str, ...]:
+    if len(tags) > MAX_TAGS:
+        raise ValueError(f"{len(tags)} tags are too many; the limit is {MAX_TAGS}")
+    check_tag_keys(tags)
+    return tags
+
+
+# The validators explain their errors better than pydantic's own constraints would.
+Tag: TypeAlias = Annotated[
+    str, AfterValidator(_check_tag), Field(json_schema_extra={"pattern": f"^{TAG_PATTERN}$"})
+]
+Tags: TypeAlias = Annotated[
+    tuple[Tag, ...], AfterValidator(_check_tags), Field(json_schema_extra={"maxItems": MAX_TAGS})
+]
+TagFilter: TypeAlias = Annotated[
+    tuple[Tag, ...],
+    Field(
+        max_length=MAX_TAGS,
+        description="Only peers with all of these tags. A bare KEY also matches KEY=VALUE.",
+    ),
+]
 Limit: TypeAlias = Annotated[int, Field(strict=True, ge=0, le=MAX_PREFIXES)]
 Secret: TypeAlias = Annotated[
     str,
@@ -83,6 +114,7 @@ class PeerSettings(Section):
     prefixes: OwnPrefixes | None = None
     allowed_endpoints: Prefixes | None = None
     limit: Limit | None = None  # of prefixes and of mappings; 0 means the default
+    tags: Tags | None = None
 
     def merge_into(self, spec: PeerSpec) -> PeerSpec:
         """Return ``spec`` with the settings that this request gives."""
@@ -92,6 +124,8 @@ class PeerSettings(Section):
             spec = replace(spec, allowed_endpoints=pack_prefixes(self.allowed_endpoints))
         if self.limit is not None:
             spec = replace(spec, limit=self.limit)
+        if self.tags is not None:
+            spec = replace(spec, tags=self.tags)
         return spec
 
 
@@ -176,6 +210,7 @@ class SettingsView(TypedDict):
     prefixes: list[str]
     allowed_endpoints: list[str]
     limit: int  # the maximum number of prefixes, and of mappings
+    tags: list[str]  # sorted; each is WORD or KEY=VALUE
 
 
 def settings_view(spec: PeerSpec) -> SettingsView:
@@ -184,6 +219,7 @@ def settings_view(spec: PeerSpec) -> SettingsView:
         "prefixes": format_prefixes(spec.prefixes),
         "allowed_endpoints": format_prefixes(spec.allowed_endpoints),
         "limit": spec.effective_limit,
+        "tags": list(spec.tags),
     }
 
 
@@ -289,24 +325,30 @@ class Peers:
         search: Search = "",
         state: PeerState | None = None,
         instance: InstanceNumber | None = None,
+        tag: TagFilter = (),
         after: Cursor | None = None,
         limit: PageSize | None = None,
     ) -> Page[PeerView] | Iterator[PeerView]:
-        """List peers by name: all of them, or one page if any parameter is given."""
+        """List peers by name: all of them, or one page if any parameter is given.
+
+        A search also finds a part of a tag.
+        """
         peers = self._machine.state.peers.values()
         by_name = attrgetter("name")
-        if not search and all(value is None for value in (state, instance, after, limit)):
+        if not (search or tag) and all(value is None for value in (state, instance, after, limit)):
             # Each view is built when it is sent. Changes in the meantime do no harm.
             return (_peer_view(peer, self._machine.state) for peer in sorted(peers, key=by_name))
         term = SearchTerm(search)
         limit = limit or DEFAULT_PAGE_SIZE
 
         def matches(peer: Peer) -> bool:
+            words = " ".join((peer.name, *peer.spec.tags))
             addresses = (peer.control_address,)
             return (
                 instance in (None, peer.instance)
                 and (state is None or _peer_state(peer, self._machine.state) == state)
-                and term.matches(peer.name, peer.spec.prefixes, peer.control_key, addresses)
+                and all(map(peer.spec.has_tag, tag))
+                and term.matches(words, peer.spec.prefixes, peer.control_key, addresses)
             )
 
         matching, total = await scan(peers, matches, by_name, after, limit)

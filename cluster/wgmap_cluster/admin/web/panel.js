@@ -59,6 +59,7 @@ function content(peer) {
     ["seen", ago(peer.last_seen_s)],
     ["instance", String(peer.instance)],
     ["prefixes", mono(peer.prefixes.join(" "))],
+    ["tags", mono(peer.tags.join(" "))],
     ["control address", mono(peer.control_address)],
     ["control key", mono(peer.control_key)],
     ["endpoints allowed", mono(peer.allowed_endpoints.join(" "))],

@@ -26,10 +26,10 @@ const KINDS = {
   peers: {
     path: "/v1/peers",
     what: "peers",
-    hint: "Search by name, address, prefix or key",
-    head: ["Name", "State", "Prefixes", "Seen"],
+    hint: "Search by name, tag, address, prefix or key",
+    head: ["Name", "State", "Prefixes", "Tags", "Seen"],
     key: (row) => row.name,
-    cells: (row) => [row.name, stateChip(row), mono(row.prefixes.join(" ")), ago(row.last_seen_s)],
+    cells: (row) => [row.name, stateChip(row), mono(row.prefixes.join(" ")), row.tags.join(" ") || "–", ago(row.last_seen_s)],
     peer: (row) => row.name,
     states: true,
   },

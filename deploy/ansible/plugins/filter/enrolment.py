@@ -10,7 +10,7 @@ DOCUMENTATION = """
 name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
-  - Compares agents (name, joined, instance, prefixes, allowed_endpoints) with the output of
+  - Compares agents (name, joined, instance, prefixes, allowed_endpoints, tags) with the output of
     C(wgmap --json peer list).
 options:
   _input:
@@ -46,7 +46,8 @@ def enrolment(agents: list[dict[str, Any]], known: str) -> dict[str, Any]:
         name = agent["name"]
         if name not in peers:
             prefixes = _repeated("--prefix", agent["prefixes"])
-            invitations[name] = ["--instance", str(agent["instance"]), *prefixes]
+            tags = _repeated("--tag", agent["tags"])
+            invitations[name] = ["--instance", str(agent["instance"]), *prefixes, *tags]
         elif reason := _refusal(agent, peers[name]):
             refused.append(f"{name}: {reason}")
         else:
@@ -73,6 +74,8 @@ def _changes(agent: dict[str, Any], peer: dict[str, Any]) -> list[str]:
     allowed = agent["allowed_endpoints"]
     if _networks(allowed) != _networks(peer["allowed_endpoints"]):
         arguments += _repeated("--allowed-endpoint", allowed) or ["--no-allowed-endpoints"]
+    if set(agent["tags"]) != set(peer["tags"]):
+        arguments += _repeated("--tag", agent["tags"]) or ["--no-tags"]
     return arguments
 
 

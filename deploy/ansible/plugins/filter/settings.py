@@ -34,6 +34,8 @@ _value:
 
 WHEELHOUSE = re.compile(r"wgmap-wheelhouse-[0-9][^-]*-cp3[0-9]+-[a-z0-9_]+\.tar")
 NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
+TAG = re.compile(f"{NAME.pattern}(={NAME.pattern})?")
+MAX_TAGS = 32
 INTERFACE = re.compile(r"[^\s/:]{1,15}")
 BATCH = re.compile(r"[1-9][0-9]*%?")
 DOMAIN = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
@@ -86,6 +88,18 @@ def _address(value: Any) -> str | None:
 def _name(value: Any) -> str | None:
     good = NAME.fullmatch(str(value))
     return None if good else f"{value} is not a name of letters, digits, . _ -"
+
+
+def _tags(value: Any) -> str | None:
+    if not isinstance(value, list):
+        return f"{value} is not a list ([ONE, ANOTHER])"
+    wrong = [str(tag) for tag in value if not (isinstance(tag, str) and TAG.fullmatch(tag))]
+    if wrong:
+        return f"{', '.join(wrong)} is not a string WORD or KEY=VALUE of letters, digits, . _ -"
+    if len(value) > MAX_TAGS:
+        return f"{len(value)} tags are too many; the limit is {MAX_TAGS}"
+    keys = {tag.partition("=")[0] for tag in value}
+    return None if len(keys) == len(set(value)) else "two tags have the same key"
 
 
 def _wheelhouse(value: Any) -> str | None:
@@ -193,6 +207,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_prefixes": _prefixes,
     "agent_overlay": _some_prefixes,
     "agent_allowed_endpoints": _prefixes,
+    "agent_tags": _tags,
     "agent_domain": _domain,
     "agent_metrics": _listen,
     "agent_instance": _whole(0, (1 << 32) - 1),

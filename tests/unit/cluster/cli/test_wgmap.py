@@ -170,11 +170,21 @@ async def test_peer_list(cluster: Cluster) -> None:
             "registered": True,
             "last_seen_s": 0.0,
             "limit": 64,
+            "tags": [],
             "revoked": False,
         }
     ]
     head, row = (await wgmap(cluster, "peer", "list")).out.splitlines()
-    assert head.split() == ["NAME", "INSTANCE", "CONTROL", "ADDRESS", "STATE", "SEEN", "PREFIXES"]
+    assert head.split() == [
+        "NAME",
+        "INSTANCE",
+        "CONTROL",
+        "ADDRESS",
+        "STATE",
+        "SEEN",
+        "PREFIXES",
+        "TAGS",
+    ]
     assert row.startswith("a1 ")
     assert "registered" in row
 

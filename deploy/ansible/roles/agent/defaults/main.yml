@@ -11,6 +11,9 @@ agent_overlay: "{{ common_overlay }}"
 # Endpoints that it may register as well as the one that its control tunnel comes from.
 agent_allowed_endpoints: []
 
+# Tags of this host, each WORD or KEY=VALUE. Tags that are not listed here are removed.
+agent_tags: []
+
 agent_state_dir: /var/lib/wgmap-agent
 agent_user: wgmap-agent
 agent_config: /etc/wgmap/agent.toml

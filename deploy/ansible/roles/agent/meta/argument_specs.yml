@@ -27,6 +27,11 @@ argument_specs:
         elements: str
         default: []
         description: Prefixes of endpoints that it may register as well as its own outer address.
+      agent_tags:
+        type: list
+        elements: str
+        default: []
+        description: Tags of this host, each WORD or KEY=VALUE. Tags that are not listed are removed.
       agent_state_dir:
         type: path
         default: /var/lib/wgmap-agent

@@ -38,3 +38,4 @@
       instance: "{{ agent_instance | int }}"
       prefixes: "{{ agent_prefixes }}"
       allowed_endpoints: "{{ agent_allowed_endpoints }}"
+      tags: "{{ agent_tags }}"

@@ -1,0 +1,123 @@
+"""Tags of peers: limits, changes, the audit trail, search, and invitations."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from msgspec.structs import force_setattr
+
+from support.builders import state_machine
+from support.builders.admin_cluster import Cluster, serving
+from wgmap_cluster import agent_config
+from wgmap_cluster.state.commands import Join, Reason
+
+TAGS = {"a1": ["web", "env=prod"], "a2": ["db", "env=prod"], "a3": ["web", "environment"]}
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        for number, (name, tags) in enumerate(TAGS.items(), 1):
+            peer = {
+                "name": name,
+                "prefixes": [f"10.66.{number}.0/24"],
+                "control_address": f"192.0.2.{100 + number}",
+                "tags": tags,
+            }
+            assert (await request(cluster, "POST", "/v1/peers", peer))[0] == 201
+        yield cluster
+
+
+async def request(cluster: Cluster, method: str, path: str, body: object = None) -> tuple[int, Any]:
+    connector = aiohttp.UnixConnector(str(cluster.socket))
+    async with (
+        aiohttp.ClientSession("http://localhost", connector=connector) as session,
+        session.request(method, path, json=body) as response,
+    ):
+        return response.status, await response.json()
+
+
+async def test_tags_are_sorted_replaced_as_a_whole_and_audited(cluster: Cluster) -> None:
+    changes: list[tuple[object, list[str]]] = [
+        ({"limit": 3}, ["env=prod", "web"]),
+        ({"tags": ["web", "env=prod", "web"]}, ["env=prod", "web"]),
+        ({"tags": ["db"]}, ["db"]),
+        ({"tags": []}, []),
+    ]
+    for body, tags in changes:
+        _, result = await request(cluster, "PATCH", "/v1/peers/a1", body)
+        assert result["peer"]["tags"] == tags
+    details = [row.detail for row in cluster.machine.state.audit.values() if row.subject == "a1"]
+    assert details == [
+        "instance 0: 10.66.1.0/24; tags env=prod web",
+        "limit 3",
+        "tags db",
+        "no tags",
+    ]
+
+
+async def test_the_most_and_longest_tags_are_accepted(cluster: Cluster) -> None:
+    tags = [f"{number:063d}={'v' * 63}" for number in range(32)]
+    _, result = await request(cluster, "PATCH", "/v1/peers/a1", {"tags": tags})
+    assert result["peer"]["tags"] == tags
+
+
+INVALID = [
+    ([f"t{number}" for number in range(33)], "the limit is 32"),
+    (["env=a", "env=b"], "same key"),
+    (["env", "env=b"], "same key"),
+    (["k" * 64], "1 to 63"),
+    (["k=" + "v" * 64], "1 to 63"),
+    *(([tag], "is not WORD") for tag in ("", "a b", "a=", "=b", "a=b=c", "*", "-a", "é", "a\n")),
+]
+
+
+async def test_invalid_tags_are_refused_with_the_reason(cluster: Cluster) -> None:
+    before = cluster.machine.copies()
+    for tags, reason in INVALID:
+        for method, path in (("PATCH", "/v1/peers/a1"), ("POST", "/v1/invitations")):
+            status, problem = await request(cluster, method, path, {"tags": tags})
+            assert status == 400, tags
+            assert reason in problem["detail"]
+    assert cluster.machine.copies() == before
+
+
+def test_the_state_machine_refuses_invalid_tags_as_well() -> None:
+    driver = state_machine.Driver()
+    for tags, _ in INVALID:
+        command = state_machine.enrol("a1", 1, "10.66.1.0/24")
+        force_setattr(command.peers[0].spec, "tags", tuple(tags))
+        assert driver.refused(command) is Reason.BAD_COMMAND
+
+
+async def test_filter_and_search(cluster: Cluster) -> None:
+    for query, names in (
+        ("tag=web", ["a1", "a3"]),
+        ("tag=env", ["a1", "a2"]),
+        ("tag=web&tag=env%3Dprod", ["a1"]),
+        ("tag=env%3Dpro", []),
+        ("tag=prod", []),
+        ("search=PROD", ["a1", "a2"]),
+    ):
+        _, peers = await request(cluster, "GET", f"/v1/peers?{query}")
+        assert [peer["name"] for peer in peers] == names, query
+    assert (await request(cluster, "GET", "/v1/peers?tag=a%20b"))[0] == 400
+
+
+async def test_a_host_gets_the_tags_of_its_invitation_and_is_not_told(cluster: Cluster) -> None:
+    _, invited = await request(cluster, "POST", "/v1/invitations", {"tags": ["laptop"], "limit": 4})
+    await cluster.apply(Join(invited["id"], state_machine.key(9), "host", state_machine.ORIGIN))
+    _, view = await request(cluster, "GET", "/v1/peers/host")
+    assert (view["tags"], view["limit"], len(view["prefixes"])) == (["laptop"], 4, 2)
+    state = cluster.machine.state
+    assert "laptop" not in agent_config.render(state.peers[state.names["host"]], state)
+
+    replacement = {"name": "host", "replace": True}
+    with_tags = {**replacement, "tags": ["other"]}
+    assert (await request(cluster, "POST", "/v1/invitations", with_tags))[0] == 400
+    _, invited = await request(cluster, "POST", "/v1/invitations", replacement)
+    await cluster.apply(Join(invited["id"], state_machine.key(10), "new", state_machine.ORIGIN))
+    peer = state.peers[state.keys[state_machine.key(10)]]
+    assert (peer.name, peer.spec.tags) == ("host", ("laptop",))
