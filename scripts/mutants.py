@@ -39,7 +39,7 @@ SCENARIO = """
 [run]
 warm_s = 5.0
 [load]
-lights = 60
+clients = 60
 askers = 8
 registers = 12.0
 probes = 5.0

@@ -1,6 +1,7 @@
-"""Every checker, asked about one history."""
+"""The table of all checkers."""
 
 from wgmap_chaos.checkers import (
+    agreement,
     convergence,
     dataflow,
     durability,
@@ -14,19 +15,20 @@ from wgmap_chaos.checkers import (
 from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 
-CHECKERS = (
-    mapping,
-    durability,
-    revocation,
-    hostile,
-    staleness,
-    notifications,
-    dataflow,
-    convergence,
-    health,
-)
+CHECKERS = {
+    "linearizability": mapping,
+    "durability": durability,
+    "agreement": agreement,
+    "revocation": revocation,
+    "hostile peers": hostile,
+    "staleness": staleness,
+    "pushes": notifications,
+    "data flows": dataflow,
+    "convergence": convergence,
+    "health": health,
+}
 
 
 def check(history: History) -> list[Result]:
-    """Return what each checker says; raises ValueError for a history without its first line."""
-    return [each.check(history) for each in CHECKERS]
+    """Run the checkers that the history's scenario names; ValueError if it has no header."""
+    return [CHECKERS[name].check(history) for name in history.run.checkers or CHECKERS]

@@ -1,4 +1,4 @@
-"""Nothing that was acknowledged is missing at the end, on any server."""
+"""At the end every server has each acknowledged write, and no write that was reported as failed."""
 
 from collections.abc import Iterator
 
@@ -8,16 +8,24 @@ from wgmap_chaos.history.records import Call, Final, Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check registers, enrolments and revocations."""
-    acknowledged = [
-        call
-        for op in (Op.REGISTER, Op.ENROL, Op.REVOKE)
-        for call in history.of(op, Outcome.OK)
-    ]  # fmt: skip
-    broken = [text for final in history.finals for text in _missing(history, final)]
-    count = len(acknowledged) if history.finals else 0
-    what = f"acknowledgements, looked for on {len(history.finals)} servers"
-    return Result("durability", count, what, tuple(broken))
+    """Check registrations, enrolments and revocations."""
+    writes = (Op.REGISTER, Op.ENROL, Op.REVOKE)
+    acknowledged = sum(len(history.of(op, Outcome.OK)) for op in writes)
+    rejected = _rejected_peers(history)
+    broken: list[str] = []
+    for final in history.finals:
+        broken += _missing(history, final)
+        broken += _invented(history, final)
+        for name in sorted(rejected & final.peers.keys()):
+            broken.append(f"{final.server}: {name} is there, but was reported as not applied")
+    subject = f"acknowledgements and {len(rejected)} rejections, on {len(history.finals)} servers"
+    return Result("durability", acknowledged if history.finals else 0, subject, tuple(broken))
+
+
+def _rejected_peers(history: History) -> set[str]:
+    """Return the peers for which every attempt at enrolment certainly failed."""
+    failed = {call.key for call in history.of(Op.ENROL, Outcome.FAIL)}
+    return failed - {call.key for call in history.of(Op.ENROL, Outcome.OK, Outcome.UNKNOWN)}
 
 
 def _missing(history: History, final: Final) -> Iterator[str]:
@@ -27,30 +35,28 @@ def _missing(history: History, final: Final) -> Iterator[str]:
     for call in history.of(Op.REVOKE, Outcome.OK):
         if not final.peers.get(call.key):
             yield f"{final.server}: {call.key}, revoked at {_ended(call)}, is not revoked"
-    most = newest(history)
-    for eid, call in most.items():
-        held = final.numbers.get(eid)
-        if held is not None and held < (call.result or 0):
-            text = f"{eid} has {held}, and {call.result} was acknowledged at {_ended(call)}"
+    for eid, call in newest(history).items():
+        number = final.numbers.get(eid)
+        if number is not None and number < (call.result or 0):
+            text = f"{eid} has {number}, and {call.result} was acknowledged at {_ended(call)}"
             yield f"{final.server}: {text}"
-    yield from _invented(history, final)
 
 
 def newest(history: History) -> dict[str, Call]:
-    """Return the acknowledged register with the greatest number, by EID, of unrevoked clients."""
+    """Return the acknowledged registration with the highest number for each unrevoked EID."""
     revoked = {call.key for call in history.of(Op.REVOKE)}
-    most: dict[str, Call] = {}
+    highest: dict[str, Call] = {}
     for call in history.of(Op.REGISTER, Outcome.OK):
-        known = most.get(call.key)
+        known = highest.get(call.key)
         if call.who not in revoked and (known is None or (known.result or 0) < (call.result or 0)):
-            most[call.key] = call
-    return most
+            highest[call.key] = call
+    return highest
 
 
 def _invented(history: History, final: Final) -> Iterator[str]:
-    asked = {(call.key, call.value) for call in history.of(Op.REGISTER)}
+    requested = {(call.key, call.value) for call in history.of(Op.REGISTER)}
     for eid, number in final.numbers.items():
-        if number and (eid, number) not in asked:
+        if number and (eid, number) not in requested:
             yield f"{final.server}: {eid} has {number}, which nobody registered"
 
 

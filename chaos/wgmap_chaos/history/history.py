@@ -7,6 +7,7 @@ from wgmap_chaos.history.records import (
     Call,
     Contact,
     DeviceDump,
+    Digest,
     Fault,
     Final,
     Flow,
@@ -39,6 +40,7 @@ class History:
     vanished: list[Vanished] = field(default_factory=list)
     logged: list[Logged] = field(default_factory=list)
     finals: list[Final] = field(default_factory=list)
+    digests: list[Digest] = field(default_factory=list)
     settled: list[Settled] = field(default_factory=list)
 
     def add(self, record: Record) -> None:
@@ -56,6 +58,7 @@ class History:
             Vanished: self.vanished,
             Logged: self.logged,
             Final: self.finals,
+            Digest: self.digests,
             Settled: self.settled,
         }
         lists[type(record)].append(record)

@@ -52,6 +52,7 @@ class Run(_Record):
     rotation_gap_s: float = 0.5  # so long an agent's flow may be silent while its key rotates
     grown_mb: float  # more memory than that is a leak
     grown_fds: int
+    checkers: tuple[str, ...] = ()  # empty: all
 
 
 class Call(_Record):
@@ -180,6 +181,15 @@ class Final(_Record):
     numbers: dict[str, int]  # EID -> number of the registration that its responder shows
 
 
+class Digest(_Record):
+    """The hash of a server's state at one applied log index."""
+
+    kind: Literal["digest"] = "digest"
+    server: str
+    index: int
+    digest: str
+
+
 class Settled(_Record):
     """How long after the last heal something was as it should be."""
 
@@ -202,6 +212,7 @@ Record: TypeAlias = Annotated[
     | Vanished
     | Logged
     | Final
+    | Digest
     | Settled,
     Field(discriminator="kind"),
 ]

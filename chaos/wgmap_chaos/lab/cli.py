@@ -1,157 +1,142 @@
-"""The command line of ``wgmap-chaos lab``."""
+"""The command line of ``wgmap-chaos lab``; ``commands`` does the work."""
 
-import argparse
-import json
-from collections.abc import Callable
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
+import click
+
+from wgmap.cli.program import PATH, global_option, global_value, print_result
 from wgmap.cli.progress import Progress
 from wgmap_chaos.lab import commands, topology
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.netem import MAX_DELAY_MS, Quality
 from wgmap_chaos.lab.topology import Nat, NatGroup
 
-T = TypeVar("T")
 
-if TYPE_CHECKING:
-    Groups = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001  # argparse names it no better
+class _Range(click.FloatRange):
+    """A range that also rejects NaN, which passes every comparison of click's."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        number = super().convert(value, param, ctx)
+        if math.isnan(number):
+            self.fail("nan is not a number", param, ctx)
+        return number
 
 
-def add_commands(groups: "Groups") -> None:
-    """Add the group ``lab``."""
-    # Before and after the command: the later one wins, none means the default.
-    common = argparse.ArgumentParser(add_help=False)
-    common.add_argument("--dir", type=Path, default=argparse.SUPPRESS, help="default: .lab")
-    common.add_argument("--json", action="store_true", default=argparse.SUPPRESS)
-    lab = groups.add_parser("lab", parents=[common], help="labs in network namespaces")
-    names = lab.add_subparsers(required=True, metavar="COMMAND")
+MILLISECONDS = _Range(0, MAX_DELAY_MS)
+PERCENT = _Range(0, 100)
+DIR_OPTION = global_option("--dir", type=PATH, help="The lab's directory (default: .lab).")
+# Their names are the fields of Quality.
+QUALITY_OPTIONS = (
+    click.Option(["--delay", "delay_ms"], type=MILLISECONDS, metavar="MS", help="One-way delay."),
+    click.Option(["--loss", "loss_percent"], type=PERCENT, metavar="PERCENT", help="Packet loss."),
+    click.Option(
+        ["--duplicate", "duplicate_percent"],
+        type=PERCENT,
+        metavar="PERCENT",
+        help="Share of packets that arrive twice.",
+    ),
+    click.Option(
+        ["--jitter", "jitter_ms"], type=MILLISECONDS, metavar="MS", help="Maximum random delay."
+    ),
+)
 
-    up = names.add_parser("up", parents=[common], help="make a lab and leave it running")
-    up.add_argument("--servers", type=int, default=3)
-    up.add_argument("--agents", type=int, default=4)
-    up.add_argument(
-        "--nat", type=NatGroup.parse, action="append", default=[], metavar="NAMES=KIND",
-        help=f"put agents (a1, or a2,a3 behind the same) behind a NAT: {', '.join(Nat)}",
-    )  # fmt: skip
-    up.add_argument("--hosts", type=int, default=0, help="that have not joined (default: 0)")
-    _add_quality(up, default=0.0)
-    up.set_defaults(run=_up)
 
-    change = names.add_parser("set", parents=[common], help="change delay and loss")
-    _add_quality(change, default=None)
-    change.set_defaults(run=_set)
+@click.group()
+def lab() -> None:
+    """Manage a lab of servers and agents in network namespaces."""
 
-    divert = names.add_parser(
-        "divert", parents=[common], help="let what one host sends to another take longer"
+
+@lab.command(params=list(QUALITY_OPTIONS))
+@click.option("--servers", default=3, show_default=True, help="Number of map servers.")
+@click.option("--agents", default=4, show_default=True, help="Number of agents.")
+@click.option("--hosts", default=0, show_default=True, help="Number of hosts that have not joined.")
+@click.option(
+    "--nat",
+    "nats",
+    type=NatGroup.parse,
+    multiple=True,
+    metavar="NAMES=KIND",
+    help=f"Put agents (a1, or a2,a3 together) behind a NAT of a kind: {', '.join(Nat)}.",
+)
+def up(
+    servers: int, agents: int, hosts: int, nats: tuple[NatGroup, ...], **options: float | None
+) -> None:
+    """Create a lab and leave it running."""
+    quality = Quality(**{name: value or 0.0 for name, value in options.items()})
+    with _progress("making the lab"):
+        inventory = commands.up(_directory(), servers, agents, quality, nats=nats, hosts=hosts)
+    _print_lab(inventory, "the lab is up")
+
+
+@lab.command("set", params=list(QUALITY_OPTIONS))
+def set_quality(**options: float | None) -> None:
+    """Change the underlay's delay, loss, duplication or jitter."""
+    quality = commands.set_quality(_directory(), **options)
+    text = (
+        f"one-way delay {quality.delay_ms:g} ms, jitter {quality.jitter_ms:g} ms,"
+        f" loss {quality.loss_percent:g} %, duplicates {quality.duplicate_percent:g} %"
     )
-    divert.add_argument("source", metavar="FROM")
-    divert.add_argument("target", metavar="TO")
-    divert.add_argument("extra", type=_number(MAX_DELAY_MS), metavar="MS", help="0: no longer")
-    divert.set_defaults(run=_divert)
-
-    for kind, run in (("servers", _start_servers), ("agents", _start_agents)):
-        start = names.add_parser(
-            f"start-{kind}", parents=[common], help=f"start {kind} again that have died"
-        )
-        start.add_argument("names", nargs="*", metavar="NAME", help="default: all")
-        start.set_defaults(run=run)
-
-    down = names.add_parser("down", parents=[common], help="end a lab, or what is left of one")
-    down.set_defaults(run=_down)
+    print_result(asdict(quality), text, indent=2)
 
 
-def _add_quality(parser: argparse.ArgumentParser, default: float | None) -> None:
-    parser.add_argument(
-        "--delay", type=_number(MAX_DELAY_MS), default=default, metavar="MS", help="one way"
-    )
-    parser.add_argument("--loss", type=_number(100), default=default, metavar="PERCENT")
-    parser.add_argument(
-        "--duplicate", type=_number(100), default=default, metavar="PERCENT", help="come twice"
-    )
-    parser.add_argument(
-        "--jitter", type=_number(MAX_DELAY_MS), default=default, metavar="MS",
-        help="up to so much later, each by chance",
-    )  # fmt: skip
+@lab.command()
+@click.argument("source", metavar="FROM")
+@click.argument("target", metavar="TO")
+@click.argument("extra_ms", type=MILLISECONDS, metavar="MS")
+def divert(source: str, target: str, extra_ms: float) -> None:
+    """Add delay to the packets from one host to another; 0 removes it."""
+    commands.divert(_directory(), source, target, extra_ms)
+    result = {"source": source, "target": target, "extra_ms": extra_ms}
+    print_result(result, f"{source} to {target}: {extra_ms:g} ms later", indent=2)
 
 
-def _number(maximum: float) -> Any:
-    def parse(text: str) -> float:
-        value = float(text)
-        if not 0 <= value <= maximum:
-            raise argparse.ArgumentTypeError(f"{text} is not a number from 0 to {maximum:g}")
-        return value
-
-    parse.__name__ = "number"  # argparse shows it when float() refuses
-    return parse
+@lab.command("start-servers")
+@click.argument("names", nargs=-1)
+def start_servers(names: tuple[str, ...]) -> None:
+    """Start servers that are not running (default: all)."""
+    with _progress("starting servers"):
+        inventory = commands.start_servers(_directory(), names)
+    _print_lab(inventory, "servers run")
 
 
-def _directory(options: argparse.Namespace) -> Path:
-    return getattr(options, "dir", Path(".lab"))
+@lab.command("start-agents")
+@click.argument("names", nargs=-1)
+def start_agents(names: tuple[str, ...]) -> None:
+    """Start agents that are not running (default: all)."""
+    with _progress("starting agents"):
+        inventory = commands.start_agents(_directory(), names)
+    _print_lab(inventory, "agents run")
 
 
-def _show(options: argparse.Namespace, answer: Any, text: str) -> None:
-    print(json.dumps(answer, indent=2) if getattr(options, "json", False) else text)
+@lab.command()
+def down() -> None:
+    """Remove a lab, or the remains of one."""
+    with _progress("ending the lab"):
+        commands.down(_directory())
+    print_result({}, "the lab is gone")
 
 
-def _show_lab(options: argparse.Namespace, made: Inventory, what: str) -> None:
-    path = topology.paths(_directory(options)).inventory
-    servers, agents = len(made.servers), len(made.agents)
-    _show(
-        options,
-        made.model_dump(mode="json"),
-        f"{what}: {servers} servers, {agents} agents; see {path}",
-    )
+for _command in (lab, *lab.commands.values()):
+    _command.params.append(DIR_OPTION)
 
 
-def _up(options: argparse.Namespace) -> None:
-    quality = Quality(*_quality(options))
-    sizes = _directory(options), options.servers, options.agents
-    made = _while(
-        "making the lab",
-        lambda: commands.up(*sizes, quality, nats=options.nat, hosts=options.hosts),
-    )
-    _show_lab(options, made, "the lab is up")
+def _directory() -> Path:
+    return Path(global_value("--dir") or ".lab")
 
 
-def _start_servers(options: argparse.Namespace) -> None:
-    where, names = _directory(options), options.names
-    made = _while("starting servers", lambda: commands.start_servers(where, names))
-    _show_lab(options, made, "servers run")
-
-
-def _start_agents(options: argparse.Namespace) -> None:
-    where, names = _directory(options), options.names
-    made = _while("starting agents", lambda: commands.start_agents(where, names))
-    _show_lab(options, made, "agents run")
-
-
-def _while(text: str, work: Callable[[], T]) -> T:
+@contextmanager
+def _progress(text: str) -> Iterator[None]:
     with Progress("wgmap-chaos") as progress:
         progress.say(text)
-        return work()
+        yield
 
 
-def _quality(options: argparse.Namespace) -> tuple[float, float, float, float]:
-    return options.delay, options.loss, options.duplicate, options.jitter
-
-
-def _set(options: argparse.Namespace) -> None:
-    quality = commands.set_quality(_directory(options), *_quality(options))
-    text = (
-        f"delay {quality.delay_ms:g} ms one-way delay, up to {quality.jitter_ms:g} ms more,"
-        f" loss {quality.loss_percent:g} %, twice {quality.duplicate_percent:g} %"
-    )
-    _show(options, asdict(quality), text)
-
-
-def _divert(options: argparse.Namespace) -> None:
-    commands.divert(_directory(options), options.source, options.target, options.extra)
-    answer = {"source": options.source, "target": options.target, "extra_ms": options.extra}
-    _show(options, answer, f"{options.source} to {options.target}: {options.extra:g} ms later")
-
-
-def _down(options: argparse.Namespace) -> None:
-    _while("ending the lab", lambda: commands.down(_directory(options)))
-    _show(options, {}, "the lab is gone")
+def _print_lab(inventory: Inventory, headline: str) -> None:
+    sizes = f"{len(inventory.servers)} servers, {len(inventory.agents)} agents"
+    text = f"{headline}: {sizes}; see {topology.paths(_directory()).inventory}"
+    print_result(inventory.model_dump(mode="json"), text, indent=2)

@@ -1,4 +1,4 @@
-"""Faults come and go, one or two at a time, until the time is over."""
+"""The schedule of a run's faults: one or two at a time, with calm periods in between."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -13,7 +13,7 @@ from wgmap_chaos.run.scenario import FaultsSection
 
 
 class Injector:
-    """Chooses from a seed; a fault that takes no effect, or does not heal, ends the run."""
+    """Draws faults from a seed. A fault that has no effect, or does not heal, aborts the run."""
 
     def __init__(
         self,
@@ -24,12 +24,16 @@ class Injector:
         record: Callable[[Fault], None],
         on_rekey: Callable[[], None],
     ) -> None:
+        """``on_rekey`` is called after a fault has given a server new keys."""
+        self._lab = lab
+        self._kinds = kinds
+        self._section = section
+        self._rng = rng
+        self._record = record
         self._on_rekey = on_rekey
-        self._lab, self._kinds, self._section = lab, kinds, section
-        self._rng, self._record = rng, record
 
     async def run(self, seconds: float) -> None:
-        """Run for the given time and until the last one is healed; raises LabError."""
+        """Start faults for this long, and return when the last one is healed; raises LabError."""
         end = now() + seconds
         for together in catalogue.order(self._kinds, self._rng, self._section.together):
             if now() >= end:
@@ -37,7 +41,7 @@ class Injector:
             hold_s = self._rng.uniform(*self._section.hold_s)
             async with asyncio.TaskGroup() as tasks:
                 for kind in together:
-                    rng = Random(self._rng.getrandbits(64))  # noqa: S311  # to be repeated
+                    rng = Random(self._rng.getrandbits(64))  # noqa: S311  # must be reproducible
                     tasks.create_task(self._inject(kind, hold_s, rng))
             await asyncio.sleep(self._rng.uniform(*self._section.calm_s))
 
@@ -50,9 +54,15 @@ class Injector:
         if effect.rekeys_server:
             self._on_rekey()
         fault = Fault(
-            name=kind.name, targets=effect.targets, roles=effect.roles, data=effect.data,
-            begun=begun, effective=effective, healing=healing, healed=now(),
-        )  # fmt: skip
+            name=kind.name,
+            targets=effect.targets,
+            roles=effect.roles,
+            data=effect.data,
+            begun=begun,
+            effective=effective,
+            healing=healing,
+            healed=now(),
+        )
         self._record(fault)
-        took = f"{effective - begun:.1f}, {healing - effective:.1f}, {fault.healed - healing:.1f} s"
-        print(f"{begun:9.1f} {kind.name}: {', '.join(fault.targets)} ({took})", flush=True)
+        phases = f"{effective - begun:.1f}, {healing - effective:.1f}, {fault.healed - healing:.1f}"
+        print(f"{begun:9.1f} {kind.name}: {', '.join(fault.targets)} ({phases} s)", flush=True)

@@ -16,11 +16,10 @@ from wgmap_chaos.faults import catalogue, releases, wallclock
 from wgmap_chaos.faults.fault import FaultType
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Run
-from wgmap_chaos.lab import commands, interruption, topology
+from wgmap_chaos.lab import interruption
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.interruption import interruptible
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.topology import Nat
 from wgmap_chaos.run import convergence
 from wgmap_chaos.run.injector import Injector
@@ -31,6 +30,7 @@ from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
 from wgmap_chaos.workloads.hostile import HostilePeers
 from wgmap_chaos.workloads.operators import Operators
+from wgmap_chaos.workloads.replication import Digests, Writes
 
 STALENESS_S = 1.0  # the servers' default
 THREADS = 48  # most of them wait for somebody
@@ -41,13 +41,12 @@ def run(scenario: Scenario, out: Path, command: str) -> Path:
 
     Raises LabError where the run itself fails, ConfigError for a scenario that is not possible.
     """
-    sizes = scenario.run
-    _kinds(scenario)  # known before it starts
+    _kinds(scenario)  # Reject an impossible scenario before the lab comes up.
     out.mkdir(parents=True, exist_ok=True)
-    with interruptible(), _lab(out, scenario) as directory:
-        netns = place.make(topology.plan(directory, sizes.servers, sizes.agents, sizes.nat))
+    with interruptible(), _lab(out, scenario) as lab:
+        netns = place.make(lab.plan)
         with file.Recorder(out / file.NAME) as recorder:
-            chaos = _Chaos(scenario, directory, netns, recorder)
+            chaos = _Chaos(scenario, lab, netns, recorder)
             try:
                 interruption.run(chaos.run(command))
             except ExceptionGroup as group:
@@ -78,31 +77,32 @@ def _leaves(group: BaseExceptionGroup) -> Iterator[BaseException]:
 
 
 @contextmanager
-def _lab(out: Path, scenario: Scenario) -> Iterator[Path]:
-    """Bring a lab up, with wall clocks of its own, and take it down; the daemons' logs are kept."""
+def _lab(out: Path, scenario: Scenario) -> Iterator[Lab]:
+    """Run a lab with adjustable wall clocks and a second release; copy its logs to ``out``."""
     sizes = scenario.run
     with tempfile.TemporaryDirectory(prefix="wgmap-chaos-") as name:
         directory = Path(name)
         releases.make_other(directory / releases.DIRECTORY, sizes.upgrade_from)
-        environments = wallclock.environments(wallclock.build(directory))
+        lab = Lab(
+            directory,
+            servers=sizes.servers,
+            agents=sizes.agents,
+            nats=sizes.nat,
+            environments=wallclock.environments(wallclock.build(directory)),
+        )
         try:
-            quality = Quality()
-            commands.up(directory, sizes.servers, sizes.agents, quality, environments, sizes.nat)
-            yield directory
+            with lab:
+                yield lab
         finally:
-            commands.down(directory)
-            logs = topology.paths(directory).logs
-            for log in logs.glob("*.log"):
+            for log in lab.paths.logs.glob("*.log"):
                 (out / log.name).write_bytes(log.read_bytes())
 
 
 class _Chaos:
-    def __init__(
-        self, scenario: Scenario, directory: Path, netns: str, recorder: file.Recorder
-    ) -> None:
+    def __init__(self, scenario: Scenario, lab: Lab, netns: str, recorder: file.Recorder) -> None:
         self._scenario, self._netns = scenario, netns
         self._recorder, self._record = recorder, recorder.add
-        self._lab = Lab(directory)
+        self._lab = lab
         self._places = place.servers(self._lab.file)
         load = scenario.load
         rates = Rates(load.registers, load.lookups, load.refreshes, load.askers)
@@ -159,6 +159,7 @@ class _Chaos:
             load=os.getloadavg()[0],
             begun=now(),
             staleness_s=STALENESS_S,
+            checkers=scenario.run.checkers,
             **scenario.bounds.model_dump(),
         )
 
@@ -215,7 +216,11 @@ class _Chaos:
         operators = Operators(self._lab, self._fleet, self._client, rng, self._record)
         contacts = agents.Contacts(self._lab, self._rng("contacts"), self._record)
         rotations = agents.Rotations(self._lab, self._rng("rotations"), self._record)
+        writes = Writes(self._lab, self._rng("writes"), self._record)
+        digests = Digests(self._lab, self._record)
         async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(writes.run(load.writes))
+            tasks.create_task(digests.run(load.digests))
             tasks.create_task(self._fleet.run())
             tasks.create_task(operators.run(load.operators))
             tasks.create_task(contacts.run(load.contacts))
@@ -224,20 +229,22 @@ class _Chaos:
             try:
                 yield
             finally:
-                for one in (self._fleet, operators, contacts, rotations, self._hostile):
+                for one in (
+                    self._fleet,
+                    writes,
+                    digests,
+                    operators,
+                    contacts,
+                    rotations,
+                    self._hostile,
+                ):
                     one.stop()
 
 
 def commit() -> str:
     """Return the commit of the checkout that this runs from, marked where it is changed."""
-    argv = [
-        "git",
-        "-C",
-        str(Path(__file__).parent),
-        "describe",
-        "--always",
-        "--dirty",
-        "--abbrev=9",
-    ]
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)
+    argv = ["git", "describe", "--always", "--dirty", "--abbrev=9"]
+    done = subprocess.run(
+        argv, cwd=Path(__file__).parent, capture_output=True, text=True, check=False
+    )
     return done.stdout.strip()

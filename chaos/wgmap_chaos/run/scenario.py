@@ -1,74 +1,98 @@
-"""What a run does, as a TOML file; an unknown key is an error that names it."""
+"""A scenario: the lab, workloads, faults and checkers of a run, as a TOML file.
 
+The built-in scenarios are in ``scenarios/``. An unknown key is an error that names it.
+"""
+
+from pathlib import Path
 from typing import Annotated, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import BeforeValidator, Field, field_validator, model_validator
 
+from wgmap import config
 from wgmap.config import Section
+from wgmap_chaos.checkers.all import CHECKERS
 from wgmap_chaos.lab.topology import NatGroup
+
+BUILT_IN = Path(__file__).with_name("scenarios")
 
 Seconds = Annotated[float, Field(ge=0, le=3600)]
 Rate = Annotated[float, Field(ge=0, le=10_000)]
-NatField = Annotated[
-    NatGroup, BeforeValidator(lambda one: NatGroup.parse(one) if isinstance(one, str) else one)
-]
 Share = Annotated[float, Field(ge=0, le=1)]
+NatField = Annotated[
+    NatGroup, BeforeValidator(lambda nat: NatGroup.parse(nat) if isinstance(nat, str) else nat)
+]
 
 
 class RunSection(Section):
-    """How large and how long."""
+    """The lab, the duration and the checkers."""
 
     seed: int = 1
     minutes: Annotated[float, Field(gt=0, le=24 * 60)] = 5.0
     servers: Annotated[int, Field(ge=1, le=9)] = 3
-    agents: Annotated[int, Field(ge=2, le=40)] = 3
-    nat: tuple[NatField, ...] = ()  # as ``lab up --nat`` has them: "a2,a3=keep"
-    warm_s: Seconds = 15.0  # load without faults, at the beginning
-    upgrade_from: str = ""  # the other release: a commit; absent: a copy of what runs
+    agents: Annotated[int, Field(ge=0, le=40)] = 3
+    nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"
+    warm_s: Seconds = 15.0  # load without faults at the start
+    upgrade_from: str = ""  # the commit of the other release; default: a copy of this one
+    checkers: tuple[str, ...] = ()  # default: all
+
+    @field_validator("agents")
+    @classmethod
+    def _check_agents(cls, agents: int) -> int:
+        if agents == 1:
+            raise ValueError("flows need at least 2 agents; use 0 for servers only")
+        return agents
+
+    @field_validator("checkers")
+    @classmethod
+    def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+        for name in names:
+            if name not in CHECKERS:
+                raise ValueError(f"no checker named {name!r}; choose from {', '.join(CHECKERS)}")
+        return names
 
 
 class LoadSection(Section):
-    """Who does what how often; rates are a second, of all together."""
+    """The workloads. Rates are per second, summed over all clients; 0 turns a workload off."""
 
     clients: Annotated[int, Field(ge=2, le=2000)] = 200
+    askers: Annotated[int, Field(ge=1, le=2000)] = 3  # clients that look up, and so subscribe
     registers: Rate = 6.0
     lookups: Rate = 30.0
     refreshes: Rate = 8.0
     operators: Rate = 0.5
+    writes: Rate = 0.5  # enrolments that are never retried
+    digests: Rate = 0.5  # comparisons of the servers' states
     flow: Rate = 20.0  # packets of each flow
     contacts: Rate = 0.5
     rotations: Rate = 0.05  # of agents' data keys
     hostile: Rate = 20.0  # datagrams of a hostile peer; a flood counts as one
-    # clients that ask: they are notified of changes
-    askers: Annotated[int, Field(ge=1, le=2000)] = 3
-    probes: Annotated[float, Field(ge=0, le=100)] = 20.0  # calls of each kind, for the gaps alone
+    probes: Annotated[float, Field(ge=0, le=100)] = 20.0  # calls of each kind that measure gaps
 
 
 class FaultsSection(Section):
-    """What befalls the lab."""
+    """The faults. Durations are drawn between a minimum and a maximum."""
 
-    kinds: tuple[str, ...] = ()  # none: all
+    kinds: tuple[str, ...] = ()  # default: all
     hold_s: tuple[Seconds, Seconds] = (1.0, 8.0)
     calm_s: tuple[Seconds, Seconds] = (1.0, 5.0)
-    together: Share = 0.25  # how often two come at once
+    together: Share = 0.25  # the probability of a second, simultaneous fault
 
     @model_validator(mode="after")
-    def _ordered(self) -> Self:
+    def _check_ranges(self) -> Self:
         for name in ("hold_s", "calm_s"):
-            least, most = getattr(self, name)
-            if least > most:
-                msg = f"{name}: {least} is more than {most}"
-                raise ValueError(msg)
+            minimum, maximum = getattr(self, name)
+            if minimum > maximum:
+                raise ValueError(f"{name}: {minimum} is more than {maximum}")
         return self
 
 
 class BoundsSection(Section):
-    """What is promised; the checkers hold the product to it."""
+    """The product's guarantees, which the checkers enforce."""
 
-    converge_s: Seconds = 60.0  # after the last heal
-    push_s: Seconds = 5.0  # until everybody who asked is notified of a change
-    data_grace_s: Seconds = 15.0  # after a fault of the data plane
-    rotation_gap_s: Seconds = 0.5  # of a flow while the key of one end rotates
+    converge_s: Seconds = 60.0  # from the last heal until everything works
+    push_s: Seconds = 5.0  # from a change until all subscribers are notified
+    data_grace_s: Seconds = 15.0  # packet loss after a fault of the data plane
+    rotation_gap_s: Seconds = 0.5  # packet loss while the key of one end rotates
     grown_mb: Annotated[float, Field(gt=0)] = 64.0
     grown_fds: Annotated[int, Field(gt=0)] = 64
 
@@ -80,3 +104,9 @@ class Scenario(Section):
     load: LoadSection = LoadSection()
     faults: FaultsSection = FaultsSection()
     bounds: BoundsSection = BoundsSection()
+
+
+def load(name: str) -> Scenario:
+    """Load a built-in scenario by name, or else the file at that path; raises ConfigError."""
+    built_in = {path.stem: path for path in BUILT_IN.glob("*.toml")}
+    return config.load(built_in.get(name, Path(name)), Scenario)

@@ -29,7 +29,7 @@ class Rotations:
 
     async def run(self, rate: float) -> None:
         """Run until stopped."""
-        while not self._stopped.is_set() and rate > 0:
+        while not self._stopped.is_set() and rate > 0 and self._lab.agent_names:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._rng.expovariate(rate)):
                     await self._stopped.wait()

@@ -27,7 +27,7 @@ from wgmap_chaos.workloads import place
 from wgmap_chaos.workloads.attacks import Attacker, Datagram, Knowledge
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.lisp import NONCE, message_type
-from wgmap_chaos.workloads.operators import PAUSE_S, operate
+from wgmap_chaos.workloads.operators import RETRY_S, operate
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 from wgmap_cluster.cli.client import Client
 
@@ -217,7 +217,7 @@ class HostilePeers:
                 return
             if is_healed:
                 raise LabError(f"cannot {op} the hostile peer {name}: {call.error}")
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_S)
 
     # ------------------------------------------------------------------------------- devices
 

@@ -1,4 +1,4 @@
-"""Operators: enrol, revoke and back up, each on any server, again where one did not answer."""
+"""The operators' workload: enrolments, revocations and backups through the admin API."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,50 +11,54 @@ from wgmap_chaos.history.records import Call, Op, Outcome
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads import place
 from wgmap_chaos.workloads.client import SimulatedClient
-from wgmap_chaos.workloads.fleet import Fleet, identity
+from wgmap_chaos.workloads.fleet import Fleet
 from wgmap_cluster.cli.client import Client
 
-TRIES = 8
-PAUSE_S = 1.0
-BACKUP_S = 60.0
-KEEP = 4  # lights that are left at least in addition to those that ask
+MAX_ATTEMPTS = 8
+RETRY_S = 1.0
+BACKUP_TIMEOUT_S = 60.0
+MIN_SILENT = 4  # clients that never ask; with fewer, none is revoked
+# The admin API answers 503 for both uncertain and failed proposals. Only the text tells them apart.
+NOT_APPLIED = "no quorum of servers took it"
 
 
 class Operators:
-    """Does one thing after another at a rate."""
+    """Performs one random operation after another."""
 
     def __init__(
         self,
         lab: Lab,
         fleet: Fleet,
-        client: Callable[[int], SimulatedClient],
+        new_client: Callable[[int], SimulatedClient],
         rng: Random,
         record: Callable[[Call], None],
     ) -> None:
-        """``client`` makes the client with a number."""
-        self._lab, self._fleet, self._client = lab, fleet, client
-        self._rng, self._record = rng, record
-        self._next = len(fleet.clients)
+        """``new_client`` creates the simulated client with a given number."""
+        self._lab = lab
+        self._fleet = fleet
+        self._new_client = new_client
+        self._rng = rng
+        self._record = record
+        self._next_number = len(fleet.clients)
         self._stopped = asyncio.Event()
 
     async def run(self, rate: float) -> None:
-        """Run until stopped."""
-        works = (self._enrol, self._enrol, self._revoke, self._back_up)
+        """Perform about ``rate`` operations per second until stopped."""
+        operations = (self._enrol, self._enrol, self._revoke, self._back_up)
         while not self._stopped.is_set() and rate > 0:
             await asyncio.sleep(self._rng.expovariate(rate))
-            await self._rng.choice(works)()
+            await self._rng.choice(operations)()
 
     def stop(self) -> None:
-        """Finish what is being done, and no more."""
+        """Finish the current operation, and start no other."""
         self._stopped.set()
 
     async def _enrol(self) -> None:
-        who = identity(self._next)
-        peer = self._client(self._next)
-        self._next += 1
+        peer = self._new_client(self._next_number)
+        self._next_number += 1
         body = place.enrolment(peer.identity)
-        outcome = await self._do(
-            Op.ENROL, who.name, lambda client: client.change("POST", "/v1/peers", body)
+        outcome = await self._perform(
+            Op.ENROL, peer.identity.name, lambda client: client.change("POST", "/v1/peers", body)
         )
         if outcome is Outcome.OK:
             self._fleet.add(peer)
@@ -62,46 +66,67 @@ class Operators:
             peer.close()
 
     async def _revoke(self) -> None:
-        chosen = self._fleet.silent
-        if len(chosen) < KEEP:
+        candidates = self._fleet.silent
+        if len(candidates) < MIN_SILENT:
             return
-        peer = self._rng.choice(chosen)
+        peer = self._rng.choice(candidates)
         path = f"/v1/peers/{peer.identity.name}/revoke"
         self._fleet.retire(peer)
-        await self._do(
-            Op.REVOKE,
-            peer.identity.name,
-            lambda client: client.change("POST", path),
-        )
+        await self._perform(Op.REVOKE, peer.identity.name, lambda api: api.change("POST", path))
 
     async def _back_up(self) -> None:
-        def read(client: Client) -> int:
-            return sum(map(len, client.receive("/v1/backup", timeout_s=BACKUP_S)))
+        def download(client: Client) -> int:
+            return sum(map(len, client.receive("/v1/backup", timeout_s=BACKUP_TIMEOUT_S)))
 
-        await self._do(Op.BACKUP, "", read)
+        await self._perform(Op.BACKUP, "", download)
 
-    async def _do(self, op: Op, key: str, work: Callable[[Client], Any]) -> Outcome:
-        call = await operate(self._lab, self._rng, op, key, work)
+    async def _perform(self, op: Op, key: str, request: Callable[[Client], Any]) -> Outcome:
+        call = await operate(self._lab, self._rng, op, key, request)
         self._record(call)
         return call.outcome
 
 
-async def operate(lab: Lab, rng: Random, op: Op, key: str, work: Callable[[Client], Any]) -> Call:
-    """Try on one server after the other until it is done or certainly refused."""
-    begun, outcome, error, name = now(), Outcome.UNKNOWN, "", ""
-    for _ in range(TRIES):
-        name = rng.choice(lab.server_names)
-        path = lab.server(name).admin_socket
+async def operate(
+    lab: Lab,
+    rng: Random,
+    op: Op,
+    key: str,
+    request: Callable[[Client], Any],
+    *,
+    attempts: int = MAX_ATTEMPTS,
+) -> Call:
+    """Send a request to random servers until one performs or refuses it; return its record.
+
+    The outcome is FAIL only if no attempt can have taken effect.
+    """
+    begun = now()
+    outcome = Outcome.FAIL
+    error = ""
+    server = ""
+    for attempt in range(attempts):
+        if attempt:
+            await asyncio.sleep(RETRY_S)
+        server = rng.choice(lab.server_names)
         try:
-            await asyncio.to_thread(work, Client(path))
-            outcome, error = Outcome.OK, ""
-            break
+            await asyncio.to_thread(request, Client(lab.paths.socket(server)))
         except UnavailableError as failure:
             error = str(failure)
+            if NOT_APPLIED not in error:
+                outcome = Outcome.UNKNOWN
+            continue
         except WgmapError as failure:
-            outcome, error = Outcome.FAIL, str(failure)
-            break
-        await asyncio.sleep(PAUSE_S)
-    ended = None if outcome is Outcome.UNKNOWN else now()
-    told = {"outcome": outcome, "begun": begun, "ended": ended, "server": name, "error": error}
-    return Call.model_validate({"who": "operator", "op": op, "key": key, **told})
+            error = str(failure)
+        else:
+            outcome = Outcome.OK
+            error = ""
+        break
+    return Call(
+        who="operator",
+        op=op,
+        key=key,
+        outcome=outcome,
+        begun=begun,
+        ended=None if outcome is Outcome.UNKNOWN else now(),
+        server=server,
+        error=error,
+    )

@@ -7,9 +7,7 @@ import pytest
 
 from wgmap.errors import ConfigError
 from wgmap_chaos.checkers import (
-    all as checkers,
-)
-from wgmap_chaos.checkers import (
+    agreement,
     convergence,
     dataflow,
     durability,
@@ -20,11 +18,15 @@ from wgmap_chaos.checkers import (
     revocation,
     staleness,
 )
+from wgmap_chaos.checkers import (
+    all as checkers,
+)
 from wgmap_chaos.history import file
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import (
     Call,
     DeviceDump,
+    Digest,
     Fault,
     Final,
     Flow,
@@ -163,6 +165,39 @@ def test_what_was_acknowledged_and_is_missing(call: Call, text: str) -> None:
     result = durability.check(told(register(2, 0.1), call, final("ms3", 2)))
     assert len(result.broken) == 1
     assert text in result.broken[0]
+
+
+def test_a_write_that_was_reported_as_not_applied_must_be_absent() -> None:
+    end = (register(2, 0.1), final("ms3", 2))
+    assert durability.check(told(operated(Op.ENROL, "w1", 1.0, Outcome.FAIL), *end)).held
+    rejected = operated(Op.ENROL, "l2", 1.0, Outcome.FAIL)
+    (text,) = durability.check(told(rejected, *end)).broken
+    assert "l2 is there, but was reported as not applied" in text
+    retried = operated(Op.ENROL, "l2", 2.0, Outcome.UNKNOWN)
+    assert durability.check(told(rejected, retried, *end)).held
+
+
+@pytest.mark.parametrize(
+    ("server", "index", "digest", "verdict"),
+    [
+        ("ms2", 5, "a", "held"),
+        ("ms2", 5, "b", "BROKEN"),
+        ("ms1", 5, "b", "BROKEN"),
+        ("ms2", 6, "b", "not tested"),
+    ],
+)
+def test_digests_at_one_index_must_be_equal(
+    server: str, index: int, digest: str, verdict: str
+) -> None:
+    first = Digest(server="ms1", index=5, digest="a")
+    second = Digest(server=server, index=index, digest=digest)
+    assert agreement.check(told(first, second)).word == verdict
+
+
+def test_a_scenario_chooses_its_checkers_by_the_names_of_their_results() -> None:
+    assert [result.checker for result in checkers.check(told())] == list(checkers.CHECKERS)
+    history = History(runs=[RUN.model_copy(update={"checkers": ("health",)})])
+    assert [result.checker for result in checkers.check(history)] == ["health"]
 
 
 def test_what_nobody_registered() -> None:

@@ -1,9 +1,17 @@
+"""The command line of ``wgmap-chaos``, up to the point where it would need root."""
+
+import json
+import subprocess
+import sys
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import pytest
 
+from wgmap_chaos.lab import commands, discovery, topology
+from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.topology import Nat, NatGroup
-from wgmap_chaos.main import main, parser
+from wgmap_chaos.main import main
 
 
 @pytest.mark.parametrize(
@@ -19,12 +27,12 @@ from wgmap_chaos.main import main, parser
         ["lab", "up", "--nat", "a1"],
         ["lab", "up", "--nat", "a1=cone"],
         ["lab", "down", "a1"],
+        ["run", "--scenario", "absent"],
+        ["run", "--scenario", "raft", "--agents", "1"],
     ],
 )
 def test_wrong_usage_ends_with_2(arguments: list[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(arguments)
-    assert ended.value.code == 2
+    assert main(arguments) == 2
 
 
 def test_numbers_out_of_bounds_end_with_2(
@@ -35,23 +43,39 @@ def test_numbers_out_of_bounds_end_with_2(
     assert not (tmp_path / "lab").exists()
 
 
-def test_defaults_are_those_of_the_contract() -> None:
-    options = parser().parse_args(["lab", "up"])
-    assert (options.servers, options.agents, options.delay, options.loss) == (3, 4, 0.0, 0.0)
-    options = parser().parse_args(["lab", "set", "--loss", "5"])
-    assert (options.delay, options.loss) == (None, 5.0)
+def test_up_has_the_defaults_of_the_contract_and_takes_nats(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    up = create_autospec(
+        commands.up, return_value=discovery.take(topology.plan(tmp_path, 1, 0), {})
+    )
+    monkeypatch.setattr(commands, "up", up)
+    assert main(["lab", "up", "--nat", "a1=keep", "--nat", "a2,a3=cgnat"]) == 0
+    nats = (NatGroup(Nat.KEEP, ("a1",)), NatGroup(Nat.CGNAT, ("a2", "a3")))
+    up.assert_called_once_with(Path(".lab"), 3, 4, Quality(), nats=nats, hosts=0)
 
 
-def test_agents_share_a_nat_or_have_one_each() -> None:
-    options = parser().parse_args(["lab", "up", "--nat", "a1=keep", "--nat", "a2,a3=cgnat"])
-    assert options.nat == [NatGroup(Nat.KEEP, ("a1",)), NatGroup(Nat.CGNAT, ("a2", "a3"))]
+def test_set_changes_only_what_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_quality = create_autospec(commands.set_quality, return_value=Quality())
+    monkeypatch.setattr(commands, "set_quality", set_quality)
+    assert main(["lab", "set", "--loss", "5"]) == 0
+    set_quality.assert_called_once_with(Path(".lab"), None, 5.0, None, None)
 
 
 @pytest.mark.parametrize(
     "arguments",
     [["lab", "--dir", "d", "--json", "down"], ["lab", "down", "--dir", "d", "--json"]],
 )
-def test_common_options_come_before_or_after_the_command(arguments: list[str]) -> None:
-    options = parser().parse_args(arguments)
-    assert options.dir == Path("d")
-    assert options.json
+def test_common_options_come_before_or_after_the_command(
+    arguments: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    removed: list[Path] = []
+    monkeypatch.setattr(commands, "down", removed.append)
+    assert main(arguments) == 0
+    assert removed == [Path("d")]
+    assert json.loads(capsys.readouterr().out) == {}
+
+
+def test_matplotlib_is_imported_only_to_draw() -> None:
+    code = "import sys, wgmap_chaos.main, wgmap_chaos.demo.steps; print(*sys.modules)"
+    assert "matplotlib" not in subprocess.check_output([sys.executable, "-c", code], text=True)

@@ -1,6 +1,5 @@
 """Commands that the documents tell people to give are commands, with options that there are."""
 
-import argparse
 import re
 import subprocess
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ PROGRAMS = {
     "wgmap": cli_main.program,
     "wgmap-server": server.program,
     "wgmap-agent": agent.program,
+    "wgmap-chaos": chaos.program,
 }
 _PROGRAM = r"wgmap(?:-server|-agent|-chaos)?"
 _COMMAND = re.compile(rf"(?:^|[\s`(]|bin/)(?<!-[uo] )({_PROGRAM}) ([a-z-][^`\n|;]*)")
@@ -51,32 +51,12 @@ def check(command: click.Command, words: list[str]) -> None:
             command = subcommand
 
 
-def check_argparse(parser: argparse.ArgumentParser, words: list[str]) -> None:
-    """Go down the levels of subcommands; every option must be one of those that were passed."""
-    known = set(parser._option_string_actions)
-    for word in words:
-        deeper = next(
-            (a for a in parser._actions if isinstance(a, argparse._SubParsersAction)), None
-        )
-        if word.startswith("-") and word != "-":
-            option = word.partition("=")[0].rstrip(",.])")
-            assert option in known, f"no option {option}"
-        elif deeper is not None and re.fullmatch(r"[a-z][a-z-]*", word):
-            names = word.split("|")
-            assert names[0] in deeper.choices, f"no command {word}"
-            parser = deeper.choices[names[0]]
-            known |= set(parser._option_string_actions)
-
-
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_commands_are_commands(path: Path) -> None:
     for program, words in commands(path):
         cleaned = [word.strip("[](),.") for word in words]
         try:
-            if program == "wgmap-chaos":
-                check_argparse(chaos.parser(), [word for word in cleaned if word])
-            else:
-                check(PROGRAMS[program], [word for word in cleaned if word])
+            check(PROGRAMS[program], [word for word in cleaned if word])
         except AssertionError as error:
             pytest.fail(f"{path.name}: {program} {' '.join(words)}: {error}")
 
