@@ -1,1 +1,1 @@
-"""Chaos: labs in network namespaces, faults, and checkers."""
+"""The test harness: labs in network namespaces, workloads, faults and checkers."""

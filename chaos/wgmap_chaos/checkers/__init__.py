@@ -1,1 +1,1 @@
-"""Checkers: from what was recorded, which promises were broken. Pure."""
+"""Checkers: pure functions that find violated guarantees in a history."""

@@ -1,7 +1,7 @@
 """Established tunnels lose no packet while only the control plane is broken.
 
-While the data key of one end rotates, what is on its way is lost: once, and for a moment. An agent
-that does not run meanwhile learns the new key when it runs again.
+There are two exceptions. Rotating the data key of one end briefly loses the packets in transit, and
+an agent that is down during a peer's rotation learns the new key only after its restart.
 """
 
 import math
@@ -11,59 +11,71 @@ from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Fault, Flow, Op, Outcome
 
-LEARNT_S = 1.0  # after a rotation its peers have the new key as well
-WAY_S = 0.5  # a packet that was sent so long before a fault may have its echo taken away by it
+KEY_SPREAD_S = 1.0  # from the end of a rotation until all peers have the new key
+TRANSIT_S = 0.5  # a fault may take the echo of a packet that was sent this long before
 
 
 def check(history: History) -> Result:
-    """Check every flow; what is lost in and shortly after a fault of the data plane is excused."""
+    """Check every flow; losses during and shortly after a fault of the data plane are excused."""
     grace = history.run.data_grace_s
-    excused = [(one.begun - WAY_S, one.healed + grace) for one in history.faults if one.data]
+    excused = [
+        (fault.begun - TRANSIT_S, fault.healed + grace) for fault in history.faults if fault.data
+    ]
     broken = []
     for flow in history.flows:
-        unlearnt = list(_unlearnt(history, flow))
-        lost = [at for at in flow.lost if not _within(at, (*excused, *unlearnt))]
-        turns = _rotations(history, flow)
-        for run in _runs(lost, 2 * flow.interval_s):
-            gap = run[-1] - run[0] + flow.interval_s
-            if gap > history.run.rotation_gap_s or not _within(run[0], turns):
-                broken.append(f"{flow.name}: {len(run)} lost, {_why(run[0], history.faults)}")
+        stale_keys = list(_stale_key_periods(history, flow))
+        lost = [at for at in flow.lost if not _within(at, (*excused, *stale_keys))]
+        rotations = _rotations(history, flow)
+        for burst in _bursts(lost, 2 * flow.interval_s):
+            gap = burst[-1] - burst[0] + flow.interval_s
+            if gap > history.run.rotation_gap_s or not _within(burst[0], rotations):
+                broken.append(
+                    f"{flow.name}: {len(burst)} lost, {_describe(burst[0], history.faults)}"
+                )
     control = [fault for fault in history.faults if not fault.data]
     checked = sum(_sent_during(flow, fault, excused) for flow in history.flows for fault in control)
     what = "packets sent while only the control plane was broken"
     return Result("data flows", checked, what, tuple(broken))
 
 
-def _runs(times: Sequence[float], apart_s: float) -> Iterator[list[float]]:
-    """Yield what was lost in a row."""
-    run: list[float] = []
+def _bursts(times: Sequence[float], apart_s: float) -> Iterator[list[float]]:
+    """Group the send times of lost packets into bursts of consecutive losses."""
+    burst: list[float] = []
     for at in sorted(times):
-        if run and at - run[-1] > apart_s:
-            yield run
-            run = []
-        run.append(at)
-    if run:
-        yield run
+        if burst and at - burst[-1] > apart_s:
+            yield burst
+            burst = []
+        burst.append(at)
+    if burst:
+        yield burst
 
 
 def _rotations(history: History, flow: Flow) -> list[tuple[float, float]]:
-    """Return when the key of one of its ends rotated, or may have, until the other end had it."""
+    """Return the periods in which the key of one end of the flow may have been rotating."""
     return [
-        (turn.begun - WAY_S, math.inf if turn.ended is None else turn.ended + LEARNT_S)
-        for turn in history.of(Op.ROTATE, Outcome.OK, Outcome.UNKNOWN)
-        if turn.key in (flow.source, flow.target)
+        (
+            rotation.begun - TRANSIT_S,
+            math.inf if rotation.ended is None else rotation.ended + KEY_SPREAD_S,
+        )
+        for rotation in history.of(Op.ROTATE, Outcome.OK, Outcome.UNKNOWN)
+        if rotation.key in (flow.source, flow.target)
     ]
 
 
-def _unlearnt(history: History, flow: Flow) -> Iterator[tuple[float, float]]:
-    """Yield when one end had another key and the other end's agent did not run."""
+def _stale_key_periods(history: History, flow: Flow) -> Iterator[tuple[float, float]]:
+    """Yield the periods in which one end had a new key while the other end's agent was down."""
     ends = flow.source, flow.target
-    for turn in history.of(Op.ROTATE, Outcome.OK, Outcome.UNKNOWN):
+    for rotation in history.of(Op.ROTATE, Outcome.OK, Outcome.UNKNOWN):
         for fault in history.faults:
-            is_other = turn.key in ends and {*fault.targets} & {*ends} - {turn.key}
-            is_over = turn.ended is not None and turn.ended + LEARNT_S < fault.begun
-            if is_other and "agent" in fault.roles and not is_over and turn.begun < fault.healed:
-                yield turn.begun - WAY_S, fault.healed
+            is_other = rotation.key in ends and {*fault.targets} & {*ends} - {rotation.key}
+            is_over = rotation.ended is not None and rotation.ended + KEY_SPREAD_S < fault.begun
+            if (
+                is_other
+                and "agent" in fault.roles
+                and not is_over
+                and rotation.begun < fault.healed
+            ):
+                yield rotation.begun - TRANSIT_S, fault.healed
 
 
 def _within(at: float, spans: Sequence[tuple[float, float]]) -> bool:
@@ -71,12 +83,13 @@ def _within(at: float, spans: Sequence[tuple[float, float]]) -> bool:
 
 
 def _sent_during(flow: Flow, fault: Fault, excused: Sequence[tuple[float, float]]) -> int:
-    since, until = max(flow.begun, fault.begun), min(flow.ended, fault.healed)
+    since = max(flow.begun, fault.begun)
+    until = min(flow.ended, fault.healed)
     if until <= since or _within(since, excused):
         return 0
     return int((until - since) / flow.interval_s)
 
 
-def _why(at: float, faults: Sequence[Fault]) -> str:
-    during = [one.name for one in faults if one.begun <= at <= one.healed]
+def _describe(at: float, faults: Sequence[Fault]) -> str:
+    during = [fault.name for fault in faults if fault.begun <= at <= fault.healed]
     return f"the first at {at:.3f}, during {', '.join(during) or 'no fault at all'}"

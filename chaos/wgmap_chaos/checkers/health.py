@@ -1,4 +1,4 @@
-"""No process ends by itself, nothing is logged as a traceback, nothing grows without end."""
+"""No process exits unexpectedly, logs a traceback, or leaks memory or descriptors."""
 
 import math
 from collections import defaultdict
@@ -9,67 +9,69 @@ from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Fault, Op, Sample, Vanished
 
-GRACE_S = 15.0  # a process that a fault ended may be missed so long after it
+GRACE_S = 15.0  # a fault explains an exit for this long after its heal
 WARM_S = 30.0  # a process that has just started still grows
-ENOUGH = 6  # samples
-# Times the memory. wireguard-go has three queues of 1,024 buffers of 64 KiB, and Go collects when
-# the heap has doubled: without any leak its size goes up and down by 400 MB.
-WIREGUARD = 8
+MIN_SAMPLES = 6  # samples
+# wireguard-go may grow this many times more. It has three queues of 1,024 buffers of 64 KiB, and Go
+# collects garbage when the heap has doubled, so its size varies by 400 MB without any leak.
+WIREGUARD_FACTOR = 8
 
 
 def check(history: History) -> Result:
-    """Check processes; what a fault says that it ends is excused."""
+    """Check all processes; the exits that a fault declares are excused."""
     broken = [*_vanished(history), *_logged(history), *_grown(history)]
     return Result("health", len(history.samples), "samples of processes", tuple(broken))
 
 
 def _vanished(history: History) -> Iterator[str]:
-    for one in history.vanished:
-        explained = any(_explains(fault, one) for fault in history.faults)
-        if not explained and not any(_replaced(turn, one) for turn in history.of(Op.ROTATE)):
-            when = f"between {one.seen:.1f} and {one.missed:.1f}"
-            yield f"{one.host}: {one.role} ended by itself {when}"
+    for process in history.vanished:
+        explained = any(_explains(fault, process) for fault in history.faults)
+        if not explained and not any(
+            _replaced(rotation, process) for rotation in history.of(Op.ROTATE)
+        ):
+            when = f"between {process.seen:.1f} and {process.missed:.1f}"
+            yield f"{process.host}: {process.role} ended by itself {when}"
 
 
-def _explains(fault: Fault, one: Vanished) -> bool:
-    during = fault.begun <= one.missed and one.seen <= fault.healed + GRACE_S
-    return during and one.host in fault.targets and one.role.split()[0] in fault.roles
+def _explains(fault: Fault, process: Vanished) -> bool:
+    during = fault.begun <= process.missed and process.seen <= fault.healed + GRACE_S
+    return during and process.host in fault.targets and process.role.split()[0] in fault.roles
 
 
-def _replaced(turn: Call, one: Vanished) -> bool:
-    """Tell whether it was the device of a data key that has been rotated away."""
-    ended = math.inf if turn.ended is None else turn.ended
-    during = turn.begun <= one.missed and one.seen <= ended + GRACE_S
-    return during and one.host == turn.key and one.role.startswith("wireguard dat")
+def _replaced(rotation: Call, process: Vanished) -> bool:
+    """Return whether the process was the device of a data key that a rotation retired."""
+    ended = math.inf if rotation.ended is None else rotation.ended
+    during = rotation.begun <= process.missed and process.seen <= ended + GRACE_S
+    return during and process.host == rotation.key and process.role.startswith("wireguard dat")
 
 
 def _logged(history: History) -> Iterator[str]:
-    for one in history.logged:
-        yield f"{one.host}: {one.text}"
+    for entry in history.logged:
+        yield f"{entry.host}: {entry.text}"
 
 
 def _grown(history: History) -> Iterator[str]:
     run = history.run
     for (host, role), samples in _lives(history).items():
-        memory = _growth([one.rss_mb for one in samples])
-        descriptors = _growth([float(one.fds) for one in samples])
-        most_mb = run.grown_mb * (WIREGUARD if role.startswith("wireguard ") else 1)
-        if memory > most_mb:
-            yield f"{host}: {role} grew by {memory:.0f} MB, {most_mb:g} are allowed"
+        memory = _growth([sample.rss_mb for sample in samples])
+        descriptors = _growth([float(sample.fds) for sample in samples])
+        max_mb = run.grown_mb * (WIREGUARD_FACTOR if role.startswith("wireguard ") else 1)
+        if memory > max_mb:
+            yield f"{host}: {role} grew by {memory:.0f} MB, {max_mb:g} are allowed"
         if descriptors > run.grown_fds:
-            most = run.grown_fds
-            yield f"{host}: {role} has {descriptors:.0f} descriptors more, {most} are allowed"
+            max_fds = run.grown_fds
+            yield f"{host}: {role} has {descriptors:.0f} descriptors more, {max_fds} are allowed"
 
 
 def _lives(history: History) -> dict[tuple[str, str], list[Sample]]:
-    """Return the samples of the longest life of each process, without its first moments."""
+    """Return the samples of each role's longest-lived process, without its warm-up."""
     lives: dict[tuple[str, str, int], list[Sample]] = defaultdict(list)
-    for one in history.samples:
-        lives[one.host, one.role, one.pid].append(one)
+    for sample in history.samples:
+        lives[sample.host, sample.role, sample.pid].append(sample)
     longest: dict[tuple[str, str], list[Sample]] = {}
     for (host, role, _), samples in lives.items():
-        warm = [one for one in samples if one.at >= samples[0].at + WARM_S]
-        if len(warm) >= max(ENOUGH, len(longest.get((host, role), ()))):
+        warm = [sample for sample in samples if sample.at >= samples[0].at + WARM_S]
+        if len(warm) >= max(MIN_SAMPLES, len(longest.get((host, role), ()))):
             longest[host, role] = warm
     return longest
 

@@ -7,11 +7,11 @@ from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import DeviceDump, Op, Outcome
 
-MAX_PREFIXES = 128  # servers name no more in a message about one peer
+MAX_PREFIXES = 128  # the limit of a server's message about one peer
 
 
 def check(history: History) -> Result:
-    """Check each pair of a hostile peer that registered and an agent that came to know it."""
+    """Check each pair of a hostile peer that registered and an agent that installed it."""
     checked = 0
     broken: list[str] = []
     agents = sorted({dump.agent for dump in history.dumps})

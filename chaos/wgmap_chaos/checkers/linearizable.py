@@ -1,12 +1,12 @@
-"""Is there one order of all operations that explains what everybody saw? Pure and generic.
+"""A generic linearizability checker: it searches for an order that explains every result.
 
-The search is that of Wing and Gong with the memory of Lowe ("Testing for linearizability", 2017):
-operations are taken one by one, each as early as it may have taken effect; a place that was seen
-before (what was taken, and the state after it) is not tried again.
+The search is Wing and Gong's, with Lowe's memoization ("Testing for linearizability", 2017). It
+takes operations one at a time, each as early as it may have taken effect, and never revisits a
+search node (the set of taken operations and the state after them).
 
-An operation without an outcome is open at its end: it may have taken effect at any time after it
-was begun, or never. A dozen of them would make too many places if each were tried everywhere; so
-places that used fewer come first, and one that used more than another like it is dropped.
+An operation with an unknown outcome may take effect at any time after its start, or never. Trying a
+dozen of those everywhere would create too many nodes. So nodes that used fewer come first, and a
+node is dropped if an otherwise equal one used only a subset of them.
 """
 
 from collections import defaultdict
@@ -20,7 +20,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from wgmap import clock
 
 TIMEOUT_S = 60.0
-_LOOK_EVERY = 4096  # steps between two looks at the clock
+_CLOCK_INTERVAL = 4096  # search steps between two checks of the deadline
 
 InT = TypeVar("InT")
 OutT = TypeVar("OutT")
@@ -31,7 +31,7 @@ KeyT = TypeVar("KeyT", bound=Hashable)
 
 
 class Finding(StrEnum):
-    """What came out."""
+    """The outcome of a search."""
 
     GOOD = "linearizable"
     BAD = "not linearizable"
@@ -40,7 +40,7 @@ class Finding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Operation(Generic[InT, OutT]):
-    """One call; ``ended`` None: nobody knows what came of it, and ``output`` means nothing."""
+    """One call. If ``ended`` is None, its outcome is unknown and ``output`` is meaningless."""
 
     input: InT
     output: OutT | None
@@ -49,7 +49,7 @@ class Operation(Generic[InT, OutT]):
 
 
 class Model(Protocol[StateT, InT_contra, OutT_contra]):
-    """What the object should do, one operation at a time."""
+    """The sequential specification of an object."""
 
     @property
     def initial(self) -> StateT:
@@ -59,16 +59,16 @@ class Model(Protocol[StateT, InT_contra, OutT_contra]):
     def step(
         self, state: StateT, asked: InT_contra, answered: OutT_contra | None
     ) -> tuple[bool, StateT]:
-        """Say whether an operation may be answered so, and return the state after it.
+        """Return whether the operation may have this result, and the state after it.
 
-        ``answered`` None: the outcome is not known, so any answer will do.
+        If ``answered`` is None, the outcome is unknown and any result is allowed.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Result(Generic[InT, OutT]):
-    """A finding; if it is a bad one, the operation that fits nowhere (in the best attempt)."""
+    """A finding; for a violation, also the operation at which the best attempt got stuck."""
 
     finding: Finding
     culprit: Operation[InT, OutT] | None = None
@@ -91,7 +91,7 @@ def check_each(
     timeout_s: float = TIMEOUT_S,
     now: Callable[[], float] = clock.now,
 ) -> dict[KeyT, Result[InT, OutT]]:
-    """Check objects that do not know each other, each for itself; the time is for all of them."""
+    """Check independent objects separately; the timeout covers all of them."""
     parts: dict[KeyT, list[Operation[InT, OutT]]] = defaultdict(list)
     for operation in operations:
         parts[key(operation)].append(operation)
@@ -99,13 +99,13 @@ def check_each(
     return {name: _Search(model, part).run(end, now) for name, part in parts.items()}
 
 
-class _Place(NamedTuple, Generic[StateT]):
-    """How far an attempt has come."""
+class _Node(NamedTuple, Generic[StateT]):
+    """A node of the search: the operations taken so far, and the resulting state."""
 
-    low: int  # all known operations before this one are taken
-    mask: int  # bits: which of those from there on are
+    low: int  # all completed operations before this index are taken
+    mask: int  # bit n: the completed operation low + n is taken
     state: StateT
-    used: int  # bits: which of unknown outcome are
+    used: int  # bit n: operation n of unknown outcome is taken
 
 
 class _Search(Generic[StateT, InT, OutT]):
@@ -113,68 +113,73 @@ class _Search(Generic[StateT, InT, OutT]):
         self, model: Model[StateT, InT, OutT], operations: Sequence[Operation[InT, OutT]]
     ) -> None:
         self._model = model
-        by_begin = sorted(operations, key=lambda one: one.begun)
-        self._known = [one for one in by_begin if one.ended is not None]
-        self._ends = [one.ended for one in by_begin if one.ended is not None]
-        self._open = [one for one in by_begin if one.ended is None]
+        by_begin = sorted(operations, key=lambda operation: operation.begun)
+        self._known = [operation for operation in by_begin if operation.ended is not None]
+        self._ends = [operation.ended for operation in by_begin if operation.ended is not None]
+        self._open = [operation for operation in by_begin if operation.ended is None]
         self._seen: dict[tuple[int, int, StateT], list[int]] = defaultdict(list)
-        # The one that is furthest first, and of these the one that used the fewest of unknown
-        # outcome: it makes those needless that used more for the same.
-        self._heap: list[tuple[int, int, int, _Place[StateT]]] = []
+        # The furthest node comes first. Among equals, the one that used the fewest operations of
+        # unknown outcome does, because it makes the others redundant.
+        self._heap: list[tuple[int, int, int, _Node[StateT]]] = []
         self._serial = count()
 
     def run(self, deadline: float, now: Callable[[], float]) -> Result[InT, OutT]:
-        self._add(_Place(0, 0, self._model.initial, 0))
-        furthest, culprit, steps = -1, None, 0
+        self._add(_Node(0, 0, self._model.initial, 0))
+        furthest = -1
+        culprit = None
+        steps = 0
         while self._heap:
             steps += 1
-            if steps % _LOOK_EVERY == 0 and now() > deadline:
+            if steps % _CLOCK_INTERVAL == 0 and now() > deadline:
                 return Result(Finding.UNDECIDED)
-            place = heappop(self._heap)[-1]
-            if place.low == len(self._known):
+            node = heappop(self._heap)[-1]
+            if node.low == len(self._known):
                 return Result(Finding.GOOD)
-            last = self._advance(place)
-            if place.low + place.mask.bit_count() > furthest:
-                furthest, culprit = place.low + place.mask.bit_count(), last
+            last = self._advance(node)
+            if node.low + node.mask.bit_count() > furthest:
+                furthest = node.low + node.mask.bit_count()
+                culprit = last
         return Result(Finding.BAD, culprit)
 
-    def _advance(self, place: _Place[StateT]) -> Operation[InT, OutT]:
-        """Add every place that is one operation further; return which one ends first."""
-        first_end, first = float("inf"), self._known[place.low]
-        number = place.low
-        # What may come next was begun before the first end of all that are left.
+    def _advance(self, node: _Node[StateT]) -> Operation[InT, OutT]:
+        """Add every successor of a node; return the remaining operation that ends first."""
+        first_end = float("inf")
+        first = self._known[node.low]
+        number = node.low
+        # An operation can be next only if it began before every remaining one had ended.
         while number < len(self._known) and self._known[number].begun <= first_end:
-            if not place.mask >> (number - place.low) & 1:
+            if not node.mask >> (number - node.low) & 1:
                 operation = self._known[number]
-                self._take(place, number, operation)
+                self._take(node, number, operation)
                 if self._ends[number] < first_end:
-                    first_end, first = self._ends[number], operation
+                    first_end = self._ends[number]
+                    first = operation
             number += 1
         for number, operation in enumerate(self._open):
             if operation.begun > first_end:
                 break
-            if not place.used >> number & 1:
-                self._use(place, number, operation)
+            if not node.used >> number & 1:
+                self._use(node, number, operation)
         return first
 
-    def _take(self, place: _Place[StateT], number: int, operation: Operation[InT, OutT]) -> None:
-        fits, state = self._model.step(place.state, operation.input, operation.output)
+    def _take(self, node: _Node[StateT], number: int, operation: Operation[InT, OutT]) -> None:
+        fits, state = self._model.step(node.state, operation.input, operation.output)
         if fits:
-            mask = place.mask | 1 << (number - place.low)
-            ones = (~mask & (mask + 1)).bit_length() - 1  # how many from the lowest on
-            self._add(_Place(place.low + ones, mask >> ones, state, place.used))
+            mask = node.mask | 1 << (number - node.low)
+            ones = (~mask & (mask + 1)).bit_length() - 1  # the number of trailing 1 bits
+            self._add(_Node(node.low + ones, mask >> ones, state, node.used))
 
-    def _use(self, place: _Place[StateT], number: int, operation: Operation[InT, OutT]) -> None:
-        fits, state = self._model.step(place.state, operation.input, None)
-        if fits and state != place.state:  # else it may as well never have been
-            self._add(place._replace(state=state, used=place.used | 1 << number))
+    def _use(self, node: _Node[StateT], number: int, operation: Operation[InT, OutT]) -> None:
+        fits, state = self._model.step(node.state, operation.input, None)
+        if fits and state != node.state:  # otherwise it is the same as never taking effect
+            self._add(node._replace(state=state, used=node.used | 1 << number))
 
-    def _add(self, place: _Place[StateT]) -> None:
-        """Keep a place unless it is known, or one that is like it and used less."""
-        known = self._seen[place.low, place.mask, place.state]
-        if any(less & place.used == less for less in known):
+    def _add(self, node: _Node[StateT]) -> None:
+        """Queue a node, unless an equal one used a subset of its operations of unknown outcome."""
+        known = self._seen[node.low, node.mask, node.state]
+        if any(used & node.used == used for used in known):
             return
-        known.append(place.used)
-        taken = place.low + place.mask.bit_count()
-        entry = (-taken, place.used.bit_count(), next(self._serial), place)
+        known.append(node.used)
+        taken = node.low + node.mask.bit_count()
+        entry = (-taken, node.used.bit_count(), next(self._serial), node)
         heappush(self._heap, entry)

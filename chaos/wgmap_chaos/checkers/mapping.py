@@ -1,8 +1,8 @@
-"""Registers and refreshes of one EID as operations on one object.
+"""Registrations and refreshes of each EID are linearizable.
 
-The object holds the number of the registration in force: 0 before the first, and after a revocation
-for ever. Registers take effect in the order of their numbers (nonces), whichever server they go
-through: one that is older than what is in force changes nothing, and is answered with that.
+The model's state is the number of the current registration, 0 before the first. After a revocation
+it shows 0 for ever. Registrations take effect in the order of their numbers (nonces) through any
+server: an older one changes nothing, and is answered with the current number.
 """
 
 from collections import defaultdict
@@ -28,12 +28,12 @@ class Asked(NamedTuple):
 
 
 class Mapping:
-    """The object; implements ``linearizable.Model``."""
+    """The model of one EID; implements ``linearizable.Model``."""
 
     initial = 0
 
     def step(self, state: int, asked: Asked, answered: int | None) -> tuple[bool, int]:
-        """See above; ``answered`` is the number that the answer shows."""
+        """Apply one operation; ``answered`` is the number in its answer."""
         if asked.op is Op.REVOKE:
             return True, REVOKED
         if asked.op is Op.REGISTER:
@@ -47,9 +47,9 @@ class Mapping:
 def check(history: History, timeout_s: float = TIMEOUT_S) -> Result:
     """Check all EIDs of clients that register."""
     operations = list(_operations(history))
-    results = check_each(Mapping(), operations, lambda one: one.input.key, timeout_s)
+    results = check_each(Mapping(), operations, lambda operation: operation.input.key, timeout_s)
     broken = tuple(
-        f"{key}: no order explains what was seen; nothing explains {_told(result.culprit)}"
+        f"{key}: no order explains what was seen; nothing explains {_describe(result.culprit)}"
         for key, result in results.items()
         if result.finding is Finding.BAD
     )
@@ -72,17 +72,17 @@ def _operations(history: History) -> Iterator[Operation[Asked, int]]:
 
 
 def _register(call: Call) -> Iterator[Operation[Asked, int]]:
-    """Yield what a registration does; where a later one is its answer that is a look of its own.
+    """Yield the operations of a registration: two, if its answer shows a later registration.
 
-    It was sent more than once: a copy may have taken effect, and the answer be that to another
-    copy, which came once the later register was in force.
+    The request was retransmitted in that case. One copy may have taken effect, while the answer
+    belongs to another copy that arrived after the later registration, and so acts as a read.
     """
-    one = _operation(call, Asked(call.op, call.key, call.value or 0))
-    if one.output is None or one.output <= one.input.value:
-        yield one
+    operation = _operation(call, Asked(call.op, call.key, call.value or 0))
+    if operation.output is None or operation.output <= operation.input.value:
+        yield operation
         return
-    yield replace(one, output=None)
-    yield replace(one, input=Asked(Op.REFRESH, call.key))
+    yield replace(operation, output=None)
+    yield replace(operation, input=Asked(Op.REFRESH, call.key))
 
 
 def _operation(call: Call, asked: Asked) -> Operation[Asked, int]:
@@ -90,7 +90,7 @@ def _operation(call: Call, asked: Asked) -> Operation[Asked, int]:
     return Operation(asked, call.result, call.begun, ended)
 
 
-def _told(culprit: Operation[Asked, int] | None) -> str:
+def _describe(culprit: Operation[Asked, int] | None) -> str:
     if culprit is None:
         return "the first operation"
     asked = culprit.input

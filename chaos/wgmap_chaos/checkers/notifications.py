@@ -1,7 +1,7 @@
-"""Who asked for a mapping is notified of its change, unasked.
+"""A client that looked up a mapping is notified of its changes.
 
-Checked only if no fault hit a server between the lookup and the end of the wait: what an
-agent asked a responder for dies with it, and is asked again by agents of the real kind only.
+This is checked only if no fault hit a server between the lookup and the deadline: subscriptions die
+with their responder, and simulated clients, unlike agents, do not renew them.
 """
 
 from bisect import bisect_left
@@ -12,37 +12,38 @@ from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Op, Outcome
 
-BEFORE_S = 1.0  # what a fault that is just being done may disturb already
-AFTER_S = 10.0  # tunnels and leases come back after the heal
+BEFORE_S = 1.0  # a fault may have effects this long before its recorded start
+AFTER_S = 10.0  # tunnels and leases need this long to recover after a heal
 
 
 def check(history: History) -> Result:
-    """Check every change in the calm, for everybody who had asked in the same calm."""
-    told = _Notified(history.of(Op.NOTIFIED))
+    """Check every change in a calm period, for each client that subscribed in the same period."""
+    notified = _Notified(history.of(Op.NOTIFIED))
     asked: dict[str, list[Call]] = defaultdict(list)
     for call in history.of(Op.LOOKUP, Outcome.OK):
         if call.authoritative and call.result:
             asked[call.key].append(call)
-    calms = list(_calms(history))
-    revoked = {one.key: one.begun for one in history.of(Op.REVOKE, Outcome.OK, Outcome.UNKNOWN)}
-    count, broken = 0, []
+    calms = list(_calm_periods(history))
+    revoked = {call.key: call.begun for call in history.of(Op.REVOKE, Outcome.OK, Outcome.UNKNOWN)}
+    count = 0
+    broken = []
     for register in history.of(Op.REGISTER, Outcome.OK):
-        by = (register.ended or 0.0) + history.run.push_s
-        for who, since in _waiting(register, asked[register.key], calms, history.run.push_s):
-            if revoked.get(who, by) < by:
-                continue  # nobody tells it anything any more
+        deadline = (register.ended or 0.0) + history.run.push_s
+        for client, since in _subscribers(register, asked[register.key], calms, history.run.push_s):
+            if revoked.get(client, deadline) < deadline:
+                continue  # a revoked client gets no notifications
             count += 1
-            if not told.by(who, register.key, register.value or 0, by):
-                text = f"{who} asked for {register.key} at {since:.3f}, and was not told"
+            if not notified.by(client, register.key, register.value or 0, deadline):
+                text = f"{client} asked for {register.key} at {since:.3f}, and was not told"
                 broken.append(f"{text} of {register.value}, registered at {register.ended:.3f}")
     return Result("pushes", count, "changes for somebody who had asked", tuple(broken))
 
 
-def _calms(history: History) -> Iterator[tuple[float, float]]:
-    """Yield the times in which nothing befell a server."""
+def _calm_periods(history: History) -> Iterator[tuple[float, float]]:
+    """Yield the periods in which no fault affected a server."""
     agents = {name for flow in history.flows for name in (flow.source, flow.target)}
     since = history.run.begun
-    for fault in sorted(history.faults, key=lambda one: one.begun):
+    for fault in sorted(history.faults, key=lambda fault: fault.begun):
         if set(fault.targets) <= agents:
             continue
         if fault.begun - BEFORE_S > since:
@@ -51,13 +52,14 @@ def _calms(history: History) -> Iterator[tuple[float, float]]:
     yield since, float("inf")
 
 
-def _waiting(
+def _subscribers(
     register: Call, asked: list[Call], calms: list[tuple[float, float]], push_s: float
 ) -> Iterator[tuple[str, float]]:
-    """Yield who had asked before a change, and when."""
+    """Yield each client that looked the EID up before a change, and the time of its lookup."""
     ended = register.ended or 0.0
     calm = next(
-        (one for one in calms if one[0] <= register.begun and ended + push_s < one[1]), None
+        (period for period in calms if period[0] <= register.begun and ended + push_s < period[1]),
+        None,
     )
     if calm is None or register.result != register.value:
         return
@@ -70,17 +72,17 @@ def _waiting(
 
 
 class _Notified:
-    """When each client was first told of what."""
+    """The highest number of which each client had been notified, over time."""
 
     def __init__(self, pushes: list[Call]) -> None:
         self._pushes: dict[tuple[str, str], list[tuple[float, int]]] = defaultdict(list)
-        for push in sorted(pushes, key=lambda one: one.begun):
-            heard = self._pushes[push.who, push.key]
-            best = max(push.result or 0, heard[-1][1] if heard else 0)
-            heard.append((push.begun, best))
+        for push in sorted(pushes, key=lambda push: push.begun):
+            timeline = self._pushes[push.who, push.key]
+            best = max(push.result or 0, timeline[-1][1] if timeline else 0)
+            timeline.append((push.begun, best))
 
-    def by(self, who: str, key: str, number: int, time: float) -> bool:
-        """Tell whether somebody was notified of a number, or a greater one, by then."""
-        heard = self._pushes[who, key]
-        before = bisect_left(heard, (time, 0))
-        return before > 0 and heard[before - 1][1] >= number
+    def by(self, client: str, key: str, number: int, time: float) -> bool:
+        """Return whether a client was notified of this number, or a higher one, before ``time``."""
+        timeline = self._pushes[client, key]
+        before = bisect_left(timeline, (time, 0))
+        return before > 0 and timeline[before - 1][1] >= number

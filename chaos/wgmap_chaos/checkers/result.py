@@ -1,21 +1,21 @@
-"""What a checker says."""
+"""The verdict of a checker."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What one checker found; ``checked`` 0 is not a pass: there was nothing to check."""
+    """A checker's findings. With ``checked`` 0 it had nothing to check, which is not a pass."""
 
     checker: str
     checked: int
-    what: str  # that was looked at
+    what: str  # the things that ``checked`` counts
     broken: tuple[str, ...] = ()
     undecided: int = 0
 
     @property
     def held(self) -> bool:
-        """Whether the promise was put to the test, and held."""
+        """Whether the guarantee was tested, and held."""
         return bool(self.checked) and not self.broken and not self.undecided
 
     @property

@@ -1,4 +1,4 @@
-"""After a revocation is acknowledged no server confirms the peer's key any more."""
+"""After a revocation is acknowledged, no server confirms the peer's key any more."""
 
 from collections import defaultdict
 
@@ -8,7 +8,7 @@ from wgmap_chaos.history.records import Op, Outcome
 
 
 def check(history: History) -> Result:
-    """Check what was asked after a revocation: about the peer, and by it."""
+    """Check the lookups of revoked peers, and their registrations."""
     acknowledged = {
         call.key: call.ended for call in history.of(Op.REVOKE, Outcome.OK) if call.ended is not None
     }

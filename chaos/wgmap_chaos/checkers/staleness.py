@@ -1,4 +1,4 @@
-"""Authoritative answers are no older than the bound; refreshes are not old at all."""
+"""Authoritative answers are within the staleness bound, and refreshes are never stale."""
 
 from collections import defaultdict
 
@@ -10,12 +10,12 @@ from wgmap_chaos.history.records import Call, Op, Outcome
 
 def check(history: History) -> Result:
     """Check each EID by ``freshness``."""
-    heard: dict[str, freshness.History] = defaultdict(freshness.History)
+    by_eid: dict[str, freshness.History] = defaultdict(freshness.History)
     ends = _revocations(history)
     owners: dict[str, str] = {}
     for call in history.of(Op.REGISTER, Outcome.OK):
         owners[call.key] = call.who
-        heard[call.key].acknowledged.append(
+        by_eid[call.key].acknowledged.append(
             freshness.Acknowledged(
                 call.result or 0, call.server or "", call.begun, call.ended or call.begun
             )
@@ -24,10 +24,10 @@ def check(history: History) -> Result:
     for call in (*history.of(Op.LOOKUP, Outcome.OK), *history.of(Op.REFRESH, Outcome.OK)):
         until = ends.get(owners.get(call.key, ""), float("inf"))
         if call.authoritative and (call.ended or call.begun) < until:
-            heard[call.key].answered.append(_answered(call))
+            by_eid[call.key].answered.append(_answered(call))
             count += 1
     bound = history.run.staleness_s
-    broken = [f"{eid}: {text}" for eid, one in heard.items() for text in one.broken(bound)]
+    broken = [f"{eid}: {text}" for eid, answers in by_eid.items() for text in answers.broken(bound)]
     return Result("staleness", count, "authoritative answers", tuple(broken))
 
 

@@ -1,1 +1,1 @@
-"""The main job on real WireGuard, shown and measured in one command."""
+"""The demo: tunnels on demand over real WireGuard, shown and measured by one command."""

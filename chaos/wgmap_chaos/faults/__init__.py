@@ -1,1 +1,1 @@
-"""Faults: how each is done, how one sees that it took effect, and how it is healed."""
+"""Faults: actions that inject, verify and heal them, and the choice of their victims."""

@@ -1,4 +1,4 @@
-"""Agents that move, die, or lose their machine, and what is wrong with it or its disk."""
+"""Faults of agents: moves, crashes, reboots, and damaged disks, clocks and identities."""
 
 import asyncio
 import json
@@ -8,8 +8,8 @@ import shutil
 import socket
 import tempfile
 import tomllib
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -23,8 +23,8 @@ from wgmap_agent.core.settings import Settings
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.service import CLOCK_S
 from wgmap_agent.host.store import DATA_KEY, NEXT_KEY, STATE
-from wgmap_chaos.faults import processes, wallclock
-from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType
+from wgmap_chaos.faults import processes, victims, wallclock
+from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against
 from wgmap_chaos.faults.servers import killed
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry
@@ -33,31 +33,29 @@ from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.observation import AGENT_ROLES, wireguard_pids
 from wgmap_chaos.lab.waiting import until
 
-RENEWED_S = Settings().renew_s + 60  # a host that its clone cannot reach finds out when it renews
-LAN = IPv4Network("10.66.100.0/24")  # in the overlay, above the agents, below simulated clients
+# If a clone cannot reach the original, the original notices at its next renewal.
+RENEWAL_TIMEOUT_S = Settings().renew_s + 60
+LAN = IPv4Network("10.66.100.0/24")  # in the overlay, between agents and simulated clients
 YEAR_S = 365 * 86_400.0
 
 
 @asynccontextmanager
-async def move(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
+async def move(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Give an agent other underlay addresses."""
-    name = rng.choice(lab.agent_names)
     await lab.movers[name].move()
     yield Effect((name,), data=True)
 
 
 @asynccontextmanager
-async def double_jump(lab: Lab, _rng: Random) -> AsyncIterator[Effect]:
-    """Move both ends of the first flow at once."""
-    both = lab.agent_names[:2]
-    await asyncio.gather(*(lab.movers[name].move() for name in both))
-    yield Effect(tuple(both), data=True)
+async def double_jump(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
+    """Move several agents at the same moment."""
+    await asyncio.gather(*(lab.movers[name].move() for name in names))
+    yield Effect(tuple(names), data=True)
 
 
 @asynccontextmanager
-async def kill_agent(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Kill an agent's daemon; its tunnels stay."""
-    name = rng.choice(lab.agent_names)
+async def kill_agent(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Kill an agent's daemon; its tunnels stay up."""
     await _kill(lab.agent(name))
     try:
         yield Effect((name,), AGENT_ROLES)
@@ -67,10 +65,9 @@ async def kill_agent(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def reboot_agent(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Lose an agent's machine: daemon, tunnels, TUN."""
-    name = rng.choice(lab.agent_names)
-    await _lose(lab, name)
+async def reboot_agent(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Reboot an agent's machine, which loses the daemon, the tunnels and the TUN interface."""
+    await _power_off(lab, name)
     try:
         yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
     finally:
@@ -79,11 +76,10 @@ async def reboot_agent(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def reboot_agent_alone(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Reboot an agent while no server lives; it comes back from its cache."""
-    name = rng.choice(lab.agent_names)
+async def reboot_agent_alone(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Reboot an agent while all servers are down, so that it must start from its cache."""
     async with killed(lab, lab.server_names) as servers:
-        await _lose(lab, name)
+        await _power_off(lab, name)
         await asyncio.to_thread(lab.start_agents, name)
         roles = (*servers.roles, *AGENT_ROLES, WIREGUARD)
         yield Effect((*servers.targets, name), roles, data=True)
@@ -91,10 +87,9 @@ async def reboot_agent_alone(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def reboot_without_port(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Reboot an agent's machine, on which another program takes the data port first."""
-    name = rng.choice(lab.agent_names)
-    await _lose(lab, name)
+async def reboot_without_port(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Reboot an agent's machine, and let another program bind the data port first."""
+    await _power_off(lab, name)
     with socket_in(lab.netns(name), socket.AF_INET) as other:
         other.bind(("", DEFAULT_PORT))
         await asyncio.to_thread(lab.start_agents, name)
@@ -103,31 +98,29 @@ async def reboot_without_port(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def lose_power(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Lose an agent's machine; files that it was writing are empty afterwards."""
-    name = rng.choice(lab.agent_names)
-    await _lose(lab, name)
-    for file in rng.sample((STATE, DATA_KEY, NEXT_KEY), rng.randint(1, 3)):
+async def lose_power(lab: Lab, name: str, files: Sequence[str]) -> AsyncIterator[Effect]:
+    """Cut an agent's power while it writes these files, so that they are empty afterwards."""
+    await _power_off(lab, name)
+    for file in files:
         _write(lab.agent(name).state_dir / file, b"")
     if (
         len(lab.new_keys) >= len(lab.server_names) - 1
-    ):  # else it may know none; the last may be next
-        _update_servers(lab, lab.agent(name))
+    ):  # Without its state it might know no current server key, as the last may be replaced next.
+        _update_server_keys(lab, lab.agent(name))
     await asyncio.to_thread(lab.start_agents, name)
     yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
     await lab.wait_until_registered(name)
 
 
 @asynccontextmanager
-async def restore(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Put an agent's machine back to a snapshot: the servers know of later registrations."""
-    name = rng.choice(lab.agent_names)
+async def restore(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Roll an agent's disk back to a snapshot that is older than its last registration."""
     agent = lab.agent(name)
     await _kill(agent)
-    snapshot = {one: one.read_bytes() for one in agent.state_dir.iterdir()}
+    snapshot = {path: path.read_bytes() for path in agent.state_dir.iterdir()}
     await asyncio.to_thread(lab.start_agents, name)
     await lab.wait_until_registered(name)
-    await _lose(lab, name)
+    await _power_off(lab, name)
     for path, content in snapshot.items():
         _write(path, content)
     await asyncio.to_thread(lab.start_agents, name)
@@ -136,22 +129,22 @@ async def restore(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def reinstall(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Give an agent an empty disk and new keys; the operator enters its new control key."""
-    agent = lab.agent(rng.choice(lab.agent_names))
-    await _lose(lab, agent.name)
+async def reinstall(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Give an agent an empty disk and new keys, and enrol its new control key."""
+    agent = lab.agent(name)
+    await _power_off(lab, agent.name)
     for file in agent.state_dir.iterdir():
         file.unlink()
     argv = [shell.program("wgmap-agent"), "keygen", "--dir", str(agent.state_dir), "--json"]
     key = json.loads(await asyncio.to_thread(shell.run, argv))["control_key"]
     await lab.change("PATCH", f"/v1/peers/{agent.name}", {"control_key": key})
-    _update_servers(lab, agent)
+    _update_server_keys(lab, agent)
     await asyncio.to_thread(lab.start_agents, agent.name)
     yield Effect((agent.name,), (*AGENT_ROLES, WIREGUARD), data=True)
     await lab.wait_until_registered(agent.name)
 
 
-def _update_servers(lab: Lab, agent: AgentEntry) -> None:
+def _update_server_keys(lab: Lab, agent: AgentEntry) -> None:
     """Write the keys of replaced servers into an agent's configuration, as an operator does."""
     document = tomllib.loads(agent.config.read_text())
     for server in document["server"]:
@@ -160,42 +153,43 @@ def _update_servers(lab: Lab, agent: AgentEntry) -> None:
 
 
 @asynccontextmanager
-async def route_own_network(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Have an agent announce a network in which the other end of its flow sits, and stays."""
-    host, router = map(lab.agent, rng.sample(lab.agent_names[:2], 2))
-    ip, config = ["ip", "-n", host.netns], router.config.read_text()
+async def route_own_network(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
+    """Let the second agent announce a LAN of the first, which must keep its local route."""
+    host, router = map(lab.agent, names)
+    ip = ["ip", "-n", host.netns]
+    config = router.config.read_text()
     document = tomllib.loads(config)
-    own = document["agent"]["prefixes"]
-    document["agent"]["prefixes"] = more = [*own, str(LAN)]
+    original = document["agent"]["prefixes"]
+    extended = [*original, str(LAN)]
+    document["agent"]["prefixes"] = extended
     await asyncio.to_thread(shell.run, [*ip, "link", "add", "lan0", "up", "type", "bridge"])
     await asyncio.to_thread(shell.run, [*ip, "address", "add", f"{LAN[1]}/24", "dev", "lan0"])
-    await lab.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": more})
+    await lab.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": extended})
     await _reboot_with(lab, router, tomli_w.dumps(document))
 
-    async def has_heard() -> bool:
+    async def has_learned() -> bool:
         argv = shell.inside(host.netns, ["wg", "show", host.data_interface, "allowed-ips"])
         return str(LAN) in await asyncio.to_thread(shell.run, argv)
 
-    await until(has_heard, f"{host.name} knows that {router.name} routes its network")
+    await until(has_learned, f"{host.name} knows that {router.name} routes its network")
     yield Effect((host.name, router.name), (*AGENT_ROLES, WIREGUARD), data=True)
     route = await asyncio.to_thread(shell.run, [*ip, "route", "get", str(LAN[2])])
     assert "dev lan0" in route, f"{host.name} keeps its own network: {route}"
     await _reboot_with(lab, router, config)
-    await lab.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": own})
+    await lab.change("PATCH", f"/v1/peers/{router.name}", {"prefixes": original})
     await asyncio.to_thread(shell.run, [*ip, "link", "delete", "lan0"])
     await lab.wait_until_registered(router.name)
 
 
 @asynccontextmanager
-async def boot_in_the_past(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Reboot an agent's machine, which has no battery for its clock; the time is set later."""
-    name = rng.choice(lab.agent_names)
+async def boot_in_the_past(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Reboot an agent's machine with its clock a year behind, and correct the clock later."""
     clock = wallclock.of(lab.paths, name)
-    await _lose(lab, name)
+    await _power_off(lab, name)
     clock.jump(-YEAR_S)
     try:
         await asyncio.to_thread(lab.start_agents, name)
-        await until(partial(_complains, lab.agent(name), "clock"), f"{name} names its clock")
+        await until(partial(_reports_problem, lab.agent(name), "clock"), f"{name} names its clock")
         yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)
     finally:
         clock.jump(0.0)
@@ -203,10 +197,11 @@ async def boot_in_the_past(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def clone(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Boot a copy of one agent's disk on the machine of another, until the servers name it."""
-    original, host = map(lab.agent, rng.sample(lab.agent_names, 2))
-    own, copied = host.config.read_text(), original.config.read_text()
+async def clone(lab: Lab, names: Sequence[str]) -> AsyncIterator[Effect]:
+    """Boot a copy of the first agent's disk on the second's machine, until servers detect it."""
+    original, host = map(lab.agent, names)
+    own_config = host.config.read_text()
+    copied = original.config.read_text()
     with tempfile.TemporaryDirectory(prefix="wgmap-clone-") as disk:
         copied = copied.replace(f'"{original.state_dir}"', f'"{disk}"')
         for field in ("socket", "tun", "control_interface", "data_interface"):
@@ -218,39 +213,42 @@ async def clone(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
         finally:
             await processes.resume(pids)
         await _reboot_with(lab, host, copied)
-        await lab.wait_until_registered(host.name)  # as the original, whose mapping it has taken
-        is_named = partial(_is_named_clone, lab, original.name)
-        await until(is_named, "the servers name the clone", RENEWED_S)
+        # It registers as the original, and takes over its mapping.
+        await lab.wait_until_registered(host.name)
+        is_detected = partial(_is_reported_as_clone, lab, original.name)
+        await until(is_detected, "the servers name the clone", RENEWAL_TIMEOUT_S)
         yield Effect((original.name, host.name), (*AGENT_ROLES, WIREGUARD), data=True)
-        await _reboot_with(lab, host, own)
+        await _reboot_with(lab, host, own_config)
     await lab.wait_until_registered(host.name)
 
     async def is_back() -> bool:
         return not await lab.mapping_problem(original.name)
 
-    await until(is_back, f"{original.name} has its mapping again", RENEWED_S)
+    await until(is_back, f"{original.name} has its mapping again", RENEWAL_TIMEOUT_S)
 
 
 async def _reboot_with(lab: Lab, agent: AgentEntry, config: str) -> None:
-    await _lose(lab, agent.name)
+    await _power_off(lab, agent.name)
     agent.config.write_text(config)
     await asyncio.to_thread(lab.start_agents, agent.name)
 
 
-async def _is_named_clone(lab: Lab, name: str) -> bool:
-    views = await asyncio.gather(*(lab.get(one, f"/v1/peers/{name}") for one in lab.server_names))
+async def _is_reported_as_clone(lab: Lab, name: str) -> bool:
+    views = await asyncio.gather(
+        *(lab.get(server, f"/v1/peers/{name}") for server in lab.server_names)
+    )
     return any(view and view["cloned"] for view in views)
 
 
-async def _complains(agent: AgentEntry, word: str) -> bool:
+async def _reports_problem(agent: AgentEntry, word: str) -> bool:
     status = await asyncio.to_thread(observation.agent_status, agent.socket)
-    return status is not None and any(word in one["what"] for one in status["problems"])
+    return status is not None and any(word in problem["what"] for problem in status["problems"])
 
 
 @asynccontextmanager
-async def suspend(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Have an agent and its WireGuard stand still."""
-    agent = lab.agent(rng.choice(lab.agent_names))
+async def suspend(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Pause an agent and its WireGuard processes, as a sleeping laptop does."""
+    agent = lab.agent(name)
     pids = [_pid(agent), *wireguard_pids(agent.interfaces)]
     await processes.stop(pids)
     try:
@@ -260,10 +258,11 @@ async def suspend(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def read_only_disk(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Mount an agent's state directory read-only, where only the agent sees it."""
-    agent = lab.agent(rng.choice(lab.agent_names))
-    pid, directory = _pid(agent), str(agent.state_dir)
+async def read_only_disk(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Mount an agent's state directory read-only, in the agent's mount namespace only."""
+    agent = lab.agent(name)
+    pid = _pid(agent)
+    directory = str(agent.state_dir)
     enter = ["nsenter", "--target", str(pid), "--mount"]
     await asyncio.to_thread(shell.run, [*enter, "mount", "-o", "bind,ro", directory, directory])
     try:
@@ -274,9 +273,9 @@ async def read_only_disk(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def full_disk(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Let an agent make files, and write nothing into them or into its log."""
-    agent = lab.agent(rng.choice(lab.agent_names))
+async def full_disk(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Let an agent create files, but write to neither those nor its log."""
+    agent = lab.agent(name)
     pid = _pid(agent)
     before = resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
     try:
@@ -287,7 +286,7 @@ async def full_disk(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 async def _cannot_write(agent: AgentEntry) -> bool:
-    """Say whether an agent refuses a new key: it can't write one, or has not finished the last."""
+    """Return whether a key rotation fails, as it does if the agent cannot write the key."""
     try:
         await asyncio.to_thread(request, agent.socket, {"op": "rotate"})
     except WgmapError:
@@ -295,7 +294,7 @@ async def _cannot_write(agent: AgentEntry) -> bool:
     return False
 
 
-async def _lose(lab: Lab, name: str) -> None:
+async def _power_off(lab: Lab, name: str) -> None:
     agent = lab.agent(name)
     await _kill(agent)
     await processes.kill(wireguard_pids(agent.interfaces))
@@ -320,22 +319,90 @@ def _write(path: Path, content: bytes) -> None:
     path.write_bytes(content)
 
 
+def _empty_some_files(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+    name = rng.choice(lab.agent_names)
+    return lose_power(lab, name, rng.sample((STATE, DATA_KEY, NEXT_KEY), rng.randint(1, 3)))
+
+
 KINDS = (
-    FaultType("an agent moves", "underlay", move, servers=1, agents=1),
-    FaultType("both ends move", "underlay", double_jump, servers=1, agents=2),
-    FaultType("kill an agent", "agents", kill_agent, servers=1, agents=1),
-    FaultType("reboot an agent", "agents", reboot_agent, servers=1, agents=1),
+    FaultType("an agent moves", "underlay", against(victims.any_agent, move), servers=1, agents=1),
     FaultType(
-        "reboot an agent, no server lives", "servers", reboot_agent_alone, 1, 1, also="agents"
+        "both ends move", "underlay", against(victims.flow_ends, double_jump), servers=1, agents=2
     ),
-    FaultType("an agent is put back to a snapshot", "agents", restore, servers=1, agents=1),
-    FaultType("an agent is reinstalled", "agents", reinstall, servers=1, agents=1),
-    FaultType("a peer routes an agent's own network", "agents", route_own_network, 1, 2),
-    FaultType("an agent's host sleeps", "agents", suspend, servers=1, agents=1, hold_s=60.0),
-    FaultType("an agent's port is in use", "agents", reboot_without_port, servers=1, agents=1),
-    FaultType("an agent's files are empty", "agents", lose_power, servers=1, agents=1),
-    FaultType("an agent's clock is behind", "agents", boot_in_the_past, 1, 1, hold_s=CLOCK_S + 10),
-    FaultType("an agent is cloned", "agents", clone, servers=1, agents=2),
-    FaultType("an agent's disk is read-only", "agents", read_only_disk, servers=1, agents=1),
-    FaultType("an agent's disk is full", "agents", full_disk, servers=1, agents=1),
+    FaultType(
+        "kill an agent", "agents", against(victims.any_agent, kill_agent), servers=1, agents=1
+    ),
+    FaultType(
+        "reboot an agent", "agents", against(victims.any_agent, reboot_agent), servers=1, agents=1
+    ),
+    FaultType(
+        "reboot an agent, no server lives",
+        "servers",
+        against(victims.any_agent, reboot_agent_alone),
+        servers=1,
+        agents=1,
+        also="agents",
+    ),
+    FaultType(
+        "an agent is put back to a snapshot",
+        "agents",
+        against(victims.any_agent, restore),
+        servers=1,
+        agents=1,
+    ),
+    FaultType(
+        "an agent is reinstalled",
+        "agents",
+        against(victims.any_agent, reinstall),
+        servers=1,
+        agents=1,
+    ),
+    FaultType(
+        "a peer routes an agent's own network",
+        "agents",
+        against(victims.flow_ends, route_own_network),
+        servers=1,
+        agents=2,
+    ),
+    FaultType(
+        "an agent's host sleeps",
+        "agents",
+        against(victims.any_agent, suspend),
+        servers=1,
+        agents=1,
+        hold_s=60.0,
+    ),
+    FaultType(
+        "an agent's port is in use",
+        "agents",
+        against(victims.any_agent, reboot_without_port),
+        servers=1,
+        agents=1,
+    ),
+    FaultType("an agent's files are empty", "agents", _empty_some_files, servers=1, agents=1),
+    FaultType(
+        "an agent's clock is behind",
+        "agents",
+        against(victims.any_agent, boot_in_the_past),
+        servers=1,
+        agents=1,
+        hold_s=CLOCK_S + 10,
+    ),
+    FaultType(
+        "an agent is cloned", "agents", against(victims.two_agents, clone), servers=1, agents=2
+    ),
+    FaultType(
+        "an agent's disk is read-only",
+        "agents",
+        against(victims.any_agent, read_only_disk),
+        servers=1,
+        agents=1,
+    ),
+    FaultType(
+        "an agent's disk is full",
+        "agents",
+        against(victims.any_agent, full_disk),
+        servers=1,
+        agents=1,
+    ),
 )

@@ -1,4 +1,4 @@
-"""All kinds of faults, and the order in which they come."""
+"""The catalogue of all fault types, and the order in which a run draws them."""
 
 from collections.abc import Iterator, Sequence
 from random import Random
@@ -39,17 +39,18 @@ KINDS = (
 def choose(
     names: Sequence[str], server_count: int, agent_count: int, nat_count: int = 0
 ) -> list[FaultType]:
-    """Return the kinds that are named (none: all) and possible; ConfigError where none is.
+    """Return the named fault types (default: all) that a lab of this size allows.
 
-    One that is named and for which the machine lacks something is an error, too.
+    Raises ConfigError for an unknown name, for a named fault that needs a feature which this
+    machine lacks, and if no fault remains.
     """
     by_name = {kind.name: kind for kind in KINDS}
     for name in names:
         if name not in by_name:
             raise ConfigError(f"no fault named {name!r}; there is {', '.join(by_name)}")
-        if lacks := by_name[name].missing():
-            raise ConfigError(f"{name!r} is not possible here: {lacks} is missing")
-    wanted = [by_name[name] for name in names] or [k for k in KINDS if not k.missing()]
+        if feature := by_name[name].missing():
+            raise ConfigError(f"{name!r} is not possible here: {feature} is missing")
+    wanted = [by_name[name] for name in names] or [kind for kind in KINDS if not kind.missing()]
     possible = [
         kind
         for kind in wanted
@@ -63,14 +64,14 @@ def choose(
 def order(
     kinds: Sequence[FaultType], rng: Random, together: float
 ) -> Iterator[tuple[FaultType, ...]]:
-    """Yield what happens at once: each kind in turn, in a new order each time.
+    """Yield groups of simultaneous faults for ever: every type once per round, shuffled.
 
-    ``together``: how often (0 to 1) a second one of another area comes with it.
+    ``together`` is the probability that a fault from another area joins it.
     """
     while True:
         turn = list(kinds)
         rng.shuffle(turn)
         for kind in turn:
             others = [other for other in kinds if not kind.excludes(other)]
-            with_it = rng.random() < together and others
-            yield (kind, rng.choice(others)) if with_it else (kind,)
+            has_partner = rng.random() < together and others
+            yield (kind, rng.choice(others)) if has_partner else (kind,)

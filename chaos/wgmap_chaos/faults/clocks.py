@@ -1,4 +1,4 @@
-"""Wall clocks of servers that jump; nothing that is promised may depend on them."""
+"""Jumps of the servers' wall clocks, on which no guarantee may depend."""
 
 import asyncio
 import time
@@ -8,27 +8,21 @@ from random import Random
 
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults import wallclock
-from wgmap_chaos.faults.fault import Effect, FaultType
+from wgmap_chaos.faults.fault import Effect, FaultType, against
 from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until
 
 JUMPS_S = (60.0, 3600.0, 86_400.0, 400 * 86_400.0)
-NEAR_S = 3.0  # what a server says is of whole seconds, and comes a little later
+TOLERANCE_S = 3.0  # the Date header has whole seconds, and arrives a little later
 
 
-@asynccontextmanager
-async def one_jumps(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Let one server's wall clock be wrong."""
-    async with _wrong(lab, {rng.choice(lab.server_names): _jump(rng)}) as effect:
-        yield effect
+async def _one_clock(lab: Lab, rng: Random) -> Mapping[str, float]:
+    return {rng.choice(lab.server_names): _jump(rng)}
 
 
-@asynccontextmanager
-async def all_jump(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Let every server have a wall clock of its own."""
-    async with _wrong(lab, {name: _jump(rng) for name in lab.server_names}) as effect:
-        yield effect
+async def _all_clocks(lab: Lab, rng: Random) -> Mapping[str, float]:
+    return {name: _jump(rng) for name in lab.server_names}
 
 
 def _jump(rng: Random) -> float:
@@ -36,7 +30,8 @@ def _jump(rng: Random) -> float:
 
 
 @asynccontextmanager
-async def _wrong(lab: Lab, jumps: Mapping[str, float]) -> AsyncIterator[Effect]:
+async def shifted(lab: Lab, jumps: Mapping[str, float]) -> AsyncIterator[Effect]:
+    """Shift the wall clocks of servers during the block; ``jumps`` has seconds by name."""
     try:
         await _set(lab, jumps)
         yield Effect(tuple(jumps))
@@ -45,25 +40,27 @@ async def _wrong(lab: Lab, jumps: Mapping[str, float]) -> AsyncIterator[Effect]:
 
 
 async def _set(lab: Lab, jumps: Mapping[str, float]) -> None:
-    """Make the clocks wrong by so much, and see the servers believe it; raises LabError."""
+    """Set the clocks' offsets, and wait until the servers report them; raises LabError."""
     paths = lab.paths
     for name, seconds in jumps.items():
         wallclock.of(paths, name).jump(seconds)
-    await asyncio.gather(*(_believed(lab, name, seconds) for name, seconds in jumps.items()))
+    await asyncio.gather(*(_wait_for_shift(lab, name, seconds) for name, seconds in jumps.items()))
 
 
-async def _believed(lab: Lab, name: str, seconds: float) -> None:
-    async def look() -> bool:
+async def _wait_for_shift(lab: Lab, name: str, seconds: float) -> None:
+    async def is_shifted() -> bool:
         try:
-            told = await asyncio.to_thread(observation.admin_time, lab.server(name).admin_socket)
+            reported = await asyncio.to_thread(
+                observation.admin_time, lab.server(name).admin_socket
+            )
         except UnavailableError:
             return False
-        return abs(told - time.clock_gettime(time.CLOCK_REALTIME) - seconds) < NEAR_S
+        return abs(reported - time.clock_gettime(time.CLOCK_REALTIME) - seconds) < TOLERANCE_S
 
-    await until(look, f"{name} takes its clock to be {seconds:+.0f} s wrong")
+    await until(is_shifted, f"{name} takes its clock to be {seconds:+.0f} s wrong")
 
 
 KINDS = (
-    FaultType("a clock jumps", "clocks", one_jumps, servers=1),
-    FaultType("clocks jump apart", "clocks", all_jump, servers=1),
+    FaultType("a clock jumps", "clocks", against(_one_clock, shifted), servers=1),
+    FaultType("clocks jump apart", "clocks", against(_all_clocks, shifted), servers=1),
 )

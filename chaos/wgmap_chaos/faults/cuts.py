@@ -1,4 +1,4 @@
-"""Cuts in a namespace: whose packets are dropped, counted, by nft."""
+"""nftables rules that drop and count the packets from or to other hosts."""
 
 import asyncio
 import json
@@ -13,22 +13,22 @@ FAMILY = "inet"
 
 
 async def deafen(netns: str, table: str, blocked: Mapping[str, Iterable[object]]) -> None:
-    """Drop what comes from addresses, by the name of who has them; {} heals. Raises LabError."""
+    """Drop packets from these hosts (name -> addresses); {} removes the rules. Raises LabError."""
     await _drop(netns, table, ("input", "saddr"), blocked)
 
 
 async def silence(netns: str, table: str, targets: Mapping[str, Iterable[object]]) -> None:
-    """Drop what is sent to addresses, by the name of who has them; {} heals. Raises LabError."""
+    """Drop packets to these hosts (name -> addresses); {} removes the rules. Raises LabError."""
     await _drop(netns, table, ("output", "daddr"), targets)
 
 
 async def _drop(
-    netns: str, table: str, hook: tuple[str, str], whose: Mapping[str, Iterable[object]]
+    netns: str, table: str, hook: tuple[str, str], hosts: Mapping[str, Iterable[object]]
 ) -> None:
     name, side = hook
     rules = [
-        f'{"ip6" if ":" in str(address) else "ip"} {side} {address} counter drop comment "{who}"'
-        for who, addresses in whose.items()
+        f'{"ip6" if ":" in str(address) else "ip"} {side} {address} counter drop comment "{host}"'
+        for host, addresses in hosts.items()
         for address in addresses
     ]
     script = f"table {FAMILY} {table} {{}}; delete table {FAMILY} {table}"
@@ -39,14 +39,14 @@ async def _drop(
 
 
 async def dropped(netns: str, table: str) -> dict[str, int]:
-    """Return how many packets were dropped, by the name of the other end; {} without a cut."""
+    """Return the number of dropped packets by the other host's name; {} without a cut."""
     with suppress(LabError):
-        found = json.loads(await nft(netns, "-j", "list", "table", FAMILY, table))
+        ruleset = json.loads(await nft(netns, "-j", "list", "table", FAMILY, table))
         counts: dict[str, int] = {}
-        for item in found["nftables"]:
+        for item in ruleset["nftables"]:
             if "rule" in item:
-                who, count = _counted(item["rule"])
-                counts[who] = counts.get(who, 0) + count
+                host, count = _counted(item["rule"])
+                counts[host] = counts.get(host, 0) + count
         return counts
     return {}
 
@@ -64,7 +64,7 @@ async def nft(netns: str, *argv: str, text: str = "") -> str:
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
-    out, output = await process.communicate(text.encode())
+    output, errors = await process.communicate(text.encode())
     if process.returncode:
-        raise LabError(f"nft in {netns}: {output.decode()}")
-    return out.decode()
+        raise LabError(f"nft in {netns}: {errors.decode()}")
+    return output.decode()

@@ -1,51 +1,55 @@
-"""Processes that can open next to nothing more."""
+"""Exhaustion of a server's file descriptors."""
 
 import asyncio
-import os
 import resource
 import socket
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import (
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from pathlib import Path
-from random import Random
 
-from wgmap_chaos.faults.fault import Effect, FaultType
+from wgmap_chaos.faults import victims
+from wgmap_chaos.faults.fault import Effect, FaultType, against
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until
 
-SPARE = 2  # so many more may be opened
-KNOCK_S = 0.5
-_LOWEST_FREE = 1  # a limit is one more than the highest number
+SPARE = 2  # descriptors that a process may still open
+REQUEST_TIMEOUT_S = 0.5
+_LOWEST_FREE = 1  # RLIMIT_NOFILE is the highest descriptor number plus one
 
 
 @asynccontextmanager
-async def few_descriptors(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Let a server's processes open next to nothing more, and take what is left of it.
+async def few_descriptors(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Lower the descriptor limit of a server's processes, and use up the remainder.
 
-    It is in force when a connection to the admin socket is not served while those before it stay.
+    The fault is active once the admin socket stops serving new connections.
     """
-    name = rng.choice(lab.server_names)
     path = lab.server(name).admin_socket
     pids = lab.pids(name, ("replica", "responder", "admin"))
-    with ExitStack() as taken:
+    with ExitStack() as connections:
         with limited(pids, SPARE):
 
             async def refuses() -> bool:
-                return not await asyncio.to_thread(_served, path, taken)
+                return not await asyncio.to_thread(_is_served, path, connections)
 
             await until(refuses, f"{name} has no descriptors left")
             yield Effect((name,))
-        taken.close()
+        connections.close()
         await until(lambda: _answers(lab, name), f"{name} has descriptors again")
 
 
 @contextmanager
 def limited(pids: list[int], spare: int) -> Iterator[None]:
-    """Let processes open only so many more files while the block runs."""
+    """Let each process open only ``spare`` more files during the block."""
     before = {pid: resource.prlimit(pid, resource.RLIMIT_NOFILE) for pid in pids}
     try:
         for pid, (_, hard) in before.items():
-            used = max(map(int, os.listdir(f"/proc/{pid}/fd")))  # noqa: PTH208  # names are wanted
+            # psutil has only the count
+            used = max(int(entry.name) for entry in Path(f"/proc/{pid}/fd").iterdir())
             limit = used + _LOWEST_FREE + spare
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, hard))
         yield
@@ -55,14 +59,14 @@ def limited(pids: list[int], spare: int) -> Iterator[None]:
                 resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
 
 
-def _served(path: Path, taken: ExitStack) -> bool:
-    """Connect, ask, and say whether an answer came; the connection stays open."""
-    knocker = taken.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
-    knocker.settimeout(KNOCK_S)
+def _is_served(path: Path, connections: ExitStack) -> bool:
+    """Send a request and return whether a response came; the connection stays open."""
+    connection = connections.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+    connection.settimeout(REQUEST_TIMEOUT_S)
     try:
-        knocker.connect(str(path))
-        knocker.send(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        return bool(knocker.recv(1))
+        connection.connect(str(path))
+        connection.send(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        return bool(connection.recv(1))
     except OSError:
         return False
 
@@ -71,4 +75,8 @@ async def _answers(lab: Lab, name: str) -> bool:
     return await lab.get(name, "/v1/status") is not None
 
 
-KINDS = (FaultType("few descriptors", "servers", few_descriptors, servers=1),)
+KINDS = (
+    FaultType(
+        "few descriptors", "servers", against(victims.any_server, few_descriptors), servers=1
+    ),
+)

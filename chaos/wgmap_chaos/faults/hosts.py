@@ -1,10 +1,10 @@
-"""Other programs change the host of an agent or a map server, which has to cope by itself."""
+"""Changes that other programs make to the host of an agent or server, which must repair them."""
 
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from random import Random
 
@@ -12,8 +12,8 @@ from wgmap.addresses import IPAddress
 from wgmap.net.rtnetlink import PROTOCOL
 from wgmap_agent.host.desired import RULE_PRIORITY
 from wgmap_agent.host.firewall import table_name
-from wgmap_chaos.faults import processes
-from wgmap_chaos.faults.fault import Effect, FaultType
+from wgmap_chaos.faults import processes, victims
+from wgmap_chaos.faults.fault import Effect, FaultType, against
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.lab import Lab
@@ -21,63 +21,63 @@ from wgmap_chaos.lab.topology import UNDERLAY4
 from wgmap_chaos.lab.waiting import until
 from wgmap_cluster.interfaces.firewall import TABLES
 
-ELSEWHERE = UNDERLAY4[254]  # where a server moves to: no other host ever has it
-MARK = 30583  # any would do
-ROUTES = 5000  # of a routing daemon
+SPARE_ADDRESS = UNDERLAY4[254]  # no other host ever has it
+MARK = 30583  # an arbitrary fwmark
+ROUTES = 5000  # the size of a routing daemon's table
 
-# What network managers, other VPNs and scripts were seen to do. $0 is the TUN, $1 the data and $2
-# the control interface.
-DONE_TO_HOSTS = (
+# Things that network managers, other VPNs and scripts were seen to do. $0 is the TUN interface, $1
+# the data interface and $2 the control interface.
+INTERFERENCES = (
     f"ip route flush proto {PROTOCOL}; ip -6 route flush proto {PROTOCOL}",
     "ip addr flush dev $0; ip addr flush dev $1; ip addr flush dev $2",
-    "for one in $0 $1 $2; do ip link set $one down; ip link set $one up; done",
+    "for x in $0 $1 $2; do ip link set $x down; ip link set $x up; done",
     "ip link set $0 down; ip link set $1 mtu 1300",
-    "for one in $0 $1 $2; do sysctl -qw net.ipv6.conf.$one.disable_ipv6=1; done",
-    "for one in $(wg show $1 peers); do wg set $1 peer $one remove; done; ip route flush dev $0",
-    "for one in $(wg show $2 peers); do wg set $2 peer $one remove; done",
+    "for x in $0 $1 $2; do sysctl -qw net.ipv6.conf.$x.disable_ipv6=1; done",
+    "for x in $(wg show $1 peers); do wg set $1 peer $x remove; done; ip route flush dev $0",
+    "for x in $(wg show $2 peers); do wg set $2 peer $x remove; done",
     "wg set $2 listen-port 0 private-key /dev/null",
     "wg set $1 listen-port 0 private-key /dev/null",
-    "for one in $0 $1 $2; do sysctl -qw net.ipv4.conf.$one.rp_filter=1; done",
+    "for x in $0 $1 $2; do sysctl -qw net.ipv4.conf.$x.rp_filter=1; done",
 )
-_LAST_RULES = f"for one in -4 -6; do ip $one rule show priority {RULE_PRIORITY + 1}; done"
-# Without what comes and goes with peers.
-_SHOWN = (
-    "for one in $0 $1 $2; do ip -o link show $one; ip -o addr show $one; done; "
-    "for one in $0 $2; do ip route show dev $one; ip -6 route show dev $one; done; "
+_LAST_RULES = f"for x in -4 -6; do ip $x rule show priority {RULE_PRIORITY + 1}; done"
+# Prints the host's state, except for the parts that change as peers come and go.
+_SHOW_STATE = (
+    "for x in $0 $1 $2; do ip -o link show $x; ip -o addr show $x; done; "
+    "for x in $0 $2; do ip route show dev $x; ip -6 route show dev $x; done; "
     "wg show $2 peers; wg show $2 public-key; wg show $2 listen-port; wg show $1 listen-port; "
-    "for one in $0 $1 $2; do sysctl -n net.ipv4.conf.$one.rp_filter | grep -cx 1 || true; done"
+    "for x in $0 $1 $2; do sysctl -n net.ipv4.conf.$x.rp_filter | grep -cx 1 || true; done"
 )
 
 
 @asynccontextmanager
-async def meddled(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Undo several things at once on an agent's host.
+async def meddled(lab: Lab, name: str, scripts: Sequence[str]) -> AsyncIterator[Effect]:
+    """Run scripts that undo an agent's configuration of its host.
 
-    The agent is stopped meanwhile, for it sets them again faster than one can look.
+    The agent is paused meanwhile, because it would repair the damage before we could verify it.
     """
-    agent = lab.agent(rng.choice(lab.agent_names))
-    before = await _sh(agent, _SHOWN)
+    agent = lab.agent(name)
+    before = await _sh(agent, _SHOW_STATE)
     pid = observation.agent_pid(agent.netns, agent.config)
     assert pid is not None, f"{agent.name} runs"
     await processes.stop([pid])
     try:
-        for script in rng.sample(DONE_TO_HOSTS, rng.randint(1, 3)):
+        for script in scripts:
             await _sh(agent, script)
-        assert await _sh(agent, _SHOWN) != before, "something is undone"
+        assert await _sh(agent, _SHOW_STATE) != before, "something is undone"
     finally:
         await processes.resume([pid])
     yield Effect((agent.name,), data=True)
 
-    async def look() -> bool:
-        return await _sh(agent, _SHOWN) == before
+    async def is_repaired() -> bool:
+        return await _sh(agent, _SHOW_STATE) == before
 
-    await until(look, f"{agent.name} has set everything again")
+    await until(is_repaired, f"{agent.name} has set everything again")
 
 
 @asynccontextmanager
-async def remove_rules(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
+async def remove_rules(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Reconfigure an agent so that it needs policy rules, and remove them."""
-    agent = lab.agent(rng.choice(lab.agent_names))
+    agent = lab.agent(name)
     pid = observation.agent_pid(agent.netns, agent.config)
     assert pid is not None, f"{agent.name} runs"
 
@@ -90,7 +90,7 @@ async def remove_rules(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
     await until(partial(has_rules, 2), f"{agent.name} has policy rules of both families")
     await processes.stop([pid])
     try:
-        await _sh(agent, f"for one in -4 -6; do ip $one rule flush protocol {PROTOCOL}; done")
+        await _sh(agent, f"for x in -4 -6; do ip $x rule flush protocol {PROTOCOL}; done")
         assert await has_rules(0), "they are gone"
     finally:
         await processes.resume([pid])
@@ -102,9 +102,9 @@ async def remove_rules(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def foreign_routes(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Have a routing daemon fill an agent's table, and empty it again."""
-    agent = lab.agent(rng.choice(lab.agent_names))
+async def foreign_routes(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Fill an agent's routing table as a routing daemon would, and empty it afterwards."""
+    agent = lab.agent(name)
     lines = f"seq 0 {ROUTES - 1} | awk '{{ print int($1 / 256) \".\" $1 % 256 }}'"
     await _sh(agent, f"{lines} | sed 's/.*/route add blackhole 172.20.& proto bgp/' | ip -batch -")
     assert len(await _sh(agent, "ip route show proto bgp")) == ROUTES, "they are there"
@@ -113,9 +113,9 @@ async def foreign_routes(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def containers(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Give an agent's host Docker's bridge, and reload its firewall; other faults' rules stay."""
-    agent = lab.agent(rng.choice(lab.agent_names))
+async def containers(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Add Docker's bridge to an agent's host, and delete the agent's nft table like a reload."""
+    agent = lab.agent(name)
     table = f"table inet {table_name(agent.tun)}"
 
     async def has_chain() -> bool:
@@ -131,9 +131,9 @@ async def containers(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def strict_firewall(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Have an agent's host drop all UDP on the underlay that it did not ask for."""
-    agent = lab.agent(rng.choice(lab.agent_names))
+async def strict_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Drop all unsolicited UDP that reaches an agent's host on the underlay."""
+    agent = lab.agent(name)
     udp = f'iifname "{agent.underlay_port}" meta l4proto udp'
     rules = f"{udp} ct state established counter accept; {udp} drop"
     hook = "type filter hook input priority 100"  # after the cuts, which count what they drop
@@ -141,7 +141,7 @@ async def strict_firewall(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
     async def has_seen_packets() -> bool:
         return not any(
-            "packets 0 " in one for one in await _sh(agent, "nft list table inet strict")
+            "packets 0 " in line for line in await _sh(agent, "nft list table inet strict")
         )
 
     await until(has_seen_packets, f"the firewall of {agent.name} sees packets")
@@ -150,16 +150,17 @@ async def strict_firewall(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def unplugged(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
+async def unplugged(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Take an agent's only link down."""
-    agent = lab.agent(rng.choice(lab.agent_names))
-    link, defaults = agent.underlay_port, await _sh(agent, "ip route show default")  # behind a NAT
+    agent = lab.agent(name)
+    link = agent.underlay_port  # behind a NAT
+    defaults = await _sh(agent, "ip route show default")
     await _sh(
         agent, f"sysctl -qw net.ipv6.conf.{link}.keep_addr_on_down=1; ip link set {link} down"
     )
     assert not await _sh(agent, f"ip route show dev {link}"), "it has no network"
     yield Effect((agent.name,), data=True)
-    restored = (f"ip route add {one}" for one in defaults)
+    restored = (f"ip route add {route}" for route in defaults)
     await _sh(agent, "; ".join((f"ip link set {link} up", *restored)))
 
     async def is_back() -> bool:
@@ -169,16 +170,16 @@ async def unplugged(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 async def _sh(agent: AgentEntry, script: str) -> list[str]:
-    """Run a script on an agent's host; return its lines, in order. Raises LabError."""
+    """Run a script on an agent's host and return its output lines, sorted. Raises LabError."""
     names = agent.tun, agent.data_interface, agent.control_interface
     argv = shell.inside(agent.netns, ["sh", "-c", script, *names])
     return sorted((await asyncio.to_thread(shell.run, argv)).splitlines())
 
 
 @asynccontextmanager
-async def flush_firewall(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
+async def flush_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Remove a server's firewall rules; those of other faults stay."""
-    server = lab.server(rng.choice(lab.server_names))
+    server = lab.server(name)
 
     async def has_rules() -> bool:
         tables = await _run(server, "nft", "list", "tables")
@@ -197,23 +198,23 @@ async def flush_firewall(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 
 @asynccontextmanager
-async def move_server(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Give a server another underlay address, and then its own again."""
-    server = lab.server(rng.choice(lab.server_names))
-    await _move(lab, server, server.underlay, ELSEWHERE)
+async def move_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Give a server another underlay address during the block."""
+    server = lab.server(name)
+    await _move(lab, server, server.underlay, SPARE_ADDRESS)
     yield Effect((server.name,))
-    await _move(lab, server, ELSEWHERE, server.underlay)
+    await _move(lab, server, SPARE_ADDRESS, server.underlay)
 
 
 async def _move(lab: Lab, server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
-    """Change a server's address, and see the cluster learn of it; raises LabError."""
+    """Change a server's address, and wait until the cluster has learned it; raises LabError."""
     for verb, address in (("add", new), ("del", old)):
         interface = f"{address}/{UNDERLAY4.prefixlen}"
         await _run(server, "ip", "address", verb, interface, "dev", server.underlay_port)
 
     async def is_known() -> bool:
-        found = await lab.get(server.name, "/v1/servers") or {"servers": ()}
-        return any(one["endpoint"].startswith(f"{new}:") for one in found["servers"])
+        cluster = await lab.get(server.name, "/v1/servers") or {"servers": ()}
+        return any(row["endpoint"].startswith(f"{new}:") for row in cluster["servers"])
 
     await until(is_known, f"the cluster knows {server.name} at {new}")
 
@@ -222,13 +223,56 @@ async def _run(server: ServerEntry, *argv: str) -> str:
     return await asyncio.to_thread(shell.run, shell.inside(server.netns, argv))
 
 
+def _meddle_at_random(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+    return meddled(lab, rng.choice(lab.agent_names), rng.sample(INTERFERENCES, rng.randint(1, 3)))
+
+
 KINDS = (
-    FaultType("other programs change an agent's host", "agents", meddled, servers=1, agents=1),
-    FaultType("an agent's policy rules are removed", "agents", remove_rules, servers=1, agents=1),
-    FaultType("an agent's host has foreign routes", "agents", foreign_routes, servers=1, agents=1),
-    FaultType("an agent's host has containers", "agents", containers, servers=1, agents=1),
-    FaultType("an agent's firewall is strict", "agents", strict_firewall, 1, 2, also="underlay"),
-    FaultType("an agent has no network", "agents", unplugged, 1, 1, also="underlay"),
-    FaultType("a server's firewall is flushed", "servers", flush_firewall, servers=1),
-    FaultType("a server's address changes", "servers", move_server),
+    FaultType(
+        "other programs change an agent's host", "agents", _meddle_at_random, servers=1, agents=1
+    ),
+    FaultType(
+        "an agent's policy rules are removed",
+        "agents",
+        against(victims.any_agent, remove_rules),
+        servers=1,
+        agents=1,
+    ),
+    FaultType(
+        "an agent's host has foreign routes",
+        "agents",
+        against(victims.any_agent, foreign_routes),
+        servers=1,
+        agents=1,
+    ),
+    FaultType(
+        "an agent's host has containers",
+        "agents",
+        against(victims.any_agent, containers),
+        servers=1,
+        agents=1,
+    ),
+    FaultType(
+        "an agent's firewall is strict",
+        "agents",
+        against(victims.any_agent, strict_firewall),
+        servers=1,
+        agents=2,
+        also="underlay",
+    ),
+    FaultType(
+        "an agent has no network",
+        "agents",
+        against(victims.any_agent, unplugged),
+        servers=1,
+        agents=1,
+        also="underlay",
+    ),
+    FaultType(
+        "a server's firewall is flushed",
+        "servers",
+        against(victims.any_server, flush_firewall),
+        servers=1,
+    ),
+    FaultType("a server's address changes", "servers", against(victims.any_server, move_server)),
 )

@@ -1,4 +1,4 @@
-"""A server that is lost for good, and another one that takes its place."""
+"""The permanent loss of a server, and its replacement."""
 
 import asyncio
 import json
@@ -22,38 +22,38 @@ from wgmap_cluster.admin.api.servers import ServerSetView
 
 @asynccontextmanager
 async def replaced(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Remove a server, throw its machine away, and add one with the same name and new keys."""
+    """Remove a server and discard its machine; afterwards add one with its name and new keys."""
     server = lab.server(name)
-    left: ServerSetView = await lab.change("DELETE", f"/v1/servers/{name}", skip=name)
+    remaining: ServerSetView = await lab.change("DELETE", f"/v1/servers/{name}", skip=name)
     await power_off(lab, name)
     lab.replaced.append(name)
     try:
         yield Effect((name,), (*SERVER_ROLES, WIREGUARD), rekeys_server=True)
     finally:
-        keys = await asyncio.to_thread(_wipe, server, left)
+        keys = await asyncio.to_thread(_wipe, server, remaining)
         lab.new_keys[name] = keys["control_key"]
         daemons.start(lab.paths, name, server.netns, "wgmap-server")
         await until(lambda: _answers(lab, name), f"the new {name} answers")
         await lab.change("POST", "/v1/servers", _body(server, keys), skip=name)
         await asyncio.to_thread(
             lab.start_servers, name
-        )  # it runs: this waits until it knows a leader
+        )  # It is running already; this waits until it knows a leader.
 
 
 def _wipe(server: ServerEntry, others: ServerSetView) -> dict[str, str]:
-    """Give a server an empty disk and new keys; return these.
+    """Give a server an empty disk and new keys, and return the keys.
 
-    Others may have been replaced before: it has to know the keys that they have today.
+    Its bootstrap list gets the current keys of the others, which may have been replaced earlier.
     """
     shutil.rmtree(server.state_dir)
     server.state_dir.mkdir(mode=0o700)
     argv = [shell.program("wgmap-server"), "keygen", "--dir", str(server.state_dir), "--json"]
     keys: dict[str, str] = json.loads(shell.run(argv))
     document = tomllib.loads(server.config.read_text())
-    known = {one["name"]: one for one in others["servers"]}
-    for each in document["bootstrap"]["server"]:
-        present = keys if each["name"] == server.name else known[each["name"]]
-        each.update(mesh_key=present["mesh_key"], control_key=present["control_key"])
+    known = {row["name"]: row for row in others["servers"]}
+    for entry in document["bootstrap"]["server"]:
+        present = keys if entry["name"] == server.name else known[entry["name"]]
+        entry.update(mesh_key=present["mesh_key"], control_key=present["control_key"])
     server.config.write_text(tomli_w.dumps(document))
     return keys
 

@@ -1,8 +1,8 @@
-"""Processes that get no more memory: their cgroup is full, and the kernel takes back or kills."""
+"""Memory exhaustion: a process is moved to a full cgroup, and the kernel reclaims or kills."""
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
 
@@ -14,18 +14,18 @@ from wgmap_chaos.lab.waiting import until
 
 ROOT = Path("/sys/fs/cgroup/memory")  # cgroup v1
 NO_LIMIT = "-1"
-LEFT_BYTES = 1 << 17  # what a process has already stays counted in its old group
+LEFT_BYTES = 1 << 17  # its existing memory stays charged to its old cgroup
 ROLES = ("replica", "responder", "admin")
 
 
 class Group:
-    """A cgroup of its own for one process, full from ``fill`` on."""
+    """A memory cgroup for one process."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def fill(self, pid: int) -> None:
-        """Take a process in, and let it have next to nothing more; raises LabError."""
+        """Create the cgroup with a tiny limit and move a process into it; raises LabError."""
         try:
             self._path.mkdir()
             self._write("memory.limit_in_bytes", str(LEFT_BYTES))
@@ -34,11 +34,11 @@ class Group:
             raise LabError(f"{self._path}: {error}") from error
 
     def refused(self) -> int:
-        """Return how often more memory was asked for than there is; raises OSError."""
+        """Return how often the limit was hit; raises OSError."""
         return int(self._read("memory.failcnt"))
 
     async def end(self) -> None:
-        """Give all of it back; raises LabError."""
+        """Lift the limit, move the process back, and remove the cgroup; raises LabError."""
         with suppress(FileNotFoundError):
             self._write("memory.limit_in_bytes", NO_LIMIT)
             for pid in self._read("cgroup.procs").split():
@@ -47,7 +47,7 @@ class Group:
             await until(self._gone, f"{self._path} ends")
 
     async def _gone(self) -> bool:
-        with suppress(OSError):  # a process that was killed is not quite gone yet
+        with suppress(OSError):  # busy until a killed process has fully exited
             self._path.rmdir()
         return not self._path.exists()
 
@@ -59,20 +59,19 @@ class Group:
 
 
 @asynccontextmanager
-async def runs_out(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Let one process of a server get no more memory; the kernel may kill it for that."""
-    name, role = rng.choice(lab.server_names), rng.choice(ROLES)
+async def runs_out(lab: Lab, name: str, role: str) -> AsyncIterator[Effect]:
+    """Deny one process of a server further memory; the kernel may kill it."""
     pid = lab.role_pid(name, role)
     assert pid is not None, f"{role} runs"
     group = Group(ROOT / f"wgmap-{topology.lab_id(lab.directory)}-{lab.unique_name()}")
 
-    async def look() -> bool:
-        await asyncio.gather(*(lab.get(name, "/v1/peers") for _ in range(4)))  # needs memory
+    async def has_hit_limit() -> bool:
+        await asyncio.gather(*(lab.get(name, "/v1/peers") for _ in range(4)))  # makes it allocate
         return group.refused() > 0
 
     try:
         group.fill(pid)
-        await until(look, f"{name}: the {role} gets no more memory")
+        await until(has_hit_limit, f"{name}: the {role} gets no more memory")
         yield Effect((name,), (role,))
     finally:
         await group.end()
@@ -80,9 +79,13 @@ async def runs_out(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
             await lab.wait_for_restart(name, role, pid)
 
 
+def _starve_any_process(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
+    return runs_out(lab, rng.choice(lab.server_names), rng.choice(ROLES))
+
+
 def missing() -> str:
-    """Say what this machine lacks."""
+    """Name the kernel feature that this machine lacks, or return an empty string."""
     return "" if (ROOT / "memory.limit_in_bytes").exists() else f"cgroup v1's memory at {ROOT}"
 
 
-KINDS = (FaultType("memory runs out", "servers", runs_out, servers=1, missing=missing),)
+KINDS = (FaultType("memory runs out", "servers", _starve_any_process, servers=1, missing=missing),)

@@ -1,4 +1,4 @@
-"""NATs that forget all connections, get another address, or lose a host to another network."""
+"""Faults of NATs: lost connection state, a new public address, and hosts that change networks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
@@ -10,15 +10,15 @@ from wgmap_chaos.faults.fault import Effect, FaultType
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.lab.topology import Agent, Router
+from wgmap_chaos.lab.topology import Agent, Node, Router
 from wgmap_chaos.lab.waiting import until_true
 
-STEP = 200  # to addresses that nobody has: agents have .11 and up, and take three steps of 50
+STEP = 200  # gives unused addresses: agents start at .11 and move by up to 150
 
 
 @asynccontextmanager
 async def restart(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Have a NAT forget all connections: it may give them other ports from now on."""
+    """Reboot a random NAT, which may then map connections to other ports."""
     router = rng.choice(_routers(lab))
     await reboot(router)
     yield _effect(lab, router)
@@ -26,8 +26,8 @@ async def restart(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
 
 @asynccontextmanager
 async def renumber(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Give a NAT another public address for a while."""
-    router = rng.choice([one for one in _routers(lab) if one.router is None])
+    """Give a random NAT another public address during the block."""
+    router = rng.choice([nat for nat in _routers(lab) if nat.router is None])
     async with renumbered(router):
         yield _effect(lab, router)
 
@@ -46,14 +46,21 @@ async def renumbered(router: Router) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def move(lab: Lab, rng: Random) -> AsyncIterator[Effect]:
-    """Connect a host to another home network for a while; it has the same address there."""
+    """Plug a random host into another home router during the block."""
     plan = lab.plan
-    homes = [one for one in plan.routers if plan.behind(one)[0] in plan.agents]
+    homes = [router for router in plan.routers if plan.behind(router)[0] in plan.agents]
     old, new = rng.sample(homes, 2)
     agent = rng.choice(plan.behind(old))
+    async with replugged(agent, old, new):
+        yield Effect((agent.name,), data=True)
+
+
+@asynccontextmanager
+async def replugged(agent: Node, old: Router, new: Router) -> AsyncIterator[None]:
+    """Plug a host into another home router during the block; it keeps its private address."""
     await _plug(agent.port.near, old, new)
     try:
-        yield Effect((agent.name,), data=True)
+        yield
     finally:
         await _plug(agent.port.near, new, old)
 
@@ -64,19 +71,22 @@ async def visiting(lab: Lab, visits: Mapping[str, str]) -> AsyncIterator[None]:
 
     ``visits``: visitor and visited agent by name, both behind NATs. Raises LabError.
     """
-    agents = {one.name: one for one in lab.plan.agents}
+    agents = {agent.name: agent for agent in lab.plan.agents}
     pairs = [(agents[visitor], agents[visited]) for visitor, visited in visits.items()]
-    await asyncio.gather(*(_carry(one, one.router, to.router, STEP) for one, to in pairs))
+    await asyncio.gather(*(_carry(agent, agent.router, host.router, STEP) for agent, host in pairs))
     try:
         yield
     finally:
-        await asyncio.gather(*(_carry(one, to.router, one.router, 0) for one, to in pairs))
+        await asyncio.gather(
+            *(_carry(agent, host.router, agent.router, 0) for agent, host in pairs)
+        )
 
 
 async def _carry(agent: Agent, old: Router | None, new: Router | None, step: int) -> None:
     if old is None or new is None:
         raise LabError(f"{agent.name} can only move from one NAT to another")
-    port, [own] = f"dev {agent.port.host}", agent.underlay
+    port = f"dev {agent.port.host}"
+    [own] = agent.underlay
     await _ip(agent.netns, f"address flush {port} scope global")
     await _plug(agent.port.near, old, new)
     # As with DHCP, the address comes once the link works. A query makes the kernel notice that.
@@ -88,8 +98,8 @@ async def _carry(agent: Agent, old: Router | None, new: Router | None, step: int
 
 def outermost(lab: Lab, agent: str) -> Router:
     """Return the NAT that has an agent's public address."""
-    public = (one for one in _routers(lab) if one.router is None)
-    return next(one for one in public if agent in _effect(lab, one).targets)
+    public = (router for router in _routers(lab) if router.router is None)
+    return next(router for router in public if agent in _effect(lab, router).targets)
 
 
 def _routers(lab: Lab) -> tuple[Router, ...]:
@@ -98,7 +108,7 @@ def _routers(lab: Lab) -> tuple[Router, ...]:
 
 def _effect(lab: Lab, router: Router) -> Effect:
     agents = lab.plan.agents
-    return Effect(tuple(one.name for one in agents if _is_behind(one, router)), data=True)
+    return Effect(tuple(agent.name for agent in agents if _is_behind(agent, router)), data=True)
 
 
 def _is_behind(agent: Agent, router: Router) -> bool:
@@ -106,11 +116,15 @@ def _is_behind(agent: Agent, router: Router) -> bool:
 
 
 async def reboot(router: Router, *changes: str) -> None:
-    """Take a NAT's port down, which ends what it masquerades, and up again. Raises LabError."""
+    """Take a NAT's port down, which flushes its connections, and up again. Raises LabError."""
     port = f"dev {router.port.host}"
     await _ip(router.netns, f"link set {port} down")
-    forgotten = shell.inside(router.netns, ["sysctl", "-n", "net.netfilter.nf_conntrack_count"])
-    await until_true(lambda: shell.run(forgotten).strip() == "0", f"{router.name} forgets all")
+    count_connections = shell.inside(
+        router.netns, ["sysctl", "-n", "net.netfilter.nf_conntrack_count"]
+    )
+    await until_true(
+        lambda: shell.run(count_connections).strip() == "0", f"{router.name} forgets all"
+    )
     lines = [*(f"{change} {port}" for change in changes), f"link set {port} up"]
     if router.router:
         lines.append(f"route add default via {router.router.gateway.ip}")

@@ -1,7 +1,7 @@
-"""Losing exactly those packets that a test means, and proof that they were lost.
+"""Drop exactly the packets that a test specifies, and count them.
 
-A rule drops what arrives at an interface, before anybody inside the namespace sees it: the first
-so many packets that match. It counts them, so that a fault that had no effect is noticed.
+An nft rule drops the first packets that match at the ingress of an interface, before any socket in
+the namespace sees them. Its counter reveals a fault that had no effect.
 """
 
 import json
@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from wgmap_chaos.lab import shell
 
 TABLE = "wgmap_losses"
-_NEVER = 1 << 30  # numgen counts up to it before it begins again
+_MODULUS = 1 << 30  # numgen wraps around here, which no test reaches
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """The first ``count`` packets that match (an nft expression) and arrive there are lost."""
+    """Drop the first ``count`` packets that arrive and match an nft expression."""
 
     netns: str
     interface: str
@@ -26,41 +26,41 @@ class Loss:
 
 
 class Losses:
-    """Losses that are in force."""
+    """The counters of active losses."""
 
     def __init__(self, losses: Sequence[Loss]) -> None:
         self._losses = tuple(losses)
 
     def lost(self) -> list[int]:
-        """Return how many packets each has taken so far; raises LabError."""
-        return [_counted(loss) for loss in self._losses]
+        """Return how many packets each loss has dropped so far; raises LabError."""
+        return [_count(loss) for loss in self._losses]
 
     def complete(self) -> bool:
-        """Say whether each has taken all that it is for; raises LabError."""
+        """Return whether every loss has dropped its full count; raises LabError."""
         return self.lost() == [loss.count for loss in self._losses]
 
     def any(self) -> bool:
-        """Say whether one of them has taken all that it is for; raises LabError."""
+        """Return whether at least one loss has dropped its full count; raises LabError."""
         counts = (loss.count for loss in self._losses)
         return any(lost == count for lost, count in zip(self.lost(), counts, strict=True))
 
 
 @contextmanager
 def losing(*losses: Loss) -> Iterator[Losses]:
-    """Lose packets while the block runs; at most one loss an interface. Raises LabError."""
-    made: list[Loss] = []
+    """Apply losses during the block, at most one per interface. Raises LabError."""
+    installed: list[Loss] = []
     try:
         for loss in losses:
-            made.append(loss)
+            installed.append(loss)
             _nft(loss, _script(loss))
         yield Losses(losses)
     finally:
-        for loss in made:
+        for loss in installed:
             _nft(loss, f"add table {_table(loss)}\ndelete table {_table(loss)}\n")
 
 
 def _script(loss: Loss) -> str:
-    rule = f"{loss.match} numgen inc mod {_NEVER} < {loss.count} counter drop"
+    rule = f"{loss.match} numgen inc mod {_MODULUS} < {loss.count} counter drop"
     return (
         f"add table {_table(loss)}\n"
         f"add chain {_table(loss)} in {{ type filter hook ingress"
@@ -77,7 +77,7 @@ def _nft(loss: Loss, script: str) -> None:
     shell.run(shell.inside(loss.netns, ["nft", "-f", "-"]), text=script)
 
 
-def _counted(loss: Loss) -> int:
+def _count(loss: Loss) -> int:
     argv = ["nft", "--json", "list", "table", *_table(loss).split()]
     listed = json.loads(shell.run(shell.inside(loss.netns, argv)))["nftables"]
     counters = [

@@ -1,4 +1,4 @@
-"""Processes that are killed, stand still, or continue: by pid, and seen to be so."""
+"""Kill, pause and resume processes by pid, and wait for the effect."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from wgmap_chaos.lab.waiting import until_true
 
 
 def send(pids: Iterable[int | None], number: signal.Signals) -> None:
-    """Send a signal to all that are there."""
+    """Send a signal to each process that exists."""
     for pid in pids:
         if pid is not None:
             with suppress(ProcessLookupError):
@@ -20,25 +20,25 @@ def send(pids: Iterable[int | None], number: signal.Signals) -> None:
 
 
 def standing_still(pid: int | None) -> bool:
-    """Tell whether SIGSTOP holds a process."""
+    """Return whether a process is stopped by a signal."""
     with suppress(psutil.Error):
         return pid is not None and psutil.Process(pid).status() == psutil.STATUS_STOPPED
     return False
 
 
 async def kill(pids: Sequence[int]) -> None:
-    """Kill all at once, as a crash does, and see them gone; raises LabError."""
+    """Send SIGKILL to all processes at once, and wait until they are gone; raises LabError."""
     send(pids, signal.SIGKILL)
     await until_true(lambda: not any(map(removal.alive, pids)), "SIGKILL")
 
 
 async def stop(pids: Sequence[int]) -> None:
-    """Have processes stand still; raises LabError."""
+    """Send SIGSTOP, and wait until the processes are stopped; raises LabError."""
     send(pids, signal.SIGSTOP)
     await until_true(lambda: all(map(standing_still, pids)), "SIGSTOP")
 
 
 async def resume(pids: Sequence[int]) -> None:
-    """Let processes continue; raises LabError."""
+    """Send SIGCONT, and wait until the processes run; raises LabError."""
     send(pids, signal.SIGCONT)
     await until_true(lambda: not any(map(standing_still, pids)), "SIGCONT")

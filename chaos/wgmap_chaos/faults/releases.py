@@ -1,4 +1,4 @@
-"""Two releases of the product that a lab's servers may run: what is here, and another one."""
+"""A second release of the product, for rolling upgrades in a lab."""
 
 import os
 import re
@@ -11,16 +11,16 @@ from wgmap import __version__
 from wgmap.errors import ConfigError
 
 PACKAGES = ("common", "cluster", "agent", "chaos")
-OTHER = f"{__version__}+other"  # what servers of the other release say that they are
+OTHER = f"{__version__}+other"  # the version that the other release reports
 DIRECTORY = "other"  # where the other release lies, inside the lab's directory
 _ROOT = Path(__file__).parents[3]
 _VERSION = re.compile(r'^__version__ = ".*"$', re.MULTILINE)
 
 
 def make_other(directory: Path, reference: str = "") -> Path:
-    """Write the other release into a directory: a commit of the checkout, or a copy of what runs.
+    """Write the other release into a directory: a git commit, or by default a copy of this one.
 
-    It says that it is ``OTHER``. Raises ConfigError where there is no such commit.
+    Its version becomes ``OTHER``. Raises ConfigError if there is no such commit.
     """
     directory.mkdir()
     if reference:
@@ -43,7 +43,7 @@ def _unpack(reference: str, directory: Path) -> None:
 
 
 def environment(release: Path | None) -> Mapping[str, str]:
-    """Return what makes a program of wgmap run a release; None: the one that is here."""
+    """Return the variables that make wgmap's programs run a release; None means this one."""
     if release is None:
         return {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}
     return {"PYTHONPATH": ":".join(str(release / package) for package in PACKAGES)}

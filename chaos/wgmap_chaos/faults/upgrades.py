@@ -1,14 +1,13 @@
-"""Servers that go over to another release one by one, and back the next time."""
+"""Rolling upgrades to the other release; every second one is a downgrade."""
 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from random import Random
 
 from wgmap import __version__
-from wgmap_chaos.faults import releases
-from wgmap_chaos.faults.fault import Effect, FaultType
+from wgmap_chaos.faults import releases, victims
+from wgmap_chaos.faults.fault import Effect, FaultType, against
 from wgmap_chaos.faults.servers import terminate
 from wgmap_chaos.lab import environment
 from wgmap_chaos.lab.lab import Lab
@@ -17,12 +16,11 @@ from wgmap_chaos.lab.waiting import until
 
 
 @asynccontextmanager
-async def rolling_upgrade(lab: Lab, _rng: Random) -> AsyncIterator[Effect]:
-    """Bring all servers to the other release, the leader last; it is two releases meanwhile.
+async def rolling_upgrade(lab: Lab, leader: str) -> AsyncIterator[Effect]:
+    """Switch the followers to the other release, and the leader when the block ends.
 
-    An upgrade that has begun is finished: that is its heal.
+    The cluster runs two releases during the block.
     """
-    leader = await lab.wait_for_leader()
     followers = [name for name in lab.server_names if name != leader]
     other = lab.directory / releases.DIRECTORY
     is_upgraded = (
@@ -38,18 +36,18 @@ async def rolling_upgrade(lab: Lab, _rng: Random) -> AsyncIterator[Effect]:
 
 
 async def _restart_with(lab: Lab, name: str, release: Path | None) -> None:
-    """Restart a server with the release that is wanted, and see that it runs; raises LabError."""
+    """Restart a server with a release, and wait until it reports that version."""
     variables = releases.environment(release)
     environment.add(lab.paths, name, variables)
     await terminate(lab, name)
     await asyncio.to_thread(lab.start_servers, name)
     version = releases.OTHER if release else __version__
 
-    async def look() -> bool:
-        told = await lab.get(name, "/v1/openapi.json")
-        return bool(told and told["info"]["version"] == version)
+    async def runs_version() -> bool:
+        description = await lab.get(name, "/v1/openapi.json")
+        return bool(description and description["info"]["version"] == version)
 
-    await until(look, f"{name} runs {version}")
+    await until(runs_version, f"{name} runs {version}")
 
 
-KINDS = (FaultType("rolling upgrade", "servers", rolling_upgrade),)
+KINDS = (FaultType("rolling upgrade", "servers", against(victims.leader, rolling_upgrade)),)

@@ -1,8 +1,8 @@
-"""Wall clocks of a lab's hosts that can be made to jump, for wgmap's own processes.
+"""An adjustable wall clock for each host of a lab.
 
-All hosts of a lab share the machine's clock, and no namespace has a wall clock of its own. So the
-daemons load a small library that adds what a file says (``wallclock.c``); libfaketime was tried and
-breaks sleeping where a clock goes back. WireGuard's processes are left out: Go asks the kernel.
+Namespaces have no wall clock of their own, so the daemons preload a small library that adds an
+offset from a file (``wallclock.c``). libfaketime breaks sleeping when a clock goes back.
+WireGuard's processes are unaffected, because Go calls the kernel directly.
 """
 
 import struct
@@ -17,17 +17,17 @@ _SHIFT = struct.Struct("=q")  # ns
 
 
 class WallClock:
-    """The wall clock of one host: a file, which is there from ``make`` on."""
+    """The offset file of one host."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def make(self) -> None:
-        """Begin with a clock that is right; raises OSError."""
+        """Create the file with offset 0; raises OSError."""
         self.path.write_bytes(_SHIFT.pack(0))
 
     def jump(self, seconds: float) -> None:
-        """Be wrong by so much from now on; 0: right again. Raises OSError."""
+        """Set the offset from the real time; raises OSError."""
         with self.path.open("r+b") as file:
             file.write(_SHIFT.pack(int(seconds * 1e9)))
 

@@ -1,1 +1,1 @@
-"""What was done, seen and measured in a run, as it is written to a file."""
+"""The history of a run: its records, in memory and in a file."""

@@ -1,4 +1,4 @@
-"""A history's file: JSON lines, one record each, in the order in which they were over."""
+"""The file format of a history: one JSON record per line, in order of completion."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,14 +17,14 @@ _READER: TypeAdapter[Record] = TypeAdapter(Record)
 
 
 class Recorder:
-    """Keeps records in memory and in a file; what was written outlives a run that breaks off."""
+    """Keeps records in memory and in a file, which survives an aborted run."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.history = History()
         self._file: TextIO = path.open("w")
-        # Two threads that write text at once while its buffer is flushed write freed memory
-        # (CPython issue 119506, not fixed in 3.11).
+        # Concurrent writes to a text file can corrupt memory during a flush (CPython issue 119506,
+        # not fixed in 3.11).
         self._lock = Lock()
 
     def __enter__(self) -> Self:
@@ -39,7 +39,7 @@ class Recorder:
         self._file.close()
 
     def add(self, record: Record) -> None:
-        """Take a record in; may be called in any thread."""
+        """Append a record; safe to call from any thread."""
         line = record.model_dump_json(exclude_defaults=False) + "\n"
         with self._lock:
             self.history.add(record)
@@ -47,7 +47,7 @@ class Recorder:
 
 
 def read(path: Path) -> History:
-    """Read a history; raises ConfigError naming the line that is wrong."""
+    """Read a history; raises ConfigError that names an invalid line."""
     history = History()
     for record in records(path):
         history.add(record)
@@ -55,7 +55,7 @@ def read(path: Path) -> History:
 
 
 def records(path: Path) -> Iterator[Record]:
-    """Yield what is in a file; raises ConfigError naming the line that is wrong."""
+    """Yield the records of a file; raises ConfigError that names an invalid line."""
     try:
         with path.open() as file:
             for number, line in enumerate(file, start=1):

@@ -44,7 +44,7 @@ class History:
     settled: list[Settled] = field(default_factory=list)
 
     def add(self, record: Record) -> None:
-        """Take a record in."""
+        """Append a record to the list of its kind."""
         lists: dict[type, list[Any]] = {
             Run: self.runs,
             Call: self.calls,
@@ -65,14 +65,14 @@ class History:
 
     @property
     def run(self) -> Run:
-        """What was run; raises ValueError where the file does not say."""
+        """The header; raises ValueError if it is missing."""
         if not self.runs:
             msg = "a history without its first line"
             raise ValueError(msg)
         return self.runs[0]
 
     def of(self, op: Op, *outcomes: Outcome) -> list[Call]:
-        """Return the calls of a kind, of these outcomes only (none given: of all)."""
+        """Return the calls of one operation, optionally only those with these outcomes."""
         return [
             call
             for call in self.calls

@@ -1,4 +1,4 @@
-"""The kinds of lines in a history. All times are seconds of ``wgmap.clock.now`` of one machine."""
+"""The record types of a history. All times are seconds of ``wgmap.clock.now`` on one machine."""
 
 from enum import StrEnum
 from typing import Annotated, Literal, TypeAlias
@@ -7,7 +7,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 
 class Outcome(StrEnum):
-    """What the caller knows of a call."""
+    """The result of a call, as far as the caller knows."""
 
     OK = "ok"  # it was answered
     FAIL = "fail"  # it certainly has no effect
@@ -15,7 +15,7 @@ class Outcome(StrEnum):
 
 
 class Op(StrEnum):
-    """What was called for."""
+    """The operation of a call."""
 
     REGISTER = "register"  # value: its number; result: the number in force afterwards
     LOOKUP = "lookup"  # result: the number shown, 0 for no mapping
@@ -32,25 +32,25 @@ class _Record(BaseModel):
 
 
 class Run(_Record):
-    """What was run; the first line."""
+    """The header: the parameters of the run."""
 
     kind: Literal["run"] = "run"
-    command: str  # that does the same again
+    command: str  # repeats the run
     commit: str
     seed: int
     servers: int
     agents: int
     clients: int
-    probes: bool = False  # whether there were clients for the gaps alone: their names begin with p
+    probes: bool = False  # whether probe clients ran; their names start with p
     minutes: float
-    load: float = 0.0  # processes that wanted a processor when it began
+    load: float = 0.0  # the load average at the start
     begun: float
     staleness_s: float
-    converge_s: float  # promised from the last heal on
-    push_s: float  # promised to whoever asked, from the acknowledgement on
-    data_grace_s: float  # what follows a fault of the data plane is still its effect
-    rotation_gap_s: float = 0.5  # so long an agent's flow may be silent while its key rotates
-    grown_mb: float  # more memory than that is a leak
+    converge_s: float  # the bounds of scenario.BoundsSection
+    push_s: float
+    data_grace_s: float
+    rotation_gap_s: float = 0.5
+    grown_mb: float
     grown_fds: int
     checkers: tuple[str, ...] = ()  # empty: all
 
@@ -64,8 +64,8 @@ class Call(_Record):
     key: str  # an EID, or a name
     outcome: Outcome
     begun: float
-    ended: float | None = None  # None: nobody waited to the end
-    server: str | None = None  # who answered, or was asked last
+    ended: float | None = None  # None if the outcome is unknown
+    server: str | None = None  # the server that answered, or was asked last
     value: int | None = None
     result: int | None = None
     authoritative: bool | None = None
@@ -73,7 +73,7 @@ class Call(_Record):
 
 
 class Late(_Record):
-    """Something that a client began later than it meant to: its fault, and nobody else's."""
+    """A call that a client started behind schedule, which is not the product's fault."""
 
     kind: Literal["late"] = "late"
     who: str
@@ -82,15 +82,15 @@ class Late(_Record):
 
 
 class Fault(_Record):
-    """A fault, from the first attempt to the proof that it is over."""
+    """A fault, from the start of its injection to the verified end of its healing."""
 
     kind: Literal["fault"] = "fault"
     name: str
     targets: tuple[str, ...]  # hosts
-    roles: tuple[str, ...] = ()  # processes of these hosts that it ends
+    roles: tuple[str, ...] = ()  # the processes of those hosts that it may end
     data: bool = False  # whether it disturbs tunnels between agents
     begun: float
-    effective: float  # when it had been seen to have an effect
+    effective: float  # when its effect was verified
     healing: float
     healed: float
 
@@ -106,8 +106,8 @@ class Flow(_Record):
     ended: float
     interval_s: float
     sent: int
-    lost: tuple[float, ...] = ()  # when those were sent that never came back
-    gaps: tuple[tuple[float, float], ...] = ()  # (since, until) without an echo, the longer ones
+    lost: tuple[float, ...] = ()  # the send times of packets without an echo
+    gaps: tuple[tuple[float, float], ...] = ()  # long periods without an echo
 
 
 class Contact(_Record):
@@ -140,7 +140,7 @@ class DeviceDump(_Record):
 
 
 class Sample(_Record):
-    """A process as it is."""
+    """The resource usage of a process."""
 
     kind: Literal["sample"] = "sample"
     at: float
@@ -152,18 +152,18 @@ class Sample(_Record):
 
 
 class Vanished(_Record):
-    """A process that was there is there no more, or is another one."""
+    """A process that has exited or was replaced."""
 
     kind: Literal["vanished"] = "vanished"
     host: str
     role: str
     pid: int
-    seen: float  # the last time
-    missed: float  # the first time that it was not there
+    seen: float  # when it was last seen
+    missed: float  # when it was first missing
 
 
 class Logged(_Record):
-    """The begin of a traceback in a daemon's log."""
+    """The start and the last line of a traceback in a daemon's log."""
 
     kind: Literal["text"] = "text"
     host: str
@@ -171,7 +171,7 @@ class Logged(_Record):
 
 
 class Final(_Record):
-    """What a server held at the end."""
+    """The state of a server at the end of the run."""
 
     kind: Literal["final"] = "final"
     server: str
@@ -191,11 +191,11 @@ class Digest(_Record):
 
 
 class Settled(_Record):
-    """How long after the last heal something was as it should be."""
+    """The time from the last heal until one condition of convergence held."""
 
     kind: Literal["settled"] = "settled"
     what: str
-    duration_s: float | None  # None: not within the time that was waited
+    duration_s: float | None  # None after a timeout
     detail: str = ""
 
 

@@ -1,1 +1,1 @@
-"""The lab: map servers and agents in namespaces over real WireGuard."""
+"""The lab: map servers and agents in network namespaces. Start reading at ``lab.Lab``."""

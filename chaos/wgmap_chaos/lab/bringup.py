@@ -1,4 +1,4 @@
-"""Making a new cluster: keys, configuration, first start, enrolment."""
+"""Bootstrap the cluster of a new lab: keys, configuration files, first start and enrolment."""
 
 import json
 import tomllib
@@ -25,7 +25,7 @@ from wgmap_chaos.lab.topology import (
     Topology,
 )
 
-WORKERS = 4  # the programs are mostly start-up; more at once would only wait for a processor
+WORKERS = 4  # the programs are CPU-bound at start-up, so more would not help
 HostT = TypeVar("HostT", Server, Agent)
 ResultT = TypeVar("ResultT")
 
@@ -40,7 +40,7 @@ def bring_up(topology: Topology, daemons: Daemons) -> dict[str, IPv6Address]:
     try:
         return _bring_up(topology, daemons, pool)
     finally:
-        # After a failure nobody waits for the others: the lab is taken away under them.
+        # After a failure, do not wait for the other threads: the lab is about to be removed.
         daemons.give_up()
         pool.shutdown(wait=False, cancel_futures=True)
 
@@ -48,14 +48,14 @@ def bring_up(topology: Topology, daemons: Daemons) -> dict[str, IPv6Address]:
 def _bring_up(
     topology: Topology, daemons: Daemons, pool: ThreadPoolExecutor
 ) -> dict[str, IPv6Address]:
-    def each(
+    def submit_all(
         work: Callable[[HostT], ResultT], hosts: Iterable[HostT]
     ) -> Callable[[], dict[str, ResultT]]:
         futures = {host.name: pool.submit(work, host) for host in hosts}
         return lambda: {name: future.result() for name, future in futures.items()}
 
-    server_keys = each(lambda host: _keygen("wgmap-server", host, topology), topology.servers)
-    agent_keys = each(lambda host: _keygen("wgmap-agent", host, topology), topology.agents)
+    server_keys = submit_all(lambda host: _keygen("wgmap-server", host, topology), topology.servers)
+    agent_keys = submit_all(lambda host: _keygen("wgmap-agent", host, topology), topology.agents)
     for host in topology.bare:
         _write(topology.paths.state(host.name) / "agent.toml", agent_settings(topology, host, ""))
     for server in topology.servers:
@@ -65,11 +65,13 @@ def _bring_up(
     daemons.wait_servers(topology.servers)
     daemons.wait_leader(topology.servers)
     keys = agent_keys()
-    each(lambda host: _enrol(host, keys[host.name]["control_key"], topology), topology.agents)()
+    submit_all(
+        lambda host: _enrol(host, keys[host.name]["control_key"], topology), topology.agents
+    )()
     for agent in topology.agents:
         daemons.start_agent(agent)
-    daemons.wait_resolved(topology.agents)  # costs less than asking the agents
-    each(daemons.wait_registered, topology.agents)()
+    daemons.wait_resolved(topology.agents)  # cheaper than polling the agents
+    submit_all(daemons.wait_registered, topology.agents)()
     daemons.wait_mesh()
     return {
         name: control_address(CONTROL_PREFIX, PublicKey.parse(printed["control_key"]))
@@ -93,8 +95,14 @@ def _enrol(agent: Agent, control_key: str, topology: Topology) -> None:
     """Enrol an agent on the first server and write the configuration that this prints."""
     server = topology.servers[0]
     argv = [
-        *(shell.program("wgmap"), "--socket", str(topology.paths.socket(server.name))),
-        *("peer", "add", agent.name, "--control-key", control_key),
+        shell.program("wgmap"),
+        "--socket",
+        str(topology.paths.socket(server.name)),
+        "peer",
+        "add",
+        agent.name,
+        "--control-key",
+        control_key,
     ]
     for eid in agent.eids:
         argv += ["--prefix", str(eid)]

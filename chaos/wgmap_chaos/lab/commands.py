@@ -1,4 +1,4 @@
-"""The commands of ``wgmap-chaos lab``."""
+"""The operations behind ``wgmap-chaos lab``; each holds the lab's lock while it works."""
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,13 +21,13 @@ from wgmap_chaos.lab.topology import Host, NatGroup, Topology
 from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 from wgmap_chaos.lab.waiting import Deadline
 
-UP_S = 120.0
-HOST_S = 4.0  # more for each host above the usual number
-USUAL_HOSTS = 7
+UP_TIMEOUT_S = 120.0
+EXTRA_HOST_S = 4.0  # added to the timeout for each host beyond DEFAULT_HOSTS
+DEFAULT_HOSTS = 7
 HostT = TypeVar("HostT", bound=Host)
 
 
-def up(  # noqa: PLR0913  # what a lab is made of
+def up(  # noqa: PLR0913  # the options of `lab up`
     directory: Path,
     servers: int,
     agents: int,
@@ -37,12 +37,11 @@ def up(  # noqa: PLR0913  # what a lab is made of
     *,
     hosts: int = 0,
 ) -> Inventory:
-    """Make a lab and leave it running; undo everything if that fails.
+    """Create a lab and leave it running; undo everything if that fails.
 
-    ``environments`` says what each host's daemon finds in its environment in addition to our own;
-    ``hosts``: how many have not joined.
-    Raises ConfigError for numbers out of bounds, ConflictError when there is a lab already,
-    LabError.
+    ``environments`` supplies extra environment variables for each host's daemon, and ``hosts`` is
+    the number of hosts that have not joined. Raises ConfigError for numbers out of bounds,
+    ConflictError if the directory has a lab already, and LabError.
     """
     topology = topologies.plan(directory, servers, agents, nats, hosts)
     _require_root()
@@ -50,17 +49,17 @@ def up(  # noqa: PLR0913  # what a lab is made of
     with locked(topology.paths.directory) as lock, interruption.interruptible():
         if topology.paths.inventory.exists():
             raise ConflictError(f"there is a lab in {topology.paths.directory}; end it first")
-        removal.remove(topology.id, topology.paths)  # what an interrupted command left
+        removal.remove(topology.id, topology.paths)  # remains of an interrupted command
         with ExitStack() as undo:
             undo.callback(removal.remove, topology.id, topology.paths)
-            made = _up(topology, quality, lock, environments)
+            lab = _up(topology, quality, lock, environments)
             interruption.check()
             undo.pop_all()
-    return made
+    return lab
 
 
 def _up(topology: Topology, quality: Quality, lock: int, environments: Environments) -> Inventory:
-    deadline = Deadline(UP_S + HOST_S * max(0, len(topology.hosts) - USUAL_HOSTS))
+    deadline = Deadline(UP_TIMEOUT_S + EXTRA_HOST_S * max(0, len(topology.hosts) - DEFAULT_HOSTS))
     _make_directories(topology)
     for host in topology.hosts:
         environment.add(topology.paths, host.name, environments(topology, host))
@@ -69,9 +68,9 @@ def _up(topology: Topology, quality: Quality, lock: int, environments: Environme
     if not quality.perfect:
         underlay.set(quality)
     controls = bring_up(topology, Daemons(topology, deadline))
-    made = discovery.take(topology, controls)
-    inventory.write(topology.paths.inventory, made)
-    return made
+    lab = discovery.take(topology, controls)
+    inventory.write(topology.paths.inventory, lab)
+    return lab
 
 
 def _make_directories(topology: Topology) -> None:
@@ -85,11 +84,11 @@ def _make_directories(topology: Topology) -> None:
 
 
 def down(directory: Path) -> None:
-    """End the lab in a directory, or what is left of one; there may be none. Raises LabError."""
+    """Remove the lab in a directory, or its remains; there may be none. Raises LabError."""
     _require_root()
     paths = topologies.paths(directory)
     if not paths.directory.is_dir():
-        # Deleted by hand, and the lock with it; the names remain.
+        # The directory was deleted by hand, so there is no lock, but namespaces may remain.
         removal.remove(topologies.lab_id(directory), paths)
         return
     with locked(paths.directory):
@@ -103,17 +102,19 @@ def set_quality(
     duplicate_percent: float | None = None,
     jitter_ms: float | None = None,
 ) -> Quality:
-    """Change what the underlay of a running lab does (see ``Quality``); None: as it is.
+    """Change the underlay of a running lab (see ``Quality``); None keeps a value.
 
-    Raises NotFoundError, LabError.
+    Raises NotFoundError or LabError.
     """
     _require_root()
     with _running(directory) as (topology, _, lock):
         underlay = Underlay(topology, lock)
         changes = {
-            "delay_ms": delay_ms, "loss_percent": loss_percent,
-            "duplicate_percent": duplicate_percent, "jitter_ms": jitter_ms,
-        }  # fmt: skip
+            "delay_ms": delay_ms,
+            "loss_percent": loss_percent,
+            "duplicate_percent": duplicate_percent,
+            "jitter_ms": jitter_ms,
+        }
         given = {name: value for name, value in changes.items() if value is not None}
         wanted = replace(underlay.quality(), **given)
         underlay.set(wanted)
@@ -121,59 +122,54 @@ def set_quality(
 
 
 def relayed(directory: Path) -> Counters:
-    """Return what the relay of a running lab has done so far; raises LabError."""
+    """Return the counters of a running lab's relay; raises RelayError."""
     return RelayControl(topologies.paths(directory).socket(RELAY_NAME)).status().counters
 
 
 def divert(directory: Path, source: str, target: str, extra_ms: float) -> None:
-    """Make what one host of a running lab sends to another later; 0: not any more.
-
-    Raises NotFoundError, LabError.
-    """
+    """Add delay from one host to another; 0 removes it. Raises NotFoundError or LabError."""
     _require_root()
     if source == target:
         raise LabError(f"{source} sends nothing to itself")
     with _running(directory) as (topology, _, lock):
-        one, other = _chosen(topology.hosts, (source, target))
-        Underlay(topology, lock).divert(one, other, extra_ms)
+        sender, receiver = _select(topology.hosts, (source, target))
+        Underlay(topology, lock).divert(sender, receiver, extra_ms)
 
 
 def start_servers(directory: Path, names: Sequence[str]) -> Inventory:
-    """Start dead servers again (all, or those named): same state, interfaces kept.
+    """Start the named servers (default: all) unless they run, keeping state and interfaces.
 
-    They answer when this returns, and know a leader if enough of them run. Raises
-    NotFoundError, LabError.
+    On return they answer, and know a leader if a majority runs. Raises NotFoundError or LabError.
     """
     _require_root()
     with _running(directory) as (topology, old, _):
-        chosen = _chosen(topology.servers, names)
-        daemons = Daemons(topology, Deadline(UP_S))
+        chosen = _select(topology.servers, names)
+        daemons = Daemons(topology, Deadline(UP_TIMEOUT_S))
         for server in chosen:
             daemons.start_server(server)
         daemons.wait_servers(chosen)
         if daemons.majority_runs():
             daemons.wait_leader(chosen)
-        return _rewrite(topology, old)
+        return _update_inventory(topology, old)
 
 
 def start_agents(directory: Path, names: Sequence[str]) -> Inventory:
-    """Start dead agents again (all, or those named): same state, interfaces kept.
+    """Start the named agents (default: all) unless they run, keeping state and interfaces.
 
-    They answer when this returns; they are registered later, or never while no server answers.
-    Raises NotFoundError, LabError.
+    On return they answer, but may not be registered yet. Raises NotFoundError or LabError.
     """
     _require_root()
     with _running(directory) as (topology, old, _):
-        chosen = _chosen(topology.agents, names)
-        daemons = Daemons(topology, Deadline(UP_S))
+        chosen = _select(topology.agents, names)
+        daemons = Daemons(topology, Deadline(UP_TIMEOUT_S))
         for agent in chosen:
             daemons.start_agent(agent)
         for agent in chosen:
             daemons.wait_answering(agent)
-        return _rewrite(topology, old)
+        return _update_inventory(topology, old)
 
 
-def _rewrite(topology: Topology, old: Inventory) -> Inventory:
+def _update_inventory(topology: Topology, old: Inventory) -> Inventory:
     fresh = discovery.take(topology, {agent.name: agent.control for agent in old.agents})
     inventory.write(topology.paths.inventory, fresh)
     return fresh
@@ -186,17 +182,17 @@ def _running(directory: Path) -> Iterator[tuple[Topology, Inventory, int]]:
     if not paths.directory.is_dir():
         raise NotFoundError(f"no lab in {paths.directory}: there is no such directory")
     with locked(paths.directory) as lock:
-        found = inventory.read(paths.inventory)
-        yield planned(directory, found), found, lock
+        lab = inventory.read(paths.inventory)
+        yield planned(directory, lab), lab, lock
 
 
 def planned(directory: Path, lab: Inventory) -> Topology:
-    """Return how a lab was planned."""
+    """Recompute the topology of a lab from its inventory."""
     servers, agents, hosts = map(len, (lab.servers, lab.agents, lab.hosts))
     return topologies.plan(directory, servers, agents, lab.nats, hosts)
 
 
-def _chosen(hosts: Iterable[HostT], names: Sequence[str]) -> list[HostT]:
+def _select(hosts: Iterable[HostT], names: Sequence[str]) -> list[HostT]:
     by_name = {host.name: host for host in hosts}
     for name in names:
         if name not in by_name:

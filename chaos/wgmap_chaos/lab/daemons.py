@@ -1,4 +1,4 @@
-"""Starting the lab's map servers and agents, and waiting until they do their work."""
+"""Start a lab's map servers and agents, and wait until they are ready."""
 
 import signal
 from collections.abc import Callable, Iterable
@@ -12,8 +12,8 @@ from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.topology import Agent, Host, Paths, Server, Topology
 from wgmap_chaos.lab.waiting import POLL_S, Deadline
 
-ORPHAN_S = 3.0
-PROGRAM_POLL_S = 0.3  # where asking means to start a program
+ORPHAN_GRACE_S = 3.0
+AGENT_POLL_S = 0.3
 
 
 def start(paths: Paths, name: str, netns: str, program: str) -> shell.Daemon:
@@ -24,9 +24,9 @@ def start(paths: Paths, name: str, netns: str, program: str) -> shell.Daemon:
 
 
 class Daemons:
-    """Starts the daemons of one lab, each in its namespace, and watches what it started.
+    """Starts the daemons of one lab, each in its namespace, and monitors those it started.
 
-    Every method raises LabError with the end of the daemon's log when something fails.
+    On failure, every method raises LabError with the tail of the daemon's log.
     """
 
     def __init__(self, topology: Topology, deadline: Deadline) -> None:
@@ -51,12 +51,14 @@ class Daemons:
     def wait_servers(self, servers: Iterable[Server]) -> None:
         """Wait until all processes of these servers run and answer."""
         for server in servers:
-            self._wait(server, partial(self._serves, server), "all of it runs and answers")
+            self._wait(server, partial(self._serves, server), "all its processes run and answer")
 
     def wait_leader(self, servers: Iterable[Server]) -> None:
         """Wait until each of these servers knows a leader, and its cluster is founded."""
         for server in servers:
-            self._wait(server, partial(self._takes_peers, server), "it has a leader and is founded")
+            self._wait(
+                server, partial(self._is_bootstrapped, server), "it has a leader and is founded"
+            )
 
     def wait_mesh(self) -> None:
         """Wait until every server reaches all others: two followers may meet seconds later."""
@@ -76,9 +78,7 @@ class Daemons:
 
     def wait_answering(self, agent: Agent) -> None:
         """Wait until an agent answers on its socket, registered or not."""
-        self._wait(
-            agent, lambda: self._agent_status(agent) is not None, "it answers", PROGRAM_POLL_S
-        )
+        self._wait(agent, lambda: self._agent_status(agent) is not None, "it answers", AGENT_POLL_S)
 
     def wait_registered(self, agent: Agent) -> None:
         """Wait until an agent is registered."""
@@ -86,11 +86,11 @@ class Daemons:
             agent,
             lambda: (self._agent_status(agent) or {}).get("registered"),
             "it is registered",
-            PROGRAM_POLL_S,
+            AGENT_POLL_S,
         )
 
     def give_up(self) -> None:
-        """End every wait that continues in another thread."""
+        """Abort the waits that other threads are in."""
         self._deadline.expire()
 
     def majority_runs(self) -> bool:
@@ -105,9 +105,9 @@ class Daemons:
         self._started[host.name] = start(self._paths, host.name, host.netns, program)
 
     def _end_orphans(self, server: Server) -> None:
-        """See the processes out that a dead supervisor left; they hold its sockets."""
+        """Wait for the children of a dead supervisor to exit, or kill them: they hold its ports."""
         state = self._paths.state(server.name)
-        grace = Deadline(ORPHAN_S)
+        grace = Deadline(ORPHAN_GRACE_S)
 
         def gone() -> bool:
             pids = observation.server_pids(server.netns, state).values()
@@ -120,7 +120,7 @@ class Daemons:
         self._wait(server, gone, "its processes end after their supervisor")
 
     def _wait(
-        self, host: Host, condition: Callable[[], Any], what: str, poll_s: float = POLL_S
+        self, host: Host, condition: Callable[[], Any], event: str, poll_s: float = POLL_S
     ) -> None:
         log = self._paths.log(host.name)
 
@@ -129,10 +129,10 @@ class Daemons:
             self._check_alive()
             return condition()
 
-        self._deadline.wait(checked, lambda: f"{host.name}: {what}\n{shell.tail(log)}", poll_s)
+        self._deadline.wait(checked, lambda: f"{host.name}: {event}\n{shell.tail(log)}", poll_s)
 
     def _check_alive(self) -> None:
-        """See to it that nothing that was started has ended: no wait would succeed then."""
+        """Raise LabError if a started daemon has exited, because no wait could succeed then."""
         for name, daemon in list(self._started.items()):
             if (code := daemon.exit_code()) is not None:
                 tail = shell.tail(self._paths.log(name))
@@ -142,13 +142,13 @@ class Daemons:
         pids = observation.server_pids(server.netns, self._paths.state(server.name))
         return None not in pids.values() and self._get(server, "/v1/status") is not None
 
-    def _takes_peers(self, server: Server) -> bool:
+    def _is_bootstrapped(self, server: Server) -> bool:
         status = self._get(server, "/v1/status") or {}
         return bool(status.get("leader")) and bool(status.get("cluster_id"))
 
     def _reaches_all(self, server: Server) -> bool:
         status = self._get(server, "/v1/status")
-        return bool(status) and all(one["state"] != "unreachable" for one in status["servers"])
+        return bool(status) and all(row["state"] != "unreachable" for row in status["servers"])
 
     def _resolves(self, server: Server, eid: str) -> bool:
         return bool((self._get(server, "/v1/resolve", eid=eid) or {}).get("found"))

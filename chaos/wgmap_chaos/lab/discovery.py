@@ -1,4 +1,4 @@
-"""A lab as it is at this moment, for ``lab.json``."""
+"""Inspect a running lab to produce the content of ``lab.json``."""
 
 from collections.abc import Mapping
 from ipaddress import IPv6Address
@@ -26,7 +26,7 @@ def take(topology: Topology, controls: Mapping[str, IPv6Address]) -> Inventory:
             BareHost(
                 name=host.name,
                 netns=host.netns,
-                underlay=tuple(one.ip for one in host.underlay),
+                underlay=tuple(address.ip for address in host.underlay),
                 state_dir=paths.state(host.name),
             )
             for host in topology.bare
@@ -57,7 +57,7 @@ def _agent(agent: Agent, paths: Paths, control: IPv6Address) -> AgentEntry:
     return AgentEntry(
         name=agent.name,
         netns=agent.netns,
-        underlay=tuple(one.ip for one in agent.underlay),
+        underlay=tuple(address.ip for address in agent.underlay),
         underlay_port=agent.port.host,
         control=control,
         eids=tuple(eid.network_address for eid in agent.eids),

@@ -1,7 +1,7 @@
-"""What a lab's daemons find in their environment in addition to our own: a JSON file for each host.
+"""Extra environment variables for a lab's daemons, stored as one JSON file per host.
 
-It is read whenever a daemon of the host is started, so that whoever changes it and restarts the
-daemon has changed what runs there.
+The file is read at every start of the host's daemon, so a fault can change it and restart the
+daemon.
 """
 
 import json
@@ -14,7 +14,7 @@ Environments = Callable[[Topology, Host], Mapping[str, str]]
 
 
 def nothing(_topology: Topology, _host: Host) -> Mapping[str, str]:
-    """Add nothing: what a lab does that is not asked for more."""
+    """Add no variables; this is the default."""
     return {}
 
 
@@ -24,7 +24,7 @@ def of(paths: Paths, name: str) -> dict[str, str]:
 
 
 def added(paths: Paths, name: str) -> dict[str, str]:
-    """Return what is added for one host; raises OSError, ValueError."""
+    """Return the extra variables of one host; raises OSError or ValueError."""
     path = paths.environment(name)
     variables: dict[str, str] = json.loads(path.read_bytes()) if path.exists() else {}
     return variables

@@ -1,4 +1,4 @@
-"""What can go wrong with a lab."""
+"""The error type of the lab."""
 
 from wgmap.errors import WgmapError
 

@@ -1,9 +1,9 @@
-"""Signals that would end a command become errors, so that what it made is undone.
+"""Turn SIGINT, SIGTERM and SIGHUP into LabError, so that a command can undo its work.
 
-The handler only takes note; the error is raised where the work calls ``check``. An exception out
-of a handler could come between any two instructions: between ``subprocess`` taking a lock and the
-``try`` that gives it back, after which the command hangs, or in a ``__del__``, which drops it.
-What takes a lab away never calls ``check``, so no signal leaves it half done.
+The handler only records the signal, and ``check`` raises the error. An exception from the handler
+itself could strike between any two instructions: after ``subprocess`` takes a lock and before the
+``try`` that releases it, which hangs the command, or in a ``__del__``, which swallows it. Cleanup
+code never calls ``check``, so no signal can leave it half done.
 """
 
 import asyncio
@@ -21,20 +21,20 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _received: set[signal.Signals] = set()
 
 
-def _note(number: int, _frame: FrameType | None) -> None:
+def _on_signal(number: int, _frame: FrameType | None) -> None:
     _received.add(signal.Signals(number))
 
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Keep the signals that come meanwhile for ``check``, until the outermost such block ends."""
-    old = {number: signal.signal(number, _note) for number in SIGNALS}
+    """Record signals for ``check`` until the outermost such block ends."""
+    old = {number: signal.signal(number, _on_signal) for number in SIGNALS}
     try:
         yield
     finally:
         for number, handler in old.items():
             signal.signal(number, handler)
-        if _note not in old.values():
+        if _on_signal not in old.values():
             _received.clear()
 
 
@@ -46,7 +46,7 @@ def check() -> None:
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run on a loop of its own; a signal cancels the work, once, and then raises LabError."""
+    """Run a coroutine on a new event loop; a signal cancels it once, and raises LabError."""
     with interruptible():
         return asyncio.run(_cancelled_by_signals(work))
 

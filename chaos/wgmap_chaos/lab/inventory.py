@@ -1,4 +1,4 @@
-"""``lab.json``: what a running lab consists of, for tests, tools and people."""
+"""The format of ``lab.json``, which describes a running lab to tests, tools and people."""
 
 import ipaddress
 import json
@@ -28,7 +28,7 @@ class UnderlayBridge(_Entry):
 
 
 class HostEntry(_Entry):
-    """What servers and agents have in common."""
+    """The fields that servers and agents share."""
 
     name: str
     netns: str
@@ -62,7 +62,7 @@ class AgentEntry(HostEntry):
 
     @property
     def interfaces(self) -> tuple[str, ...]:
-        """Every WireGuard interface that it may have; rotations let two for data take turns."""
+        """All its possible WireGuard interfaces; key rotations alternate between two for data."""
         return (self.control_interface, self.data_interface, f"{self.data_interface}2")
 
 
@@ -116,7 +116,7 @@ def read(path: Path) -> Inventory:
 
 
 def write(path: Path, inventory: Inventory) -> None:
-    """Replace ``lab.json`` at once; raises OSError."""
+    """Replace ``lab.json`` atomically; raises OSError."""
     text = json.dumps(inventory.model_dump(mode="json"), indent=2)
     fresh = path.with_suffix(".json.new")
     fresh.write_text(f"{text}\n")

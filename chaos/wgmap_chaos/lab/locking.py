@@ -1,4 +1,4 @@
-"""One command at a time on one lab."""
+"""A lock that serializes the commands on one lab."""
 
 import fcntl
 import os
@@ -13,11 +13,11 @@ WAIT_S = 120.0
 
 @contextmanager
 def locked(directory: Path) -> Iterator[int]:
-    """Hold the lock of the lab in ``directory`` (which must exist); yield its descriptor.
+    """Hold the lock of the lab in an existing directory, and yield its descriptor.
 
-    The directory itself is locked, so nothing is left behind and nothing can be deleted under
-    the lock. The kernel lets go when the holder dies. Programs that are started do not inherit
-    it unless the descriptor is passed on. Raises LabError after WAIT_S.
+    The directory itself is locked, so there is no lock file to leave behind or to delete by
+    mistake. The kernel releases the lock when its holder dies. Child processes inherit it only if
+    the descriptor is passed to them. Raises LabError after WAIT_S.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:

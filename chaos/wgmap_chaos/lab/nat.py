@@ -1,18 +1,18 @@
-"""What the lab's NATs and firewalls do, as rules of nft.
+"""The nftables rules of the lab's NATs and firewalls.
 
-Linux translates all that a socket sends to the same outside port, and to its own one where that is
-free; only the random modes take another port for each destination.
+Linux maps all packets of a socket to one outside port, and keeps the socket's own port if it is
+free. Only the random modes choose another port for each destination.
 """
 
 from typing import assert_never
 
 from wgmap_chaos.lab.topology import Agent, Nat, Router
 
-_CHANGED = "30000-39999"  # ports
+_CHANGED_PORTS = "30000-39999"  # ports
 
 
 def router_rules(router: Router) -> str:
-    """Return the rules of a router: it translates what goes out, and lets in only answers."""
+    """Return a router's rules: translate outgoing packets, and admit only replies."""
     return f"""table ip nat {{
   chain out {{
     type nat hook postrouting priority srcnat
@@ -31,7 +31,7 @@ def router_rules(router: Router) -> str:
 
 
 def firewall_rules(agent: Agent) -> str:
-    """Return the rules of an agent without NAT that nothing new reaches, in both families."""
+    """Return the rules of an agent without NAT that admits only replies, in both families."""
     return f"""table inet firewall {{
   chain in {{
     type filter hook input priority filter
@@ -50,7 +50,7 @@ def _masquerade(kind: Nat) -> str:
         case Nat.KEEP | Nat.CGNAT:
             return "masquerade"
         case Nat.CHANGE:
-            return f"meta l4proto {{ tcp, udp }} masquerade to :{_CHANGED}"
+            return f"meta l4proto {{ tcp, udp }} masquerade to :{_CHANGED_PORTS}"
         case Nat.SYMMETRIC:
             return "masquerade fully-random"
         case Nat.FIREWALL:

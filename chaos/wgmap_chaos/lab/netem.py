@@ -1,15 +1,13 @@
-"""A wire with delay and loss, in user space: frames go from one interface out of another.
+"""A user-space network emulator: forwards frames between interfaces with delay and loss.
 
-``python -m wgmap_chaos.lab.netem --control SOCKET [--delay MS] [--loss PERCENT] FROM:TO ...``
-runs in the namespace of the interfaces. Each pair is one direction; a wire for both directions
-between two interfaces is ``A:B B:A``. All pairs share one delay and one loss; in addition to them
-there may be detours, which make the frames from one interface to one address later.
-``RelayControl`` reads and changes all of it while it runs.
+``python -m wgmap_chaos.lab.netem --control SOCKET [--delay MS] [--loss PERCENT] FROM:TO ...`` runs
+in the namespace of the interfaces. Each pair is one direction, so a two-way link is ``A:B B:A``.
+All pairs share one ``Quality``; a ``Detour`` adds delay from one interface to one MAC address.
+``RelayControl`` reads and changes both at run time. It exists because test kernels lack netem.
 
-Offloads of the senders must be off: a frame read here is complete, with its checksum, or it is
-not sent on. A pair holds at most QUEUE_FRAMES; when it is full the newest frame is dropped and
-counted. Changing the delay applies to frames that arrive from then on, so frames can overtake
-each other when it shrinks, as they do when a route changes.
+Senders must have offloads turned off, since only complete frames with checksums can be forwarded. A
+pair queues at most QUEUE_FRAMES, and drops and counts further frames. A new delay applies to new
+frames only, so frames may be reordered when it shrinks, as on a route change.
 """
 
 import argparse
@@ -37,8 +35,8 @@ QUEUE_FRAMES = 8192  # for each pair: 80 Mbit/s of full frames at 1 s of delay
 MAX_DELAY_MS = 10_000.0
 _RECEIVE_BYTES = 4 << 20
 _FRAME_BYTES = 1 << 16
-_BATCH = 64  # frames read from one interface before the others have their turn
-_MESSAGE_BYTES = 1 << 17  # all detours fit
+_BATCH = 64  # frames read from one interface before the next one's turn
+_MESSAGE_BYTES = 1 << 17  # large enough for MAX_DETOURS
 _ETH_P_ALL = 3
 _SOL_PACKET = 263
 _PACKET_IGNORE_OUTGOING = 23
@@ -46,29 +44,29 @@ _SO_RCVBUFFORCE = 33
 _SO_TIMESTAMPNS = 35
 _TIMESPEC = struct.Struct("=qq")
 _PR_SET_TIMERSLACK = 29
-# A sleeper wakes 50 to 200 us late: the relay sleeps until so much before a frame is due, and looks
-# at the clock from then on. Nothing leaves early.
+# A sleep overshoots by 50 to 200 us, so the relay wakes this much early and then spins. No frame
+# leaves early.
 _WAKE_S = 100e-6
 _STOP = {"stop": True}
 _ANCILLARY_BYTES = 64
 _MAC = re.compile(r"([0-9a-f]{2}:){5}[0-9a-f]{2}")
 _MAC_BYTES = 6
 MAX_DETOURS = 1000
-_NICE = -15  # a relay that waits for the processor is a delay that nobody asked for
+_NICE = -15  # waiting for the CPU would add unintended delay
 
 
 class RelayError(WgmapError):
-    """The relay is not there, or refuses what it was asked."""
+    """The relay is not running, or rejected a request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Quality:
-    """What a wire does to each frame."""
+    """The impairments that apply to every frame."""
 
     delay_ms: float = 0.0  # one way
     loss_percent: float = 0.0
-    duplicate_percent: float = 0.0  # so many come twice
-    jitter_ms: float = 0.0  # up to so much later, each by chance: they overtake each other
+    duplicate_percent: float = 0.0
+    jitter_ms: float = 0.0  # maximum random extra delay, which reorders frames
 
     def __post_init__(self) -> None:
         for name, value in (("delay", self.delay_ms), ("jitter", self.jitter_ms)):
@@ -113,10 +111,10 @@ class Counters:
     duplicated: int = 0  # on purpose
     overtaken: int = 0  # by a frame of the same pair that came later
     overflowed: int = 0  # the queue was full
-    refused: int = 0  # the interface did not take it (down, too long, no room)
+    refused: int = 0  # the output interface was down or full, or the frame too long
 
 
-class _Waiting(NamedTuple):
+class _QueuedFrame(NamedTuple):
     due: float
     order: int
     pair: int
@@ -124,7 +122,7 @@ class _Waiting(NamedTuple):
 
 
 class Wire:
-    """The frames that are under way; it decides, and is given the time."""
+    """The queue of frames in transit. It does no I/O, and is given the time."""
 
     def __init__(self, quality: Quality, pairs: int, chance: random.Random) -> None:
         """Start empty; ``chance`` decides which frames are lost."""
@@ -134,15 +132,15 @@ class Wire:
         self._chance = chance
         self._queued = [0] * pairs
         self._newest = [0] * pairs  # order of the newest frame that left
-        self._heap: list[_Waiting] = []
+        self._heap: list[_QueuedFrame] = []
         self._order = 0
 
     def __len__(self) -> int:
-        """Frames under way."""
+        """Return the number of frames in transit."""
         return len(self._heap)
 
     def accept(self, now: float, pair: int, frame: bytes) -> None:
-        """Take in a frame that came at ``now`` (seconds)."""
+        """Queue or drop a frame that arrived at ``now`` (seconds)."""
         loss = self.quality.loss_percent
         if loss and self._chance.random() * 100 < loss:
             self.counters.lost += 1
@@ -150,9 +148,9 @@ class Wire:
             self.counters.overflowed += 1
         else:
             self._push(now, pair, frame)
-            twice = self.quality.duplicate_percent
+            duplicate_percent = self.quality.duplicate_percent
             room = self._queued[pair] < QUEUE_FRAMES
-            if twice and room and self._chance.random() * 100 < twice:
+            if duplicate_percent and room and self._chance.random() * 100 < duplicate_percent:
                 self.counters.duplicated += 1
                 self._push(now, pair, frame)
 
@@ -163,10 +161,10 @@ class Wire:
         if jitter_ms := self.quality.jitter_ms:
             extra_ms += self._chance.random() * jitter_ms
         due = now + (self.quality.delay_ms + extra_ms) / 1000
-        heapq.heappush(self._heap, _Waiting(due, self._order, pair, frame))
+        heapq.heappush(self._heap, _QueuedFrame(due, self._order, pair, frame))
 
     def due(self, now: float) -> Iterator[tuple[int, bytes]]:
-        """Take out the frames whose time has come, oldest first."""
+        """Remove and yield the (pair, frame) entries that are due, earliest first."""
         while self._heap and self._heap[0].due <= now:
             waiting = heapq.heappop(self._heap)
             self._queued[waiting.pair] -= 1
@@ -183,7 +181,7 @@ class Relay:
     """Packet sockets and the control socket around a Wire."""
 
     def __init__(self, pairs: list[tuple[str, str]], control: Path, quality: Quality) -> None:
-        """Open everything; raises RelayError. Who can connect to ``control`` finds it ready."""
+        """Open the sockets, the control socket last as a sign of readiness; raises RelayError."""
         chance = random.Random()  # noqa: S311  # losses, not secrets
         self.wire = Wire(quality, len(pairs), chance)
         self._numbers = {source: number for number, (source, _) in enumerate(pairs)}
@@ -192,39 +190,39 @@ class Relay:
         self._outputs = [_output(target) for _, target in pairs]
         self._inputs: dict[int, tuple[int, socket.socket]] = {}
         for number, (source, _) in enumerate(pairs):
-            opened = _input(source)
-            self._inputs[opened.fileno()] = (number, opened)
-            self._poll.register(opened, select.EPOLLIN)
+            sock = _input(source)
+            self._inputs[sock.fileno()] = (number, sock)
+            self._poll.register(sock, select.EPOLLIN)
         self._control = _listen(control)
         self._poll.register(self._control, select.EPOLLIN)
         self._stopping = False
 
     def run(self) -> None:
-        """Forward until somebody asks for the end."""
+        """Forward frames until a stop request arrives."""
         while not self._stopping:
             self._wait()
             for descriptor, _ in self._poll.poll(0):
                 if descriptor == self._control.fileno():
-                    self._answer()
+                    self._on_control()
                 else:
                     self._read(*self._inputs[descriptor])
             self._send()
 
     def _wait(self) -> None:
-        # select takes microseconds where epoll rounds up to whole milliseconds
+        # select has microsecond resolution, whereas epoll rounds up to milliseconds.
         due = self.wire.next_due()
         timeout = None if due is None else max(0.0, due - _WAKE_S - time.monotonic())
         select.select([self._poll.fileno()], [], [], timeout)
 
     def _read(self, pair: int, source: socket.socket) -> None:
-        # The kernel's stamps are wall time: both clocks are read at one moment to relate them.
+        # Kernel timestamps are wall time, so read both clocks together to convert them.
         offset = time.monotonic() - time.clock_gettime(time.CLOCK_REALTIME)
         for _ in range(_BATCH):
             try:
                 frame, ancillary, _, _ = source.recvmsg(_FRAME_BYTES, _ANCILLARY_BYTES)
             except OSError:  # nothing left, or the interface is down for now
                 return
-            self.wire.accept(_came_at(ancillary) + offset, pair, frame)
+            self.wire.accept(_arrival_time(ancillary) + offset, pair, frame)
 
     def _send(self) -> None:
         counters = self.wire.counters
@@ -235,13 +233,13 @@ class Relay:
             except OSError:
                 counters.refused += 1
 
-    def _answer(self) -> None:
+    def _on_control(self) -> None:
         try:
             connection, _ = self._control.accept()
         except OSError:
             return
         with connection:
-            connection.settimeout(0.1)  # the wire must not wait for a slow asker
+            connection.settimeout(0.1)  # a slow client must not delay frames
             try:
                 connection.send(json.dumps(self._handle(connection.recv(_MESSAGE_BYTES))).encode())
             except OSError:
@@ -253,14 +251,14 @@ class Relay:
             if wanted == _STOP:
                 self._stopping = True
             elif "detours" in wanted:
-                self._divert(tuple(Detour(**one) for one in wanted["detours"]))
+                self._divert(tuple(Detour(**detour) for detour in wanted["detours"]))
             elif wanted:
                 self.wire.quality = Quality(**wanted)
         except (ValueError, TypeError, RelayError) as error:
             return {"error": str(error)}
         return {
             "quality": asdict(self.wire.quality),
-            "detours": [asdict(one) for one in self._detours],
+            "detours": [asdict(detour) for detour in self._detours],
             "queued": len(self.wire),
             "counters": asdict(self.wire.counters),
         }
@@ -268,16 +266,18 @@ class Relay:
     def _divert(self, detours: tuple[Detour, ...]) -> None:
         if len(detours) > MAX_DETOURS:
             raise RelayError(f"at most {MAX_DETOURS} detours, not {len(detours)}")
-        for one in detours:
-            if one.source not in self._numbers:
-                raise RelayError(f"nothing is read from {one.source!r}")
-        self.wire.extra_ms = {(self._numbers[d.source], d.mac): d.extra_ms for d in detours}
+        for detour in detours:
+            if detour.source not in self._numbers:
+                raise RelayError(f"nothing is read from {detour.source!r}")
+        self.wire.extra_ms = {
+            (self._numbers[detour.source], detour.mac): detour.extra_ms for detour in detours
+        }
         self._detours = detours
 
 
 @dataclass(frozen=True, slots=True)
 class RelayStatus:
-    """What a running relay tells of itself."""
+    """The settings and counters of a running relay."""
 
     quality: Quality
     detours: tuple[Detour, ...]
@@ -293,42 +293,42 @@ class RelayControl:
         self._timeout = timeout_s
 
     def status(self) -> RelayStatus:
-        """Ask; raises RelayError."""
-        return self._ask({})
+        """Return the relay's status; raises RelayError."""
+        return self._request({})
 
     def set(self, quality: Quality) -> RelayStatus:
-        """Change delay and loss, both; raises RelayError."""
-        return self._ask(asdict(quality))
+        """Replace the relay's quality; raises RelayError."""
+        return self._request(asdict(quality))
 
     def divert(self, detours: Iterable[Detour]) -> RelayStatus:
         """Replace all detours by these; raises RelayError."""
-        return self._ask({"detours": [asdict(one) for one in detours]})
+        return self._request({"detours": [asdict(detour) for detour in detours]})
 
     def stop(self) -> RelayStatus:
-        """End the relay; frames under way are lost. Raises RelayError."""
-        return self._ask(_STOP)
+        """Stop the relay, losing the frames in transit. Raises RelayError."""
+        return self._request(_STOP)
 
-    def _ask(self, request: Mapping[str, Any]) -> RelayStatus:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as asker:
-            asker.settimeout(self._timeout)
+    def _request(self, request: Mapping[str, Any]) -> RelayStatus:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as client:
+            client.settimeout(self._timeout)
             try:
-                asker.connect(str(self._path))
-                asker.send(json.dumps(request).encode())
-                answer = json.loads(asker.recv(_MESSAGE_BYTES) or b"{}")
+                client.connect(str(self._path))
+                client.send(json.dumps(request).encode())
+                answer = json.loads(client.recv(_MESSAGE_BYTES) or b"{}")
             except (OSError, ValueError) as error:
                 raise RelayError(f"no answer from the relay at {self._path}: {error}") from error
         if "error" in answer or not answer:
             raise RelayError(answer.get("error", "the relay hung up"))
         return RelayStatus(
             Quality(**answer["quality"]),
-            tuple(Detour(**one) for one in answer["detours"]),
+            tuple(Detour(**detour) for detour in answer["detours"]),
             answer["queued"],
             Counters(**answer["counters"]),
         )
 
 
-def _came_at(ancillary: list[tuple[int, int, bytes]]) -> float:
-    """Return when a frame came, however late it is read: wall time, seconds."""
+def _arrival_time(ancillary: list[tuple[int, int, bytes]]) -> float:
+    """Return the kernel's receive timestamp of a frame: wall time in seconds."""
     for level, kind, data in ancillary:
         if level == socket.SOL_SOCKET and kind == _SO_TIMESTAMPNS and len(data) == _TIMESPEC.size:
             seconds, nanoseconds = map(int, _TIMESPEC.unpack(data))
@@ -337,11 +337,11 @@ def _came_at(ancillary: list[tuple[int, int, bytes]]) -> float:
 
 
 def _input(interface: str) -> socket.socket:
-    opened = _packet_socket(interface, _ETH_P_ALL)
-    opened.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-    opened.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
-    opened.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BYTES)
-    return opened
+    sock = _packet_socket(interface, _ETH_P_ALL)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+    sock.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BYTES)
+    return sock
 
 
 def _output(interface: str) -> socket.socket:
@@ -349,14 +349,14 @@ def _output(interface: str) -> socket.socket:
 
 
 def _packet_socket(interface: str, protocol: int) -> socket.socket:
-    opened = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
-    opened.setblocking(False)
+    sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
+    sock.setblocking(False)
     try:
-        opened.bind((interface, protocol))
+        sock.bind((interface, protocol))
     except OSError as error:
-        opened.close()
+        sock.close()
         raise RelayError(f"{interface}: {error.strerror}") from error
-    return opened
+    return sock
 
 
 def _listen(path: Path) -> socket.socket:
@@ -386,7 +386,7 @@ def main(arguments: list[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     gc.disable()  # nothing here is cyclic, and a pause would be a delay
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1, 0, 0, 0)  # ns; 50 us are usual
+    ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1, 0, 0, 0)  # ns; the default is 50 us
     try:
         os.setpriority(os.PRIO_PROCESS, 0, _NICE)
     except PermissionError:

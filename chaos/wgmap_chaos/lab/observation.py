@@ -1,4 +1,4 @@
-"""Looking at a lab's daemons from outside: their pids, sockets and answers."""
+"""Observe a lab's daemons from outside: their pids, and the answers on their sockets."""
 
 import http.client
 import json
@@ -23,7 +23,7 @@ from wgmap_chaos.lab.removal import (
     processes,
 )
 
-ASK_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 SERVER_ROLES = ("supervisor", "replica", "responder", "admin")
 AGENT_ROLES = ("agent",)
 
@@ -42,9 +42,9 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 def admin_get(path: Path, resource: str, **query: str) -> Any | None:
-    """Ask a server's admin API; None when it does not know. Raises UnavailableError."""
+    """GET from a server's admin API; None unless the status is 200. Raises UnavailableError."""
     target = f"{resource}?{urlencode(query)}" if query else resource
-    connection = _UnixConnection(path, ASK_S)
+    connection = _UnixConnection(path, REQUEST_TIMEOUT_S)
     try:
         connection.request("GET", target)
         response = connection.getresponse()
@@ -57,12 +57,12 @@ def admin_get(path: Path, resource: str, **query: str) -> Any | None:
 
 
 def admin_time(path: Path) -> float:
-    """Return what time it is for a server (seconds since 1970); raises UnavailableError."""
-    connection = _UnixConnection(path, ASK_S)
+    """Return a server's wall time in seconds since 1970; raises UnavailableError."""
+    connection = _UnixConnection(path, REQUEST_TIMEOUT_S)
     try:
         connection.request("HEAD", "/v1/status")
-        told = connection.getresponse().getheader("Date", "")
-        return parsedate_to_datetime(told).timestamp()
+        date = connection.getresponse().getheader("Date", "")
+        return parsedate_to_datetime(date).timestamp()
     except (OSError, http.client.HTTPException, ValueError) as error:
         raise UnavailableError(f"{path}: {error}") from error
     finally:
@@ -70,12 +70,12 @@ def admin_time(path: Path) -> float:
 
 
 def wireguard_pid(interface: str) -> int | None:
-    """Pid of the process behind a userspace WireGuard interface; None: there is none."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asker, suppress(OSError):
-        asker.settimeout(ASK_S)
-        asker.connect(str(UAPI_ROOT / f"{interface}.sock"))
+    """Return the pid of the process behind a userspace WireGuard interface, or None."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client, suppress(OSError):
+        client.settimeout(REQUEST_TIMEOUT_S)
+        client.connect(str(UAPI_ROOT / f"{interface}.sock"))
         size = struct.calcsize("3i")
-        credentials = asker.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
+        credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
         pid: int = struct.unpack("3i", credentials)[0]
         return pid if alive(pid) else None
     return None
@@ -87,17 +87,17 @@ def wireguard_pids(interfaces: Iterable[str]) -> list[int]:
 
 
 def server_pids(netns: str, state_dir: Path) -> dict[str, int | None]:
-    """Pids of a server's processes, as its supervisor wrote them; null for those that are gone."""
+    """Return a server's pids by role from its supervisor's file; None for those that are gone."""
     written: Any = {}
     with suppress(OSError, ValueError):
         written = json.loads((state_dir / "pids.json").read_bytes())
     if not isinstance(written, dict):
         written = {}
-    return {role: _living(netns, written.get(role)) for role in SERVER_ROLES}
+    return {role: _pid_if_alive(netns, written.get(role)) for role in SERVER_ROLES}
 
 
 def agent_pid(netns: str, config: Path) -> int | None:
-    """Pid of the agent that runs with this configuration; None: there is none."""
+    """Return the pid of the agent that runs with this configuration file, or None."""
     try:
         inside = processes({netns_id(netns)})
     except FileNotFoundError:
@@ -110,8 +110,8 @@ def agent_pid(netns: str, config: Path) -> int | None:
     return None
 
 
-def _living(netns: str, pid: object) -> int | None:
-    """Return the pid if such a process lives in the namespace: numbers are used again."""
+def _pid_if_alive(netns: str, pid: object) -> int | None:
+    """Return the pid if that process is alive and in the namespace, since pids are reused."""
     if not isinstance(pid, int) or not alive(pid):
         return None
     with suppress(OSError):
@@ -121,10 +121,10 @@ def _living(netns: str, pid: object) -> int | None:
 
 
 def agent_status(path: Path) -> Any | None:
-    """Return what ``wgmap-agent status --json`` says; None when the agent does not answer.
+    """Return the value of ``wgmap-agent status --json``, or None if the agent does not answer.
 
-    Asked on the socket: on a busy machine the program may take longer to start than is waited.
+    This uses the socket, because on a busy machine the program may start too slowly.
     """
     with suppress(WgmapError):
-        return request(path, {"op": "status"}, ASK_S)
+        return request(path, {"op": "status"}, REQUEST_TIMEOUT_S)
     return None

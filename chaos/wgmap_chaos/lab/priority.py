@@ -1,6 +1,6 @@
-"""Keeps other people's work on the machine from being measured along.
+"""Raise the scheduling priority of processes, so that other load does not distort measurements.
 
-Everything that is compared gets the same priority: ours, the floor, and whatever else.
+Give all processes that a benchmark compares the same priority.
 """
 
 import os
@@ -19,9 +19,9 @@ def of_lab(lab: Inventory) -> list[int]:
 
 
 def run_first(pids: Iterable[int]) -> None:
-    """Have processes, and what they start, run as soon as they can (sched(7), SCHED_RR).
+    """Give processes and their future children real-time priority (SCHED_RR in sched(7)).
 
-    For what takes less than the turn that others have at a processor, and never fills one.
+    Use this only for processes that run in short bursts, and never saturate a CPU.
     """
     for pid in pids:
         for thread in Path(f"/proc/{pid}/task").iterdir():
@@ -29,10 +29,10 @@ def run_first(pids: Iterable[int]) -> None:
 
 
 def favour(pids: Iterable[int], nice: int = 0) -> None:
-    """Raise processes over the usual ones, plus ``nice``; what has ended meanwhile is left out."""
+    """Set the nice value of processes to NICE + ``nice``; skip those that have exited."""
     for pid in pids:
-        # Each session is weighed as one, if the kernel is so configured: then nice alone is not
-        # enough (sched(7), autogroup).
+        # With autogroups the kernel shares the CPU by session, so the session needs the nice value
+        # too (sched(7)).
         group = Path(f"/proc/{pid}/autogroup")
         try:
             for thread in Path(f"/proc/{pid}/task").iterdir():

@@ -1,6 +1,7 @@
-"""Taking a lab away: everything that carries its id, whatever state it is in.
+"""Remove a lab: everything that carries its id, in whatever state.
 
-It needs no record of what was made, so it works after ``lab up`` was killed at any moment.
+No record of the created resources is needed, so this works after ``lab up`` was killed at any
+point.
 """
 
 import os
@@ -26,23 +27,23 @@ KILL_S = 20.0
 
 
 class NamespaceId(NamedTuple):
-    """What tells one namespace from another; unique as long as somebody holds it open."""
+    """The identity of a namespace; it is unique only while the namespace exists."""
 
     device: int
     inode: int
 
 
 def remove(lab: str, paths: Paths) -> None:
-    """End the lab's processes and delete its namespaces, interfaces, sockets and state.
+    """Kill the lab's processes, and delete its namespaces, interfaces, sockets and state.
 
-    Logs stay. Nothing to remove is no error. Raises LabError when something resists.
+    Logs are kept. It is no error if nothing exists. Raises LabError if something cannot be removed.
     """
     names = namespaces(lab)
     with _held(names) as ids:
         end_processes(ids)
         for name in names:
             delete_namespace(name)
-        # A daemon may have entered by the name just before it went.
+        # A daemon may have entered a namespace just before its name was deleted.
         end_processes(ids)
     _delete_links(lab)
     for socket in sockets(lab):
@@ -106,9 +107,9 @@ def alive(pid: int) -> bool:
 
 
 def end_processes(ids: set[NamespaceId]) -> None:
-    """Ask every process in these namespaces to end, then make it; raises LabError.
+    """Send SIGTERM to every process in these namespaces, and later SIGKILL; raises LabError.
 
-    The namespaces must be held, or another lab could have got their numbers meanwhile.
+    The caller must hold the namespaces open, or another lab could reuse their identities.
     """
     if not ids:
         return
@@ -130,7 +131,7 @@ def end_processes(ids: set[NamespaceId]) -> None:
 
 
 def send_signal(pid: int, ids: set[NamespaceId], number: signal.Signals) -> None:
-    """Send a signal to the process that has this pid now, if it is still one of ours."""
+    """Signal a process only if it is in one of these namespaces, without a race on its pid."""
     with suppress(ProcessLookupError, FileNotFoundError):
         descriptor = os.pidfd_open(pid)
         try:
@@ -142,7 +143,7 @@ def send_signal(pid: int, ids: set[NamespaceId], number: signal.Signals) -> None
 
 @contextmanager
 def _held(names: list[str]) -> Iterator[set[NamespaceId]]:
-    """Keep namespaces from being freed, and their numbers from being reused."""
+    """Hold namespaces open, so that their identities cannot be reused."""
     with ExitStack() as stack:
         held = [stack.enter_context((NETNS_ROOT / name).open("rb")) for name in names]
         statuses = [os.fstat(file.fileno()) for file in held]
@@ -160,7 +161,7 @@ def delete_namespace(name: str) -> None:
 
 def _delete_links(lab: str) -> None:
     for name in links(lab):
-        with suppress(LabError):  # the other end of a pair went with the first
+        with suppress(LabError):  # deleting one end of a veth pair deletes both
             shell.run(["ip", "link", "delete", "dev", name])
     if left := links(lab):
         raise LabError(f"interfaces that cannot be deleted: {', '.join(left)}")

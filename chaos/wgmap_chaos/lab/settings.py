@@ -1,4 +1,4 @@
-"""The daemons' configuration files, as data."""
+"""The configuration of a lab's daemons, as dictionaries ready for TOML."""
 
 import tomllib
 from collections.abc import Mapping
@@ -38,7 +38,7 @@ def _bootstrap(server: Server, keys: Keys) -> dict[str, str]:
 
 
 def agent_settings(topology: Topology, agent: Agent, printed: str) -> dict[str, Any]:
-    """Fit the configuration that enrolment printed to the agent's place in the lab.
+    """Add the lab's paths and interface names to the configuration that enrolment printed.
 
     Raises tomllib.TOMLDecodeError.
     """

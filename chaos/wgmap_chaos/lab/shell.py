@@ -1,4 +1,4 @@
-"""Running programs: short ones to their end, daemons into the background."""
+"""Run external programs: commands to completion, daemons in the background."""
 
 import os
 import shlex
@@ -17,12 +17,12 @@ _TAIL_BYTES = 8192
 
 
 def program(name: str) -> str:
-    """Return the path of a program of wgmap: next to the interpreter that runs this one."""
+    """Return the path of one of wgmap's programs, which lies next to this interpreter."""
     return str(Path(sys.executable).parent / name)
 
 
 def inside(netns: str, argv: Sequence[str]) -> list[str]:
-    """Return the command that runs ``argv`` in a namespace (it is replaced, not forked)."""
+    """Return the command line that runs ``argv`` in a namespace, by exec and so with one pid."""
     return ["ip", "netns", "exec", netns, *argv]
 
 
@@ -34,10 +34,11 @@ def run(
     keep: tuple[int, ...] = (),
     check: bool = True,
 ) -> str:
-    """Run a program with ``text`` as its input; return its output.
+    """Run a program with ``text`` as its input, and return its output.
 
-    ``keep`` are descriptors that it inherits: with the lab's lock among them, nobody else
-    changes the lab before it has ended, even if we are killed. Raises LabError.
+    It inherits the descriptors in ``keep``. If the lab's lock is among them, the lab stays locked
+    until the program exits, even if we are killed. Raises LabError on a timeout and, with
+    ``check``, on a non-zero exit code.
     """
     command = shlex.join(argv)
     try:
@@ -62,7 +63,7 @@ def run(
 
 
 class Daemon:
-    """A program in the background; it continues when we end."""
+    """A background process that outlives this one."""
 
     def __init__(
         self, argv: Sequence[str], log: Path, environment: Mapping[str, str] = os.environ
@@ -85,10 +86,10 @@ class Daemon:
         except OSError as error:
             raise LabError(f"{shlex.join(argv)}: {error.strerror}") from error
         self._code: int | None = None
-        self._lock = threading.Lock()  # a process is waited for once
+        self._lock = threading.Lock()  # waitpid succeeds only once
 
     def exit_code(self) -> int | None:
-        """Return how it ended (negative: by that signal); None while it runs."""
+        """Return the exit code (negative for a signal), or None while it runs."""
         with self._lock:
             if self._code is None:
                 pid, status = os.waitpid(self.pid, os.WNOHANG)

@@ -1,4 +1,4 @@
-"""What a lab consists of: names, links, addresses and paths, computed and not yet made.
+"""The plan of a lab: its names, links, addresses and paths. Nothing is created here.
 
     namespace of the underlay                               namespace of a host
     +------------------------------------------------+     +--------------------+
@@ -7,11 +7,11 @@
     |                (delay or loss set)             |     |  2001:db8:6::N/64  |
     +------------------------------------------------+     +--------------------+
 
-Agents behind a NAT have their ports on the bridge of a router, which has the port and the IPv4
-address on the underlay that the first of them would have; there is no IPv6 behind it.
+Agents behind a NAT are plugged into the bridge of a router. On the underlay, the router takes the
+IPv4 address that its first agent would otherwise have. There is no IPv6 behind a NAT.
 
-Every name carries an id made from the real path of the lab's directory: what belongs to a lab
-is found by name alone, and labs do not meet. Interface names are unique on the whole machine,
+Every name carries an id derived from the real path of the lab's directory, so a lab's resources
+can be found by name alone, and labs never collide. Interface names are unique on the whole machine,
 because the sockets of userspace WireGuard lie in one directory for all namespaces.
 """
 
@@ -37,14 +37,14 @@ from wgmap.addresses import IPNetwork
 from wgmap.errors import ConfigError
 
 MAX_SERVERS = 9  # .1 to .9
-MAX_AGENTS = 244  # .11 to .254, with the bare hosts behind them
+MAX_AGENTS = 244  # .11 to .254, shared with the bare hosts
 FIRST_AGENT = 11
 UNDERLAY4 = IPv4Network("192.0.2.0/24")
 UNDERLAY6 = IPv6Network("2001:db8:6::/64")
 MESH_PREFIX = IPv6Network("fd77:676d:6d65::/64")
 CONTROL_PREFIX = IPv6Network("fd77:676d:6170::/64")
 OVERLAY: tuple[IPNetwork, ...] = (IPv4Network("10.66.0.0/16"), IPv6Network("fd66::/64"))
-HOME = IPv4Network("192.168.1.0/24")  # behind every home router, as in life
+HOME = IPv4Network("192.168.1.0/24")  # the same behind every home router, as in real life
 CARRIER = IPv4Network("100.64.0.0/24")  # RFC 6598
 DATA_PORT = 51820  # of every agent's data interface
 RUN_ROOT = Path("/run")
@@ -59,13 +59,13 @@ def lab_id(directory: Path) -> str:
 
 
 class Nat(StrEnum):
-    """What is between an agent and the underlay."""
+    """The kind of NAT or firewall between an agent and the underlay."""
 
     KEEP = "keep"  # the NAT keeps the port where it can
     CHANGE = "change"  # another port, the same for all destinations
     SYMMETRIC = "symmetric"  # another port for each destination
     CGNAT = "cgnat"  # a home router behind a carrier's NAT; both keep the port
-    FIREWALL = "firewall"  # no NAT, but nothing new comes in
+    FIREWALL = "firewall"  # no translation, but only replies are admitted
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,23 +94,23 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """What has a port: on the underlay, or behind a router."""
+    """A host or router: it has a port on the underlay or behind a router."""
 
     name: str
     netns: str
     port: Port
     underlay: tuple[IPv4Interface | IPv6Interface, ...]  # IPv4 first
-    router: "Router | None"  # that it is behind
+    router: "Router | None"  # None if it is directly on the underlay
 
     @property
     def entrance(self) -> "Node":
-        """What others see of it on the underlay: itself, or the outermost router."""
+        """The node that represents it on the underlay: itself, or its outermost router."""
         return self.router.entrance if self.router else self
 
 
 @dataclass(frozen=True, slots=True)
 class Router(Node):
-    """A NAT: a home's or a carrier's."""
+    """A home router or a carrier-grade NAT."""
 
     kind: Nat
     lan: str  # its bridge
@@ -119,7 +119,7 @@ class Router(Node):
 
 @dataclass(frozen=True, slots=True)
 class Host(Node):
-    """What servers and agents have in common."""
+    """The fields that servers and agents share."""
 
     control_interface: str
 
@@ -162,7 +162,7 @@ class Paths:
 
     @property
     def perishable(self) -> tuple[Path, ...]:
-        """What goes away with the lab."""
+        """The directories that are deleted with the lab."""
         return (self.directory / "state", self.directory / "config", self.run)
 
     def log(self, name: str) -> Path:
@@ -178,7 +178,7 @@ class Paths:
         return self.directory / "config" / f"{name}.toml"
 
     def environment(self, name: str) -> Path:
-        """Return what is added to the environment of one host's daemon (``lab.environment``)."""
+        """Return the file with one host's extra environment variables (``lab.environment``)."""
         return self.directory / "config" / f"{name}.environment"
 
     def socket(self, name: str) -> Path:
@@ -197,7 +197,7 @@ class Topology:
     servers: tuple[Server, ...]
     agents: tuple[Agent, ...]
     nats: tuple[NatGroup, ...]
-    routers: tuple[Router, ...]  # a carrier's before those behind it
+    routers: tuple[Router, ...]  # outer routers come first
     bare: tuple[Agent, ...]  # hosts that have not joined: no EIDs
 
     @property
@@ -207,11 +207,11 @@ class Topology:
 
     @property
     def nodes(self) -> tuple[Server | Agent | Router, ...]:
-        """Everything with a port, each after the router that it is behind."""
+        """All routers and hosts, each after the router that it is behind."""
         return (*self.routers, *self.hosts)
 
     def behind(self, router: Router | None) -> tuple[Node, ...]:
-        """Return what has its port on a router's bridge; None: on that of the underlay."""
+        """Return the nodes on a router's bridge, or for None those on the underlay's bridge."""
         return tuple(node for node in self.nodes if node.router == router)
 
     @property
@@ -221,12 +221,12 @@ class Topology:
 
 
 def netns_prefix(lab: str) -> str:
-    """Return what the names of a lab's namespaces start with."""
+    """Return the prefix of a lab's namespace names."""
     return f"wgmap-{lab}-"
 
 
 def interface_prefix(lab: str) -> str:
-    """Return what the names of a lab's interfaces start with."""
+    """Return the prefix of a lab's interface names."""
     return f"{lab}-"
 
 
@@ -239,7 +239,7 @@ def paths(directory: Path) -> Paths:
 def plan(
     directory: Path, servers: int, agents: int, nats: Sequence[NatGroup] = (), bare: int = 0
 ) -> Topology:
-    """Compute a lab; raises ConfigError for what is out of bounds."""
+    """Compute the plan of a lab; raises ConfigError for numbers out of bounds or invalid NATs."""
     if not 1 <= servers <= MAX_SERVERS:
         raise ConfigError(f"--servers must be 1 to {MAX_SERVERS}, not {servers}")
     if not 0 <= agents <= MAX_AGENTS:
@@ -279,7 +279,7 @@ def plan(
 
 
 def _routers(lab: str, number: int, kind: Nat) -> tuple[Router, ...]:
-    """Return what is before an agent and others, from outside to inside."""
+    """Return the routers in front of a group of agents, outermost first."""
     if kind is Nat.FIREWALL:
         return ()
     if kind is not Nat.CGNAT:

@@ -1,9 +1,9 @@
-"""The underlay: namespaces, a bridge, a port for each host, and a relay while it is not perfect.
+"""Create a lab's underlay: namespaces, a bridge, the hosts' ports and, if needed, the relay.
 
-With delay and loss 0 the hosts' ports are on the bridge. Otherwise each frame that a host sends
-is read from ``near`` by the relay and comes to the bridge through ``outer`` and ``inner`` after
-the delay, while frames to the host go from ``outer`` to ``near`` within the kernel: from host to
-host there is one delay and one chance of loss.
+Without delay or loss, the hosts' ports are directly on the bridge. Otherwise the relay reads each
+frame that a host sends from ``near``, and passes it to the bridge through ``outer`` and ``inner``
+after the delay. Frames to the host go from ``outer`` to ``near`` within the kernel, so a frame is
+delayed, and may be lost, exactly once between two hosts.
 """
 
 import json
@@ -20,9 +20,9 @@ from wgmap_chaos.lab.waiting import Deadline
 RELAY_NAME = "relay"
 START_S = 20.0
 _DRAIN_S = 1.0
-# Without one of its own a bridge takes a port's, and another when that port leaves.
+# Without a fixed MAC address a bridge borrows a port's, and changes it when that port leaves.
 _BRIDGE_MAC = "02:00:c0:00:02:fe"
-# Deleting an address must not take those along that were added after it.
+# Deleting an address must not delete those that were added after it.
 _SYSCTLS = (
     "net.ipv4.conf.all.promote_secondaries=1",
     "net.ipv4.conf.default.promote_secondaries=1",
@@ -69,7 +69,7 @@ def _bridge(name: str, nodes: Iterable[Node]) -> list[str]:
 
 
 def forward_rules(topology: Topology) -> str:
-    """Return nft rules: what comes from the bridge to a relayed host needs no relay."""
+    """Return nft rules that pass frames from the bridge to a host without the relay."""
     chains = [
         f'chain {node.name} {{ type filter hook ingress device "{node.port.outer}" priority 0;'
         f' fwd to "{node.port.near}"; }}\n'
@@ -85,7 +85,10 @@ def port_script(node: Node) -> str:
     return _lines(
         [
             "link set lo up",
-            *(f"address add {one} dev {port}{options[one.version]}" for one in node.underlay),
+            *(
+                f"address add {address} dev {port}{options[address.version]}"
+                for address in node.underlay
+            ),
             f"link set dev {port} up",
             *([f"route add default via {node.router.gateway.ip}"] if node.router else []),
         ]
@@ -96,7 +99,8 @@ def attach_script(topology: Topology, *, relayed: bool) -> str:
     """Return ``ip -batch`` lines that put each port on the bridge directly or by the relay."""
     lines = []
     for node in topology.behind(None):
-        off, on = node.port.inner, node.port.near
+        off = node.port.inner
+        on = node.port.near
         if relayed:
             off, on = on, off
         lines += [f"link set dev {off} nomaster", f"link set dev {on} master {topology.bridge}"]
@@ -107,7 +111,7 @@ class Underlay:
     """Makes and changes the underlay of one lab."""
 
     def __init__(self, topology: Topology, lock: int) -> None:
-        """Take the lab and the descriptor of its lock, which is held."""
+        """``lock`` is the descriptor of the lab's lock, which the caller holds."""
         self._topology = topology
         self._keep = (lock,)
         self._control = RelayControl(topology.paths.socket(RELAY_NAME))
@@ -116,7 +120,7 @@ class Underlay:
         """Make everything but the relay; raises LabError."""
         topology = self._topology
         self._ip(["ip", "-batch", "-"], namespaces_script(topology))
-        # Whoever puts an address on the bridge does not want the ports to answer for it.
+        # If a test gives the bridge an address, its ports must not answer ARP for it.
         self._inside(topology.netns, "sysctl -qw net.ipv4.conf.default.arp_ignore=8")
         self._ip(["ip", "-n", topology.netns, "-batch", "-"], bridge_script(topology))
         self._inside(topology.netns, f"sysctl -qw net.ipv4.conf.{topology.bridge}.arp_ignore=0")
@@ -155,13 +159,14 @@ class Underlay:
             return ()
 
     def divert(self, source: Host, target: Host, extra_ms: float) -> None:
-        """Make what one host sends to another later, in addition to the delay; 0: not any more.
+        """Add delay from one host to another, on top of the common delay; 0 removes it.
 
-        What is behind a NAT shares this with all behind it. Raises LabError. Neighbour discovery
-        is not delayed.
+        Hosts behind one NAT share the detour. Neighbour discovery is not delayed. Raises LabError.
         """
         path = (source.entrance.port.near, self._mac(target.entrance))
-        others = [one for one in self.detours() if (one.source, one.destination) != path]
+        others = [
+            detour for detour in self.detours() if (detour.source, detour.destination) != path
+        ]
         if extra_ms:
             others.append(Detour(*path, extra_ms))
             self._relay(self.quality())
@@ -191,7 +196,7 @@ class Underlay:
             self._control.stop()
 
     def _drain(self) -> None:
-        """Give the frames under way the time to arrive, but not for ever."""
+        """Wait up to _DRAIN_S for the frames in transit to arrive."""
         end = time.monotonic() + _DRAIN_S
         while self._control.status().queued and time.monotonic() < end:
             time.sleep(0.01)
@@ -204,12 +209,15 @@ class Underlay:
         return True
 
     def _start_relay(self, quality: Quality) -> None:
-        """Start it; nothing comes to it before ``_attach``."""
+        """Start the relay; it gets no frames before ``_attach``."""
         topology = self._topology
         pairs = [f"{node.port.near}:{node.port.outer}" for node in topology.behind(None)]
         argv = [
-            *(sys.executable, "-m", netem.__name__),
-            *("--control", str(topology.paths.socket(RELAY_NAME))),
+            sys.executable,
+            "-m",
+            netem.__name__,
+            "--control",
+            str(topology.paths.socket(RELAY_NAME)),
             *pairs,
         ]
         log = topology.paths.log(RELAY_NAME)

@@ -1,1 +1,1 @@
-"""What a run looked like: figures, plots, a page and a summary."""
+"""The report of a run: statistics, a plot, an HTML page and a summary."""

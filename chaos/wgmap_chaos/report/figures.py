@@ -1,4 +1,4 @@
-"""Figures of a history: rates, latencies, and how long nothing worked. Pure."""
+"""Statistics of a history: rates, latencies and outages. No I/O."""
 
 import itertools
 import math
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Fault, Flow, Op, Outcome
 
-AFTER_S = 5.0  # a gap that begins in a fault may end so long after it
+AFTER_S = 5.0  # an outage counts for a fault until this long after its heal
 QUANTILES = (0.5, 0.9, 0.99, 1.0)
 CLIENT_OPS = (Op.LOOKUP, Op.REGISTER, Op.REFRESH)
 
@@ -27,20 +27,20 @@ class Latency:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """What one fault did, in seconds; None: nothing of that kind was running."""
+    """The outages during one fault, in seconds; None if that workload was not running."""
 
     fault: str
-    late: float  # by so much a client began a call too late, at most: its own share of the gaps
+    late: float  # the probes' own worst lateness, which is part of the gaps
     lookups: float | None
     registers: float | None
     refreshes: float | None
-    contacts: float | None  # the slowest first contact that was begun in it; inf: one never came
+    contacts: float | None  # the slowest first contact; infinite if one failed
     flows: float | None  # the longest run of lost packets
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """A kind of fault over all its times: (median, worst) of each gap."""
+    """The (median, worst) of each gap over all occurrences of a fault type."""
 
     fault: str
     times: int
@@ -49,18 +49,20 @@ class Summary:
 
 def latencies(history: History) -> list[Latency]:
     """Return how long clients waited for answers."""
-    found = []
+    rows = []
     for op in CLIENT_OPS:
         calls = history.of(op)
-        took = sorted((call.ended - call.begun) * 1e3 for call in calls if call.ended is not None)
-        if took:
-            quantiles = tuple(took[math.ceil(q * len(took)) - 1] for q in QUANTILES)
-            found.append(Latency(op, len(calls), len(calls) - len(took), quantiles))
-    return found
+        durations = sorted(
+            (call.ended - call.begun) * 1e3 for call in calls if call.ended is not None
+        )
+        if durations:
+            quantiles = tuple(durations[math.ceil(q * len(durations)) - 1] for q in QUANTILES)
+            rows.append(Latency(op, len(calls), len(calls) - len(durations), quantiles))
+    return rows
 
 
 def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[float, float]]:
-    """Return (seconds since the begin, answers a second) for each step."""
+    """Return (seconds since the start, answers per second) for each step."""
     counts: dict[int, int] = defaultdict(int)
     for call in calls:
         if call.ended is not None:
@@ -70,14 +72,14 @@ def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[floa
 
 
 def gaps(history: History) -> list[Gap]:
-    """Return what each fault did that came alone: of two at once nobody can tell which it was."""
+    """Return the outages of each fault that ran alone; simultaneous ones cannot be told apart."""
     answers = {op: sorted(_ends(history, op)) for op in CLIENT_OPS}
     alone = [fault for fault in history.faults if _is_alone(fault, history.faults)]
     return [_gap(history, fault, answers) for fault in alone]
 
 
 def _ends(history: History, op: Op) -> Iterator[float]:
-    """Yield when calls were answered: of the probes, where there were any."""
+    """Yield the times of answers; only those to the probes, if the run had probes."""
     for call in history.of(op, Outcome.OK):
         if call.ended is not None and (call.who.startswith("p") or not history.run.probes):
             yield call.ended
@@ -85,17 +87,20 @@ def _ends(history: History, op: Op) -> Iterator[float]:
 
 def _is_alone(fault: Fault, faults: Iterable[Fault]) -> bool:
     return not any(
-        one.begun < fault.healed and fault.begun < one.healed for one in faults if one is not fault
+        other.begun < fault.healed and fault.begun < other.healed
+        for other in faults
+        if other is not fault
     )
 
 
 def _gap(history: History, fault: Fault, answers: dict[Op, list[float]]) -> Gap:
-    later = (one.begun for one in history.faults if one.begun > fault.healed)
-    since, until = fault.begun, min(fault.healed + AFTER_S, *later, math.inf)
-    begun = [one for one in history.contacts if since <= one.begun <= fault.healed]
-    slowest = [math.inf if one.duration_s is None else one.duration_s for one in begun]
+    later = (event.begun for event in history.faults if event.begun > fault.healed)
+    since = fault.begun
+    until = min(fault.healed + AFTER_S, *later, math.inf)
+    begun = [event for event in history.contacts if since <= event.begun <= fault.healed]
+    slowest = [math.inf if event.duration_s is None else event.duration_s for event in begun]
     silences = [_silence(flow, since, until) for flow in history.flows]
-    late = [one.by_s for one in history.lates if since <= one.at <= until]
+    late = [event.by_s for event in history.lates if since <= event.at <= until]
     return Gap(
         fault.name,
         max(late, default=0.0),
@@ -114,11 +119,13 @@ def _longest(times: Sequence[float], since: float, until: float) -> float | None
 
 
 def _silence(flow: Flow, since: float, until: float) -> float:
-    """Return how long the longest run of lost packets is that overlaps a span, in seconds.
+    """Return the duration in seconds of the longest burst of losses that overlaps a span.
 
-    Times without an echo are no measure: whoever sends may itself be kept from the processor.
+    The time between echoes would mislead, because the sender itself may be starved of CPU.
     """
-    longest, begun, last = 0.0, -math.inf, -math.inf
+    longest = 0.0
+    begun = -math.inf
+    last = -math.inf
     for at in sorted(flow.lost):
         if at - last > 2 * flow.interval_s:
             begun = at
@@ -129,16 +136,16 @@ def _silence(flow: Flow, since: float, until: float) -> float:
 
 
 def summaries(all_gaps: Iterable[Gap]) -> list[Summary]:
-    """Bring the gaps of each kind of fault together, by name."""
+    """Aggregate gaps by fault type."""
     kinds: dict[str, list[Gap]] = defaultdict(list)
     for gap in all_gaps:
         kinds[gap.fault].append(gap)
     return [_summary(name, kinds[name]) for name in sorted(kinds)]
 
 
-def _summary(name: str, found: Sequence[Gap]) -> Summary:
+def _summary(name: str, occurrences: Sequence[Gap]) -> Summary:
     summed: dict[str, tuple[float, float] | None] = {}
-    for what in ("late", "lookups", "registers", "refreshes", "contacts", "flows"):
-        values = [value for one in found if (value := getattr(one, what)) is not None]
-        summed[what] = (statistics.median(values), max(values)) if values else None
-    return Summary(name, len(found), summed)
+    for column in ("late", "lookups", "registers", "refreshes", "contacts", "flows"):
+        values = [value for gap in occurrences if (value := getattr(gap, column)) is not None]
+        summed[column] = (statistics.median(values), max(values)) if values else None
+    return Summary(name, len(occurrences), summed)

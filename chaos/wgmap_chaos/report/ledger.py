@@ -1,4 +1,4 @@
-"""What is kept of a run for ever: one line of JSON, from which all tables are made."""
+"""The permanent summary of a run: one line of JSON, from which tables over many runs are made."""
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -16,7 +16,7 @@ NAME = "entry.jsonl"
 
 
 class Checked(BaseModel):
-    """What one checker reported."""
+    """The verdict of one checker."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -26,7 +26,7 @@ class Checked(BaseModel):
 
 
 class Entry(BaseModel):
-    """A line."""
+    """The summary of one run."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="strings")
 
@@ -34,18 +34,21 @@ class Entry(BaseModel):
     faults: int
     calls: int
     results: tuple[Checked, ...]
-    broke_off: str = ""  # why there is no verdict
+    broke_off: str = ""  # the error that aborted the run
     gaps: tuple[Gap, ...]
 
     @property
     def held(self) -> bool:
         """Whether all checkers passed."""
-        return bool(self.results) and all(one.word == "held" for one in self.results)
+        return bool(self.results) and all(result.word == "held" for result in self.results)
 
 
 def entry(history: History, results: Sequence[Result], broke_off: str = "") -> Entry:
-    """Return what is kept of a run; ``broke_off``: why it was not judged."""
-    checked = tuple(Checked(checker=v.checker, word=v.word, checked=v.checked) for v in results)
+    """Summarize a run; ``broke_off`` is the error that aborted it, if any."""
+    checked = tuple(
+        Checked(checker=result.checker, word=result.word, checked=result.checked)
+        for result in results
+    )
     return Entry(
         run=history.run,
         faults=len(history.faults),
@@ -56,14 +59,14 @@ def entry(history: History, results: Sequence[Result], broke_off: str = "") -> E
     )
 
 
-def write(path: Path, one: Entry) -> None:
+def write(path: Path, summary: Entry) -> None:
     """Write one line; raises OSError."""
-    path.write_text(one.model_dump_json() + "\n")
+    path.write_text(summary.model_dump_json() + "\n")
 
 
 def read(paths: Iterable[Path]) -> list[Entry]:
-    """Read lines of files; raises ConfigError naming the one that is wrong."""
-    found = []
+    """Read the entries of several files; raises ConfigError that names an invalid line."""
+    entries = []
     for path in paths:
         try:
             lines = path.read_text().splitlines()
@@ -71,7 +74,7 @@ def read(paths: Iterable[Path]) -> list[Entry]:
             raise ConfigError(f"{path}: {error.strerror}") from error
         for number, line in enumerate(lines, start=1):
             try:
-                found.append(Entry.model_validate_json(line))
+                entries.append(Entry.model_validate_json(line))
             except ValidationError as error:
                 raise ConfigError(f"{path}, line {number}: {error.errors()[0]['msg']}") from error
-    return found
+    return entries

@@ -11,11 +11,11 @@ from wgmap_chaos.report import figures
 
 STEP_S = 1.0
 OPS = {Op.LOOKUP: "tab:blue", Op.REGISTER: "tab:green", Op.REFRESH: "tab:purple"}
-_NAMED = 40  # with more faults their names would cover each other
+_MAX_LABELS = 40  # with more faults their names would cover each other
 
 
 def over_time(history: History, path: Path) -> None:
-    """Draw answers a second, how long they took, and losses of flows, with faults behind."""
+    """Plot answer rates, latencies and packet losses, with the faults shaded behind them."""
     figure = Figure(figsize=(14, 9), layout="constrained")
     rates, times, flows = figure.subplots(3, 1, sharex=True)
     for axes in (rates, times, flows):
@@ -23,16 +23,17 @@ def over_time(history: History, path: Path) -> None:
     _rates(history, rates)
     _times(history, times)
     _flows(history, flows)
-    flows.set_xlabel("seconds since the begin")
+    flows.set_xlabel("seconds since the start")
     figure.savefig(path, dpi=110)
 
 
 def _faults(history: History, axes: Axes, *, named: bool) -> None:
     begun = history.run.begun
     for number, fault in enumerate(history.faults):
-        since, until = fault.begun - begun, fault.healed - begun
+        since = fault.begun - begun
+        until = fault.healed - begun
         axes.axvspan(since, until, color="tab:red" if fault.data else "tab:orange", alpha=0.18)
-        if named and len(history.faults) <= _NAMED:
+        if named and len(history.faults) <= _MAX_LABELS:
             height = 0.98 - 0.12 * (number % 2)
             place = axes.get_xaxis_transform()
             axes.text(since, height, fault.name, transform=place, rotation=90, va="top", fontsize=7)
@@ -42,7 +43,7 @@ def _rates(history: History, axes: Axes) -> None:
     for op, color in OPS.items():
         points = figures.rates(history.of(op, Outcome.OK), history.run.begun, STEP_S)
         axes.plot(*zip(*points, strict=True) if points else ([], []), color=color, label=op.value)
-    axes.set_ylabel("answers a second")
+    axes.set_ylabel("answers per second")
     axes.legend(loc="upper right")
 
 

@@ -11,7 +11,9 @@ from wgmap_chaos.history.history import History
 from wgmap_chaos.report import figures, ledger
 from wgmap_chaos.report.ledger import Entry
 
-PAGE, SUMMARY, PLOT = "report.html", "summary.md", "over-time.png"
+PAGE = "report.html"
+SUMMARY = "summary.md"
+PLOT = "over-time.png"
 Table = Sequence[Sequence[str]]  # the first row is the head
 MAX_SHOWN = 20  # of one checker
 _STYLE = (
@@ -38,54 +40,74 @@ def gap_table(entries: Iterable[Entry]) -> str:
 
 
 def run_table(entries: Iterable[Entry]) -> str:
-    """Return what was run and what came of it, a line each, as Markdown."""
+    """Return the parameters and verdict of each run, as a Markdown table."""
     head = (
-        *("commit", "seed", "servers", "agents", "minutes", "load"),
-        *("faults", "calls", "verdict"),
+        "commit",
+        "seed",
+        "servers",
+        "agents",
+        "minutes",
+        "load",
+        "faults",
+        "calls",
+        "verdict",
     )
     return _as_markdown([head, *map(_run_row, entries)])
 
 
 def _run_row(entry: Entry) -> Sequence[str]:
     run = entry.run
-    failed = [f"{one.checker}: {one.word}" for one in entry.results if one.word != "held"]
+    failed = [
+        f"{result.checker}: {result.word}" for result in entry.results if result.word != "held"
+    ]
     failed += [f"broke off: {entry.broke_off}"] if entry.broke_off else []
     sizes = (f"{run.seed}", f"{run.servers}", f"{run.agents}", f"{run.minutes:g}")
     counts = (f"{run.load:.0f}", f"{entry.faults}", f"{entry.calls}")
     return (run.commit, *sizes, *counts, ", ".join(failed) or "held")
 
 
-# ---------------------------------------------------------------------------------- tables
+# Tables
 
 
 def _results(results: Sequence[Result]) -> Table:
-    rows = [(one.checker, one.word, f"{one.checked} {one.what}") for one in results]
+    rows = [(result.checker, result.word, f"{result.checked} {result.what}") for result in results]
     return [("checker", "verdict", "looked at"), *rows]
 
 
 def _latencies(history: History) -> Table:
     head = ("call", "calls", "unanswered", "median", "90 %", "99 %", "worst")
     rows = [
-        (one.op.value, f"{one.calls}", f"{one.unanswered}", *map(_ms, one.quantiles_ms))
-        for one in figures.latencies(history)
+        (
+            latency.op.value,
+            f"{latency.calls}",
+            f"{latency.unanswered}",
+            *map(_ms, latency.quantiles_ms),
+        )
+        for latency in figures.latencies(history)
     ]
     return [head, *rows]
 
 
 def _gaps(gaps: Iterable[figures.Gap]) -> Table:
     head = (
-        *("fault", "times", "client late"),
-        *("lookups", "registers", "refreshes", "first contacts", "data flows"),
+        "fault",
+        "times",
+        "client late",
+        "lookups",
+        "registers",
+        "refreshes",
+        "first contacts",
+        "data flows",
     )
     rows = [
-        (one.fault, f"{one.times}", *(_pair(value) for value in one.gaps.values()))
-        for one in figures.summaries(gaps)
+        (summary.fault, f"{summary.times}", *(_pair(value) for value in summary.gaps.values()))
+        for summary in figures.summaries(gaps)
     ]
     return [head, *rows]
 
 
 def _broken(results: Sequence[Result]) -> list[str]:
-    return [f"{one.checker}: {text}" for one in results for text in one.broken[:MAX_SHOWN]]
+    return [f"{result.checker}: {text}" for result in results for text in result.broken[:MAX_SHOWN]]
 
 
 def _title(history: History) -> str:
@@ -113,7 +135,7 @@ GAPS_MEAN = (
     " was begun in it. Data flows: the longest run of lost packets."
 )
 
-# ----------------------------------------------------------------------------------- forms
+# Forms
 
 
 def _as_markdown(table: Table) -> str:

@@ -1,1 +1,1 @@
-"""Chaos over the whole product: a lab, load, faults, and a verdict."""
+"""A chaos run: a scenario's lab is loaded, broken, healed and checked."""

@@ -1,4 +1,4 @@
-"""After the last heal: how long until all is well, and what servers hold then."""
+"""The end of a run: measure the time to recovery, and record the servers' final state."""
 
 import asyncio
 import itertools
@@ -13,56 +13,59 @@ from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.workloads.client import SimulatedClient
 
-WAIT = 2  # times what is promised: then it is known by how much it was missed
+WAIT_FACTOR = 2  # wait this many times the bound, to report by how much it was missed
 POLL_S = 0.5
-PING_S = 1.0
-AT_ONCE = 20
-TRIES = 10
-SURE_S = 30.0  # for a server to be sure of all EIDs: one that never is would take minutes
+PING_TIMEOUT_S = 1.0
+MAX_CONCURRENT = 20
+MAX_ATTEMPTS = 10
+AUTHORITATIVE_TIMEOUT_S = 30.0  # for all EIDs together; a broken server would take minutes
 
 
 async def settle(
     lab: Lab, healed: float, promised_s: float, record: Callable[[Record], None]
 ) -> None:
-    """Wait for every single thing, and record when it came, counted from ``healed``."""
+    """Wait for each condition, and record how long after ``healed`` it became true."""
 
-    async def wait(what: str, look: Callable[[], Awaitable[str]]) -> None:
-        missing = "not looked at"
-        while now() - healed < WAIT * promised_s:
-            missing = await look()
-            if not missing:
-                record(Settled(what=what, duration_s=now() - healed))
+    async def wait(condition: str, find_problem: Callable[[], Awaitable[str]]) -> None:
+        problem = "not looked at"
+        while now() - healed < WAIT_FACTOR * promised_s:
+            problem = await find_problem()
+            if not problem:
+                record(Settled(what=condition, duration_s=now() - healed))
                 return
             await asyncio.sleep(POLL_S)
-        record(Settled(what=what, duration_s=None, detail=missing[:500]))
+        record(Settled(what=condition, duration_s=None, detail=problem[:500]))
 
-    await asyncio.gather(*(wait(what, look) for what, look in _wanted(lab)))
+    await asyncio.gather(
+        *(wait(condition, find_problem) for condition, find_problem in _conditions(lab))
+    )
 
 
-def _wanted(lab: Lab) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
-    """Yield what must become true; each says what is missing, or nothing."""
-    yield "the servers are authoritative and hold the same", lambda: _same(lab)
+def _conditions(lab: Lab) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
+    """Yield each condition's name, and a function that describes a problem or returns none."""
+    yield "the servers are authoritative and hold the same", lambda: _compare_servers(lab)
     for name in lab.agent_names:
         yield f"{name} is known where it is", partial(lab.mapping_problem, name)
     for source, target in itertools.permutations(lab.agent_names, 2):
         yield f"{source} reaches {target}", partial(_reaches, lab, source, target)
 
 
-async def _same(lab: Lab) -> str:
+async def _compare_servers(lab: Lab) -> str:
     views = await asyncio.gather(*(lab.get(name, "/v1/digest") for name in lab.server_names))
     status = await asyncio.gather(*(lab.get(name, "/v1/status") for name in lab.server_names))
     if None in views or None in status:
         return "a server does not answer"
-    if not all(one["authoritative"] for one in status[0]["servers"]):
+    if not all(server["authoritative"] for server in status[0]["servers"]):
         return f"not all are authoritative: {status[0]['servers']}"
     states = {(view["applied_index"], view["digest"]) for view in views}
     return "" if len(states) == 1 else f"states {states}"
 
 
 async def _reaches(lab: Lab, source: str, target: str) -> str:
-    netns, eids = lab.agent(source).netns, lab.agent(target).eids
+    netns = lab.agent(source).netns
+    eids = lab.agent(target).eids
     for eid in eids:
-        if await asyncio.to_thread(first_reply_ms, netns, str(eid), PING_S) is None:
+        if await asyncio.to_thread(first_reply_ms, netns, str(eid), PING_TIMEOUT_S) is None:
             return f"no reply from {eid}"
     return ""
 
@@ -70,18 +73,19 @@ async def _reaches(lab: Lab, source: str, target: str) -> str:
 async def finals(
     lab: Lab, client: SimulatedClient, eids: Sequence[IPAddress], record: Callable[[Record], None]
 ) -> None:
-    """Record what each server holds, and what its responder says of each EID.
+    """Record each server's state, and its responder's answer for each EID.
 
-    Raises LabError where servers do not answer.
+    Raises LabError if a server does not answer.
     """
-    answers, peers = {}, {}
+    answers = {}
+    peers = {}
     for name in lab.server_names:
         answers[name] = await _numbers(name, client, eids, record)
         peers[name] = await lab.get(name, "/v1/peers")
         if peers[name] is None:
             raise LabError(f"{name} does not say who its peers are")
-    # At one moment, and after all that was asked: an agent that is seen again is an entry.
-    view = await _agreed(lab)
+    # Take the digests together and last, because a lookup can itself add a log entry.
+    view = await _final_digests(lab)
     for name in lab.server_names:
         record(
             Final(
@@ -94,23 +98,23 @@ async def finals(
         )
 
 
-async def _agreed(lab: Lab) -> dict[str, tuple[int, str]]:
-    """Return each server's state, at one index if they come to one; housekeeping continues."""
-    found: dict[str, tuple[int, str]] = {}
-    for _ in range(TRIES):
+async def _final_digests(lab: Lab) -> dict[str, tuple[int, str]]:
+    """Return each server's (index, digest), if possible at one index despite housekeeping."""
+    digests: dict[str, tuple[int, str]] = {}
+    for _ in range(MAX_ATTEMPTS):
         views = await asyncio.gather(*(lab.get(name, "/v1/digest") for name in lab.server_names))
         if None in views:
             continue
-        found = {
+        digests = {
             name: (view["applied_index"], view["digest"])
             for name, view in zip(lab.server_names, views, strict=True)
         }
-        if len({applied for applied, _ in found.values()}) == 1:
-            return found
+        if len({applied for applied, _ in digests.values()}) == 1:
+            return digests
         await asyncio.sleep(POLL_S)
-    if not found:
+    if not digests:
         raise LabError("servers do not tell their digests")
-    return found
+    return digests
 
 
 async def _numbers(
@@ -119,12 +123,12 @@ async def _numbers(
     eids: Sequence[IPAddress],
     record: Callable[[Record], None],
 ) -> dict[str, int]:
-    """Ask one server's responder for every EID, until it is sure."""
-    gate = asyncio.Semaphore(AT_ONCE)
-    end = now() + SURE_S
+    """Look every EID up at one server, retrying until the answer is authoritative."""
+    gate = asyncio.Semaphore(MAX_CONCURRENT)
+    end = now() + AUTHORITATIVE_TIMEOUT_S
 
     async def ask(eid: IPAddress) -> Call | None:
-        for _ in range(TRIES):
+        for _ in range(MAX_ATTEMPTS):
             async with gate:
                 if now() > end:
                     return None

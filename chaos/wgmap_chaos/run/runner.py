@@ -1,4 +1,4 @@
-"""One run: a lab comes up, is loaded, broken, healed and judged."""
+"""The course of one run: bring the lab up, start workloads, inject faults, record the recovery."""
 
 import asyncio
 import os
@@ -33,24 +33,25 @@ from wgmap_chaos.workloads.operators import Operators
 from wgmap_chaos.workloads.replication import Digests, Writes
 
 STALENESS_S = 1.0  # the servers' default
-THREADS = 48  # most of them wait for somebody
+THREADS = 48  # most of them only wait for I/O
 
 
 def run(scenario: Scenario, out: Path, command: str) -> Path:
-    """Run once, and write everything below ``out``; return the history's path.
+    """Run a scenario, write its files to ``out``, and return the path of the history.
 
-    Raises LabError where the run itself fails, ConfigError for a scenario that is not possible.
+    ``command`` is recorded as the way to repeat it. Raises ConfigError for an impossible scenario,
+    and LabError if the run itself fails.
     """
     _kinds(scenario)  # Reject an impossible scenario before the lab comes up.
     out.mkdir(parents=True, exist_ok=True)
     with interruptible(), _lab(out, scenario) as lab:
         netns = place.make(lab.plan)
         with file.Recorder(out / file.NAME) as recorder:
-            chaos = _Chaos(scenario, lab, netns, recorder)
+            chaos = _Run(scenario, lab, netns, recorder)
             try:
                 interruption.run(chaos.run(command))
             except ExceptionGroup as group:
-                raise _as_one(group) from group
+                raise _merge_errors(group) from group
     return out / file.NAME
 
 
@@ -60,8 +61,8 @@ def _kinds(scenario: Scenario) -> list[FaultType]:
     return catalogue.choose(scenario.faults.kinds, sizes.servers, sizes.agents, nats)
 
 
-def _as_one(group: ExceptionGroup) -> Exception:
-    """Return what went wrong as one error, if it is of a kind that people can read."""
+def _merge_errors(group: ExceptionGroup) -> Exception:
+    """Merge a group of WgmapErrors into one; return any other group unchanged."""
     readable, others = group.split(WgmapError)
     if readable is None or others is not None:
         return group
@@ -69,11 +70,11 @@ def _as_one(group: ExceptionGroup) -> Exception:
 
 
 def _leaves(group: BaseExceptionGroup) -> Iterator[BaseException]:
-    for each in group.exceptions:
-        if isinstance(each, BaseExceptionGroup):
-            yield from _leaves(each)
+    for error in group.exceptions:
+        if isinstance(error, BaseExceptionGroup):
+            yield from _leaves(error)
         else:
-            yield each
+            yield error
 
 
 @contextmanager
@@ -98,21 +99,25 @@ def _lab(out: Path, scenario: Scenario) -> Iterator[Lab]:
                 (out / log.name).write_bytes(log.read_bytes())
 
 
-class _Chaos:
+class _Run:
+    """Connects the workloads, the injector and the recorder to a running lab."""
+
     def __init__(self, scenario: Scenario, lab: Lab, netns: str, recorder: file.Recorder) -> None:
-        self._scenario, self._netns = scenario, netns
-        self._recorder, self._record = recorder, recorder.add
+        self._scenario = scenario
+        self._netns = netns
+        self._recorder = recorder
+        self._record = recorder.add
         self._lab = lab
-        self._places = place.servers(self._lab.file)
+        self._servers = place.servers(self._lab.file)
         load = scenario.load
         rates = Rates(load.registers, load.lookups, load.refreshes, load.askers)
         self._fleet = Fleet(rates, self._rng("fleet"), self._record)
         seed = scenario.run.seed
-        self._hostile = HostilePeers(self._lab, netns, self._places, seed, self._record)
+        self._hostile = HostilePeers(self._lab, netns, self._servers, seed, self._record)
         self._probes: probes.Probes | None = None
 
-    def _rng(self, what: str) -> Random:
-        return Random(f"{what} {self._scenario.run.seed}")  # noqa: S311  # to be repeated
+    def _rng(self, purpose: str) -> Random:
+        return Random(f"{purpose} {self._scenario.run.seed}")  # noqa: S311  # must be reproducible
 
     async def run(self, command: str) -> None:
         loop = asyncio.get_running_loop()
@@ -138,10 +143,10 @@ class _Chaos:
         clients = [*self._fleet.clients, *self._fleet.retired]
         eids = [client.identity.eid for client in clients]
         if self._probes is not None:
-            eids += [one.eid for one in probes.identities()]
+            eids += [probe.eid for probe in probes.identities()]
         await convergence.finals(self._lab, self._fleet.clients[0], eids, self._record)
-        for one in logged(self._lab):
-            self._record(one)
+        for record in logged(self._lab):
+            self._record(record)
         for client in clients:
             client.close()
 
@@ -164,34 +169,34 @@ class _Chaos:
         )
 
     def _injector(self) -> Injector:
-        kinds, section = _kinds(self._scenario), self._scenario.faults
+        kinds = _kinds(self._scenario)
+        section = self._scenario.faults
         return Injector(
-            self._lab, kinds, section, self._rng("faults"), self._record, self._notify_clients
+            self._lab, kinds, section, self._rng("faults"), self._record, self._update_server_keys
         )
 
     def _client(self, number: int) -> SimulatedClient:
         rng = self._rng(f"light {number}")
-        return SimulatedClient(identity(number), self._netns, self._places, rng, self._record)
+        return SimulatedClient(identity(number), self._netns, self._servers, rng, self._record)
 
-    def _notify_clients(self) -> None:
-        self._places = place.servers(self._lab.file)
+    def _update_server_keys(self) -> None:
+        self._servers = place.servers(self._lab.file)
         for client in (*self._fleet.clients, *self._fleet.retired):
-            client.know(self._places)
-        self._hostile.know(self._places)
+            client.know(self._servers)
+        self._hostile.know(self._servers)
         if self._probes is not None:
-            self._probes.know(self._places)
+            self._probes.know(self._servers)
 
     async def _enrol(self) -> None:
         clients = [self._client(number) for number in range(self._scenario.load.clients)]
-        identities = [client.identity for client in clients]
-        peers = [place.enrolment(one) for one in identities]
+        peers = [place.enrolment(client.identity) for client in clients]
         await asyncio.to_thread(place.enrol, self._lab.file.servers[0], peers)
         for client in clients:
             self._fleet.add(client)
 
     @asynccontextmanager
     async def _probing(self) -> AsyncIterator[None]:
-        """Let the probes work meanwhile; at the end what they saw is taken in."""
+        """Run the probes during the block, and add their records to the history afterwards."""
         load = self._scenario.load
         if not load.probes:
             yield
@@ -201,16 +206,16 @@ class _Chaos:
         self._probes, peers = await probes.Probes.start(plan)
         try:
             await asyncio.to_thread(place.enrol, self._lab.file.servers[0], peers)
-            self._probes.know(self._places)
+            self._probes.know(self._servers)
             yield
         finally:
             await self._probes.end()
-        for one in file.records(path):
-            self._record(one)
+        for record in file.records(path):
+            self._record(record)
 
     @asynccontextmanager
     async def _load(self) -> AsyncIterator[None]:
-        """Let everybody work meanwhile; at the end whatever is out comes to its end."""
+        """Run the workloads during the block, and wait for their pending calls afterwards."""
         load = self._scenario.load
         rng = self._rng("operators")
         operators = Operators(self._lab, self._fleet, self._client, rng, self._record)
@@ -229,7 +234,7 @@ class _Chaos:
             try:
                 yield
             finally:
-                for one in (
+                for workload in (
                     self._fleet,
                     writes,
                     digests,
@@ -238,11 +243,11 @@ class _Chaos:
                     rotations,
                     self._hostile,
                 ):
-                    one.stop()
+                    workload.stop()
 
 
 def commit() -> str:
-    """Return the commit of the checkout that this runs from, marked where it is changed."""
+    """Return the commit of this checkout, marked if it has uncommitted changes."""
     argv = ["git", "describe", "--always", "--dirty", "--abbrev=9"]
     done = subprocess.run(
         argv, cwd=Path(__file__).parent, capture_output=True, text=True, check=False

@@ -1,4 +1,4 @@
-"""Watches every process of a lab: what it uses, and whether it is still the same one."""
+"""Monitor the processes of a lab for exits, resource usage and tracebacks."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -13,26 +13,27 @@ from wgmap_chaos.lab import observation, removal
 from wgmap_chaos.lab.lab import Lab
 
 POLL_INTERVAL_S = 1.0
-SAMPLE_EACH = 5  # looks
-_BAD = ("Traceback (most recent call last)", "was never retrieved", "ResourceWarning")
+POLLS_PER_SAMPLE = 5
+_ERROR_MARKERS = ("Traceback (most recent call last)", "was never retrieved", "ResourceWarning")
 _MAX_LOGGED = 20  # of one log
 
 
 class Watch:
-    """Looks again and again until it is cancelled."""
+    """Polls all processes, and records exits and samples of their resource usage."""
 
     def __init__(self, lab: Lab, record: Callable[[Record], None]) -> None:
-        self._lab, self._record = lab, record
+        self._lab = lab
+        self._record = record
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}  # process -> pid, last seen
 
     async def run(self) -> None:
         """Run until cancelled."""
         number = 0
         while True:
-            found = dict(self._processes())
-            self._compare(found)
-            if number % SAMPLE_EACH == 0:
-                self._sample(found)
+            pids = dict(self._processes())
+            self._compare(pids)
+            if number % POLLS_PER_SAMPLE == 0:
+                self._sample(pids)
             number += 1
             await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -56,18 +57,18 @@ class Watch:
         for agent in self._lab.file.agents:
             yield agent.name, agent.interfaces
 
-    def _compare(self, found: dict[tuple[str, str], int]) -> None:
+    def _compare(self, pids: dict[tuple[str, str], int]) -> None:
         time = now()
         for process, (pid, seen) in list(self._seen.items()):
-            if found.get(process) != pid:
+            if pids.get(process) != pid:
                 host, role = process
                 self._record(Vanished(host=host, role=role, pid=pid, seen=seen, missed=time))
                 del self._seen[process]
-        self._seen.update({process: (pid, time) for process, pid in found.items()})
+        self._seen.update({process: (pid, time) for process, pid in pids.items()})
 
-    def _sample(self, found: dict[tuple[str, str], int]) -> None:
+    def _sample(self, pids: dict[tuple[str, str], int]) -> None:
         time = now()
-        for (host, role), pid in found.items():
+        for (host, role), pid in pids.items():
             with suppress(psutil.Error):
                 process = psutil.Process(pid)
                 mb = process.memory_info().rss / 1e6
@@ -80,16 +81,16 @@ def logged(lab: Lab) -> Iterator[Logged]:
     logs = lab.paths.logs
     for path in sorted(logs.glob("*.log")):
         lines = path.read_text(errors="replace").splitlines()
-        for number in [n for n, line in enumerate(lines) if _is_bad(line)][:_MAX_LOGGED]:
+        for number in [n for n, line in enumerate(lines) if _is_error(line)][:_MAX_LOGGED]:
             yield Logged(host=path.stem, text=_ending(lines, number))
 
 
-def _is_bad(line: str) -> bool:
-    return any(word in line for word in _BAD)
+def _is_error(line: str) -> bool:
+    return any(word in line for word in _ERROR_MARKERS)
 
 
 def _ending(lines: list[str], number: int) -> str:
-    """Return the line after the frames: what was raised."""
+    """Join the first line of a traceback with its last, which names the exception."""
     for line in lines[number + 1 :]:
         if line and not line.startswith(" "):
             return f"{lines[number].strip()} ... {line.strip()}"[:300]

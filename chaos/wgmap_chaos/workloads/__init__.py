@@ -1,1 +1,1 @@
-"""Load: simulated clients, agents, operators, data flows; all of it is recorded."""
+"""Workloads: flows, probes, simulated clients and operators, which record what they observe."""

@@ -1,4 +1,4 @@
-"""Load of real agents: keys that rotate, and first contacts."""
+"""Workloads for real agents: key rotations and first contacts."""
 
 import asyncio
 import itertools
@@ -16,15 +16,17 @@ from wgmap_chaos.lab.lab import Lab, forget
 from wgmap_chaos.workloads import first_packet
 from wgmap_chaos.workloads.flow_process import pairs
 
-ROTATION_S = 60.0  # a key is not used before it is registered, which needs a quorum
+ROTATION_TIMEOUT_S = 60.0  # a new key must be registered first, which needs a quorum
 POLL_S = 0.1
 
 
 class Rotations:
-    """Replaces the data key of one agent after the other."""
+    """Rotates the data key of a random agent, one rotation at a time."""
 
     def __init__(self, lab: Lab, rng: Random, record: Callable[[records.Record], None]) -> None:
-        self._lab, self._rng, self._record = lab, rng, record
+        self._lab = lab
+        self._rng = rng
+        self._record = record
         self._stopped = asyncio.Event()
 
     async def run(self, rate: float) -> None:
@@ -37,28 +39,29 @@ class Rotations:
             self._record(await self._rotate(self._rng.choice(self._lab.agent_names)))
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Start no further rotation."""
         self._stopped.set()
 
     async def _rotate(self, name: str) -> records.Call:
-        agent, begun = self._lab.agent(name), now()
-        told = {"who": "operator", "op": records.Op.ROTATE, "key": name, "begun": begun}
+        agent = self._lab.agent(name)
+        begun = now()
+        fields = {"who": "operator", "op": records.Op.ROTATE, "key": name, "begun": begun}
         try:
             await asyncio.to_thread(request, agent.socket, {"op": "rotate"})
-        except ConflictError as error:  # it has not finished the one before
+        except ConflictError as error:  # the previous rotation is still in progress
             return records.Call.model_validate(
-                {**told, "outcome": records.Outcome.FAIL, "ended": now(), "error": str(error)}
+                {**fields, "outcome": records.Outcome.FAIL, "ended": now(), "error": str(error)}
             )
         except WgmapError as error:
             outcome = records.Outcome.UNKNOWN
-            return records.Call.model_validate({**told, "outcome": outcome, "error": str(error)})
-        ended = await self._over(agent.state_dir / NEXT_KEY)
+            return records.Call.model_validate({**fields, "outcome": outcome, "error": str(error)})
+        ended = await self._wait_for_completion(agent.state_dir / NEXT_KEY)
         outcome = records.Outcome.UNKNOWN if ended is None else records.Outcome.OK
-        return records.Call.model_validate({**told, "outcome": outcome, "ended": ended})
+        return records.Call.model_validate({**fields, "outcome": outcome, "ended": ended})
 
-    async def _over(self, key: Path) -> float | None:
-        """Wait until the new key is the key; None: no server took it."""
-        end = now() + ROTATION_S
+    async def _wait_for_completion(self, key: Path) -> float | None:
+        """Return the time when the new key came into use, or None if no server accepted it."""
+        end = now() + ROTATION_TIMEOUT_S
         while now() < end:
             if not await asyncio.to_thread(key.exists):
                 return now()
@@ -67,28 +70,30 @@ class Rotations:
 
 
 class Contacts:
-    """Makes two agents without a flow forget each other, and lets them meet."""
+    """Makes two agents without a flow forget each other, and measures their first contact."""
 
     def __init__(self, lab: Lab, rng: Random, record: Callable[[records.Record], None]) -> None:
-        self._lab, self._rng, self._record = lab, rng, record
+        self._lab = lab
+        self._rng = rng
+        self._record = record
         busy = {frozenset((pair.source, pair.target)) for pair in pairs(lab.agent_names)}
-        everybody = itertools.permutations(lab.agent_names, 2)
-        self._pairs = [pair for pair in everybody if frozenset(pair) not in busy]
+        all_pairs = itertools.permutations(lab.agent_names, 2)
+        self._pairs = [pair for pair in all_pairs if frozenset(pair) not in busy]
         self._stopped = asyncio.Event()
 
     async def run(self, rate: float) -> None:
         """Run until stopped."""
         while not self._stopped.is_set() and rate > 0 and self._pairs:
             await asyncio.sleep(self._rng.expovariate(rate))
-            await asyncio.to_thread(self._meet, *self._rng.choice(self._pairs))
+            await asyncio.to_thread(self._make_contact, *self._rng.choice(self._pairs))
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Start no further contact."""
         self._stopped.set()
 
-    def _meet(self, source: str, target: str) -> None:
+    def _make_contact(self, source: str, target: str) -> None:
         ends = self._lab.agent(source), self._lab.agent(target)
-        with suppress(WgmapError):  # one of them is dead: they may still know each other
+        with suppress(WgmapError):  # one agent is down, so they may still know each other
             forget(*ends)
             begun = now()
             reply = first_packet.probe(*ends)

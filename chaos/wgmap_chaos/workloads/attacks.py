@@ -105,7 +105,7 @@ class Attacker:
         if notification.nonce & NOTIFIES:
             self.contacts.append(notification.nonce)
 
-    # ------------------------------------------------------------------------------- attacks
+    # Attacks
 
     def introduce(self) -> Iterator[Datagram]:
         """Register as an agent would, and have every victim notified."""
@@ -117,9 +117,18 @@ class Attacker:
     def attack(self) -> Iterator[Datagram]:
         """Yield the datagrams of one attack, of any kind."""
         attacks = (
-            *(self.introduce, self._odd_registration, self._odd_registration, self._odd_lookup),
-            *(self._odd_lookup, self._acknowledgement, self._acknowledgement, self._dns_query),
-            *(self._largest_registration, self._churn, self._flood, self.hide),
+            self.introduce,
+            self._odd_registration,
+            self._odd_registration,
+            self._odd_lookup,
+            self._odd_lookup,
+            self._acknowledgement,
+            self._acknowledgement,
+            self._dns_query,
+            self._largest_registration,
+            self._churn,
+            self._flood,
+            self.hide,
         )
         return self._pick(attacks)()
 
@@ -191,7 +200,7 @@ class Attacker:
             # The test machine also carries the honest peers' packets.
             yield datagram._replace(copies=FLOOD if len(datagram.data) < 1500 else 4)
 
-    # --------------------------------------------------------------------------------- parts
+    # Parts
 
     def _pick(self, options: Sequence[T]) -> T:
         return options[self._number(min(len(options), 256))]

@@ -1,8 +1,8 @@
-"""A simulated client: speaks LISP to every map server through real control tunnels.
+"""A simulated client, which speaks LISP to every map server through real control tunnels.
 
-It has a key, an EID and a mapping like an agent, and no data plane: its endpoint is an address that
-nobody sends to. What it registers is identified by a number, which is the nonce and the locator's
-port at once; so an answer shows which register it reflects.
+It has a key, an EID and a mapping like an agent, but no data plane: no packets go to its endpoint.
+Each registration has a number that is both its nonce and its locator's port, so an answer shows
+which registration it reflects.
 """
 
 import asyncio
@@ -41,11 +41,11 @@ MAX_NUMBER = 65535  # a port
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a simulated client is."""
+    """The name, addresses and key of a simulated client."""
 
     name: str
     eid: IPAddress
-    place: IPAddress  # what it registers: an address on the underlay
+    place: IPAddress  # the underlay address that it registers
     key: PrivateKey = field(default_factory=PrivateKey.generate)
 
     @property
@@ -55,19 +55,19 @@ class Identity:
 
     @property
     def prefix(self) -> IPNetwork:
-        """What it may register."""
+        """The prefix that it may register."""
         return host_prefix(self.eid)
 
 
 @dataclass
-class _Waiting:
+class _Pending:
     """A pending request."""
 
     answer: asyncio.Future[tuple[str, MapReply | MapNotify]]
 
 
 class SimulatedClient:
-    """One client; every call ends with a record of it."""
+    """One client. Each call returns its record for the history."""
 
     def __init__(
         self,
@@ -75,20 +75,22 @@ class SimulatedClient:
         netns: str,
         servers: Iterable[ServerEndpoint],
         rng: Random,
-        pushed: Callable[[Call], None],
+        on_notified: Callable[[Call], None],
         hedge_s: float = HEDGE_S,
     ) -> None:
         """Open its socket in a namespace; nothing is sent yet.
 
-        ``pushed`` gets notifications; ``hedge_s`` is the wait before asking a second server.
+        ``on_notified`` gets notifications; ``hedge_s`` is the wait before asking a second server.
         """
-        self.identity, self._rng, self._pushed = identity, rng, pushed
+        self.identity = identity
+        self._rng = rng
+        self._on_notified = on_notified
         self._hedge_s = hedge_s
         self._data_key = secrets.token_bytes(32)
         self._socket = socket_in(netns, socket.AF_INET)
         self._socket.bind(("0.0.0.0", 0))
         self._tunnels: dict[tuple[str, int], Tunnel] = {}
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _Pending] = {}
         nonces = itertools.count(NOTIFIES | rng.getrandbits(62))
         self._lisp = LispClient(identity.control, nonces, MAX_NUMBER)
         self._last = 0
@@ -96,68 +98,79 @@ class SimulatedClient:
         asyncio.get_running_loop().add_reader(self._socket, self._on_datagrams)
 
     def close(self) -> None:
-        """Give its socket up."""
+        """Close the socket."""
         asyncio.get_running_loop().remove_reader(self._socket)
         self._socket.close()
 
     def know(self, servers: Iterable[ServerEndpoint]) -> None:
-        """Take these for the map servers; a tunnel to one that is the same stays."""
+        """Set the map servers; tunnels to unchanged servers are kept."""
         old = self._tunnels
         self._tunnels = {}
-        for one in servers:
-            tunnel = old.get(one.endpoint)
-            if tunnel is None or tunnel.server != one:
-                tunnel = Tunnel(self.identity.key, self.identity.control, one, self._send)
-            self._tunnels[one.endpoint] = tunnel
+        for server in servers:
+            tunnel = old.get(server.endpoint)
+            if tunnel is None or tunnel.server != server:
+                tunnel = Tunnel(self.identity.key, self.identity.control, server, self._send)
+            self._tunnels[server.endpoint] = tunnel
 
     def broadcast(self, data: bytes) -> None:
         """Send a datagram through each tunnel, after a handshake where one is due."""
         for tunnel in self._tunnels.values():
             tunnel.say(data)
 
-    # ------------------------------------------------------------------------------- calls
+    # Calls
 
     async def register(self) -> Call:
-        """Register the next number at one server, or at another where that says nothing."""
+        """Register the next number."""
         self._last += 1
         number = self._last
         assert number <= MAX_NUMBER, "a port has 16 bits"
         locator = Locator(self.identity.place, number, self._data_key)
         request = self._lisp.register(number, [self.identity.prefix], [locator])
         begun = now()
-        heard = await self._ask(number, request, REGISTER_S)
+        response = await self._request(number, request, REGISTER_S)
         call = Call(
-            who=self.identity.name, op=Op.REGISTER, key=str(self.identity.eid), value=number,
-            begun=begun, outcome=Outcome.UNKNOWN,
-        )  # fmt: skip
-        if heard is None:
+            who=self.identity.name,
+            op=Op.REGISTER,
+            key=str(self.identity.eid),
+            value=number,
+            begun=begun,
+            outcome=Outcome.UNKNOWN,
+        )
+        if response is None:
             return call
-        server, message = heard
-        found = {"outcome": Outcome.OK, "ended": now(), "server": server}
-        return call.model_copy(update={**found, "result": message.nonce})
+        server, message = response
+        fields = {"outcome": Outcome.OK, "ended": now(), "server": server}
+        return call.model_copy(update={**fields, "result": message.nonce})
 
     async def ask(self, eid: IPAddress, op: Op, only: str | None = None) -> Call:
-        """Look an EID up, or refresh it; ``only``: at this server."""
+        """Look up or refresh an EID; ``only`` restricts the request to one server."""
         nonce, request = self._lisp.lookup(eid, refresh=op is Op.REFRESH, subscribe=True)
         begun = now()
-        heard = await self._ask(nonce, request, LOOKUP_S, only)
+        response = await self._request(nonce, request, LOOKUP_S, only)
         call = Call(
             who=self.identity.name, op=op, key=str(eid), begun=begun, outcome=Outcome.UNKNOWN
         )
-        if heard is None:
+        if response is None:
             return call
-        server, message = heard
-        sure = all(record.authoritative for record in message.records)
-        found = {"outcome": Outcome.OK, "ended": now(), "server": server, "authoritative": sure}
-        return call.model_copy(update={**found, "result": shown(message.records)})
+        server, message = response
+        authoritative = all(record.authoritative for record in message.records)
+        fields = {
+            "outcome": Outcome.OK,
+            "ended": now(),
+            "server": server,
+            "authoritative": authoritative,
+        }
+        return call.model_copy(update={**fields, "result": shown(message.records)})
 
-    async def _ask(
+    async def _request(
         self, nonce: int, data: bytes, timeout_s: float, only: str | None = None
     ) -> tuple[str, MapReply | MapNotify] | None:
-        """Ask one server, then all of them, again and again; None: no answer in time."""
-        tunnels = [one for one in self._tunnels.values() if only in (None, one.server.name)]
+        """Ask one server, then retry at all; return (server, answer), or None on timeout."""
+        tunnels = [
+            tunnel for tunnel in self._tunnels.values() if only in (None, tunnel.server.name)
+        ]
         self._rng.shuffle(tunnels)
-        waiting = _Waiting(asyncio.get_running_loop().create_future())
+        waiting = _Pending(asyncio.get_running_loop().create_future())
         self._waiting[nonce] = waiting
         end = now() + timeout_s
         try:
@@ -175,10 +188,10 @@ class SimulatedClient:
             waiting.answer.cancel()
         return None
 
-    # ------------------------------------------------------------------------------ packets
+    # Packets
 
     def _send(self, data: bytes, endpoint: tuple[str, int]) -> None:
-        with suppress(OSError):  # as lost on the way
+        with suppress(OSError):  # the same as a packet lost in transit
             self._socket.sendto(data, endpoint)
 
     def _on_datagrams(self) -> None:
@@ -199,27 +212,28 @@ class SimulatedClient:
             message = self._lisp.receive(data)
             if isinstance(message, Notification):
                 tunnel.say(message.ack)
-                self._told(tunnel, message.records)
+                self._record_notification(tunnel, message.records)
             elif isinstance(message, MapReply):
-                self._answer(message.nonce, tunnel, message)
+                self._complete(message.nonce, tunnel, message)
             elif isinstance(message, MapNotify):
-                # What is in force is the answer to each older register as well.
+                # The current registration also answers every older one.
                 for number in [n for n in self._waiting if n <= message.nonce]:
-                    self._answer(number, tunnel, message)
+                    self._complete(number, tunnel, message)
 
-    def _told(self, tunnel: Tunnel, records: Sequence[Record]) -> None:
-        time, server = now(), tunnel.server.name
+    def _record_notification(self, tunnel: Tunnel, records: Sequence[Record]) -> None:
+        time = now()
+        server = tunnel.server.name
         for record in records:
-            given = {"key": str(record.eid.prefix.network_address), "result": shown([record])}
-            self._pushed(
+            fields = {"key": str(record.eid.prefix.network_address), "result": shown([record])}
+            self._on_notified(
                 Call.model_validate(
                     {"who": self.identity.name, "op": Op.NOTIFIED, "outcome": Outcome.OK}
                     | {"begun": time, "ended": time, "server": server}
-                    | given
+                    | fields
                 )
             )
 
-    def _answer(self, nonce: int, tunnel: Tunnel, message: MapReply | MapNotify) -> None:
+    def _complete(self, nonce: int, tunnel: Tunnel, message: MapReply | MapNotify) -> None:
         waiting = self._waiting.get(nonce)
         if waiting is not None and not waiting.answer.done():
             waiting.answer.set_result((tunnel.server.name, message))
@@ -227,5 +241,7 @@ class SimulatedClient:
 
 def shown(records: Sequence[Record]) -> int:
     """Return the number of the registration that an answer shows, 0 for none."""
-    ports = [one.port for record in records for one in record.locators if not one.key_revoked]
+    ports = [
+        locator.port for record in records for locator in record.locators if not locator.key_revoked
+    ]
     return max(ports, default=0)

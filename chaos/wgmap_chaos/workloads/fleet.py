@@ -12,21 +12,22 @@ from wgmap_chaos.history.records import Call, Op
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 
 FIRST_EID = IPv4Address("10.66.128.0")  # above those of the lab's agents
-FIRST_PLACE = IPv4Address("192.0.2.11")  # nobody sends there: nobody has a tunnel to a light one
-HOT = 8  # so many of them get half of everything: many calls at once about one EID
+# a placeholder: no agent has a tunnel to a simulated client
+FIRST_PLACE = IPv4Address("192.0.2.11")
+HOT = 8  # this many clients get HOT_SHARE of all calls, which makes calls on one EID overlap
 HOT_SHARE = 0.5
-RETIRED_SHARE = 0.1  # of what is asked is about clients that are being revoked, or were
-MAX_PENDING = 2000  # calls that wait; beyond that the fleet asks less than it should, and says so
+RETIRED_SHARE = 0.1  # of the calls concern clients that are revoked, or about to be
+MAX_PENDING = 2000  # further calls are skipped, and counted in held_back
 
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Calls a second of the whole fleet, and how many of it ask."""
+    """Calls per second of the whole fleet."""
 
     registers: float
     lookups: float
     refreshes: float
-    askers: int  # so many clients ask; whoever asked is notified of every change for an hour
+    askers: int  # clients that send lookups, each of which subscribes for an hour
 
 
 def identity(number: int) -> Identity:
@@ -35,10 +36,12 @@ def identity(number: int) -> Identity:
 
 
 class Fleet:
-    """The clients; each call is handed to ``record`` when it is over."""
+    """Drives the clients, and passes each completed call to ``record``."""
 
     def __init__(self, rates: Rates, rng: Random, record: Callable[[Call], None]) -> None:
-        self._rates, self._rng, self._record = rates, rng, record
+        self._rates = rates
+        self._rng = rng
+        self._record = record
         self.clients: list[SimulatedClient] = []
         self.retired: list[SimulatedClient] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -51,27 +54,27 @@ class Fleet:
 
     @property
     def silent(self) -> list[SimulatedClient]:
-        """Those that never ask."""
+        """The clients that never send lookups."""
         return self.clients[self._rates.askers :]
 
     def retire(self, client: SimulatedClient) -> None:
-        """Let it be asked for, and try to register, but ask nothing itself any more."""
+        """Mark a client for revocation; it is still looked up, and still tries to register."""
         self.clients.remove(client)
         self.retired.append(client)
 
     async def run(self) -> None:
-        """Run until stopped, then wait for what is out."""
+        """Run until stopped, then wait for the pending calls."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._each(self._rates.registers, self._register))
-            tasks.create_task(self._each(self._rates.lookups, self._lookup))
-            tasks.create_task(self._each(self._rates.refreshes, self._refresh))
+            tasks.create_task(self._repeat(self._rates.registers, self._register))
+            tasks.create_task(self._repeat(self._rates.lookups, self._lookup))
+            tasks.create_task(self._repeat(self._rates.refreshes, self._refresh))
         await asyncio.gather(*self._tasks)
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Start no further call."""
         self._stopped.set()
 
-    async def _each(self, rate: float, call: Callable[[], Coroutine[Any, Any, Call]]) -> None:
+    async def _repeat(self, rate: float, call: Callable[[], Coroutine[Any, Any, Call]]) -> None:
         due = now()
         while not self._stopped.is_set() and rate > 0:
             due = max(due + self._rng.expovariate(rate), now() - 1.0)
@@ -105,9 +108,9 @@ class Fleet:
     def _target(self) -> SimulatedClient:
         if self.retired and self._rng.random() < RETIRED_SHARE:
             return self._rng.choice(self.retired)
-        return self._one(self.clients)
+        return self._choose(self.clients)
 
-    def _one(self, clients: Sequence[SimulatedClient]) -> SimulatedClient:
+    def _choose(self, clients: Sequence[SimulatedClient]) -> SimulatedClient:
         if self._rng.random() < HOT_SHARE:
             clients = clients[:HOT]
         return self._rng.choice(clients)

@@ -1,7 +1,6 @@
-"""Data flows between agents that run all the time, in a process of their own.
+"""The continuous data flows of a chaos run, in a worker process of their own.
 
-Whoever shares a process with all the rest of the load is late by seconds on a busy machine, and
-what is then sent at once to make up for it would be lost in the nearest queue.
+In the main process, the other workloads would delay them by seconds on a busy machine.
 """
 
 import asyncio
@@ -18,12 +17,12 @@ from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads import first_packet, worker
 from wgmap_chaos.workloads.flow import FLOW_PORT, Flow, FlowRecord
 
-GAP_S = 0.5  # shorter silences are not noted
+GAP_S = 0.5  # shorter gaps are not recorded
 LINGER_S = 3.0
 
 
 class Pair(NamedTuple):
-    """Two agents with a flow; ``family``: which of the target's EIDs."""
+    """The two ends of a flow; ``family`` is 0 for IPv4 and 1 for IPv6."""
 
     source: str
     target: str
@@ -36,7 +35,7 @@ class Pair(NamedTuple):
 
 
 class Course(NamedTuple):
-    """A pair and the way of its packets."""
+    """A pair, with the namespaces and the destination that the worker needs."""
 
     pair: Pair
     netns: tuple[str, str]
@@ -45,7 +44,7 @@ class Course(NamedTuple):
 
 
 def pairs(agents: list[str]) -> list[Pair]:
-    """Return who has flows: each agent and the next, two families in turns."""
+    """Return up to four flows: from each agent to the next, alternating the address family."""
     return [Pair(a, b, number % 2) for number, (a, b) in enumerate(itertools.pairwise(agents))][:4]
 
 
@@ -53,12 +52,13 @@ def pairs(agents: list[str]) -> list[Pair]:
 async def flows(
     lab: Lab, rate: float, out: Path, record: Callable[[records.Record], None]
 ) -> AsyncIterator[None]:
-    """Let packets flow while the block runs, over tunnels that are established first.
+    """Establish the tunnels, and run the flows during the block.
 
-    What became of them is written to ``out`` and recorded at the end. Raises LabError.
+    The worker writes its records to ``out``; they are passed to ``record`` at the end. Raises
+    LabError.
     """
     courses = [
-        await _opened(lab, pair, FLOW_PORT + number)
+        await _establish(lab, pair, FLOW_PORT + number)
         for number, pair in enumerate(pairs(lab.agent_names))
     ]
     running, _ = await worker.Worker.start(__name__, [str(out), rate, courses])
@@ -66,54 +66,61 @@ async def flows(
         yield
     finally:
         await running.end()
-    for one in file.records(out):
-        record(one)
+    for result in file.records(out):
+        record(result)
 
 
-async def _opened(lab: Lab, pair: Pair, port: int) -> Course:
-    source, target = lab.agent(pair.source), lab.agent(pair.target)
+async def _establish(lab: Lab, pair: Pair, port: int) -> Course:
+    source = lab.agent(pair.source)
+    target = lab.agent(pair.target)
     await asyncio.to_thread(first_packet.probe, source, target)
     return Course(pair, (source.netns, target.netns), str(target.eids[pair.family]), port)
 
 
-# ------------------------------------------------------------------------------- in the process
+# In the process
 
 
 async def work(
     courses: list[Course], rate: float, record: Callable[[records.Record], None]
 ) -> None:
-    """Let packets flow to the end of the input."""
+    """Run the flows until the worker's input is closed."""
     running: list[tuple[Pair, Flow, float]] = []
     async with AsyncExitStack() as stack:
-        lines = await worker.told()
+        lines = await worker.read_updates()
         for pair, netns, destination, port in courses:
-            to = ip_address(destination)
-            one = Flow(*netns, to, rate=rate, port=port, linger_s=LINGER_S)
-            running.append((pair, await stack.enter_async_context(one), now()))
+            address = ip_address(destination)
+            flow = Flow(*netns, address, rate=rate, port=port, linger_s=LINGER_S)
+            running.append((pair, await stack.enter_async_context(flow), now()))
         worker.answer(len(running))
         await lines.read()
-    for pair, one, begun in running:
-        record(recorded(pair, one.record, begun))
+    for pair, flow, begun in running:
+        record(to_record(pair, flow.record, begun))
 
 
-def recorded(pair: Pair, heard: FlowRecord, begun: float) -> records.Flow:
-    """Return what a flow became in a history."""
-    lost = tuple(at for number, at in enumerate(heard.sent) if number not in heard.returned)
-    arrivals = sorted(heard.returned.values())
+def to_record(pair: Pair, packets: FlowRecord, begun: float) -> records.Flow:
+    """Summarize a flow for the history."""
+    lost = tuple(at for number, at in enumerate(packets.sent) if number not in packets.returned)
+    arrivals = sorted(packets.returned.values())
     gaps = tuple((a, b) for a, b in itertools.pairwise(arrivals) if b - a > GAP_S)
     return records.Flow(
-        name=pair.name, source=pair.source, target=pair.target, begun=begun,
-        ended=heard.sent[-1] if heard.sent else begun, interval_s=heard.interval_s,
-        sent=len(heard.sent), lost=lost, gaps=gaps,
-    )  # fmt: skip
+        name=pair.name,
+        source=pair.source,
+        target=pair.target,
+        begun=begun,
+        ended=packets.sent[-1] if packets.sent else begun,
+        interval_s=packets.interval_s,
+        sent=len(packets.sent),
+        lost=lost,
+        gaps=gaps,
+    )
 
 
 def main() -> None:
     """Run the process."""
-    out, rate, told = worker.begin()
+    out, rate, plan = worker.begin()
     courses = [
         Course(Pair(*pair), tuple(netns), destination, port)
-        for pair, netns, destination, port in told
+        for pair, netns, destination, port in plan
     ]
     with file.Recorder(Path(out)) as recorder:
         asyncio.run(work(courses, rate, recorder.add))

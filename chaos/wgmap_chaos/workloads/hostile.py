@@ -34,7 +34,7 @@ from wgmap_cluster.cli.client import Client
 # Between the addresses of the agents and those of the simulated clients. They are used in turn.
 SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_prefix=24))
 SUBNETS6: Sequence[IPNetwork] = list(ip_network("fd66::bad:0:0/106").subnets(new_prefix=112))
-FIRST_LIFE_S = 4.0  # so that one revocation falls into the warm-up, where no fault excuses a delay
+FIRST_LIFE_S = 4.0  # one revocation falls into the warm-up, where no fault excuses a delay
 LIFE_S = (5.0, 30.0)
 CONNECT_TRIES = 4
 CONNECT_INTERVAL_S = 0.55  # a tunnel initiates at most twice a second
@@ -108,7 +108,7 @@ class HostilePeers:
         self._stopped = asyncio.Event()
 
     def know(self, servers: Sequence[ServerEndpoint]) -> None:
-        """Use these map servers from now on."""
+        """Set the map servers."""
         self._servers = servers
         if self._client is not None:
             self._client.know(servers)
@@ -122,7 +122,7 @@ class HostilePeers:
         if not rate:
             return
         async with asyncio.TaskGroup() as tasks:
-            lives = tasks.create_task(self._lives(rate))
+            lives = tasks.create_task(self._run_peers(rate))
             while not lives.done():
                 await self._dump_all()
                 await asyncio.wait([lives], timeout=DUMP_INTERVAL_S)
@@ -136,9 +136,9 @@ class HostilePeers:
                 return
             await asyncio.sleep(DUMP_INTERVAL_S)
 
-    # --------------------------------------------------------------------------------- peers
+    # Peers
 
-    async def _lives(self, rate: float) -> None:
+    async def _run_peers(self, rate: float) -> None:
         for number in itertools.count():
             if self._stopped.is_set():
                 return
@@ -147,7 +147,7 @@ class HostilePeers:
             life_s = rng.uniform(*LIFE_S) if number else FIRST_LIFE_S
             client = self._client = self._new_client(number, rng)
             try:
-                await self._live(client, life_s, rate, rng)
+                await self._run_peer(client, life_s, rate, rng)
             finally:
                 self._client = None
                 client.close()
@@ -170,7 +170,9 @@ class HostilePeers:
         self._subnet_owners |= dict.fromkeys(subnets, identity.name)
         return HostileClient(identity, self._netns, self._servers, rng, attacker)
 
-    async def _live(self, client: HostileClient, life_s: float, rate: float, rng: Random) -> None:
+    async def _run_peer(
+        self, client: HostileClient, life_s: float, rate: float, rng: Random
+    ) -> None:
         name = client.identity.name
         attacker = client.attacker
         enrolment: dict[str, object] = {
@@ -219,7 +221,7 @@ class HostilePeers:
                 raise LabError(f"cannot {op} the hostile peer {name}: {call.error}")
             await asyncio.sleep(RETRY_S)
 
-    # ------------------------------------------------------------------------------- devices
+    # Devices
 
     async def _dump_all(self) -> bool:
         """Record the device of every agent; return whether all were read and hold no such peer."""

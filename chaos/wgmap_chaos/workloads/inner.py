@@ -1,4 +1,4 @@
-"""UDP over IPv6 as bytes: what travels inside a control tunnel."""
+"""Build and parse the UDP over IPv6 packets inside a control tunnel."""
 
 import struct
 from ipaddress import IPv6Address

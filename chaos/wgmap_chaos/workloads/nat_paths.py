@@ -1,4 +1,4 @@
-"""Measures hosts behind NATs, for tests and benchmarks: their paths, and gaps during changes."""
+"""Observe the tunnels of hosts behind NATs: their paths, and flows across changes."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -10,7 +10,7 @@ from wgmap_chaos.lab.topology import Nat
 from wgmap_chaos.lab.waiting import until_true
 from wgmap_chaos.workloads.flow import Flow, FlowRecord
 
-STEADY = 50  # so many packets in a row are echoed in a flow that works: half a second
+STEADY = 50  # consecutive echoes that count as a steady flow: half a second
 TIMEOUT_S = 40.0
 
 
@@ -23,14 +23,14 @@ def tunnel(source: AgentEntry, target: AgentEntry) -> dict[str, Any]:
     """Return the status of an agent's established tunnel to a peer; empty if it has none."""
     peers = (observation.agent_status(source.socket) or {}).get("peers", ())
     eid = f"{target.eids[0]}/32"
-    return next((one for one in peers if eid in one["eids"] and one["state"] == "up"), {})
+    return next((peer for peer in peers if eid in peer["eids"] and peer["state"] == "up"), {})
 
 
-async def wait_for_path(one: AgentEntry, other: AgentEntry, path: str) -> None:
+async def wait_for_path(first: AgentEntry, second: AgentEntry, path: str) -> None:
     """Wait until both agents use this path; raises LabError."""
     await until_true(
-        lambda: tunnel(one, other).get("path") == tunnel(other, one).get("path") == path,
-        f"{one.name} and {other.name}: {path}",
+        lambda: tunnel(first, second).get("path") == tunnel(second, first).get("path") == path,
+        f"{first.name} and {second.name}: {path}",
         TIMEOUT_S,
     )
 

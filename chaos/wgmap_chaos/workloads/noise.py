@@ -1,9 +1,9 @@
-"""WireGuard's handshake and transport, both sides, without a device.
+"""WireGuard's handshake and transport in Python, for both sides.
 
-A client that only asks and registers needs no interface: with this a process holds thousands of
-tunnels to real devices, each with a key of its own. Source: "WireGuard: Next Generation Kernel
-Network Tunnel", sections 5.4.1 to 5.4.6. Not for production: nothing is secret here, cookie replies
-are not understood, and an initiation that is repeated is answered again.
+With this, one process holds thousands of tunnels to real devices, each with its own key and without
+an interface. Source: "WireGuard: Next Generation Kernel Network Tunnel", sections 5.4.1 to 5.4.6.
+It is for tests only: it protects no secrets, ignores cookie replies, and answers replayed
+initiations.
 """
 
 import hashlib
@@ -19,16 +19,19 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from wgmap.wg.keys import PrivateKey, PublicKey
 
-INITIATION, RESPONSE, TRANSPORT = 1, 2, 4
-INITIATION_BYTES, RESPONSE_BYTES = 148, 92
+INITIATION = 1
+RESPONSE = 2
+TRANSPORT = 4
+INITIATION_BYTES = 148
+RESPONSE_BYTES = 92
 _CONSTRUCTION = hashlib.blake2s(b"Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s").digest()
 _IDENTIFIER = b"WireGuard v1 zx2c4 Jason@zx2c4.com"
-_TAI64 = 1 << 62  # TAI64's name for the second 0
+_TAI64 = 1 << 62  # the TAI64 label of second 0
 _TRANSPORT = struct.Struct("<B3xIQ")
 
 
 class NoiseError(Exception):
-    """A message is not for us, or not genuine."""
+    """A message belongs to another session, or fails authentication."""
 
 
 def _hash(*parts: bytes) -> bytes:
@@ -51,7 +54,7 @@ def _exchange(private: X25519PrivateKey, public: bytes) -> bytes:
 
 @dataclass
 class Session:
-    """An established tunnel: packets in and out."""
+    """The keys and counter of an established session."""
 
     index: int  # ours
     peer_index: int
@@ -61,7 +64,8 @@ class Session:
 
     def seal(self, packet: bytes) -> bytes:
         """Return the datagram that carries an IP packet; b"" makes a keepalive."""
-        number, self.counter = self.counter, self.counter + 1
+        number = self.counter
+        self.counter = self.counter + 1
         padded = packet + bytes(-len(packet) % 16)
         header = _TRANSPORT.pack(TRANSPORT, self.peer_index, number)
         return header + self.sending.encrypt(_nonce(number), padded, None)
@@ -91,12 +95,12 @@ class _State:
         self.ephemeral(ephemeral)
 
     def ephemeral(self, public: bytes) -> None:
-        """Take in an ephemeral key."""
+        """Mix in an ephemeral public key."""
         (self.chain,) = _derive(self.chain, public, 1)
         self.hash = _hash(self.hash, public)
 
     def key(self, shared: bytes) -> ChaCha20Poly1305:
-        """Take in a shared secret; return the cipher of the next field."""
+        """Mix in a shared secret, and return the cipher for the next field."""
         self.chain, key = _derive(self.chain, shared, 2)
         return ChaCha20Poly1305(key)
 
@@ -116,7 +120,7 @@ class _State:
         return plain
 
     def responded(self, public: bytes, *shared: bytes) -> ChaCha20Poly1305:
-        """Take in the response's ephemeral key and what follows; return the cipher of its end."""
+        """Mix in the response's ephemeral key and secrets; return its last field's cipher."""
         self.ephemeral(public)
         for secret in shared:
             (self.chain,) = _derive(self.chain, secret, 1)
@@ -125,16 +129,16 @@ class _State:
         return ChaCha20Poly1305(key)
 
     def ends(self) -> tuple[ChaCha20Poly1305, ChaCha20Poly1305]:
-        """Return the ciphers from the initiator and to it."""
-        there, back = _derive(self.chain, b"", 2)
-        return ChaCha20Poly1305(there), ChaCha20Poly1305(back)
+        """Return the transport ciphers: (from the initiator, to the initiator)."""
+        outbound, inbound = _derive(self.chain, b"", 2)
+        return ChaCha20Poly1305(outbound), ChaCha20Poly1305(inbound)
 
 
 @dataclass
 class Handshake:
-    """One initiation and what is needed to understand its response.
+    """An initiation, and the state needed to process its response.
 
-    ``at`` (seconds) must be greater than that of any initiation of this key before.
+    ``at`` (seconds) must be greater than in any earlier initiation with this key.
     """
 
     own: PrivateKey
@@ -161,8 +165,9 @@ class Handshake:
         peer_index, index = struct.unpack_from("<II", response, 4)
         if index != self.index:
             raise NoiseError("of another handshake")
-        ephemeral, empty = response[12:44], response[44:60]
-        state = copy(self._state)  # a wrong response is no end: the right one may still come
+        ephemeral = response[12:44]
+        empty = response[44:60]
+        state = copy(self._state)  # a valid response may still follow an invalid one
         shared = (_exchange(private, ephemeral) for private in (self._ephemeral, self._static))
         try:
             state.responded(ephemeral, *shared).decrypt(bytes(12), empty, state.hash)
@@ -174,7 +179,7 @@ class Handshake:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """An initiation that was answered: who it was from, what to send, and the tunnel."""
+    """The result of answering an initiation."""
 
     initiator: PublicKey
     response: bytes
@@ -186,14 +191,16 @@ def answer(own: PrivateKey, initiation: bytes, index: int) -> Answered:
     if len(initiation) != INITIATION_BYTES or initiation[0] != INITIATION:
         raise NoiseError("no initiation")
     (peer_index,) = struct.unpack_from("<I", initiation, 4)
-    theirs, static, stamp = initiation[8:40], initiation[40:88], initiation[88:116]
+    theirs = initiation[8:40]
+    static = initiation[40:88]
+    stamp = initiation[88:116]
     private = X25519PrivateKey.from_private_bytes(own.reveal())
     state = _State(own.public, theirs)
     initiator = PublicKey(state.open(_exchange(private, theirs), static))
     state.open(_exchange(private, initiator), stamp)
-    made = X25519PrivateKey.generate()
-    ephemeral = made.public_key().public_bytes_raw()
-    shared = (_exchange(made, public) for public in (theirs, initiator))
+    own_ephemeral = X25519PrivateKey.generate()
+    ephemeral = own_ephemeral.public_key().public_bytes_raw()
+    shared = (_exchange(own_ephemeral, public) for public in (theirs, initiator))
     empty = state.responded(ephemeral, *shared).encrypt(bytes(12), b"", state.hash)
     head = struct.pack("<B3xII", RESPONSE, index, peer_index) + ephemeral + empty
     receiving, sending = state.ends()

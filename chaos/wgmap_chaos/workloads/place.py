@@ -1,7 +1,7 @@
-"""Where simulated clients live: a namespace of their own on the lab's underlay.
+"""The namespace of the simulated clients on the lab's underlay, and their enrolment.
 
-Its name carries the lab's id, so that ``lab down`` takes it along. What comes from here is not
-delayed by the lab's relay; what goes here is.
+Its name carries the lab's id, so ``lab down`` removes it too. The lab's relay delays packets to
+this namespace, but not those from it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -35,11 +35,11 @@ def make(lab: Topology) -> str:
 
 
 def servers(lab: Inventory) -> list[ServerEndpoint]:
-    """Return the map servers as a client must know them; raises LabError."""
-    return [_place(server) for server in lab.servers]
+    """Return the endpoints and current keys of the map servers; raises LabError."""
+    return [_endpoint(server) for server in lab.servers]
 
 
-def _place(server: ServerEntry) -> ServerEndpoint:
+def _endpoint(server: ServerEntry) -> ServerEndpoint:
     argv = ["wg", "show", server.control_interface, "public-key"]
     key = PublicKey.parse(shell.run(shell.inside(server.netns, argv)))
     return ServerEndpoint(server.name, (str(server.underlay), CONTROL_PORT), key, server.control)
@@ -53,7 +53,7 @@ def enrol(server: ServerEntry, peers: Sequence[Mapping[str, object]]) -> None:
 
 
 def enrolment(identity: Identity) -> dict[str, object]:
-    """Return what the admin API wants to know of a simulated client."""
+    """Return the admin API's request body for enrolling a simulated client."""
     return {
         "name": identity.name,
         "prefixes": [str(host_prefix(identity.eid))],

@@ -1,11 +1,11 @@
-"""Clients for the gaps alone: a process of their own, raised over others, that calls by the clock.
+"""Probe clients that measure outages, in a worker process with a fixed schedule.
 
-What the load is answered says little about how long nothing worked: its calls come by chance, and
-its process is busy. Here each kind of call is begun at fixed intervals, one waits for the next one
-never, and a call that was begun late is reported (``Late``). Two clients ask about some that
-registered once, many others register in turns, so that nobody has to be notified of anything.
+The main workload is a poor measure, as its calls come at random and its process is busy. Probes
+start each kind of call at fixed intervals, never wait for an earlier call, and record their own
+lateness (``Late``). Two clients look up peers that registered once, and many others register in
+turn, so that no notifications arise.
 
-The process prints who is to be enrolled, and is sent the map servers each time that they change.
+The worker prints the peers to enrol, and receives the map servers whenever they change.
 """
 
 import asyncio
@@ -29,28 +29,31 @@ from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.fleet import FIRST_EID, FIRST_PLACE
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
-ASKERS, ASKED, REGISTRARS = 2, 8, 40
+ASKERS = 2
+ASKED = 8
+REGISTRARS = 40
 OFFSET = 1 << 14  # of their EIDs to those of the other simulated clients
-HEDGE_S = 0.05  # as impatient as an agent, roughly
-LATE_S = 0.02  # less is not told
+HEDGE_S = 0.05  # about as early as an agent hedges
+LATE_S = 0.02  # smaller delays are not recorded
 WARM_TRIES = 20
 
 
 class Plan(NamedTuple):
-    """What the process is to do."""
+    """The worker's parameters."""
 
     netns: str
     out: str  # where its history goes
-    rate: float  # calls of each kind, a second
+    rate: float  # calls of each kind per second
     seed: int
 
 
 class Probes:
-    """The process, as a run sees it."""
+    """The parent's handle on the worker."""
 
     def __init__(self, running: worker.Worker, path: Path) -> None:
         """Use ``start``."""
-        self._part, self.path = running, path
+        self._part = running
+        self.path = path
 
     @classmethod
     async def start(cls, plan: Plan) -> tuple["Probes", list[dict[str, object]]]:
@@ -59,9 +62,12 @@ class Probes:
         return cls(running, Path(plan.out)), peers
 
     def know(self, servers: Iterable[ServerEndpoint]) -> None:
-        """Tell it who the map servers are; it works from the first time on."""
+        """Send it the map servers; the first call starts the probing."""
         self._part.say(
-            [[one.name, *one.endpoint, str(one.key), str(one.control)] for one in servers]
+            [
+                [server.name, *server.endpoint, str(server.key), str(server.control)]
+                for server in servers
+            ]
         )
 
     async def end(self) -> None:
@@ -69,11 +75,11 @@ class Probes:
         await self._part.end()
 
 
-# ------------------------------------------------------------------------------- in the process
+# In the process
 
 
 def identities() -> list[Identity]:
-    """Return who they are, with new keys: those who ask, who are asked about, who register."""
+    """Return the probes with new keys: askers, then looked-up peers, then registrars."""
     return [
         Identity(f"p{number}", FIRST_EID + OFFSET + number, FIRST_PLACE + number % 200)
         for number in range(ASKERS + ASKED + REGISTRARS)
@@ -91,7 +97,7 @@ class Metronome:
     async def run(
         self, op: Op, rate: float, calls: Iterable[Callable[[], Awaitable[Call]]]
     ) -> None:
-        """Begin one call after the other until stopped, then wait for their ends."""
+        """Start one call per interval until stopped, then wait for the pending ones."""
         due = now()
         for call in calls:
             due += 1 / rate
@@ -110,24 +116,25 @@ class Metronome:
 
 
 async def work(plan: Plan, record: Callable[[Record], None]) -> None:
-    """Do all that the process does."""
-    lines = await worker.told()
-    everybody = identities()
-    worker.answer([place.enrolment(one) for one in everybody])
+    """Run the probes until the worker's input is closed."""
+    lines = await worker.read_updates()
+    peers = identities()
+    worker.answer([place.enrolment(peer) for peer in peers])
     if not (line := await lines.readline()):
-        return  # the run broke off before it began
+        return  # the run was aborted before it began
     servers = _servers(line)
-    rng = Random(plan.seed)  # noqa: S311  # to be repeated
-    clients = [SimulatedClient(one, plan.netns, servers, rng, record, HEDGE_S) for one in everybody]
-    askers, asked = clients[:ASKERS], clients[ASKERS : ASKERS + ASKED]
+    rng = Random(plan.seed)  # noqa: S311  # must be reproducible
+    clients = [SimulatedClient(peer, plan.netns, servers, rng, record, HEDGE_S) for peer in peers]
+    askers = clients[:ASKERS]
+    asked = clients[ASKERS : ASKERS + ASKED]
     await _warm(asked, record)
     metronome = Metronome(record)
-    eids = itertools.cycle([one.identity.eid for one in asked])
+    eids = itertools.cycle([peer.identity.eid for peer in asked])
     registrars = itertools.cycle(clients[ASKERS + ASKED :])
     async with asyncio.TaskGroup() as tasks:
         for op in (Op.LOOKUP, Op.REFRESH):
             tasks.create_task(metronome.run(op, plan.rate, _lookups(askers, eids, op)))
-        registers = (one.register for one in registrars)
+        registers = (peer.register for peer in registrars)
         tasks.create_task(metronome.run(Op.REGISTER, plan.rate, registers))
         while line := await lines.readline():
             for client in clients:
@@ -143,7 +150,7 @@ def _lookups(
 
 
 async def _warm(asked: Sequence[SimulatedClient], record: Callable[[Record], None]) -> None:
-    """Have those who are asked about registered; raises LabError."""
+    """Register the peers that will be looked up; raises LabError."""
     for client in asked:
         for _ in range(WARM_TRIES):
             call = await client.register()

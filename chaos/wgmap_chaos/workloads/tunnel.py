@@ -13,14 +13,14 @@ from wgmap_chaos.workloads import inner
 from wgmap_chaos.workloads.noise import INITIATION, RESPONSE, Handshake, NoiseError, Session, answer
 
 REKEY_S = 110.0  # a session is good for 120 s at most (section 6.2)
-SILENT_S = 1.0  # so long after something was sent and nothing came: the server may have rebooted
+SILENT_S = 1.0  # without a reply for this long, the server may have rebooted
 RETRY_S = 0.5  # between two initiations
-HELD = 8  # packets that wait for the handshake; the oldest goes
+MAX_HELD = 8  # packets that wait for the handshake; the oldest is dropped
 
 
 @dataclass(frozen=True, slots=True)
 class ServerEndpoint:
-    """Where a map server is, and who it is."""
+    """The name, addresses and key of a map server."""
 
     name: str
     endpoint: tuple[str, int]
@@ -29,7 +29,7 @@ class ServerEndpoint:
 
 
 class Tunnel:
-    """To one server; ``send`` is given the datagrams for its endpoint."""
+    """A WireGuard tunnel to one server; it passes outgoing datagrams to ``send``."""
 
     def __init__(
         self,
@@ -39,25 +39,27 @@ class Tunnel:
         send: Callable[[bytes, tuple[str, int]], None],
     ) -> None:
         self.server = server
-        self._own, self._address, self._send = own, address, send
+        self._own = own
+        self._address = address
+        self._send = send
         self._session: Session | None = None
         self._handshake: Handshake | None = None
         self._since = self._initiated = float("-inf")
-        self._unanswered: float | None = None  # since when something was sent and nothing came
-        self._held: deque[bytes] = deque(maxlen=HELD)
+        self._unanswered: float | None = None  # the time of the oldest unanswered packet
+        self._held: deque[bytes] = deque(maxlen=MAX_HELD)
 
     def say(self, data: bytes, port: int = LISP_PORT) -> None:
         """Send a datagram to a port of the server, after a handshake where one is due."""
         packet = inner.datagram(self._address, self.server.control, (LISP_PORT, port), data)
-        if self._session is None or self._is_due():
+        if self._session is None or self._needs_handshake():
             self._held.append(packet)
             self._initiate()
             return
-        self._out(packet)
+        self._transmit(packet)
 
     def keep_alive(self) -> None:
         """Send an empty packet, as WireGuard's keepalive is; first a handshake where one is due."""
-        if self._session is None or self._is_due():
+        if self._session is None or self._needs_handshake():
             self._initiate()
         else:
             self._send(self._session.seal(b""), self.server.endpoint)
@@ -77,10 +79,10 @@ class Tunnel:
         except NoiseError:
             return None
         self._unanswered = None
-        found = inner.payload(packet)
-        return found[1] if found is not None and found[0] == LISP_PORT else None
+        payload = inner.payload(packet)
+        return payload[1] if payload is not None and payload[0] == LISP_PORT else None
 
-    def _is_due(self) -> bool:
+    def _needs_handshake(self) -> bool:
         time = now()
         silent = self._unanswered is not None and time - self._unanswered > SILENT_S
         return silent or time - self._since > REKEY_S
@@ -97,19 +99,21 @@ class Tunnel:
             return
         self._establish(self._handshake.finish(datagram))
         while self._held:
-            self._out(self._held.popleft())
+            self._transmit(self._held.popleft())
 
     def _answer(self, initiation: bytes) -> None:
-        """Take the server's own handshake: it has rebooted, or has something to say after long."""
+        """Answer a handshake from the server, which has rebooted or whose session has expired."""
         answered = answer(self._own, initiation, int.from_bytes(os.urandom(4)))
         self._establish(answered.session)
         self._send(answered.response, self.server.endpoint)
 
     def _establish(self, session: Session) -> None:
         self._session = session
-        self._handshake, self._since, self._unanswered = None, now(), None
+        self._handshake = None
+        self._since = now()
+        self._unanswered = None
 
-    def _out(self, packet: bytes) -> None:
+    def _transmit(self, packet: bytes) -> None:
         assert self._session is not None, "asked before"
         if self._unanswered is None:
             self._unanswered = now()

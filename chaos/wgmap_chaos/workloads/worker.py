@@ -1,7 +1,7 @@
-"""Parts of the load that are processes of their own, raised over others: they work by the clock.
+"""Workloads that keep a schedule run as separate processes with raised priority.
 
-A part is given a plan (one JSON line), prints what the run has to know (one JSON line), may be sent
-more (a JSON line each time), and ends at the end of its input.
+The protocol is JSON lines. A worker reads its plan, prints one line when it is ready, may read
+further updates, and exits when its input is closed.
 """
 
 import asyncio
@@ -14,41 +14,47 @@ from typing import Any
 from wgmap_chaos.lab import priority
 from wgmap_chaos.lab.errors import LabError
 
-START_S, END_S = 30.0, 30.0
+START_S = 30.0
+END_S = 30.0
 
 
 class Worker:
-    """Such a process, as a run sees it."""
+    """The parent's handle on a worker process."""
 
     def __init__(self, module: str, process: asyncio.subprocess.Process) -> None:
         """Use ``start``."""
-        self._module, self._process = module, process
+        self._module = module
+        self._process = process
 
     @classmethod
     async def start(cls, module: str, plan: object) -> tuple["Worker", Any]:
-        """Start it; return it and what it printed. Raises LabError."""
+        """Start ``module``; return the worker and its first line of output. Raises LabError."""
         pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", module), stdin=pipe, stdout=pipe,
-            start_new_session=True,  # what is raised is the whole session, if the kernel so groups
-        )  # fmt: skip
-        part = cls(module, process)
-        part.say(plan)
+            sys.executable,
+            "-m",
+            module,
+            stdin=pipe,
+            stdout=pipe,
+            start_new_session=True,  # with autogroups, priority applies to a whole session
+        )
+        worker = cls(module, process)
+        worker.say(plan)
         assert process.stdout is not None, "a pipe"
         with suppress(TimeoutError, ValueError):
             async with asyncio.timeout(START_S):
-                return part, json.loads(await process.stdout.readline())
+                return worker, json.loads(await process.stdout.readline())
         with suppress(LabError):
-            await part.end()
+            await worker.end()
         raise LabError(f"{module} does not start")
 
-    def say(self, what: object) -> None:
-        """Tell it something."""
+    def say(self, value: object) -> None:
+        """Send it one JSON value."""
         assert self._process.stdin is not None, "a pipe"
-        self._process.stdin.write(json.dumps(what).encode() + b"\n")
+        self._process.stdin.write(json.dumps(value).encode() + b"\n")
 
     async def end(self) -> None:
-        """End it; whatever it writes is complete then. Raises LabError."""
+        """Close its input, and wait until it has written its files and exited. Raises LabError."""
         assert self._process.stdin is not None, "a pipe"
         self._process.stdin.close()
         try:
@@ -60,22 +66,22 @@ class Worker:
             raise LabError(f"{self._module} ended with {code}")
 
 
-# ------------------------------------------------------------------------------- in the process
+# In the process
 
 
 def begin() -> Any:
-    """Raise this process and return its plan; nothing follows it before ``answer``."""
+    """Raise this process's priority and read its plan; no more input comes before ``answer``."""
     priority.favour([os.getpid()])
     return json.loads(sys.stdin.readline())
 
 
-def answer(what: object) -> None:
-    """Print what the run has to know."""
-    print(json.dumps(what), flush=True)
+def answer(value: object) -> None:
+    """Tell the parent that the worker is ready, with one JSON value."""
+    print(json.dumps(value), flush=True)
 
 
-async def told() -> asyncio.StreamReader:
-    """Return what the run tells from now on, line by line."""
+async def read_updates() -> asyncio.StreamReader:
+    """Return a reader for the parent's further lines."""
     reader = asyncio.StreamReader(limit=1 << 20)
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)

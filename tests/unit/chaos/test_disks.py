@@ -38,7 +38,7 @@ async def test_a_trace_ends_though_strace_does_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Stopped, it does not hear that it is to end, as it does not where it waits for ever."""
-    monkeypatch.setattr(disks, "LETS_GO_S", 0.2)
+    monkeypatch.setattr(disks, "DETACH_TIMEOUT_S", 0.2)
     script = "import time\nwhile True: time.sleep(0.01)"
     traced_one = await asyncio.create_subprocess_exec(sys.executable, "-c", script)
     try:
