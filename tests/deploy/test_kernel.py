@@ -14,7 +14,7 @@ from support.processes.ansible import ControlHost, Done, needs_ansible
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
 AGENT, SERVER = "wgmap-agent.service", "wgmap-server.service"
-AT_BOOT = "Load it at every start of the machine"
+AT_BOOT = "Load the kernel module at boot"
 ROLE = "wgmap.rollout.common"
 ROLES = Path(__file__).parents[2] / "deploy/ansible/roles"
 

@@ -81,9 +81,9 @@ def test_the_upgrade_continues_and_is_noticed_by_nobody(fleet: Fleet) -> None:
     LOG.info("%s", watched)
     assert {fleet.version(name) for name in (*fleet.servers, *AGENTS)} == {releases.NEXT}
     assert set(fleet.running().values()) == {releases.NEXT}
-    restarted = recap.changed_in("Restart into it")
+    restarted = recap.changed_in("Restart the server with the release")
     assert len(restarted) == len(fleet.servers) - 1, "the first one runs it already"
-    assert recap.changed_in("Let another server lead") == restarted[-1:], "the leader is the last"
+    assert recap.changed_in("Transfer leadership") == restarted[-1:], "the leader is the last"
     fleet.settle()
     assert watched.unhurt, watched
 
@@ -190,7 +190,7 @@ def test_a_map_server_that_is_off_stops_nobody_else(fleet: Fleet) -> None:
     assert set(recap.failed.values()) == {0}
     assert "ms1" in recap.unreachable
     assert recap.changed["ms2"] == recap.changed["a1"] == 0
-    assert "Start it; ready means registered" in recap.output, "the play came to its end"
+    assert "Start the agent" in recap.output, "the play came to its end"
     fleet.site.boot(["ms1"])
     fleet.settle()
 

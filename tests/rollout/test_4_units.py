@@ -158,8 +158,8 @@ def test_a_changed_unit_comes_into_use_by_a_restart_that_nobody_notices(fleet: F
         fleet.on(name, f"echo '# by hand' >> /etc/systemd/system/{SERVER}")
     with fleet.watch() as watched:
         recap = fleet.play("deploy", "--tags", "servers")
-    assert set(recap.changed_in("Restart it")) == {leader, changed}
-    assert len(recap.changed_in("Let another server lead")) in (1, 2)  # it may be handed on to both
+    assert set(recap.changed_in("Restart the service")) == {leader, changed}
+    assert len(recap.changed_in("Transfer leadership")) in (1, 2)  # it may be handed on to both
     after = {name: fleet.property(name, SERVER, "InvocationID") for name in fleet.servers}
     assert {name for name in fleet.servers if before[name] != after[name]} == {leader, changed}
     fleet.settle()

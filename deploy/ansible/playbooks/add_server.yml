@@ -1,11 +1,11 @@
 ---
-# A server more: put it into the inventory's group map_servers, then -e server=NAME.
-- name: Validate which server is meant
+# Adds a server. Put it into the inventory's group map_servers, then pass -e server=NAME.
+- name: Validate the server's name
   hosts: localhost
   connection: local
   gather_facts: false
   tasks:
-    - name: Validate that it is in the inventory
+    - name: Validate that the server is in the inventory
       ansible.builtin.assert:
         that: server | default('') in groups.map_servers | default([])
         fail_msg: >-
@@ -24,7 +24,7 @@
     - role: wgmap.rollout.common
     - role: wgmap.rollout.map_server
   tasks:
-    - name: Start it; it waits to be let in
+    - name: Start the new server, which waits to be added
       ansible.builtin.systemd_service:
         name: wgmap-server.service
         daemon_reload: true
@@ -33,12 +33,12 @@
         no_block: true
       when: not ansible_check_mode
 
-- name: Let it in
+- name: Add the new server
   hosts: map_servers:!{{ server | default('unnamed') }}
   become: true
   gather_facts: false
   tasks:
-    - name: Add it to the cluster
+    - name: Add the server to the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: add

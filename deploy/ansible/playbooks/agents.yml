@@ -1,5 +1,5 @@
 ---
-# The agents of deploy.yml alone; the map servers must be there.
+# Deploys only the agents. The map servers must be running.
 - name: Validate the inventory
   import_playbook: validate.yml
 

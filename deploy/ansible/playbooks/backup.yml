@@ -1,7 +1,7 @@
 ---
-# A backup from every map server, because each seals its own keys into its own:
+# Backs up every map server, because each backup holds only its own server's sealed keys. Pass
 # -e backup_dir=DIR (on the control host) and -e backup_encrypt_to=KEY (wg genkey | wg pubkey).
-- name: Know what all have in common
+- name: Set the common facts
   import_playbook: facts.yml
 
 - name: Back up
@@ -10,11 +10,11 @@
   gather_facts: false
   vars:
     backup_file: /run/wgmap-backup/{{ inventory_hostname }}.wgmap
-    # Ansible takes what is relative as relative to the playbook, which is in the collection.
+    # Ansible resolves a relative path against the playbook, which is inside the collection.
     backup_target: "{{ backup_dir | expanduser | realpath }}/{{ inventory_hostname }}.wgmap"
     backup_incoming: "{{ backup_target }}.new"
   tasks:
-    - name: Validate where to
+    - name: Validate the backup directory
       ansible.builtin.assert:
         that: backup_dir is defined
         fail_msg: "backup_dir: say where on the control host the backups go"
@@ -32,7 +32,7 @@
         quiet: true
       run_once: true
 
-    - name: Make a directory that is in memory
+    - name: Create a temporary directory in memory
       ansible.builtin.file:
         path: "{{ backup_file | dirname }}"
         state: directory
@@ -48,27 +48,27 @@
              + (['--encrypt-to', backup_encrypt_to] if backup_encrypt_to is defined else []) }}
       changed_when: true
 
-    - name: Make a directory that nobody else can look into
+    - name: Create a private directory
       ansible.builtin.command:
         argv: [mkdir, -p, -m, "700", "{{ backup_incoming }}"]
         creates: "{{ backup_incoming }}"
       delegate_to: localhost
       become: false
 
-    - name: Take it to the control host
+    - name: Fetch the backup to the control host
       ansible.builtin.fetch:
         src: "{{ backup_file }}"
         dest: "{{ backup_incoming }}/backup"
         flat: true
 
-    - name: Leave nothing on the server
+    - name: Remove the temporary files from the server
       ansible.builtin.file:
         path: "{{ backup_file | dirname }}"
         state: absent
       changed_when: false
 
-    # In one step: the previous backup stays until this one is complete.
-    - name: Put it in its place, readable for nobody else
+    # The move is atomic, so the previous backup stays until the new backup is complete.
+    - name: Move the backup into place with private permissions
       ansible.builtin.shell:
         cmd: chmod 600 "$NEW/backup" && mv "$NEW/backup" "$TARGET" && rmdir "$NEW"
       environment:

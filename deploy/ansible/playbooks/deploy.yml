@@ -1,5 +1,5 @@
 ---
-# From empty machines to a cluster with its agents; the same again changes nothing.
+# Deploys a cluster and its agents on empty machines. A second run changes nothing.
 - name: Bring up the map servers
   import_playbook: servers.yml
 

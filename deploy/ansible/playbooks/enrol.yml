@@ -1,6 +1,6 @@
 ---
 # Configures the agents that are installed, lets the new ones join, and starts all of them.
-- name: Know what all have in common
+- name: Set the common facts
   import_playbook: facts.yml
 
 - name: Enrol the agents
@@ -9,14 +9,14 @@
   gather_facts: false
   tags: [agents, enrol]
   tasks:
-    - name: Know the agents
+    - name: Set the agents' facts
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         apply: {tags: [agents, enrol]}
       tags: [agents, enrol]
       when: agent_record is not defined
 
-    - name: Find out what the machine has
+    - name: Detect the host's capabilities
       ansible.builtin.include_role:
         name: wgmap.rollout.common
         tasks_from: machine
@@ -46,14 +46,14 @@
       tags: [agents, enrol]
       when: not ansible_check_mode
 
-- name: Bring changes into use, a batch of agents at a time
+- name: Apply changes to the agents in batches
   hosts: agents
   become: true
   gather_facts: false
   serial: "{{ agent_batch | default('20%') }}"
   tags: [agents]
   tasks:
-    - name: Apply what has changed
+    - name: Apply the changes
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: apply

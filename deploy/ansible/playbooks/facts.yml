@@ -1,11 +1,11 @@
 ---
-# What the roles have in common, for playbooks that install nothing.
-- name: Know what all have in common
+# Sets the facts that the roles share, for playbooks that install nothing.
+- name: Set the common facts
   hosts: map_servers:agents
   gather_facts: false
   tags: [always]
   tasks:
-    - name: Know it
+    - name: Set the common facts on this host
       ansible.builtin.include_role:
         name: wgmap.rollout.common
         tasks_from: facts

@@ -1,27 +1,27 @@
 ---
-# A server less: -e server=NAME. Its state goes with it. Take it out of the inventory afterwards.
-- name: Know what all have in common
+# Removes a server and deletes its state: -e server=NAME. Remove it from the inventory afterwards.
+- name: Set the common facts
   import_playbook: facts.yml
 
-- name: Validate which server is meant
+- name: Validate the server's name
   hosts: localhost
   connection: local
   gather_facts: false
   tasks:
-    - name: Validate that it is in the inventory
+    - name: Validate that the server is in the inventory
       ansible.builtin.assert:
         that: server | default('') in groups.map_servers | default([])
         fail_msg: >-
           server: say -e server=NAME, one of {{ groups.map_servers | default([]) | join(', ') }}
         quiet: true
 
-- name: Take it out of the cluster
+- name: Remove the server
   hosts: map_servers:!{{ server | default('unnamed') }}
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Remove it from the cluster
+    - name: Remove the server from the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: remove
@@ -30,13 +30,13 @@
       run_once: true
       when: not ansible_check_mode
 
-- name: Stop it
+- name: Stop the service
   hosts: "{{ server | default('unnamed') }}"
   become: true
   gather_facts: false
   ignore_unreachable: true
   tasks:
-    - name: Stop it and delete its state
+    - name: Stop the server and delete its state
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: wipe

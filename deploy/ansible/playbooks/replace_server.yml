@@ -1,27 +1,27 @@
 ---
-# A server whose disk or machine was lost, under the same name: -e server=NAME.
-- name: Know what all have in common
+# Replaces a server whose disk or machine was lost, under the same name: -e server=NAME.
+- name: Set the common facts
   import_playbook: facts.yml
 
-- name: Validate which server is meant
+- name: Validate the server's name
   hosts: localhost
   connection: local
   gather_facts: false
   tasks:
-    - name: Validate that it is in the inventory
+    - name: Validate that the server is in the inventory
       ansible.builtin.assert:
         that: server | default('') in groups.map_servers | default([])
         fail_msg: >-
           server: say -e server=NAME, one of {{ groups.map_servers | default([]) | join(', ') }}
         quiet: true
 
-- name: Take the lost one out of the cluster
+- name: Remove the lost server
   hosts: map_servers:!{{ server | default('unnamed') }}
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Remove it from the cluster
+    - name: Remove the server from the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: remove
@@ -30,16 +30,16 @@
       run_once: true
       when: not ansible_check_mode
 
-- name: Delete what is left of it
+- name: Wipe the lost server
   hosts: "{{ server | default('unnamed') }}"
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Stop it and delete its state
+    - name: Stop the server and delete its state
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: wipe
 
-- name: Add it again
+- name: Add the server again
   import_playbook: add_server.yml

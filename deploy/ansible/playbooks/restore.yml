@@ -12,7 +12,7 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Validate where from
+    - name: Validate the backup directory
       ansible.builtin.assert:
         that: backup_dir is defined
         fail_msg: "backup_dir: say where on the control host the backups are"
@@ -24,7 +24,7 @@
         path: "{{ map_server_state_dir | default('/var/lib/wgmap') }}/cluster_id"
       register: restore_state
 
-    - name: Ask what is in it
+    - name: Inspect the existing state
       ansible.builtin.command:
         argv: ["{{ common_bin }}/wgmap", --json, status]
       register: restore_asked
@@ -33,7 +33,7 @@
       check_mode: false
       when: restore_state.stat.exists
 
-    # A run that was broken off has founded a cluster that is empty, or half restored: it continues.
+    # An interrupted run leaves an empty or half-restored cluster, whose restore may continue.
     - name: Refuse a server that has state
       ansible.builtin.assert:
         that: >-
@@ -65,10 +65,10 @@
         map_server_has_state: "{{ restore_state.stat.exists }}"
       when: backup_key is defined and not ansible_check_mode
 
-- name: Found a new cluster
+- name: Bootstrap a new cluster
   import_playbook: servers.yml
 
-- name: Put the backup into it
+- name: Restore the backup
   hosts: map_servers[0]
   become: true
   gather_facts: false
@@ -84,7 +84,7 @@
       register: restore_files
       failed_when: restore_files.matched == 0
 
-    - name: Choose the newest
+    - name: Choose the newest backup
       ansible.builtin.set_fact:
         restore_newest: "{{ (restore_files.files | max(attribute='mtime')).path }}"
 

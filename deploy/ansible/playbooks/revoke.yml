@@ -1,7 +1,7 @@
 ---
 # Revokes an agent for good: -e peer=NAME. Ends when every server has applied it, or says which
 # have not.
-- name: Know what all have in common
+- name: Set the common facts
   import_playbook: facts.yml
 
 - name: Revoke
@@ -9,7 +9,7 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Validate who is meant
+    - name: Validate the peer's name
       ansible.builtin.assert:
         that: peer is defined
         fail_msg: "peer: say -e peer=NAME"
@@ -22,7 +22,7 @@
         tasks_from: servers
       run_once: true
 
-    - name: Revoke on it
+    - name: Revoke the peer on that server
       ansible.builtin.command:
         argv: ["{{ common_bin }}/wgmap", peer, revoke, "{{ peer }}"]
       delegate_to: "{{ agent_answers[0].item }}"

@@ -1,7 +1,7 @@
 ---
-# Back to the release that was in use before the last upgrade, or to -e release=VERSION, which must
+# Rolls back to the release from before the last upgrade, or to -e release=VERSION, which must
 # be given if a run was interrupted and hosts run different ones.
-- name: Know what all have in common
+- name: Set the common facts
   import_playbook: facts.yml
 
 - name: Find the previous release of the map servers
@@ -11,7 +11,7 @@
   any_errors_fatal: true
   tags: [servers]
   tasks:
-    - name: Look for it
+    - name: Look for the release to roll back to
       ansible.builtin.include_role:
         name: wgmap.rollout.common
         tasks_from: previous
@@ -26,7 +26,7 @@
   gather_facts: false
   tags: [agents]
   tasks:
-    - name: Look for it
+    - name: Look for the release to roll back to
       ansible.builtin.include_role:
         name: wgmap.rollout.common
         tasks_from: previous
@@ -42,14 +42,14 @@
   any_errors_fatal: true
   tags: [servers]
   tasks:
-    - name: Go back where the release does not run
+    - name: Roll back the servers that are not serving
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: revive
         apply: {tags: [servers]}
       tags: [servers]
 
-    - name: Refuse a cluster that is not well
+    - name: Refuse an unhealthy cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: healthy
@@ -66,7 +66,7 @@
       run_once: true
       changed_when: false
 
-- name: Go back on the map servers, the leader last
+- name: Roll back the map servers, the leader last
   hosts: map_servers_in_order
   become: true
   gather_facts: false
@@ -74,7 +74,7 @@
   any_errors_fatal: true
   tags: [servers]
   tasks:
-    - name: Go back on this one
+    - name: Roll back this host
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: upgrade
@@ -83,7 +83,7 @@
         map_server_release_dir: "{{ common_rollback_dir }}"
       tags: [servers]
 
-- name: Go back on the agents in batches
+- name: Roll back the agents in batches
   hosts: agents
   become: true
   gather_facts: false
@@ -91,7 +91,7 @@
   max_fail_percentage: 0
   tags: [agents]
   tasks:
-    - name: Go back on this one
+    - name: Roll back this host
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: upgrade

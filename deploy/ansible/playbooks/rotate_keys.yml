@@ -1,6 +1,6 @@
 ---
-# New data keys for agents, a batch at a time; established flows continue.
-- name: Know what all have in common
+# Rotates the agents' data keys in batches. Established flows continue.
+- name: Set the common facts
   import_playbook: facts.yml
 
 - name: Rotate the data keys

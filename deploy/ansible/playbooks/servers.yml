@@ -1,5 +1,5 @@
 ---
-# The map servers of deploy.yml alone.
+# Deploys only the map servers.
 - name: Validate the inventory
   import_playbook: validate.yml
 
@@ -25,7 +25,7 @@
         apply: {tags: [servers]}
       tags: [servers]
 
-- name: Bring changes into use, one map server at a time
+- name: Apply changes to one map server at a time
   hosts: map_servers
   become: true
   gather_facts: false
@@ -33,7 +33,7 @@
   any_errors_fatal: true
   tags: [servers]
   tasks:
-    - name: Apply what has changed
+    - name: Apply the changes
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: apply

@@ -1,16 +1,16 @@
 ---
 # Removes everything that was installed, the state and the keys as well: -e confirm=yes, with
-# --limit where not every host is meant. Tunnels end.
-- name: Know what all have in common
+# --limit to select hosts. This closes their tunnels.
+- name: Set the common facts
   import_playbook: facts.yml
 
-- name: Ask whether it is meant
+- name: Require a confirmation
   hosts: map_servers:agents
   become: true
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Validate that it is meant
+    - name: Validate the confirmation
       ansible.builtin.assert:
         that: confirm | default('') == 'yes'
         fail_msg: >-
@@ -24,7 +24,7 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Remove this one
+    - name: Uninstall wgmap from this host
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: uninstall
@@ -34,7 +34,7 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Remove this one
+    - name: Uninstall wgmap from this host
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: uninstall

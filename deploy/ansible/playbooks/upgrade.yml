@@ -1,10 +1,10 @@
 ---
-# Brings another release into use: every map server after the other, the leader last, then the
-# agents in batches. Stops at the first doubt; the same command continues from there.
+# Upgrades to another release: one map server at a time, the leader last, then the
+# agents in batches. Stops at the first problem; the same command resumes from there.
 - name: Validate the inventory
   import_playbook: validate.yml
 
-- name: Install the release next to the one in use on the map servers
+- name: Install the new release on the map servers
   hosts: map_servers
   become: true
   gather_facts: false
@@ -13,8 +13,8 @@
   roles:
     - role: wgmap.rollout.common
 
-# An agent that is out of reach stops nobody but itself.
-- name: Install the release next to the one in use on the agents
+# An unreachable agent does not stop the upgrade of the others.
+- name: Install the new release on the agents
   hosts: agents
   become: true
   gather_facts: false
@@ -22,14 +22,14 @@
   roles:
     - role: wgmap.rollout.common
 
-- name: Look at the cluster before it is touched
+- name: Check the cluster before the upgrade
   hosts: map_servers
   become: true
   gather_facts: false
   any_errors_fatal: true
   tags: [servers]
   tasks:
-    - name: Refuse a cluster that is not well
+    - name: Refuse an unhealthy cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: healthy
@@ -38,7 +38,7 @@
         map_server_ready_timeout_s: 10
       tags: [servers]
 
-    - name: Ask for room on the disk
+    - name: Read the free disk space
       ansible.builtin.command:
         argv: [df, --output=avail, -B1M, "{{ map_server_disk | default('/var/lib') }}"]
       register: map_server_df
@@ -71,7 +71,7 @@
   any_errors_fatal: true
   tags: [servers]
   tasks:
-    - name: Upgrade this one
+    - name: Upgrade this host
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: upgrade
@@ -86,7 +86,7 @@
   max_fail_percentage: 0
   tags: [agents]
   tasks:
-    - name: Upgrade this one
+    - name: Upgrade this host
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: upgrade

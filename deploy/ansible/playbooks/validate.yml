@@ -1,12 +1,12 @@
 ---
-# The inventory, before any host is touched: seconds, and it names the variable.
+# Validates the inventory without touching a host. Each error names its variable.
 - name: Validate the inventory
   hosts: map_servers:agents
   gather_facts: false
   any_errors_fatal: true
   tags: [always]
   tasks:
-    - name: Validate what all have in common
+    - name: Validate the common variables
       ansible.builtin.include_role:
         name: wgmap.rollout.common
         tasks_from: validate
@@ -26,7 +26,7 @@
         apply: {tags: [always]}
       when: inventory_hostname in groups.agents | default([])
 
-    - name: Validate that no host is both
+    - name: Validate that no host is both a server and an agent
       ansible.builtin.assert:
         that: not (inventory_hostname in groups.map_servers | default([])
                    and inventory_hostname in groups.agents | default([]))

@@ -53,8 +53,8 @@ def derived_address(key: str, prefix: str) -> str:
 
 
 class FilterModule:
-    """What Ansible loads."""
+    """The entry point through which Ansible finds the filters."""
 
     def filters(self) -> dict[str, Any]:
-        """Name the filters."""
+        """Return the filters by name."""
         return {"derived_address": derived_address}

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-BEHIND = 1000  # entries of the log that a server may lack and still be in step
+MAX_LAG = 1000  # log entries that a server may lack and still count as caught up
 
 DOCUMENTATION = """
 name: trouble
@@ -29,7 +29,7 @@ options:
     elements: str
     default: []
   expected:
-    description: Releases that servers must run, by their names; of others it does not matter.
+    description: The required release by server name. Other servers may run any release.
     type: dict
     default: {}
   only:
@@ -55,34 +55,34 @@ def trouble(
     expected: Mapping[str, str] | None = None,
     only: str | None = None,
 ) -> list[str]:
-    """Return one sentence for each thing that is wrong."""
+    """Return one sentence for each problem of the cluster."""
     try:
         status = json.loads(text)
         servers = status["servers"]
-        newest = max(one["applied_index"] or 0 for one in servers)
+        newest = max(server["applied_index"] or 0 for server in servers)
     except (KeyError, TypeError, ValueError):
         return ["the server does not tell its state"]
-    found = [] if status["leader"] else ["there is no leader"]
-    for one in servers:
-        if one["name"] not in absent and only in (None, one["name"]):
-            found += _of_server(one, newest, (expected or {}).get(one["name"]))
-    return found
+    problems = [] if status["leader"] else ["there is no leader"]
+    for server in servers:
+        if server["name"] not in absent and only in (None, server["name"]):
+            problems += _of_server(server, newest, (expected or {}).get(server["name"]))
+    return problems
 
 
-def _of_server(one: dict[str, Any], newest: int, release: str | None) -> list[str]:
-    if one["state"] == "unreachable":
-        return [f"{one['name']} is unreachable"]
-    if not one["authoritative"]:
-        return [f"{one['name']} does not answer authoritatively"]
-    if release not in (None, one.get("version")):
-        return [f"{one['name']} runs {one.get('version')}, not {release}"]
-    behind = newest - (one["applied_index"] or 0)
-    return [f"{one['name']} is {behind} entries behind"] if behind > BEHIND else []
+def _of_server(server: dict[str, Any], newest: int, release: str | None) -> list[str]:
+    if server["state"] == "unreachable":
+        return [f"{server['name']} is unreachable"]
+    if not server["authoritative"]:
+        return [f"{server['name']} does not answer authoritatively"]
+    if release not in (None, server.get("version")):
+        return [f"{server['name']} runs {server.get('version')}, not {release}"]
+    behind = newest - (server["applied_index"] or 0)
+    return [f"{server['name']} is {behind} entries behind"] if behind > MAX_LAG else []
 
 
 class FilterModule:
-    """What Ansible loads."""
+    """The entry point through which Ansible finds the filters."""
 
     def filters(self) -> dict[str, Any]:
-        """Name the filters."""
+        """Return the filters by name."""
         return {"trouble": trouble}

@@ -88,8 +88,8 @@ def _networks(prefixes: list[str]) -> set[Any]:
 
 
 class FilterModule:
-    """What Ansible loads."""
+    """The entry point through which Ansible finds the filters."""
 
     def filters(self) -> dict[str, Any]:
-        """Name the filters."""
+        """Return the filters by name."""
         return {"enrolment": enrolment}

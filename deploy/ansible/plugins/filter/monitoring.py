@@ -24,7 +24,7 @@ options:
     type: dict
     required: true
   variable:
-    description: The variable that says where a host is asked.
+    description: The variable that holds a host's metrics address.
     type: str
     required: true
 """
@@ -44,7 +44,7 @@ _value:
 def scrape_targets(
     hosts: list[str], hostvars: Mapping[str, Mapping[str, Any]], variable: str
 ) -> list[dict[str, Any]]:
-    """Return a target for each host that has a page on an address."""
+    """Return a target for each host that serves metrics on a TCP address."""
     listening = {host: hostvars[host].get(variable) or "" for host in hosts}
     return [
         {"targets": [at], "labels": {"instance": host}}
@@ -54,8 +54,8 @@ def scrape_targets(
 
 
 class FilterModule:
-    """What Ansible loads."""
+    """The entry point through which Ansible finds the filters."""
 
     def filters(self) -> dict[str, Any]:
-        """Name the filters."""
+        """Return the filters by name."""
         return {"scrape_targets": scrape_targets}

@@ -150,7 +150,7 @@ def _batch(value: Any) -> str | None:
 
 
 def _shared(settings: dict[str, Any]) -> list[str]:
-    """Name the variables of a host that must differ from another one and do not."""
+    """Return a sentence for each variable that repeats another's port or interface."""
     found, seen = [], {}
     for name, value in settings.items():
         if name in OWN:
@@ -178,7 +178,7 @@ def _inside(value: str, wider: list[str]) -> bool:
 
 PORT = _whole(1, 65535)
 
-# What no two variables of a host may share: UDP ports of the underlay, interfaces.
+# Variables of the same kind must differ on a host: UDP ports of the underlay, and interfaces.
 OWN = {
     "map_server_mesh_port": "server's port",
     "map_server_control_port": "server's port",
@@ -221,8 +221,8 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
 
 
 class FilterModule:
-    """What Ansible loads."""
+    """The entry point through which Ansible finds the filters."""
 
     def filters(self) -> dict[str, Any]:
-        """Name the filters."""
+        """Return the filters by name."""
         return {"wrong_settings": wrong_settings}

@@ -5,10 +5,10 @@ agent_instance: 0
 # Overlay prefixes of this host. If the list is empty, the host gets the next free addresses.
 agent_prefixes: []
 
-# What goes through tunnels.
+# The prefixes that are routed through tunnels.
 agent_overlay: "{{ common_overlay }}"
 
-# Endpoints that it may register as well as the one that its control tunnel comes from.
+# Endpoints that the agent may register besides the source address of its control tunnel.
 agent_allowed_endpoints: []
 
 # Tags of this host, each WORD or KEY=VALUE. Tags that are not listed here are removed.
@@ -29,10 +29,10 @@ agent_idle_timeout_s: 900
 # Domain of the names of peers on this host.
 agent_domain: wgmap
 
-# Where Prometheus asks it: ADDRESS:PORT, or the path of a socket; empty: nowhere.
+# The metrics listener: ADDRESS:PORT, a socket's path, or empty to disable it.
 agent_metrics: ""
 
-# The group of the inventory whose servers are asked and enrol it.
+# The inventory group of the map servers that enrol and serve this agent.
 agent_map_server_group: map_servers
 
 agent_ready_timeout_s: 120
@@ -41,5 +41,5 @@ agent_ready_timeout_s: 120
 agent_batch: 20%
 agent_jitter_s: 10
 
-# Which release an upgrade brings into use.
+# The release that an upgrade activates.
 agent_release_dir: "{{ common_release_dir }}"

@@ -1,9 +1,9 @@
 ---
-- name: Ask the map servers who they are
+- name: Read the list of map servers
   ansible.builtin.include_tasks: servers.yml
   when: agent_answers is not defined
 
-- name: Write its configuration
+- name: Write the configuration
   ansible.builtin.template:
     src: agent.toml.j2
     dest: "{{ agent_config }}"
@@ -12,7 +12,7 @@
     mode: "0640"
   when: agent_answers | length > 0
 
-- name: Write its unit
+- name: Write the systemd unit
   ansible.builtin.template:
     src: wgmap-agent.service.j2
     dest: /etc/systemd/system/wgmap-agent.service
@@ -20,7 +20,7 @@
     group: root
     mode: "0644"
 
-- name: Write what it shares with other daemons
+- name: Write the shared units and firewall rules
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: units

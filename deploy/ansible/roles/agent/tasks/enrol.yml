@@ -1,14 +1,14 @@
 ---
-- name: Ask the map servers who they are
+- name: Read the list of map servers
   ansible.builtin.include_tasks: servers.yml
   when: agent_answers is not defined
 
-# None answers where --check looks at machines that are empty; then nothing is asked of it either.
+# With --check on empty machines no server answers, and the tasks that need it are skipped.
 - name: Choose the server that enrols
   ansible.builtin.set_fact:
     agent_enroller: "{{ agent_answers | map(attribute='item') | first | default(inventory_hostname) }}"
 
-- name: Ask for the peers that are enrolled
+- name: List the enrolled peers
   ansible.builtin.command:
     argv: ["{{ common_bin }}/wgmap", --json, peer, list]
   delegate_to: "{{ agent_enroller }}"
@@ -18,7 +18,7 @@
   check_mode: false
   when: agent_answers | length > 0
 
-- name: Compare them with the inventory
+- name: Compare the peers with the inventory
   ansible.builtin.set_fact:
     agent_todo: >-
       {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_record', 'defined')
@@ -26,15 +26,15 @@
          | wgmap.rollout.enrolment(agent_peers.stdout | default('[]', true)) }}
   run_once: true
 
-- name: Stop where one cannot be enrolled
+- name: Fail if a host cannot be enrolled
   ansible.builtin.assert:
     that: agent_todo.refused | length == 0
     fail_msg: "{{ agent_todo.refused | join('; ') }}"
     quiet: true
   run_once: true
 
-# First of all, for what they give up may be a new one's.
-- name: Change those that are enrolled otherwise
+# This comes first, because a new peer may need a prefix that another gives up.
+- name: Update the peers that differ from the inventory
   ansible.builtin.command:
     argv: "{{ [common_bin ~ '/wgmap', 'peer', 'set', item.name] + item.arguments }}"
   loop: "{{ agent_todo.changed }}"

@@ -1,10 +1,10 @@
 ---
-- name: Make its group
+- name: Create the group
   ansible.builtin.group:
     name: "{{ agent_user }}"
     system: true
 
-- name: Make its user
+- name: Create the user
   ansible.builtin.user:
     name: "{{ agent_user }}"
     group: "{{ agent_user }}"
@@ -13,7 +13,7 @@
     home: "{{ agent_state_dir }}"
     shell: /usr/sbin/nologin
 
-- name: Make its directories
+- name: Create the directories
   ansible.builtin.file:
     path: "{{ item.path }}"
     state: directory

@@ -1,12 +1,12 @@
 ---
-- name: Look whether the agent is registered
+- name: Check that the agent is registered
   vars:
     agent_said: "{{ agent_status.stdout | default('', true) | from_json if agent_status.rc == 0 else {} }}"
     agent_well: >-
       {{ agent_said.registered | default(false)
          and agent_release | default('') in ['', agent_said.version | default('')] }}
   block:
-    - name: Wait until it is registered
+    - name: Wait until the agent is registered
       ansible.builtin.command:
         argv: ["{{ common_bin }}/wgmap-agent", --json, status]
       register: agent_status
@@ -16,7 +16,7 @@
       retries: "{{ agent_ready_timeout_s }}"
       delay: 1
   rescue:
-    - name: Stop, and say what is wrong and how to continue
+    - name: Fail with the cause and the next step
       ansible.builtin.fail:
         msg: >-
           {{ inventory_hostname }}

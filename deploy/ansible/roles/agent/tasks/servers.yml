@@ -1,7 +1,7 @@
 ---
-# Any server will do, and one that is down must not matter. What runs once ends the play for
-# everybody where somebody was out of reach, unless errors are ignored as well.
-- name: Ask the map servers who they are
+# Any server will do, and one that is down must not matter. A run_once task ends the play for
+# all hosts if a host was unreachable, unless errors are ignored as well.
+- name: Read the list of map servers
   ansible.builtin.command:
     argv: ["{{ common_bin }}/wgmap", --json, server, list]
   loop: "{{ groups[agent_map_server_group] }}"
@@ -19,7 +19,7 @@
     agent_answers: >-
       {{ agent_asked.results | selectattr('rc', 'defined') | selectattr('rc', 'equalto', 0) }}
 
-- name: Stop where no map server answers
+- name: Fail if no map server answers
   ansible.builtin.assert:
     that: agent_answers | length > 0
     fail_msg: >-

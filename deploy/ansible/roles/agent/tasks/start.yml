@@ -1,6 +1,6 @@
 ---
-# Not awaited by systemd: one agent that no map server hears would hold the play for ever.
-- name: Start it; ready means registered
+# systemd must not wait: an agent that reaches no map server would block the play for ever.
+- name: Start the agent
   ansible.builtin.systemd_service:
     name: wgmap-agent.service
     daemon_reload: true
@@ -9,11 +9,11 @@
     no_block: true
   register: agent_start
 
-- name: Wait until one that was started is registered  # noqa: no-handler
+- name: Wait until a newly started agent is registered  # noqa: no-handler
   ansible.builtin.import_tasks: registered.yml
   when: agent_start is changed
 
-- name: Know whether it uses what is written
+- name: Check whether the service needs a restart
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: outdated
@@ -21,7 +21,7 @@
     common_service: wgmap-agent
     common_config: "{{ agent_config }}"
 
-# One that is outdated may need the new configuration to register: it is awaited after its restart.
-- name: Wait until one that ran is registered
+# An outdated agent may need the new configuration to register, so wait only after its restart.
+- name: Wait until an already running agent is registered
   ansible.builtin.import_tasks: registered.yml
   when: agent_start is not changed and not common_outdated

@@ -1,5 +1,5 @@
 ---
-- name: Stop it
+- name: Stop the service
   ansible.builtin.systemd_service:
     name: wgmap-agent.service
     state: stopped
@@ -8,12 +8,12 @@
     - agent_stopped is failed
     - "'Could not find the requested service' not in agent_stopped.msg"
 
-- name: Remove what it made
+- name: Remove the agent's changes to the host
   ansible.builtin.command:
     argv: ["{{ common_bin }}/wgmap-agent", down, --config, "{{ agent_config }}"]
     removes: "{{ agent_state_dir }}/identity.toml"
 
-- name: Remove it
+- name: Uninstall the service
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: uninstall

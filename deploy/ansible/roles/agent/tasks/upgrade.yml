@@ -1,10 +1,10 @@
 ---
-- name: Look which release is in use
+- name: Read the active release
   ansible.builtin.stat:
     path: "{{ common_root }}/current"
   register: agent_current
 
-- name: Ask it which one runs
+- name: Read the running release
   ansible.builtin.command:
     argv: ["{{ common_bin }}/wgmap-agent", --json, status]
   register: agent_status
@@ -12,8 +12,8 @@
   failed_when: false
   check_mode: false
 
-# A run that was broken off may have changed what is in use, and not have restarted what runs.
-- name: Know whether something is to be done
+# An interrupted run may have activated the release without restarting the service.
+- name: Decide whether an upgrade is needed
   ansible.builtin.set_fact:
     agent_release: "{{ agent_release_dir | basename }}"
     agent_due: >-
@@ -21,7 +21,7 @@
          or agent_status.rc != 0
          or (agent_status.stdout | from_json).version | default('') != agent_release_dir | basename }}
 
-- name: Bring the release into use
+- name: Activate the release
   when: agent_due
   block:
     - name: Spread the batch, so that its agents do not all register at once
@@ -29,15 +29,15 @@
         timeout: "{{ agent_jitter_s | int | random(seed=inventory_hostname) }}"
       when: agent_jitter_s | int > 0 and not ansible_check_mode
 
-    - name: Bring the release into use
+    - name: Activate the release
       ansible.builtin.include_role:
         name: wgmap.rollout.common
         tasks_from: activate
       vars:
         common_wanted_dir: "{{ agent_release_dir }}"
 
-    # Not awaited here: a release that never gets ready must not hold the play for ever.
-    - name: Restart into it; its tunnels stay
+    # Do not wait here: a release that never becomes ready must not block the play for ever.
+    - name: Restart the agent with the release, keeping its tunnels
       ansible.builtin.systemd_service:
         name: wgmap-agent.service
         daemon_reload: true
@@ -45,6 +45,6 @@
         no_block: true
       when: not ansible_check_mode
 
-    - name: Wait until it is registered
+    - name: Wait until the agent is registered
       ansible.builtin.include_tasks: registered.yml
       when: not ansible_check_mode

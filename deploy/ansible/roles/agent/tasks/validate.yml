@@ -19,7 +19,7 @@
           'agent_data_interface': agent_data_interface}
          | wgmap.rollout.wrong_settings }}
 
-- name: Validate that nobody else in its virtual network has its prefixes
+- name: Validate that the prefixes are unique in the virtual network
   ansible.builtin.assert:
     that: >-
       ansible_play_hosts | map('extract', hostvars) | selectattr('agent_prefixes', 'defined')

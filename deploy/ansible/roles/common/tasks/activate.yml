@@ -1,10 +1,10 @@
 ---
-- name: Note which release was in use before
+- name: Read the release that was active so far
   ansible.builtin.stat:
     path: "{{ common_root }}/current"
   register: common_before
 
-- name: Keep it as the previous one
+- name: Record the previous release
   ansible.builtin.file:
     src: "{{ common_before.stat.lnk_source }}"
     dest: "{{ common_root }}/previous"
@@ -15,7 +15,7 @@
     - common_before.stat.exists
     - common_before.stat.lnk_source != common_wanted_dir | default(common_release_dir)
 
-- name: Make the release the one in use
+- name: Make the release the active release
   ansible.builtin.file:
     src: "{{ common_wanted_dir | default(common_release_dir) }}"
     dest: "{{ common_root }}/current"
@@ -24,13 +24,13 @@
     group: root
     force: "{{ ansible_check_mode }}"
 
-- name: Make the directories of what shells complete
+- name: Create the directories for shell completions
   ansible.builtin.command:
     argv: [mkdir, -p, "/usr/local/{{ item }}"]
     creates: "/usr/local/{{ item }}"
   loop: "{{ common_shown | map('dirname') | unique }}"
 
-- name: Put the programs on everybody's path, and what shells complete of them
+- name: Link the programs and shell completions
   ansible.builtin.file:
     src: "{{ common_root }}/current/{{ item }}"
     dest: "/usr/local/{{ item }}"

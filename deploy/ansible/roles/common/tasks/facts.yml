@@ -2,8 +2,8 @@
 - name: Distrust the hosts' facts
   ansible.builtin.import_tasks: distrust.yml
 
-# Other roles, and later plays, go by these.
-- name: Know what all have in common
+# Other roles and later plays use these facts.
+- name: Set the common facts
   ansible.builtin.set_fact:
     common_root: "{{ common_root }}"
     common_bin: "{{ common_root }}/current/bin"
@@ -12,7 +12,7 @@
     common_control_prefix: "{{ common_control_prefix }}"
     common_firewall: "{{ common_firewall | bool }}"
 
-- name: Know the release
+- name: Set the release's facts
   ansible.builtin.set_fact:
     common_release: "{{ (common_wheelhouse | basename | split('-'))[2] | default('') }}"
     common_release_python: "{{ (common_wheelhouse | basename | split('-'))[3] | default('') }}"

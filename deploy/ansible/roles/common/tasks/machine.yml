@@ -7,7 +7,7 @@
   check_mode: false
   when: common_wireguard != 'userspace'
 
-- name: Stop where it is wanted and not there
+- name: Fail if the kernel's WireGuard is required and missing
   ansible.builtin.assert:
     that: common_wireguard != 'kernel' or common_modprobe.rc == 0
     fail_msg: >-
@@ -19,7 +19,7 @@
   ansible.builtin.set_fact:
     common_userspace: "{{ common_wireguard == 'userspace' or common_modprobe.rc != 0 }}"
 
-- name: Load it at every start of the machine
+- name: Load the kernel module at boot
   ansible.builtin.copy:
     dest: /etc/modules-load.d/wgmap.conf
     content: "wireguard\n"
@@ -34,6 +34,6 @@
   changed_when: false
   check_mode: false
 
-- name: Know its version
+- name: Record the version of systemd
   ansible.builtin.set_fact:
     common_systemd: "{{ common_systemctl.stdout.split()[1] }}"

@@ -1,8 +1,8 @@
 ---
-- name: Know what all have in common
+- name: Set the common facts
   ansible.builtin.import_tasks: facts.yml
 
-- name: Find out what the machine has
+- name: Detect the host's capabilities
   ansible.builtin.import_tasks: machine.yml
 
 - name: Install packages
@@ -11,11 +11,11 @@
 - name: Install the release
   ansible.builtin.import_tasks: release.yml
 
-- name: Activate the release where there is none yet
+- name: Activate the release on a first installation
   ansible.builtin.include_tasks: activate.yml
   when: not common_current.stat.exists
 
-- name: Say which release is in use
+- name: Report the active release
   ansible.builtin.debug:
     msg: >-
       {{ inventory_hostname }} runs {{ common_current.stat.lnk_source | basename }};

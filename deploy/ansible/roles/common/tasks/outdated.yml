@@ -1,7 +1,7 @@
 ---
-# Goes by when it was started, not by what this run has written: the run that wrote a change may have
-# been broken off, or have found a cluster that was not well, before it was in use.
-- name: Ask when the service was started
+# Compares the start time with the files, not with this run's changes: an earlier run may have
+# written a change and then stopped, after an interruption or at an unhealthy cluster.
+- name: Read the service's start time
   ansible.builtin.command:
     argv:
       - systemctl
@@ -13,7 +13,7 @@
   register: common_started
   changed_when: false
 
-- name: Look when its files were written
+- name: Read the modification times of the service's files
   ansible.builtin.stat:
     path: "{{ item }}"
     get_checksum: false
@@ -23,7 +23,7 @@
     - "/etc/systemd/system/{{ common_service }}.service.d/10-hardening.conf"
   register: common_files
 
-- name: Know whether it must be restarted to use them
+- name: Decide whether the service needs a restart
   ansible.builtin.set_fact:
     common_outdated: >-
       {{ common_files.results | map(attribute='stat.mtime', default=0) | max | int

@@ -6,14 +6,14 @@
   changed_when: false
   check_mode: false
 
-- name: Find what is missing
+- name: Find the missing packages
   ansible.builtin.set_fact:
     common_missing: >-
       {{ (common_packages + (['wireguard-go'] if common_userspace else []))
          | map('regex_replace', '$', ' installed') | reject('in', common_dpkg.stdout_lines)
          | map('split') | map('first') | list }}
 
-- name: Install what is missing
+- name: Install the missing packages
   ansible.builtin.apt:
     name: "{{ common_missing }}"
     state: present

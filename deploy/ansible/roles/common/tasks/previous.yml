@@ -1,13 +1,13 @@
 ---
 # All hosts of a play go back to the same release. Where they run different ones, as after a run that
 # was broken off, nothing shows whether it was an upgrade or a rollback: the operator must say.
-- name: Look which release is in use, and which was before it
+- name: Read the active and the previous release
   ansible.builtin.stat:
     path: "{{ common_root }}/{{ item }}"
   loop: [current, previous]
   register: common_links
 
-- name: Know them
+- name: Record both releases
   ansible.builtin.set_fact:
     common_in_use: "{{ common_links.results[0].stat.lnk_source | default('') | basename }}"
     common_earlier: "{{ common_links.results[1].stat.lnk_source | default('') | basename }}"
@@ -24,16 +24,16 @@
     common_used: "{{ common_hosts | map(attribute='common_in_use', default='') | unique }}"
     common_before: "{{ common_hosts | map(attribute='common_earlier', default='') | unique }}"
 
-- name: Know where to go back to
+- name: Choose the release to roll back to
   ansible.builtin.set_fact:
     common_rollback_dir: "{{ common_root }}/releases/{{ common_wanted | default(common_earlier, true) }}"
 
-- name: Look for it
+- name: Look for the release to roll back to
   ansible.builtin.stat:
     path: "{{ common_rollback_dir }}/complete"
   register: common_rollback
 
-- name: Stop where it is not
+- name: Fail if that release is not installed
   ansible.builtin.assert:
     that: common_rollback.stat.exists
     fail_msg: >-

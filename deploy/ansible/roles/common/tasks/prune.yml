@@ -5,13 +5,13 @@
     file_type: directory
   register: common_releases
 
-- name: Look which one is in use, and which was before it
+- name: Read the active and the previous release
   ansible.builtin.stat:
     path: "{{ common_root }}/{{ item }}"
   loop: [current, previous]
   register: common_kept
 
-- name: Remove the oldest releases, but never one of these
+- name: Remove the oldest releases, except these two
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

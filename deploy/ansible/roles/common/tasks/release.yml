@@ -12,12 +12,12 @@
     path: "{{ common_release_dir }}/complete"
   register: common_installed
 
-- name: Look which release is in use
+- name: Read the active release
   ansible.builtin.stat:
     path: "{{ common_root }}/current"
   register: common_current
 
-- name: Install the release next to the installed ones
+- name: Install the release beside the other releases
   when: not common_installed.stat.exists
   block:
     - name: Ask the interpreter for its version
@@ -30,7 +30,7 @@
       changed_when: false
       check_mode: false
 
-    - name: Compare it with the wheelhouse's
+    - name: Validate that the wheelhouse matches the interpreter
       ansible.builtin.assert:
         that: common_interpreter.stdout == common_release_python
         fail_msg: >-
@@ -39,20 +39,20 @@
           build one on a host with the same version
         quiet: true
 
-    # Whoever ran the play may be gone while pip, which it began, still writes.
-    - name: End what a run that was broken off has left running
+    # The pip process of an interrupted play may still be writing.
+    - name: Stop the installation of an interrupted run
       ansible.builtin.command:
         argv: [systemctl, stop, "{{ common_install_unit }}"]
       register: common_ended
       changed_when: false
       failed_when: common_ended.rc not in [0, 5]  # 5: there is no such unit
 
-    - name: Remove what a run that was broken off has left of it
+    - name: Remove the files of an interrupted run
       ansible.builtin.file:
         path: "{{ common_release_dir }}"
         state: absent
 
-    - name: Make the directory of its wheels
+    - name: Create the directory for the wheels
       ansible.builtin.file:
         path: "{{ common_release_dir }}/wheels"
         state: directory
@@ -68,7 +68,7 @@
         group: root
       when: not ansible_check_mode
 
-    - name: Make its environment
+    - name: Create the virtual environment
       ansible.builtin.command:
         argv: ["{{ common_python }}", -m, venv, "{{ common_release_dir }}"]
         creates: "{{ common_release_dir }}/bin/pip"
@@ -111,7 +111,7 @@
         path: "{{ common_release_dir }}/wheels"
         state: absent
 
-    - name: Note that the release is complete
+    - name: Mark the release as complete
       ansible.builtin.copy:
         dest: "{{ common_release_dir }}/complete"
         content: "{{ common_release }}\n"

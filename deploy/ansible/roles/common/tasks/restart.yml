@@ -1,20 +1,20 @@
 ---
-# Not awaited by systemd, which waits without end for a service that does not get ready: whoever waits
-# after this gives up and says why.
-- name: Know which run of it there is
+# systemd would wait for ever for a service that does not become ready. So the caller waits
+# instead, with a timeout and an explanation.
+- name: Identify the running process
   ansible.builtin.command:
     argv: [systemctl, show, --property=InvocationID, --value, "{{ common_service }}.service"]
   register: common_run
   changed_when: false
 
-- name: Restart it
+- name: Restart the service
   ansible.builtin.systemd_service:
     name: "{{ common_service }}.service"
     daemon_reload: true
     state: restarted
     no_block: true
 
-- name: Wait until the old run is over
+- name: Wait until the old process has exited
   ansible.builtin.command:
     argv: [systemctl, show, --property=InvocationID, --value, "{{ common_service }}.service"]
   register: common_next_run

@@ -1,19 +1,19 @@
 ---
-- name: List its units
+- name: List the units
   ansible.builtin.command:
     argv: [systemctl, list-units, --all, --plain, --no-legend, "wgmap*"]
   register: common_units
   changed_when: false
   check_mode: false
 
-- name: Stop them
+- name: Stop the units
   ansible.builtin.systemd_service:
     name: "{{ item }}"
     enabled: false
     state: stopped
   loop: "{{ common_units.stdout_lines | map('split') | map('first') | select('match', '^wgmap') }}"
 
-- name: Remove the interfaces that the kernel carries
+- name: Remove the kernel's WireGuard interfaces
   ansible.builtin.command:
     argv: [ip, link, del, "{{ item }}"]
   loop: "{{ common_interfaces }}"

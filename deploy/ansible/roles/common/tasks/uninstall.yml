@@ -1,8 +1,8 @@
 ---
-- name: Stop its daemons and interfaces
+- name: Stop the daemons and interfaces
   ansible.builtin.import_tasks: stop.yml
 
-- name: Remove its files
+- name: Remove the files
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
@@ -14,7 +14,7 @@
         '/etc/modules-load.d/wgmap.conf', '/etc/wgmap', common_root, common_state_dir]
        + (common_shown | map('regex_replace', '^', '/usr/local/')) }}
 
-- name: Remove its user
+- name: Remove the user
   ansible.builtin.user:
     name: "{{ common_user }}"
     state: absent

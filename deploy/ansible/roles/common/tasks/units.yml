@@ -17,7 +17,7 @@
     group: root
     mode: "0755"
 
-- name: Write what the service may do
+- name: Write the service's hardening settings
   ansible.builtin.template:
     src: hardening.conf.j2
     dest: "/etc/systemd/system/{{ common_service }}.service.d/10-hardening.conf"
@@ -25,7 +25,7 @@
     group: root
     mode: "0644"
 
-- name: Write what the interfaces let in
+- name: Write the firewall rules
   ansible.builtin.template:
     src: firewall.nft.j2
     dest: "{{ common_firewall_file }}"
@@ -35,7 +35,7 @@
   register: common_firewall_rules
   when: common_firewall | bool
 
-- name: Write the unit that loads it
+- name: Write the unit that loads the firewall rules
   ansible.builtin.template:
     src: wgmap-firewall.service.j2
     dest: /etc/systemd/system/wgmap-firewall.service
@@ -54,7 +54,7 @@
     mode: "0755"
   when: common_firewall | bool
 
-- name: Have nftables.service load it too
+- name: Make nftables.service load the rules too
   ansible.builtin.template:
     src: nftables.conf.j2
     dest: /etc/systemd/system/nftables.service.d/20-wgmap.conf
@@ -63,7 +63,7 @@
     mode: "0644"
   when: common_firewall | bool
 
-- name: Load what the interfaces let in
+- name: Load the firewall rules
   ansible.builtin.systemd_service:
     name: wgmap-firewall.service
     daemon_reload: true

@@ -1,8 +1,8 @@
 ---
-- name: Know what all have in common
+- name: Set the common facts
   ansible.builtin.import_tasks: facts.yml
 
-- name: Validate what all have in common
+- name: Validate the common variables
   ansible.builtin.assert:
     that: common_wrong | length == 0
     fail_msg: "{{ common_wrong | join('; ') }}"

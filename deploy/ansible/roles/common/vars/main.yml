@@ -1,6 +1,6 @@
 ---
 common_programs: [wgmap, wgmap-server, wgmap-agent]
-# What everybody finds below /usr/local, and where it is below a release.
+# The links below /usr/local, and their targets inside a release.
 common_shown: >-
   {{ common_programs | map('regex_replace', '^', 'bin/')
      + common_programs | map('regex_replace', '^', 'share/bash-completion/completions/')
@@ -8,7 +8,7 @@ common_shown: >-
      + ['share/fish/vendor_completions.d/'] | product(common_programs, ['.fish']) | map('join')
      + ['share/man/man8/'] | product(common_programs, ['.8']) | map('join') }}
 
-# Whoever installs a release does so in this unit.
+# A release is installed inside this unit.
 common_install_unit: wgmap-install.service
 
 common_firewall_file: /etc/wgmap/firewall.nft

@@ -21,24 +21,24 @@ map_server_relay_ports: [51820]
 map_server_mesh_interface: wgm-mesh
 map_server_control_interface: wgm-ctl
 
-# Where Prometheus asks it: ADDRESS:PORT, or the path of a socket; empty: nowhere. What comes over
-# the underlay is not protected: give it an address of a network for management.
+# The metrics listener: ADDRESS:PORT, a socket's path, or empty to disable it. Traffic over
+# the underlay is not protected: use an address of a management network.
 map_server_metrics: ""
 
 # The admin API over TLS: listen, certificate, key and tokens, as in the section [admin].
 map_server_admin: {}
 
-# Who the members are: the inventory's group of this name.
+# The inventory group that lists the members.
 map_server_group: map_servers
 
-# How long a step waits for a server to be in step with the others.
+# How long a step waits for a server to catch up with the others.
 map_server_ready_timeout_s: 120
 
 # Servers that are known to be away, and are not waited for.
 map_server_unreachable: []
 
-# Releases that servers must run to be well, by their names; of others it does not matter.
+# The required release by server name. Other servers may run any release.
 map_server_expected_releases: {}
 
-# Which release an upgrade brings into use.
+# The release that an upgrade activates.
 map_server_release_dir: "{{ common_release_dir }}"

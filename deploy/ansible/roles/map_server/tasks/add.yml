@@ -1,22 +1,22 @@
 ---
-- name: Ask for the members
+- name: List the members
   ansible.builtin.command:
     argv: ["{{ common_bin }}/wgmap", --json, server, list]
   register: map_server_list
   changed_when: false
   check_mode: false
 
-- name: Ask the new one who it is
+- name: Read the new server's keys and addresses
   ansible.builtin.slurp:
     src: /etc/wgmap/member.json
   delegate_to: "{{ map_server_new }}"
   register: map_server_new_file
 
-- name: Know who it is
+- name: Record the new server's identity
   ansible.builtin.set_fact:
     map_server_newcomer: "{{ map_server_new_file.content | b64decode | from_json }}"
 
-- name: Add it; ends when it has the whole log and votes
+- name: Add the server and wait until it is a voter
   ansible.builtin.command:
     argv:
       - "{{ common_bin }}/wgmap"
@@ -39,5 +39,5 @@
     (map_server_list.stdout | from_json).servers | selectattr('member')
     | selectattr('mesh_key', 'equalto', map_server_newcomer.mesh_key) | length == 0
 
-- name: Wait until the cluster is well
+- name: Wait until the cluster is healthy
   ansible.builtin.import_tasks: healthy.yml

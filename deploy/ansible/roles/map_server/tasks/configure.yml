@@ -1,5 +1,5 @@
 ---
-- name: Collect what the members wrote down of themselves
+- name: Collect the members' identities
   ansible.builtin.slurp:
     src: /etc/wgmap/member.json
   loop: "{{ groups[map_server_group] }}"
@@ -9,19 +9,19 @@
   failed_when: false
   check_mode: false
 
-- name: Know the members
+- name: Record the members
   ansible.builtin.set_fact:
     map_server_members: >-
       {{ map_server_slurped.results | selectattr('content', 'defined')
          | map(attribute='content') | map('b64decode') | map('from_json') | list }}
 
-- name: Look whether it was configured before
+- name: Check for an existing configuration
   ansible.builtin.stat:
     path: "{{ map_server_config }}"
     get_checksum: false
   register: map_server_configured
 
-- name: Stop where a member is missing that a first start needs
+- name: Fail if a member is missing at the first start
   ansible.builtin.assert:
     that: map_server_members | length == groups[map_server_group] | length
     fail_msg: >-
@@ -31,7 +31,7 @@
     quiet: true
   when: not map_server_configured.stat.exists and not ansible_check_mode
 
-- name: Write its configuration
+- name: Write the configuration
   ansible.builtin.template:
     src: server.toml.j2
     dest: "{{ map_server_config }}"
@@ -40,7 +40,7 @@
     mode: "0640"
   when: map_server_members | length == groups[map_server_group] | length
 
-- name: Write its unit
+- name: Write the systemd unit
   ansible.builtin.template:
     src: wgmap-server.service.j2
     dest: /etc/systemd/system/wgmap-server.service
@@ -48,7 +48,7 @@
     group: root
     mode: "0644"
 
-- name: Write what it shares with other daemons
+- name: Write the shared units and firewall rules
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: units

@@ -1,10 +1,10 @@
 ---
-- name: Look whether the cluster is well
+- name: Check the cluster's health
   vars:
     map_server_trouble: >-
       {{ map_server_status.stdout | wgmap.rollout.trouble(map_server_unreachable, map_server_expected_releases) }}
   block:
-    - name: Wait until the cluster has a leader and every server is in step
+    - name: Wait until the cluster has a leader and every server has caught up
       ansible.builtin.command:
         argv: ["{{ common_bin }}/wgmap", --json, status]
       register: map_server_status
@@ -15,7 +15,7 @@
       retries: "{{ map_server_ready_timeout_s }}"
       delay: 1
   rescue:
-    - name: Stop, and say what is wrong and how to continue
+    - name: Fail with the cause and the next step
       ansible.builtin.fail:
         msg: >-
           {{ inventory_hostname }} says that
@@ -23,7 +23,7 @@
           Nothing more is touched; `wgmap status` and `journalctl -u wgmap-server` on the servers
           tell more, and the same command continues from here when that is fixed.
 
-- name: Know whether it leads others, and which release runs
+- name: Record the server's role and running release
   ansible.builtin.set_fact:
     map_server_leads: >-
       {{ (map_server_status.stdout | from_json).leader == map_server_name

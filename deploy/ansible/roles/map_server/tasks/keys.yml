@@ -7,12 +7,12 @@
     group: root
     mode: "0755"
 
-- name: Make its group
+- name: Create the group
   ansible.builtin.group:
     name: "{{ map_server_user }}"
     system: true
 
-- name: Make its user
+- name: Create the user
   ansible.builtin.user:
     name: "{{ map_server_user }}"
     group: "{{ map_server_user }}"
@@ -21,7 +21,7 @@
     home: "{{ map_server_state_dir }}"
     shell: /usr/sbin/nologin
 
-- name: Make its state directory
+- name: Create the state directory
   ansible.builtin.file:
     path: "{{ map_server_state_dir }}"
     state: directory
@@ -29,13 +29,13 @@
     group: "{{ map_server_user }}"
     mode: "0700"
 
-- name: Look for its keys
+- name: Look for the keys
   ansible.builtin.stat:
     path: "{{ map_server_state_dir }}/mesh.key"
     get_checksum: false
   register: map_server_key_file
 
-- name: Make the keys that are missing, here
+- name: Generate the missing keys on the host
   ansible.builtin.command:
     argv:
       - setpriv
@@ -52,7 +52,7 @@
   check_mode: false
   when: map_server_key_file.stat.exists or not ansible_check_mode
 
-- name: Write down what the other members must know of it
+- name: Write the server's identity for the other members
   ansible.builtin.copy:
     dest: /etc/wgmap/member.json
     content: "{{ map_server_member | to_nice_json(sort_keys=true) }}\n"

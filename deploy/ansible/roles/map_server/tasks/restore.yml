@@ -1,5 +1,5 @@
 ---
-- name: Make a directory that is in memory
+- name: Create a temporary directory in memory
   ansible.builtin.file:
     path: /run/wgmap-restore
     state: directory
@@ -10,7 +10,7 @@
 
 - name: Restore, and leave no other copy
   block:
-    - name: Bring the backup
+    - name: Copy the backup
       ansible.builtin.copy:
         src: "{{ map_server_backup }}"
         dest: /run/wgmap-restore/backup
@@ -18,7 +18,7 @@
         group: root
         mode: "0600"
 
-    - name: Bring the list of those that were revoked since
+    - name: Copy the list of peers revoked after the backup
       ansible.builtin.copy:
         src: "{{ map_server_revoked }}"
         dest: /run/wgmap-restore/revoked
@@ -27,7 +27,7 @@
         mode: "0600"
       when: map_server_revoked | length > 0
 
-    - name: Put the backup into the cluster
+    - name: Restore the backup into the cluster
       ansible.builtin.command:
         argv: >-
           {{ [common_bin ~ '/wgmap', 'restore', '/run/wgmap-restore/backup']
@@ -39,7 +39,7 @@
       ansible.builtin.debug:
         msg: "{{ map_server_restored.stdout_lines + map_server_restored.stderr_lines }}"
   always:
-    - name: Leave nothing in memory
+    - name: Remove the temporary directory
       ansible.builtin.file:
         path: /run/wgmap-restore
         state: absent

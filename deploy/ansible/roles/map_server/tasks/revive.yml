@@ -1,7 +1,7 @@
 ---
-# A server that does not serve need not wait for a healthy cluster: it is what makes that unhealthy.
-# Asked for a while: during an election none serves, and all would restart at once.
-- name: Ask whether it serves
+# A server that is not serving need not wait for a healthy cluster, because it is the fault.
+# The check retries: during an election no server serves, and all would restart at once.
+- name: Check whether the server is serving
   ansible.builtin.command:
     argv: ["{{ common_bin }}/wgmap", --json, status]
   register: map_server_status
@@ -12,19 +12,19 @@
   delay: 1
   ignore_errors: true
 
-- name: Go back at once where it does not
+- name: Roll back a server that is not serving
   when:
     - map_server_status is failed
     - common_in_use != common_rollback_dir | basename
   block:
-    - name: Bring the release into use
+    - name: Activate the release
       ansible.builtin.include_role:
         name: wgmap.rollout.common
         tasks_from: activate
       vars:
         common_wanted_dir: "{{ common_rollback_dir }}"
 
-    - name: Restart into it
+    - name: Restart the server with the release
       ansible.builtin.systemd_service:
         name: wgmap-server.service
         daemon_reload: true

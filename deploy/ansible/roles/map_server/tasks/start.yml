@@ -1,11 +1,11 @@
 ---
-- name: Look whether it was a member before
+- name: Check whether the server was a member before
   ansible.builtin.stat:
     path: "{{ map_server_state_dir }}/cluster_id"
     get_checksum: false
   register: map_server_founded
 
-- name: Refuse to found a cluster next to one that exists
+- name: Refuse to bootstrap a second cluster
   ansible.builtin.assert:
     that: >-
       map_server_founded.stat.exists
@@ -17,7 +17,7 @@
     quiet: true
 
 # Ready means a quorum: the first members of a new cluster must not wait for each other here.
-- name: Start it
+- name: Start the server
   ansible.builtin.systemd_service:
     name: wgmap-server.service
     daemon_reload: true
@@ -26,17 +26,17 @@
     no_block: true
   when: not ansible_check_mode
 
-- name: Wait until the cluster has a leader and every server is in step
+- name: Wait until the cluster has a leader and every server has caught up
   ansible.builtin.import_tasks: healthy.yml
   vars:
-    # Who is out of reach is not waited for: it stops what depends on it and nothing else.
+    # An unreachable server is not waited for. It fails only the tasks that depend on it.
     map_server_unreachable: >-
       {{ groups[map_server_group] | difference(ansible_play_hosts)
          | map('extract', hostvars) | map(attribute='map_server_name', default='') | list
          + groups[map_server_group] | difference(ansible_play_hosts) }}
   when: not ansible_check_mode
 
-- name: Know whether it uses what is written
+- name: Check whether the service needs a restart
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: outdated

@@ -1,5 +1,5 @@
 ---
-- name: Remove it
+- name: Uninstall the service
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: uninstall

@@ -1,5 +1,5 @@
 ---
-- name: Make a directory that is in memory, without what a run that was broken off has left
+- name: Create an empty temporary directory in memory
   ansible.builtin.file:
     path: /run/wgmap-restore
     state: "{{ item }}"
@@ -11,7 +11,7 @@
 
 - name: Take the keys out of the backup, and leave no other copy
   block:
-    - name: Bring the backup and the key that opens it
+    - name: Copy the backup and its decryption key
       ansible.builtin.copy:
         src: "{{ item.from }}"
         dest: "/run/wgmap-restore/{{ item.to }}"
@@ -35,12 +35,12 @@
           - /run/wgmap-restore/keys
       changed_when: true
 
-    - name: Make its group
+    - name: Create the group
       ansible.builtin.group:
         name: "{{ map_server_user }}"
         system: true
 
-    - name: Make its user
+    - name: Create the user
       ansible.builtin.user:
         name: "{{ map_server_user }}"
         group: "{{ map_server_user }}"
@@ -49,7 +49,7 @@
         home: "{{ map_server_state_dir }}"
         shell: /usr/sbin/nologin
 
-    - name: Make its state directory
+    - name: Create the state directory
       ansible.builtin.file:
         path: "{{ map_server_state_dir }}"
         state: directory
@@ -57,7 +57,7 @@
         group: "{{ map_server_user }}"
         mode: "0700"
 
-    - name: Put the keys where they belong
+    - name: Install the keys
       ansible.builtin.copy:
         src: "/run/wgmap-restore/keys/{{ map_server_name }}/{{ item }}"
         dest: "{{ map_server_state_dir }}/{{ item }}"
@@ -77,7 +77,7 @@
           come back. Run the playbook uninstall with --limit map_servers, and restore again.
         quiet: true
   always:
-    - name: Leave nothing in memory
+    - name: Remove the temporary directory
       ansible.builtin.file:
         path: /run/wgmap-restore
         state: absent

@@ -24,7 +24,7 @@
     fail_msg: "map_server_mesh_prefix: {{ map_server_mesh_prefix }} is common_control_prefix too"
     quiet: true
 
-- name: Validate that it is a member
+- name: Validate that the host is in the servers' group
   ansible.builtin.assert:
     that: inventory_hostname in groups[map_server_group] | default([])
     fail_msg: "map_server_group: {{ inventory_hostname }} is not in the group {{ map_server_group }}"

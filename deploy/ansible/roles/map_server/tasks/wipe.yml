@@ -1,12 +1,12 @@
 ---
-- name: Stop it and its interfaces, whose peers would keep trusting it
+- name: Stop the server and its interfaces, which peers would keep trusting
   ansible.builtin.include_role:
     name: wgmap.rollout.common
     tasks_from: stop
   vars:
     common_interfaces: ["{{ map_server_mesh_interface }}", "{{ map_server_control_interface }}"]
 
-- name: Delete its state and keys, which are of no use any more
+- name: Delete the server's state and keys
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

@@ -15,7 +15,7 @@ monitoring_limits:
   free_bytes: 268435456 # room for the Raft log and its snapshots
   fsync_s: 0.1 # a longer fsync is counted as slow
   lookup_s: 0.1 # an agent repeats a lookup after this time
-  stale_s: 1.0 # an agent takes nothing as confirmed that arrives later than this
+  stale_s: 1.0 # an agent does not accept a confirmation that arrives later than this
 
 # In summaries and legends, <label> is the value of a label. Each alert has a runbook in docs/runbooks.md.
 monitoring_rules:
