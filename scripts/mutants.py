@@ -1,4 +1,4 @@
-"""Break a copy of the product in one place at a time, and see who notices.
+"""Mutation testing: insert one bug at a time into a copy of the product, and run its checks.
 
 ::
 
@@ -6,8 +6,8 @@
     mutants.py tests [WORDS]    the whole product: the tests of `make test` that are named
     mutants.py chaos [WORDS]    the same faults: the checkers of chaos
 
-``scripts/mutants`` has the faults and who must notice each; WORDS choose those whose names contain
-one. Exit code 1 if one survives.
+``scripts/mutants`` defines each mutant and the check that must catch it. WORDS select mutants by
+name. The exit code is 1 if a mutant survives.
 """
 
 import json
@@ -29,12 +29,13 @@ FAULTS = ROOT / "scripts/mutants"
 PACKAGES = ("cluster", "agent", "common", "chaos")
 PYTHON = ROOT / ".venv/bin/python"
 SLOWNESS = float(os.environ.get("WGMAP_TIME_SCALE", "1"))  # 5 on a busy machine
-LOG_SEEDS, LOG_S = 60, 120 * SLOWNESS
+LOG_SEEDS = 60
+LOG_S = 120 * SLOWNESS
 TEST_S = 300 * SLOWNESS
 CHAOS_RESULTS = ROOT / ".chaos/mutants.jsonl"
 CHAOS_SEEDS = (1, 2)  # whether a fault hurts is a matter of luck
 CHAOS_S = 900 * SLOWNESS
-# Shorter than usual, and with less load: the mutant shows all the same.
+# A short scenario with little load is enough to expose a mutant.
 SCENARIO = """
 [run]
 warm_s = 5.0
@@ -53,7 +54,7 @@ calm_s = [1.0, 3.0]
 
 
 class BrokenError(Exception):
-    """A run that says nothing about the fault."""
+    """A run failed for another reason, so it gives no verdict on the mutant."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +77,7 @@ UNCHANGED = "the product as it is"
 
 @contextmanager
 def mutated(mutant: Mutant) -> Iterator[tuple[Path, Mapping[str, str]]]:
-    """Copy the packages and change one; yields where, and an environment that imports them."""
+    """Yield a directory with the mutated packages, and an environment that imports them."""
     with tempfile.TemporaryDirectory(prefix="wgmap-mutant-") as directory:
         base = Path(directory)
         for package in PACKAGES:
@@ -94,7 +95,7 @@ def mutated(mutant: Mutant) -> Iterator[tuple[Path, Mapping[str, str]]]:
 def execute(
     *argv: str | Path, env: Mapping[str, str], timeout_s: float
 ) -> subprocess.CompletedProcess[str]:
-    """Run one of our programs to its end; raises BrokenError where there is none."""
+    """Run a program and capture its output. Raises BrokenError on timeout."""
     try:
         return subprocess.run(  # noqa: S603  # our own programs, and git
             argv, cwd=ROOT, env=env, capture_output=True, text=True, timeout=timeout_s, check=False
@@ -104,7 +105,7 @@ def execute(
 
 
 def by_log(mutant: Mutant) -> str | None:
-    """Return the test that fails, or the seed of the simulation that finds a lie."""
+    """Return the test that fails, or the simulation's violation, or None."""
     text = _log_fault(mutant)
     if not mutant.file:
         return None if text else "holds"
@@ -124,7 +125,7 @@ def _log_fault(mutant: Mutant) -> str | None:
 
 
 def by_tests(mutant: Mutant) -> str | None:
-    """Return the first test that fails, of those of `make test` that are to notice it."""
+    """Run the mutant's quick tests, and return the first that fails, or None."""
     with mutated(mutant) as (_, env):
         argv = (PYTHON, "-m", "pytest", "-x", "-m", "not slow", mutant.test)
         done = execute(*argv, env=env, timeout_s=TEST_S)
@@ -166,20 +167,24 @@ def _checked(mutant: Mutant, seed: int, base: Path, env: Mapping[str, str]) -> s
 
 
 def _note(mutant: Mutant, seed: int, text: str | None, duration_s: float) -> None:
-    """Add what came out to the results."""
+    """Append the verdict to the results file."""
     describe = ("git", "describe", "--always", "--dirty", "--abbrev=9")
     commit = execute(*describe, env=os.environ, timeout_s=10).stdout.strip()
     result = {
-        "commit": commit, "mutant": mutant.name, "checker": mutant.checker,
-        "seed": seed, "duration_s": round(duration_s), "text": text,
-    }  # fmt: skip
+        "commit": commit,
+        "mutant": mutant.name,
+        "checker": mutant.checker,
+        "seed": seed,
+        "duration_s": round(duration_s),
+        "text": text,
+    }
     CHAOS_RESULTS.parent.mkdir(exist_ok=True)
     with CHAOS_RESULTS.open("a") as file:
         file.write(json.dumps(result) + "\n")
 
 
 def chosen(by: str) -> list[Mutant]:
-    """Read the faults that are to be noticed, behind ones that change nothing."""
+    """Return the mutants of a suite, preceded by control runs that change nothing."""
     table = tomllib.loads((FAULTS / ("log.toml" if by == "log" else "product.toml")).read_text())
     mutants = [Mutant(**row) for row in table["mutant"]]
     match by:
@@ -197,7 +202,7 @@ NOTICING = {"log": by_log, "tests": by_tests, "chaos": by_chaos}
 
 
 def main(by: str, *words: str) -> int:
-    """Plant the faults whose names contain one of the words, or all."""
+    """Run the mutants whose names contain any of the words, or all. Return the exit code."""
     survived = 0
     for mutant in chosen(by):
         if words and not any(word in mutant.name for word in words):

@@ -23,7 +23,8 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from jinja2.nativetypes import NativeEnvironment
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-ROLES, DEBIAN = REPOSITORY / "deploy/ansible/roles", REPOSITORY / "deploy/debian"
+ROLES = REPOSITORY / "deploy/ansible/roles"
+DEBIAN = REPOSITORY / "deploy/debian"
 UNITS = "usr/lib/systemd/system"
 PYTHON = f"python3.{sys.version_info.minor}"
 ENVIRONMENT = b"home = /usr/bin\ninclude-system-site-packages = false\n"  # PEP 405
@@ -36,7 +37,7 @@ COMPLETIONS = {
 
 
 class Package(NamedTuple):
-    """What differs between the packages."""
+    """The properties of a Debian package."""
 
     name: str  # also the name of its unit
     role: str  # in the Ansible collection
@@ -53,7 +54,8 @@ class Tree:
     """The files of one package, in a directory."""
 
     def __init__(self, package: Package, root: Path) -> None:
-        self._package, self._root = package, root
+        self._package = package
+        self._root = root
         self._library = f"usr/lib/{package.name}"
         self._python = root / self._library / "bin/python"
         folders = DEBIAN, ROLES / "common/templates", ROLES / package.role / "templates"

@@ -10,7 +10,7 @@ from wgmap_cluster.log.raft.disk import Disk, OutFile
 
 
 class PowerLossError(BaseException):
-    """The power went away in the middle of an operation."""
+    """A simulated power loss interrupted a disk operation."""
 
 
 class _Inode:
@@ -21,7 +21,9 @@ class _Inode:
 
 class _SimFile(OutFile):
     def __init__(self, disk: "SimDisk", path: Path, inode: _Inode) -> None:
-        self._disk, self._path, self._inode = disk, path, inode
+        self._disk = disk
+        self._path = path
+        self._inode = inode
         self._open = True
         self._incarnation = disk.incarnation
 
@@ -67,7 +69,7 @@ class SimDisk(Disk):
         self.power_lost_in: int | None = None  # operations from now
 
     def operate(self) -> None:
-        """Count an operation that changes the disk; the power may go before it."""
+        """Count a write operation, and raise PowerLossError if the power loss is due."""
         if self.power_lost_in is not None:
             self.power_lost_in -= 1
             if self.power_lost_in < 0:
@@ -107,7 +109,7 @@ class SimDisk(Disk):
         self.files.pop(path, None)
 
     def crash(self, rng: Random) -> None:
-        """Lose power: of what was not synced, any part may have reached the disk, torn."""
+        """Simulate a power loss. Unsynced data survives in part, possibly with a hole."""
         self.incarnation += 1
         self.power_lost_in = None
         for inode in self.files.values():

@@ -1,4 +1,4 @@
-"""Servers of the log moved by hand: the test says who ticks and which frames arrive."""
+"""Raft servers in single steps: the test chooses which server ticks and which frames arrive."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -45,7 +45,8 @@ class RigTransport(Transport):
     """Frames wait in ``rig.frames`` until the test delivers them."""
 
     def __init__(self, rig: "Rig", name: str) -> None:
-        self._rig, self._name = rig, name
+        self._rig = rig
+        self._name = name
         self.members: tuple[Member, ...] = ()
 
     def send(self, name: str, frame: bytes) -> None:
@@ -80,7 +81,7 @@ class Rig:
         self.settings = settings or Settings(snapshot_entries=10**9, retain_entries=5)
         self.names = names
         self.members = tuple(Member(n, f"10.0.0.{ord(n) - 96}:4343") for n in names)
-        self.links = {frozenset((one, two)) for one in names for two in names if one < two}
+        self.links = {frozenset((left, right)) for left in names for right in names if left < right}
         self.frames: dict[tuple[str, str], list[bytes]] = defaultdict(list)
         self.disks = {name: SimDisk() for name in names}
         self.machines: dict[str, RecordingMachine] = {}
@@ -89,15 +90,22 @@ class Rig:
             self.boot(name)
 
     def boot(self, name: str, members: tuple[Member, ...] | None = None) -> RaftNode:
-        """Start a server from its disk; what it had in memory is gone."""
+        """Start a server from its disk, without its former memory."""
         machine: StateMachine
         self.machines[name] = machine = RecordingMachine()
         disk = self.disks.setdefault(name, SimDisk())
         disk.incarnation += 1
         self.nodes[name] = RaftNode(
-            name, members or self.members, Path("/"), machine, RigTransport(self, name), disk=disk,
-            settings=self.settings, rng=Random(len(self.nodes)), background=at_once,
-        )  # fmt: skip
+            name,
+            members or self.members,
+            Path("/"),
+            machine,
+            RigTransport(self, name),
+            disk=disk,
+            settings=self.settings,
+            rng=Random(len(self.nodes)),
+            background=at_once,
+        )
         return self.nodes[name]
 
     def crash(self, name: str) -> RaftNode:
@@ -111,18 +119,18 @@ class Rig:
                 self.connect(name, other)
         return node
 
-    def connect(self, one: str, two: str) -> None:
-        self.links.add(frozenset((one, two)))
-        for name, other in ((one, two), (two, one)):
+    def connect(self, left: str, right: str) -> None:
+        self.links.add(frozenset((left, right)))
+        for name, other in ((left, right), (right, left)):
             self.nodes[name].on_connection_change(other)
 
-    def disconnect(self, one: str, two: str) -> None:
-        if frozenset((one, two)) not in self.links:
+    def disconnect(self, left: str, right: str) -> None:
+        if frozenset((left, right)) not in self.links:
             return
-        self.links.discard(frozenset((one, two)))
-        self.frames[one, two].clear()
-        self.frames[two, one].clear()
-        for name, other in ((one, two), (two, one)):
+        self.links.discard(frozenset((left, right)))
+        self.frames[left, right].clear()
+        self.frames[right, left].clear()
+        for name, other in ((left, right), (right, left)):
             self.nodes[name].on_connection_change(other)
 
     def isolate(self, name: str) -> None:
@@ -144,12 +152,12 @@ class Rig:
         return len(taken)
 
     def inject(self, sender: str, receiver: str, message: Message) -> None:
-        """Let a message arrive that nobody sent."""
+        """Deliver a message that the test has built."""
         self.nodes[receiver].receive(sender, encode(message))
         self.tick(receiver)
 
     def sent(self, sender: str, receiver: str) -> list[Message]:
-        """Return what waits on a link."""
+        """Return the undelivered messages on a link."""
         return [decode(frame) for frame in self.frames[sender, receiver]]
 
     def run(self, seconds: float = 0.2, names: str | None = None) -> None:

@@ -1,4 +1,4 @@
-"""What must hold after every step of a simulation, whatever went wrong."""
+"""The invariants of the Raft simulation (Raft paper, figure 3), checked after every step."""
 
 from dataclasses import dataclass, field
 
@@ -21,7 +21,7 @@ class Checks:
     acknowledged: dict[int, bytes] = field(default_factory=dict)
     last_acknowledged: int = 0
     refused: set[bytes] = field(default_factory=set)
-    leaders: dict[int, str] = field(default_factory=dict)  # term -> who led it
+    leaders: dict[int, str] = field(default_factory=dict)  # term -> leader
     by_term: dict[int, int] = field(default_factory=dict)  # index -> applied first in this term
     votes: dict[tuple[str, int], str] = field(default_factory=dict)  # (voter, term) -> candidate
     counts: dict[str, int] = field(default_factory=dict)
@@ -48,7 +48,7 @@ class Checks:
         odd = sorted(set(rows) ^ set(wanted))
         self.require(rows == wanted, f"{server} restored what never was (up to {last}): {odd}")
 
-    # A vote is given once in a term, over any number of restarts.
+    # A server votes once in a term, even across restarts.
     def on_frame(self, sender: str, receiver: str, data: bytes) -> None:
         match decode(data):
             case messages.VoteReply(term=term):
@@ -64,7 +64,7 @@ class Checks:
         known = self.votes.setdefault((voter, term), candidate)
         self.require(known == candidate, f"{voter} voted {known} and {candidate} in term {term}")
 
-    # One leader in a term; it has all that was ever acknowledged.
+    # Election Safety and Leader Completeness.
     def on_leader(self, node: RaftNode) -> None:
         known = self.leaders.get(node.term)
         self.require(known in (None, node.name), f"{known} and {node.name} lead term {node.term}")
@@ -73,14 +73,14 @@ class Checks:
             self._complete(node)
 
     def _complete(self, node: RaftNode) -> None:
-        """A late leader of an old term need not have what later ones committed meanwhile."""
+        """Check that a new leader has all entries that were applied up to its term."""
         first, held = node.wal.first, {index: command for command, index, _ in node.wal.entries}
         for index, command in self.applied.items():
             if index > first and self.by_term[index] <= node.term:
                 text = f"leader {node.name} of term {node.term} lacks {command!r} at {index}"
                 self.require(held.get(index, b"")[1:] == command, text)
 
-    # Proposals and reads keep their word.
+    # Outcomes are truthful, and reads are linearizable.
     def on_outcome(self, command: bytes, proposal: Proposal) -> None:
         self.count(proposal.outcome.value)
         if proposal.outcome is Outcome.APPLIED:
@@ -114,7 +114,7 @@ class Checks:
             self.on_leader(node)
 
     def logs_match(self, nodes: list[RaftNode]) -> None:
-        """Equal index and term: equal command."""
+        """Log Matching: entries with equal index and term have equal commands."""
         known: dict[tuple[int, int], bytes] = {}
         for node in nodes:
             for command, index, term in node.wal.entries[1:]:

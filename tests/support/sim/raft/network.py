@@ -1,7 +1,7 @@
-"""Connections between simulated servers: late, cut in one direction, half open, sometimes wrong.
+"""The simulated network, with delays, one-way partitions and half-open connections.
 
 A connection is in order, as TCP is. With ``unruly`` set, frames also come twice and late, over the
-wrong connection even, which the transport never does and the protocol must bear all the same.
+wrong connection even, which the real transport never does but Raft must tolerate.
 """
 
 from collections import deque
@@ -30,9 +30,9 @@ class _Connection:
     queues: dict[Pair, deque[_Frame]]
 
     @classmethod
-    def between(cls, one: str, two: str, time: float) -> "_Connection":
-        queues: dict[Pair, deque[_Frame]] = {(one, two): deque(), (two, one): deque()}
-        return cls({one: True, two: True}, {one: time, two: time}, queues)
+    def between(cls, left: str, right: str, time: float) -> "_Connection":
+        queues: dict[Pair, deque[_Frame]] = {(left, right): deque(), (right, left): deque()}
+        return cls({left: True, right: True}, {left: time, right: time}, queues)
 
 
 @dataclass
@@ -52,7 +52,7 @@ class Network:
     _connections: dict[frozenset[str], _Connection] = field(default_factory=dict)
     _strays: list[tuple[float, str, str, bytes]] = field(default_factory=list)
 
-    # As the servers see it.
+    # The servers' interface.
     def connected(self, server: str, other: str) -> bool:
         connection = self._connections.get(frozenset((server, other)))
         return connection is not None and connection.open[server]
@@ -69,7 +69,7 @@ class Network:
             self._strays.append((due + rng.uniform(0, 1.5), server, other, data))
 
     def _link_rng(self, server: str, other: str) -> Random:
-        """One for each direction: the library sends in the order of a set, which varies."""
+        """Return a link's own generator: the library sends in set order, which varies."""
         if (server, other) not in self._rngs:
             self._rngs[server, other] = Random(f"{self.seed} {server} {other}")
         return self._rngs[server, other]
@@ -80,39 +80,39 @@ class Network:
             return 0
         return sum(len(frame.data) for frame in connection.queues[server, other])
 
-    # As the world drives it.
+    # The scheduler's interface.
     def step(self, time: float, up: set[str]) -> None:
         self.time = time
-        for index, one in enumerate(self.names):
-            for two in self.names[index + 1 :]:
-                self._step_pair(one, two, up)
+        for index, left in enumerate(self.names):
+            for right in self.names[index + 1 :]:
+                self._step_pair(left, right, up)
 
-    def _step_pair(self, one: str, two: str, up: set[str]) -> None:
-        pair = frozenset((one, two))
+    def _step_pair(self, left: str, right: str, up: set[str]) -> None:
+        pair = frozenset((left, right))
         connection = self._connections.get(pair)
         if connection is not None:
-            self._close_silent(connection, one, two)
+            self._close_silent(connection, left, right)
             if not any(connection.open.values()):
                 del self._connections[pair]
                 connection = None
-        whole = not {(one, two), (two, one)} & self.cuts and {one, two} <= up
-        wanted = two in self.members.get(one, ()) and one in self.members.get(two, ())
+        whole = not {(left, right), (right, left)} & self.cuts and {left, right} <= up
+        wanted = right in self.members.get(left, ()) and left in self.members.get(right, ())
         half_open = connection is not None and not all(connection.open.values())
         if (connection is None or half_open) and whole and wanted and self.rng.random() < 0.15:
-            self._connect(one, two)
+            self._connect(left, right)
 
-    def _close_silent(self, connection: _Connection, one: str, two: str) -> None:
-        for server, other in ((one, two), (two, one)):
+    def _close_silent(self, connection: _Connection, left: str, right: str) -> None:
+        for server, other in ((left, right), (right, left)):
             if connection.open[server] and self.time - connection.read_at[server] > SILENCE_S:
                 self.close(server, other)
 
-    def _connect(self, one: str, two: str) -> None:
-        for server, other in ((one, two), (two, one)):
+    def _connect(self, left: str, right: str) -> None:
+        for server, other in ((left, right), (right, left)):
             if self.connected(server, other):  # the new one replaces what is half open
                 self.close(server, other)
-        self._connections[frozenset((one, two))] = _Connection.between(one, two, self.time)
-        self.changed(one, two)
-        self.changed(two, one)
+        self._connections[frozenset((left, right))] = _Connection.between(left, right, self.time)
+        self.changed(left, right)
+        self.changed(right, left)
 
     def close(self, server: str, other: str) -> None:
         """One end closes; the other one learns at once, or by silence."""
@@ -139,7 +139,7 @@ class Network:
                 self.close(server, other)
 
     def deliver_to(self, server: str) -> None:
-        """Hand over what has arrived."""
+        """Deliver the frames that are due at a server."""
         for other in self.names:
             connection = self._connections.get(frozenset((server, other)))
             if other == server or connection is None or not connection.open[server]:

@@ -1,4 +1,4 @@
-"""The scheduler: servers, clients and misfortune, in virtual time."""
+"""The scheduler of the Raft simulation: servers, clients and faults, in virtual time."""
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
@@ -39,7 +39,8 @@ class Machine:
     """Keeps its commands with their indices."""
 
     def __init__(self, name: str, checks: Checks) -> None:
-        self._name, self._checks = name, checks
+        self._name = name
+        self._checks = checks
         self.rows: list[tuple[int, bytes]] = []
 
     def apply(self, index: int, command: bytes) -> object:
@@ -61,7 +62,8 @@ class _Job(Future[None]):
 
     def __init__(self, world: "World", work: Callable[[], None]) -> None:
         super().__init__()
-        self._world, self._work = world, work
+        self._world = world
+        self._work = work
         self._due = world.time + world.rng.uniform(0, 0.3)
 
     def done(self) -> bool:
@@ -73,7 +75,7 @@ class _Job(Future[None]):
 
 @dataclass
 class Server:
-    """One server: its disk stays, its process comes and goes."""
+    """A simulated server. Its disk survives crashes; ``node`` is None while it is down."""
 
     name: str
     disk: SimDisk = field(default_factory=SimDisk)
@@ -84,7 +86,7 @@ class Server:
     deadlines: dict[bytes, float] = field(default_factory=dict)
 
     def durable(self) -> LogImage | None:
-        """Return what its log is after a loss of power now, None if it has none."""
+        """Return the synced part of the server's log, or None if there is none."""
         inode = self.disk.files.get(WAL)
         if inode is None or not inode.synced:
             return None
@@ -93,7 +95,9 @@ class Server:
 
 class _Transport(Transport):
     def __init__(self, world: "World", name: str) -> None:
-        self._world, self._network, self._name = world, world.network, name
+        self._world = world
+        self._network = world.network
+        self._name = name
 
     def send(self, name: str, frame: bytes) -> None:
         self._world.require_durable(self._name, decode(frame))
@@ -126,7 +130,7 @@ class World:
         self.network = Network(self.rng, names, self._changed, self._deliver, unruly=seed % 2 == 1)
         self.network.seed = seed
         self.sequence = 0
-        self._proven: dict[str, int] = {}  # per server: the term that it was seen to lead by right
+        self._proven: dict[str, int] = {}  # per server: the term whose durable vote was checked
         for server in self.servers.values():
             self._start(server)
 
@@ -138,10 +142,16 @@ class World:
         server.deadlines.clear()
         try:
             server.node = RaftNode(
-                server.name, self.members, Path("/"), Machine(server.name, self.checks),
-                _Transport(self, server.name), disk=server.disk, settings=SETTINGS,
-                rng=Random(self.rng.random()), background=self._background,
-            )  # fmt: skip
+                server.name,
+                self.members,
+                Path("/"),
+                Machine(server.name, self.checks),
+                _Transport(self, server.name),
+                disk=server.disk,
+                settings=SETTINGS,
+                rng=Random(self.rng.random()),
+                background=self._background,
+            )
         except PowerLossError:
             self._crash(server)
 
@@ -153,10 +163,10 @@ class World:
 
     # What is on disk.
     def require_durable(self, name: str, message: messages.Message) -> None:
-        """Nothing may leave that is not on disk, but a leader's entries in a term that is.
+        """Check that no message but AppendEntries is sent before the sync.
 
-        Its own vote for itself in that term must be, or a later term: after a crash it must not
-        lead that one again.
+        For AppendEntries, the leader's own vote or a later term must be on disk, so that it cannot
+        lead the same term again after a crash.
         """
         server = self.servers[name]
         if server.node is None:
@@ -173,11 +183,12 @@ class World:
             self._proven[name] = message.term
 
     def _require_on_quorum(self, node: RaftNode, voters: set[str]) -> None:
-        """What a leader commits is on the disks of a quorum, itself counted as any other.
+        """Check that a leader's committed entry is on the disks of a quorum.
 
         ``voters`` were those before the step; in it the set may have changed, after the count.
         """
-        index, term = node.commit_index, node.wal.term_at(node.commit_index)
+        index = node.commit_index
+        term = node.wal.term_at(node.commit_index)
         held = {name for name in self.servers if self._holds(name, index, term)}
         sets = [names | {node.name} for names in (voters, node.voters())]
         text = f"{node.name} commits {index} of term {term}, which only {sorted(held)} have on disk"
@@ -201,7 +212,7 @@ class World:
         if node is not None:
             node.receive(sender, data)
 
-    # Misfortune.
+    # Faults.
     def _crash(self, server: Server) -> None:
         self.checks.count("crashes")
         server.node = None
@@ -210,8 +221,9 @@ class World:
         server.disk.crash(self.rng)
         self.network.crash(server.name)
 
-    def _misfortune(self) -> None:
-        rng, dice = self.rng, self.rng.random()
+    def _inject_fault(self) -> None:
+        rng = self.rng
+        dice = self.rng.random()
         victim = self._victim()
         if dice < 0.004 and victim.node is not None:
             self._crash(victim)
@@ -248,8 +260,9 @@ class World:
 
     # Operators.
     def _operator(self) -> None:
-        """Hand over, remove a server, add it again."""
-        dice, active = self.rng.random(), self.active()
+        """Occasionally transfer leadership, or remove or add a server."""
+        dice = self.rng.random()
+        active = self.active()
         leading = [s.node for s in active if s.node is not None and s.node.is_leader]
         if dice < 0.003 and leading:
             with contextlib.suppress(RefusedError):
@@ -262,7 +275,7 @@ class World:
         """Remove a server that is there, add one that is not."""
         members = leader.membership.members
         if member in members and len(members) <= len(self.servers) - 1:
-            return  # one less than all is the least
+            return  # At most one server is removed at a time.
         change = MembershipChange(add=member not in members, member=member)
 
         def done(proposal: Proposal) -> None:
@@ -272,7 +285,7 @@ class World:
         leader.proposals.add(change.pack(), self.time + DEADLINE_S, done)
 
     def _all_members(self) -> bool:
-        """Add whoever is missing; True once nobody is, as all servers know."""
+        """Add a missing member. Return whether all servers know the full configuration."""
         for node in self.nodes():
             missing = [m for m in self.members if m not in node.membership.members]
             if node.is_leader and node.commit_index >= node.membership.index:
@@ -294,8 +307,9 @@ class World:
             self.read(self.rng.choice(active))
 
     def propose(self, server: Server) -> list[Proposal]:
-        """Propose a command of its own kind; the list gets its outcome."""
-        node, result = server.node, list[Proposal]()
+        """Propose a unique command. Its outcome is appended to the returned list."""
+        node = server.node
+        result = list[Proposal]()
         if node is None:
             return result
         self.sequence += 1
@@ -312,7 +326,8 @@ class World:
         return result
 
     def read(self, server: Server) -> None:
-        node, floor = server.node, self.checks.last_acknowledged
+        node = server.node
+        floor = self.checks.last_acknowledged
         if node is not None:
             node.reads.add(self.time + 1.0, lambda at: self.checks.on_read(node, at, floor))
 
@@ -324,7 +339,7 @@ class World:
                 self._start(server)
         self.network.step(self.time, {server.name for server in self.up()})
         if not calm:
-            self._misfortune()
+            self._inject_fault()
             self._operator()
             self._client()
         order = self.active()
@@ -369,7 +384,7 @@ class World:
             server.disk.power_lost_in = None
 
     def until(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
-        """Step calmly until a condition holds."""
+        """Step without faults until a condition holds."""
         end = self.time + seconds
         while not condition():
             self.checks.require(self.time < end, f"not within {seconds} s: {what}")
@@ -379,9 +394,9 @@ class World:
         return [server.node for server in self.up() if server.node is not None]
 
     def require_recovery(self) -> None:
-        """All servers come to the same state, which has all that was acknowledged."""
+        """Check that all servers converge on a state with every acknowledged command."""
         everyone = len(self.servers)
-        over = self.time + DEADLINE_S + 1.0  # what an operator asked for last takes effect or not
+        over = self.time + DEADLINE_S + 1.0  # The operator's last request must complete.
         self.until(lambda: self.time >= over, 5, "a calm while")
         self.until(lambda: len(self.nodes()) == everyone, 5, "all servers up")
         self.until(lambda: self._all_members() and self._one_leader(), 50, "a leader of all")
@@ -406,8 +421,9 @@ class World:
         applied = Outcome.APPLIED
         self.until(
             lambda: proposed() and attempts[-1][0].outcome is applied,
-            20, f"a proposal on {server.name}",
-        )  # fmt: skip
+            20,
+            f"a proposal on {server.name}",
+        )
 
     def _require_state(self, server: Server) -> None:
         machine = server.node._machine if server.node is not None else None

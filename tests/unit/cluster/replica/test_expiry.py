@@ -1,4 +1,4 @@
-"""The small decisions of the replica: expiry and clock."""
+"""The leader's replicated clock, and the expiry of registrations."""
 
 import pytest
 
@@ -21,7 +21,8 @@ def test_many_registrations_are_looked_at_in_turn(monkeypatch: pytest.MonkeyPatc
     for number in (2, 3):
         driver.done(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
         driver.registered(register(number, 1, f"10.66.{number}.0/24", ttl=1))
-    clock, state = LeaderClock(), driver.machine.state
+    clock = LeaderClock()
+    state = driver.machine.state
     commands = [clock.tick(1000.0 + passed, 3, state) for passed in range(0, 195, 5)]
     assert [command.peers for command in commands[-4:] if command] == [(), (1, 2), (3,), (1, 2)]
 

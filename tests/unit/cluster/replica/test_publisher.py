@@ -1,4 +1,4 @@
-"""The replica's parts together, over a real socket and a log in memory."""
+"""The publisher, with a real socket and a log in memory."""
 
 import asyncio
 import ipaddress
@@ -71,18 +71,18 @@ async def bench_at(path: Path) -> AsyncIterator[Bench]:
 
 @pytest.fixture
 async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
-    async with bench_at(tmp_path / SOCKET_NAME) as made:
-        await made.do(bootstrap())
-        await made.do(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128"))
-        yield made
+    async with bench_at(tmp_path / SOCKET_NAME) as fixture:
+        await fixture.do(bootstrap())
+        await fixture.do(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128"))
+        yield fixture
 
 
 @pytest.fixture
 async def client(bench: Bench) -> AsyncIterator[Client]:
-    made = await Client.attach(bench.path)
-    await made.until(lambda: made.copies)
-    yield made
-    await made.close()
+    fixture = await Client.attach(bench.path)
+    await fixture.until(lambda: fixture.copies)
+    yield fixture
+    await fixture.close()
 
 
 def same_tables(bench: Bench, client: Client) -> bool:
@@ -90,7 +90,7 @@ def same_tables(bench: Bench, client: Client) -> bool:
     return all(its == (own if kind in RESPONDER_TABLES else {}) for kind, own, its in both)
 
 
-# What responders propose.
+# Proposals from responders.
 
 
 async def test_the_changes_of_a_command_come_before_its_end(bench: Bench, client: Client) -> None:
@@ -113,7 +113,7 @@ async def test_a_command_that_a_dying_leader_took_along_is_proposed_again(
 ) -> None:
     bench.log.deaths = list(deaths)
     assert (await client.propose(register(1, 9, PREFIX))).applied
-    assert [one.version for one in client.state.mappings.values()] == [1], "it took effect once"
+    assert [item.version for item in client.state.mappings.values()] == [1], "it took effect once"
     assert not bench.log.deaths
 
 
@@ -157,7 +157,7 @@ async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: 
     assert not audit.clones(state)
 
 
-# What responders follow.
+# The change stream to responders.
 
 
 async def test_a_copy_and_then_changes(bench: Bench, client: Client) -> None:
@@ -199,7 +199,8 @@ async def test_an_admin_process_ahead_of_a_restarted_replica_is_shown_how_the_se
     status = ReplicaStatus(LogStatus(Role.FOLLOWER, None, 1, 1), (), b"", 1, no_counters())
     bench.publisher.status = lambda: status
     link = await connect(bench.path)
-    index, cluster = bench.machine.index + 1, bench.machine.state.cluster.id
+    index = bench.machine.index + 1
+    cluster = bench.machine.state.cluster.id
     link.send(Attach(index, cluster, is_admin=True))
     async with asyncio.timeout(TIMEOUT_S):
         for _ in range(3):
@@ -210,7 +211,7 @@ async def test_an_admin_process_ahead_of_a_restarted_replica_is_shown_how_the_se
 
 async def test_a_responder_that_claims_too_much_gets_a_copy(bench: Bench) -> None:
     ahead = await Client.attach(bench.path, 10_000)
-    await eventually(lambda: any(one._index == 10_000 for one in bench.publisher.responders))
+    await eventually(lambda: any(item._index == 10_000 for item in bench.publisher.responders))
     bench.publisher.send_lease(5.0)
     await ahead.until(lambda: ahead.copies)
     assert same_tables(bench, ahead)
@@ -265,7 +266,8 @@ class Busy:
     """The link to a responder that has room for one message; what it gets is put into ``state``."""
 
     def __init__(self, meanwhile: Callable[[State], Awaitable[None]]) -> None:
-        self.state, self.is_full = State(), False
+        self.state = State()
+        self.is_full = False
         self._messages = iter([(Attach(0, b""),)])
         self._meanwhile = meanwhile  # is awaited until there is room again
 
@@ -309,10 +311,10 @@ async def test_many_commits_at_once_reach_a_responder_in_small_frames(bench: Ben
         bench.machine.apply(bench.machine.index + 1, command)
     frames: list[Frame] = []
     while not frames or frames[-1].index < bench.machine.index:
-        frames += [one for one in await link.receive() if isinstance(one, Frame)]
+        frames += [item for item in await link.receive() if isinstance(item, Frame)]
     await link.close()
-    assert sum(len(one.rows) for one in frames) >= 100
-    assert max(len(one.rows) for one in frames) <= 20
+    assert sum(len(item.rows) for item in frames) >= 100
+    assert max(len(item.rows) for item in frames) <= 20
 
 
 async def test_leases_and_barriers_come_in_order(bench: Bench, client: Client) -> None:

@@ -264,7 +264,7 @@ async def followed_while_it_runs(
 
 
 async def test_an_admin_process_forgets_a_walk_that_broke_off(tmp_path: Path) -> None:
-    """Else all that changes goes to tables that nobody will ever see."""
+    """Otherwise later changes would go into the unfinished copy, which is never used."""
     remote = Remote(tmp_path / SOCKET_NAME)
     async with listening(tmp_path) as attached:
         task = asyncio.create_task(remote.run())

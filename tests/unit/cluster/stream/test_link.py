@@ -31,7 +31,8 @@ class Pair:
     """A connected link."""
 
     def __init__(self, replica: Responder, responder: Link[ToReplica, ToFollower]) -> None:
-        self.replica, self.responder = replica, responder
+        self.replica = replica
+        self.responder = responder
 
 
 @pytest_asyncio.fixture
@@ -100,7 +101,8 @@ async def test_it_waits_for_a_replica_at_a_path_of_any_length(tmp_path: Path) ->
     done, _ = await asyncio.wait({connecting}, timeout=0.05)
     assert not done
     async with listening(folder) as came:
-        responder, replica = await connecting, await came.get()
+        responder = await connecting
+        replica = await came.get()
         responder.send(Attach(1, b""))
         assert await replica.receive() == (Attach(1, b""),)
         await responder.close()

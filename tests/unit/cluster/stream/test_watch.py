@@ -1,4 +1,4 @@
-"""Parts of a replica read every change, and are notified when to look at everything."""
+"""Watchers get every change, and are told when to read the whole state."""
 
 import asyncio
 

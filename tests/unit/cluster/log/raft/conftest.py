@@ -1,4 +1,4 @@
-"""Rigs stop the library's clock; start it again."""
+"""Restores the real clock, which a Rig replaces."""
 
 from collections.abc import Iterator
 

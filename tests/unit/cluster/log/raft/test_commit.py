@@ -1,4 +1,4 @@
-"""What a leader sends before its own sync, and what it counts as committed."""
+"""Commitment: messages before the leader's fsync, quorum counting and reverted disks."""
 
 from copy import deepcopy
 
@@ -35,7 +35,7 @@ def test_entries_leave_before_the_leaders_sync_and_nothing_else_does() -> None:
 
 
 def test_a_leader_that_dies_before_its_sync_may_have_sent_what_then_holds() -> None:
-    """The others have it: they may keep it; it forgets it, and never leads that term again."""
+    """The followers may commit the entry. The old leader loses it, but keeps term and vote."""
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -45,7 +45,8 @@ def test_a_leader_that_dies_before_its_sync_may_have_sent_what_then_holds() -> N
         rig.tick("a")
     for name in "bc":
         rig.deliver("a", name)
-    term, last = rig.nodes["a"].term, rig.nodes["b"].wal.last
+    term = rig.nodes["a"].term
+    last = rig.nodes["b"].wal.last
     again = rig.crash("a")
     assert (again.term, again.voted_for, again.wal.last) == (term, "a", last - 1)
     rig.elect("b")
@@ -103,7 +104,7 @@ def _reply(term: int, number: int, at: int) -> bytes:
 
 
 def test_a_follower_commits_only_what_is_known_to_match() -> None:
-    """A new leader tells what is committed before it has sent it; ours behind it may be others."""
+    """A new leader's commit index may cover local entries that differ from its own."""
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -112,7 +113,8 @@ def test_a_follower_commits_only_what_is_known_to_match() -> None:
     rig.tick("a")
     rig.deliver("a", "b")
     node = rig.nodes["b"]
-    commit, last = node.commit_index, node.wal.last
+    commit = node.commit_index
+    last = node.wal.last
     assert last == commit + 3
     term = node.wal.term_at(commit) or 0
     rig.inject("c", "b", AppendEntries(node.term + 1, 0, commit, term, last, ()))

@@ -31,7 +31,8 @@ from wgmap_cluster.log.raft.messages import AppendEntries, AppendReply, Proposed
 from wgmap_cluster.log.raft.replication import ContradictionError
 from wgmap_cluster.log.raft.settings import Settings
 
-WAL, SNAPSHOT = Path("/") / WAL_NAME, Path("/") / SNAPSHOT_NAME
+WAL = Path("/") / WAL_NAME
+SNAPSHOT = Path("/") / SNAPSHOT_NAME
 
 
 def commit_many(rig: Rig, leader: str, count: int, names: str, prefix: bytes = b"c") -> None:
@@ -161,7 +162,8 @@ def test_p6_an_acknowledgement_of_an_old_term_does_not_count() -> None:
     rig.isolate("a")
     rig.propose("a", b"x")
     rig.tick("a")
-    last, commit = leader.wal.last, leader.commit_index
+    last = leader.wal.last
+    commit = leader.commit_index
     assert last > commit
     for name in "de":
         rig.inject(name, "a", AppendReply(leader.term - 1, 0, success=True, at=last))
@@ -266,7 +268,8 @@ def test_p13_a_second_install_rolls_nothing_back() -> None:
     assert any(type(m).__name__ == "InstallSnapshot" for m in rig.sent("a", "b"))
     rig.run(0.3)
     commit_many(rig, "a", 25, "ab", b"acked")
-    last, applied = rig.nodes["b"].wal.last, rig.nodes["b"].last_applied
+    last = rig.nodes["b"].wal.last
+    applied = rig.nodes["b"].last_applied
     assert applied == leader.last_applied
     for frame in install:
         rig.nodes["b"].receive("a", frame)
@@ -279,7 +282,8 @@ def test_a_leader_that_contradicts_what_is_committed_stops_the_server() -> None:
     leader = rig.elect("a")
     commit_many(rig, "a", 5, "abc")
     node = rig.nodes["b"]
-    term, commit = leader.term + 3, node.commit_index
+    term = leader.term + 3
+    commit = node.commit_index
     before = node.wal.term_at(commit - 1) or 0
     entries = ((b"\x00other", commit, term),)
     with pytest.raises(ContradictionError, match=f"wants to replace entry {commit}"):

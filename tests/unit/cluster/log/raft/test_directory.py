@@ -1,4 +1,4 @@
-"""What wgmap-server check-state reports."""
+"""The report of wgmap-server check-state."""
 
 from pathlib import Path
 

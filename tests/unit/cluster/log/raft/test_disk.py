@@ -1,4 +1,4 @@
-"""The file system: what is durable when, and in which order."""
+"""The order of writes, syncs and renames on the real file system."""
 
 import errno
 import os
@@ -16,24 +16,25 @@ CALLS = ("write", "fdatasync", "fsync", "rename", "replace", "truncate")
 
 @pytest.fixture
 def calls(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
-    """What the process asks the system for: (call, name of the file)."""
-    made: list[tuple[str, str]] = []
+    """Record the system calls as (call, file name)."""
+    recorded_calls: list[tuple[str, str]] = []
     for name in CALLS:
         real = getattr(os, name)
 
         def recorded(target: Any, *rest: Any, _name: str = name, _real: Any = real) -> Any:
             number = isinstance(target, int)
             path = Path(f"/proc/self/fd/{target}").readlink() if number else Path(target)
-            made.append((_name, path.name))
+            recorded_calls.append((_name, path.name))
             return _real(target, *rest)
 
         monkeypatch.setattr(os, name, recorded)
-    return made
+    return recorded_calls
 
 
 def test_a_file_takes_anothers_place_durably(calls: list[tuple[str, str]], tmp_path: Path) -> None:
-    """The content before the name, and the name before anything is built on it."""
-    disk, target = Disk(), tmp_path / "file"
+    """The content is synced before the rename, and the directory after it."""
+    disk = Disk()
+    target = tmp_path / "file"
     target.write_bytes(b"old")
     del calls[:]
     file = disk.create(sibling(target, ".new"))

@@ -1,4 +1,4 @@
-"""Who leads: votes, pre-votes, the sticky leader and handing over."""
+"""Elections: votes, pre-votes, disruptive servers and leadership transfer."""
 
 import pytest
 from msgspec.structs import replace
@@ -182,7 +182,7 @@ def test_only_the_leader_can_make_a_server_campaign() -> None:
 
 
 def test_a_successor_that_was_overtaken_leaves_the_new_leader_alone() -> None:
-    """It campaigned again and again, as if the leader had asked for each of these elections."""
+    """A target that loses its election must not skip the pre-vote in later terms."""
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.2)
@@ -228,7 +228,7 @@ def test_one_broken_connection_deposes_no_leader() -> None:
 
 
 def test_leadership_moves_to_where_everybody_hears_it() -> None:
-    """Only the leader and c do not reach each other: c asked for votes for ever, in vain."""
+    """Only the link between the leader and c is broken, so b must take over."""
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.2)
@@ -248,8 +248,8 @@ def test_leadership_moves_to_where_everybody_hears_it() -> None:
 def test_where_moving_helps_nobody_it_is_tried_less_and_less() -> None:
     """A ring of five: whoever leads, two servers do not hear it."""
     rig = Rig("abcde")
-    for one, other in ("ac", "bd", "ce", "da", "eb"):
-        rig.disconnect(one, other)
+    for name, other in ("ac", "bd", "ce", "da", "eb"):
+        rig.disconnect(name, other)
     rig.elect("a")
     rig.run(100.0)
     assert sum(node.counters["bridge_elections"] for node in rig.nodes.values()) <= 20

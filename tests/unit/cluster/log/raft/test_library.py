@@ -1,4 +1,4 @@
-"""The library is the very one that the layer was proven with, and leaves others alone."""
+"""The version check of PySyncObj, and the side effects of importing it."""
 
 import subprocess
 import sys

@@ -24,9 +24,9 @@ def names(rig: Rig, server: str) -> set[str]:
 
 
 def transport(rig: Rig, server: str) -> RigTransport:
-    found = rig.nodes[server]._transport
-    assert isinstance(found, RigTransport)
-    return found
+    rig_transport = rig.nodes[server]._transport
+    assert isinstance(rig_transport, RigTransport)
+    return rig_transport
 
 
 def with_d(rig: Rig) -> None:
@@ -155,8 +155,9 @@ def test_the_leader_is_not_removed() -> None:
     result = change(rig, "a", add=False, member=Member("a", ""))
     rig.run(0.1)
     assert (result[0].outcome, result[0].reason) == (
-        Outcome.NOT_APPLIED, "it is the leader; transfer leadership first",
-    )  # fmt: skip
+        Outcome.NOT_APPLIED,
+        "it is the leader; transfer leadership first",
+    )
 
 
 def test_a_change_that_is_truncated_is_taken_back() -> None:
@@ -242,8 +243,8 @@ def test_a_server_that_was_away_takes_the_new_disk_of_another_one(entries: int) 
     rig = Rig("abcd", settings=Settings(snapshot_entries=50, retain_entries=5))
     rig.elect("a")
     stores = {name: node.others.own_disk_id() for name, node in rig.nodes.items()}
-    for one, node in rig.nodes.items():
-        assert all(node.others.admit(other, stores[other]) for other in "abcd" if other != one)
+    for server, node in rig.nodes.items():
+        assert all(node.others.admit(other, stores[other]) for other in "abcd" if other != server)
     rig.run(0.2)
     away = rig.nodes["c"]
     rig.isolate("c")

@@ -1,4 +1,4 @@
-"""Reads and proposals that must not wait for a heartbeat, nor lie."""
+"""Reads and proposals: linearizability, latency in round trips, and limits."""
 
 import pytest
 from msgspec.structs import replace
@@ -110,7 +110,7 @@ def test_reads_end_at_their_deadline() -> None:
 
 @pytest.mark.parametrize("one_way_s", [0.02, 0.1, 0.15])
 def test_a_read_waits_for_a_leader_that_is_far_away(one_way_s: float) -> None:
-    """Four times the way: the request, the leader's round, the answer; no less, and no more."""
+    """A read takes four one-way delays: the request, the leader's round, and the reply."""
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -150,7 +150,7 @@ def test_reads_are_bounded_wherever_they_wait() -> None:
 
 
 def test_who_is_refused_asks_again_when_the_leader_responds_and_not_before() -> None:
-    """It was asked over and over, as fast as the network went, until it was replaced."""
+    """A follower must not retry in a tight loop while the leader refuses."""
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.2)
@@ -206,7 +206,8 @@ def test_outcomes_come_after_the_sync() -> None:
         rig = Rig(names)
         rig.elect("a")
         rig.run(0.1)
-        node, disk = rig.nodes["a"], rig.disks["a"]
+        node = rig.nodes["a"]
+        disk = rig.disks["a"]
         synced: list[bool] = []
         node.proposals.add(
             b"\x00x",

@@ -1,4 +1,4 @@
-"""Snapshots: whole or refused, never older than what is there."""
+"""Snapshots: verification, transfer, installation and repair."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
@@ -99,7 +99,8 @@ def test_swapped_pieces_are_noticed() -> None:
 
 def test_a_crash_while_writing_leaves_the_old_one() -> None:
     for seed in range(30):
-        disk, rng = SimDisk(), Random(seed)
+        disk = SimDisk()
+        rng = Random(seed)
         saved(disk, 10)
         disk.fail_writes_after = disk.written + rng.randint(0, 1500)
         background = Background()
@@ -112,7 +113,8 @@ def test_a_crash_while_writing_leaves_the_old_one() -> None:
 
 
 def test_one_that_was_overtaken_is_dropped() -> None:
-    disk, other = SimDisk(), SimDisk()
+    disk = SimDisk()
+    other = SimDisk()
     saved(other, 50)
     background = Background()
     store = SnapshotStore(disk, PATH, background)
@@ -126,7 +128,8 @@ def test_one_that_was_overtaken_is_dropped() -> None:
 
 
 def test_pieces_come_in_order_or_not_at_all() -> None:
-    disk, other = SimDisk(), SimDisk()
+    disk = SimDisk()
+    other = SimDisk()
     saved(other, 50)
     whole = other.read(PATH) or b""
     store = SnapshotStore(disk, PATH)
@@ -142,14 +145,17 @@ def test_pieces_come_in_order_or_not_at_all() -> None:
 
 def test_the_files_of_two_leaders_are_never_mixed() -> None:
     """Both are of index 50; equal states need not give equal bytes."""
-    disk, one, two = SimDisk(), SimDisk(), SimDisk()
-    saved(one, 50)
+    disk = SimDisk()
+    first_disk = SimDisk()
+    second_disk = SimDisk()
+    saved(first_disk, 50)
     background = Background()
-    other = SnapshotStore(two, PATH, background)
+    other = SnapshotStore(second_disk, PATH, background)
     other.save(meta(50), [piece[:50] for piece in PIECES])
     background.jobs[0].finish()
     assert other.poll()
-    first, second = one.read(PATH) or b"", two.read(PATH) or b""
+    first = first_disk.read(PATH) or b""
+    second = second_disk.read(PATH) or b""
     store = SnapshotStore(disk, PATH)
     assert store.receive((3, 50), len(first), 0, first[:300]) == 300
     assert store.receive((4, 50), len(second), 300, second[300:600]) == 0
@@ -180,7 +186,7 @@ def write_many(rig: Rig, count: int, names: str) -> None:
 
 
 def test_a_server_that_dies_while_it_is_sent_one_holds_the_log_for_a_while_only() -> None:
-    """What follows the snapshot on its way is kept for it, but not for ever: it may be gone."""
+    """Entries after a snapshot in transfer are retained, but only until the timeout."""
     rig = Rig(settings=SMALL)
     leader = rig.elect("a")
     rig.isolate("b")

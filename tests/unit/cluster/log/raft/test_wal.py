@@ -1,4 +1,4 @@
-"""The write-ahead log: what survives what."""
+"""The write-ahead log under crashes, torn writes and corruption."""
 
 import struct
 from pathlib import Path
@@ -29,7 +29,8 @@ def filled(disk: SimDisk, last: int, per_sync: int = 5) -> WriteAheadLog:
 
 
 def batch_offsets(data: bytes) -> list[int]:
-    offsets, offset = [], 20
+    offsets = []
+    offset = 20
     while offset < len(data):
         offsets.append(offset)
         offset += 24 + struct.unpack_from("<I", data, offset + 4)[0]
@@ -51,7 +52,8 @@ def test_everything_synced_is_read_again() -> None:
 
 def test_what_was_not_synced_may_go_but_only_that() -> None:
     for seed in range(200):
-        disk, rng = SimDisk(), Random(seed)
+        disk = SimDisk()
+        rng = Random(seed)
         wal = filled(disk, 30)
         for index in range(31, 31 + rng.randint(1, 20)):
             wal.append(entry(index))
@@ -68,7 +70,8 @@ def test_what_was_not_synced_may_go_but_only_that() -> None:
 def test_a_sync_under_way_leaves_all_of_the_batch_or_nothing() -> None:
     outcomes = set()
     for seed in range(200):
-        disk, rng = SimDisk(), Random(seed)
+        disk = SimDisk()
+        rng = Random(seed)
         wal = filled(disk, 30)
         for index in range(31, 41):
             wal.append(entry(index))
