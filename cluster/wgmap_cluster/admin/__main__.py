@@ -22,8 +22,8 @@ from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
-NICE = 5  # agents and the log come first
-FULL_GC_EVERY = 360  # collections, an hour: requests leave more behind than datagrams
+NICE = 5  # Lookups and the Raft log take precedence over operators.
+FULL_GC_EVERY = 360  # collections (an hour), because HTTP leaves more cyclic garbage than UDP
 
 
 def main() -> int:
@@ -32,7 +32,7 @@ def main() -> int:
     parser.add_argument("--config", type=Path, required=True)
     options = parser.parse_args()
     log.setup("wgmap-admin")
-    with contextlib.suppress(PermissionError):  # a unit may forbid that
+    with contextlib.suppress(PermissionError):  # The systemd unit may forbid it.
         os.nice(NICE)
     errors: list[WgmapError] = []
     try:

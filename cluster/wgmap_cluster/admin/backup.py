@@ -1,10 +1,9 @@
-"""A backup of the replicated state: its bytes, the keys in it, and what a restore makes of it.
+"""The file format of a backup, the encryption of keys in it, and its conversion for a restore.
 
-It is a magic line, then frames, the last of which proves that all is there.
+A backup is a magic line followed by frames, the last of which proves that it is complete. A frame
+is the payload's length (u32), its CRC-32 (u32), and the payload: a ``Frame`` as msgpack.
 
-    frame: length u32 | CRC-32 of the payload u32 | payload (a Frame as msgpack)
-
-Integers are big-endian. Peers come before what refers to them: see ``RowConverter``.
+Integers are big-endian. Peers precede the rows that refer to them; see ``RowConverter``.
 """
 
 import hashlib
@@ -49,7 +48,7 @@ from wgmap_cluster.state.state import State
 MAGIC: Final = b"wgmap backup, format 4\n"
 ROWS_BYTES: Final = 24 * 1024
 MAX_FRAME: Final = 256 * 1024
-# No invitations: one that was used since the backup could be used again.
+# Invitations are left out: one that was used since the backup could otherwise be used again.
 KEPT: Final = (
     Cluster,
     Instance,
@@ -66,15 +65,15 @@ REVOCATION_GAP: Final = 1 << 20
 _FRAME = struct.Struct(">II")
 _INFO = b"wgmap backup: keys of a server, format 1"
 _NONCE = bytes(12)  # each key seals once
-_PUBLIC = 32
+_PUBLIC_KEY_BYTES = 32
 
 
 class BackupError(ConfigError):
-    """The bytes are no backup, or not all of one, or were changed."""
+    """The bytes are not a backup, or the backup is incomplete or damaged."""
 
 
 class Head(Struct, frozen=True, array_like=True, tag=1):
-    """Where a backup comes from: the first frame."""
+    """The first frame: the cluster and the server from which the backup was taken."""
 
     cluster_id: bytes
     control_prefix: str
@@ -91,7 +90,7 @@ class Rows(Struct, frozen=True, array_like=True, tag=2):
     data: bytes
 
     def rows(self) -> list[Row]:
-        """Return them; raises BackupError."""
+        """Decode the rows; raises BackupError."""
         try:
             return unpack(self.data)
         except ValueError as error:
@@ -102,8 +101,8 @@ class Keys(Struct, frozen=True, array_like=True, tag=3):
     """The private keys of one server, sealed to an operator's public key (X25519).
 
     An ephemeral X25519 key, HKDF-SHA-256 salted with both public keys, ChaCha20-Poly1305; the name
-    of the server and the cluster's id are authenticated with it. What seals it cannot open it
-    again.
+    of the server and the cluster's id are authenticated with it. The server cannot decrypt the
+    result.
 
         sealed: ephemeral public key (32) | ciphertext and tag
     """
@@ -113,7 +112,7 @@ class Keys(Struct, frozen=True, array_like=True, tag=3):
 
 
 class End(Struct, frozen=True, array_like=True, tag=4):
-    """The last frame: what must have come before."""
+    """The last frame, which describes everything before it."""
 
     count: int  # of frames
     digest: bytes  # SHA-256 of all bytes
@@ -124,14 +123,15 @@ _DECODER: Final[Decoder[Frame | End]] = Decoder(Frame | End)
 
 
 def write(state: State, index: int, wall: str, server: str, keys: Keys | None) -> Iterator[bytes]:
-    """Yield a backup of the state as it is at the first piece; pieces are of bounded size."""
+    """Yield a backup in pieces of bounded size. The state is copied before the first piece."""
     rows = [list(state.tables[table_of(kind)].values()) for kind in KEPT]
-    servers = tuple((one.name, one.control_key) for one in state.servers.values())
+    servers = tuple((row.name, row.control_key) for row in state.servers.values())
     control_prefix = text(state.cluster.control_prefix)
     version = version_of_rows(chain.from_iterable(rows))
     head = Head(state.cluster.id, control_prefix, index, wall, server, servers, version)
     yield MAGIC
-    digest, count = hashlib.sha256(MAGIC), 0
+    digest = hashlib.sha256(MAGIC)
+    count = 0
     first: list[Frame] = [head] if keys is None else [head, keys]
     for frame in chain(first, map(Rows, pack(chain.from_iterable(rows), ROWS_BYTES))):
         piece = _framed(frame)
@@ -147,13 +147,14 @@ def _framed(frame: Frame | End) -> bytes:
 
 
 class Reader:
-    """Takes the bytes of a backup as they come; every frame is checked before it is given out."""
+    """Parses a backup incrementally, and checks each frame before it yields it."""
 
     def __init__(self) -> None:
         """Start before the first byte."""
         self._buffer = bytearray()
-        self._digest = hashlib.sha256()  # of all before the buffer
-        self._begun = self._ended = False
+        self._digest = hashlib.sha256()  # of all bytes before the buffer
+        self._begun = False
+        self._ended = False
         self._count = 0
         self._head: Head | None = None
 
@@ -166,7 +167,7 @@ class Reader:
             if len(self._buffer) < len(MAGIC):
                 return
             self._begun = True
-            self._take(len(MAGIC))
+            self._consume(len(MAGIC))
         while (frame := self._next()) is not None:
             if isinstance(frame, Head):
                 try:
@@ -184,12 +185,12 @@ class Reader:
             raise BackupError("the backup is truncated")
         return self._head
 
-    def _take(self, length: int) -> None:
+    def _consume(self, length: int) -> None:
         self._digest.update(self._buffer[:length])
         del self._buffer[:length]
 
     def _next(self) -> Frame | None:
-        """Return a frame once it is there as a whole; the end is not given out."""
+        """Return the next frame once it is complete. The End frame is checked but not returned."""
         if self._ended and self._buffer:
             raise BackupError("something follows the end of the backup")
         if len(self._buffer) < _FRAME.size:
@@ -211,10 +212,10 @@ class Reader:
             if frame != End(self._count, self._digest.digest()):
                 raise BackupError("the end of the backup does not fit what came before")
             self._ended = True
-            self._take(end)
+            self._consume(end)
             return self._next()
         self._count += 1
-        self._take(end)
+        self._consume(end)
         return frame
 
 
@@ -227,7 +228,7 @@ def read(pieces: Iterable[bytes]) -> Iterator[Frame]:
 
 
 def seal(keys: dict[str, bytes], to: PublicKey, cluster_id: bytes, server: str) -> bytes:
-    """Seal private keys by name; raises ConfigError for a public key that is none."""
+    """Encrypt private keys, given by name; raises ConfigError if ``to`` is not a usable key."""
     ephemeral = X25519PrivateKey.generate()
     own = ephemeral.public_key().public_bytes_raw()
     cipher = _cipher(ephemeral, bytes(to), own + bytes(to))
@@ -236,8 +237,9 @@ def seal(keys: dict[str, bytes], to: PublicKey, cluster_id: bytes, server: str) 
 
 def unseal(sealed: bytes, key: PrivateKey, cluster_id: bytes, server: str) -> dict[str, bytes]:
     """Return the private keys by name; raises ConfigError where the key does not fit."""
-    ephemeral, ciphertext = sealed[:_PUBLIC], sealed[_PUBLIC:]
-    if len(ephemeral) < _PUBLIC:
+    ephemeral = sealed[:_PUBLIC_KEY_BYTES]
+    ciphertext = sealed[_PUBLIC_KEY_BYTES:]
+    if len(ephemeral) < _PUBLIC_KEY_BYTES:
         raise ConfigError("the encrypted keys are truncated")
     private = X25519PrivateKey.from_private_bytes(key.reveal())
     cipher = _cipher(private, ephemeral, ephemeral + bytes(key.public))
@@ -257,7 +259,7 @@ def _cipher(private: X25519PrivateKey, public: bytes, salt: bytes) -> ChaCha20Po
 
 
 def ahead(version: int) -> int:
-    """Return the version a quarter of the circle on; of no version, the one to start above."""
+    """Return the version AHEAD steps further on the circle, or AHEAD for the null version."""
     return (version - 1 + AHEAD) % HIGHEST_VERSION + 1 if version != NO_VERSION else AHEAD
 
 
@@ -268,42 +270,44 @@ def _ahead(row: VersionFloor | Allocation) -> Row:
 
 
 class RowConverter:
-    """Turns the rows of a backup, in its order, into those to be put in.
+    """Converts the rows of a backup, in their order, to the rows of the new cluster.
 
-    A backup is older than the cluster that was lost. Three kinds of number would go back, and
-    agents that remember the lost cluster would refuse what is newer:
+    A backup is older than the cluster that was lost. Without conversion some numbers would go back,
+    and agents that remember the lost cluster would ignore newer data.
 
-    - *Map-Versions* are 12 bits in a circle (RFC 9302, section 6): of two versions the one up to
-      2048 ahead is the newer. Each is set AHEAD = 1024 forward, a quarter of the circle. With v in
-      the backup, the lost cluster may have served v + k; v + 1024 is newer than that for every k <
-      1024, and newer as well than any version less than 1023 changes *older* than v that an agent
-      still holds (the sum, and the 0 that the circle skips, stay below 2048, where newer ends). So
-      it is enough while no mapping changed 1024 times between the backup and the loss; one change a
-      minute takes 17 hours to get there. More would take from the other side. Prefixes that the
-      backup knows nothing of start above AHEAD too.
-    - *Revocation numbers* continue REVOCATION_GAP higher, so that none is used a second time.
-    - *Nonces* of registrations need nothing: agents continue from their own, which are greater.
+    *Map-Versions* are 12 bits on a circle, where a version up to 2048 ahead is newer (RFC 9302,
+    section 6). Each is advanced by AHEAD = 1024. If the backup has v, the lost cluster may have
+    served v + k, and v + 1024 is newer than that for every k < 1024. It is also newer than any
+    version fewer than 1023 changes older than v that an agent still holds: the sum, with the 0 that
+    the circle skips, stays below 2048. So it suffices unless a mapping changed 1024 times between
+    backup and loss, which takes 17 hours at one change a minute. A larger step would reduce the
+    margin on the other side. Prefixes that are not in the backup start above AHEAD too.
 
-    The cluster's own row comes first: what is added to the audit trail meanwhile is numbered behind
-    the backup's. Peers are put in last: until then nobody has a control tunnel, and nobody sees
-    half a table.
+    *Revocation numbers* continue REVOCATION_GAP higher, so that none is used twice. *Nonces* of
+    registrations need no change: agents continue from their own, which are greater.
+
+    The cluster's row comes first, so that audit entries made during the restore are numbered after
+    the backup's. Peers come last: until then nobody has a control tunnel, so nobody sees half a
+    table.
     """
 
     def __init__(self, clock: float, revoked: Iterable[str]) -> None:
-        """``clock``: the new cluster's; ``revoked``: peers that the backup still trusts."""
-        self._clock, self._revoke = clock, frozenset(revoked)
-        self._last = REVOCATION_GAP  # revocation
+        """``clock`` is the new cluster's; ``revoked`` names peers revoked since the backup."""
+        self._clock = clock
+        self._revoke = frozenset(revoked)
+        self._last_revocation = REVOCATION_GAP
         self._peers: list[Peer] = []
-        self._keys: dict[int, bytes] = {}  # data keys of those that are revoked now
-        self.revoked_names: set[str] = set()  # which of ``revoked`` the backup knows
+        self._keys: dict[int, bytes] = {}  # by number: data keys of the peers to revoke
+        self.revoked_names: set[str] = set()  # the names of ``revoked`` that are in the backup
 
     def convert(self, rows: Iterable[Row]) -> Iterator[Row]:
-        """Yield what becomes of rows."""
+        """Yield the converted rows. Peers are held back until ``finish``."""
         for row in rows:
             match row:
                 case Cluster():
-                    self._last += row.last_revocation
-                    last, floor = self._last + len(self._revoke), ahead(row.version_floor)
+                    self._last_revocation += row.last_revocation
+                    last = self._last_revocation + len(self._revoke)
+                    floor = ahead(row.version_floor)
                     yield replace(row, last_revocation=last, version_floor=floor)
                 case Peer(number, name):
                     self._peers.append(row)
@@ -314,23 +318,28 @@ class RowConverter:
                     yield _ahead(row)
                 case Registration(peer) if peer in self._keys:
                     self._keys[peer] = row.data_key
-                case Registration():  # each has its whole TTL again
+                case Registration():  # Each peer gets its whole TTL again.
                     yield replace(row, seen=self._clock)
                 case Mapping() if row.peer not in self._keys:
                     yield replace(row, version=ahead(row.version))
-                case Mapping(instance, prefix):  # whoever gets the prefix continues from there
+                case Mapping(instance, prefix):  # The prefix's next owner continues from here.
                     yield VersionFloor(instance, prefix, ahead(row.version))
                 case _:
                     yield row
 
     def finish(self) -> Iterator[Row]:
-        """Yield what is known only at the end."""
+        """Yield the peers, and a revocation for each peer that was revoked since the backup."""
         for peer in self._peers:
             if peer.number in self._keys and not peer.revoked:
-                self._last += 1
+                self._last_revocation += 1
                 key = self._keys[peer.number]
                 yield Revocation(
-                    self._last, peer.number, peer.instance, peer.spec.prefixes, key, peer.id
+                    self._last_revocation,
+                    peer.number,
+                    peer.instance,
+                    peer.spec.prefixes,
+                    key,
+                    peer.id,
                 )
                 yield replace(peer, revoked=True, revision=peer.revision + 1)
             else:

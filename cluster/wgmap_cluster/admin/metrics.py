@@ -19,9 +19,9 @@ from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
 
 PREFIX = "wgmap_server"
 RELAY_S = 5.0  # between two readings of the relay's counters: each starts a program
-MAX_INSTANCES = 256  # those with the most peers have series of their own
+MAX_INSTANCES = 256  # only the instances with the most peers get their own series
 
-# What the counters mean: the source of the metrics' help and of their reference.
+# These descriptions are the help texts of the metrics, and the source of their reference page.
 REPLICA = (
     MetricSpec("feed.errors", "Responders disconnected after a protocol error."),
     MetricSpec("feed.dropped", "Messages to responders that could not be sent."),
@@ -147,7 +147,7 @@ async def serve(
     try:
         while True:
             if relay_limit:
-                with suppress(FirewallError):  # the supervisor says so, and sets the rules again
+                with suppress(FirewallError):  # The supervisor logs this, and repairs the rules.
                     relay = (await read_relay_counters())._asdict()
             await asyncio.sleep(RELAY_S)
     finally:
@@ -155,13 +155,13 @@ async def serve(
 
 
 def ready(replica: Replica) -> Health:
-    """Say whether this server answers authoritatively, and would accept a registration."""
-    glance = replica.glance
+    """Check whether this server answers authoritatively and would accept a registration."""
+    last_status = replica.last_status
     return Health(
         {
-            "leader": glance is not None and glance.status.leader is not None,
+            "leader": last_status is not None and last_status.status.leader is not None,
             "lease": now() < replica.lease_until,
-            "responder": glance is not None and glance.responding > 0,
+            "responder": last_status is not None and last_status.responding > 0,
             "not_restoring": not replica.machine.state.cluster.restoring,
         }
     )
@@ -173,10 +173,14 @@ def families(
     relay_limit: int | None = None,
     test_alert: TestAlert | None = None,
 ) -> Iterator[Metric]:
-    """Return all families; ``relay``: what its rules have counted."""
-    counters, glance, state = replica.counters(), replica.glance, replica.machine.state
-    responders, log = _sum(counters["responders"]), counters["log"]
-    health, counts = ready(replica), state.counts()
+    """Yield all metric families. ``relay`` has the counters of the relay's firewall rules."""
+    counters = replica.counters()
+    last_status = replica.last_status
+    state = replica.machine.state
+    responders = _sum(counters["responders"])
+    log = counters["log"]
+    health = ready(replica)
+    counts = state.counts()
     lease_left_s = max(0.0, replica.lease_until - now())
     yield gauge(f"{PREFIX}_build_info", "The version of wgmap.", {__version__: 1}, "version")
     authoritative = "1 if the server holds a lease, so that its answers are authoritative."
@@ -193,22 +197,22 @@ def families(
         yield gauge(f"{PREFIX}_{name}", text, value)
     tests = test_alert.scrape() if test_alert else {}
     yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
-    instances = [one for one, peers in state.members.most_common(MAX_INSTANCES) if peers]
-    for what, text, sizes in (  # "instance" is what Prometheus calls the server
+    instances = [number for number, peers in state.members.most_common(MAX_INSTANCES) if peers]
+    for name, text, sizes in (  # "instance" is what Prometheus calls the server
         ("peers", "Enrolled peers that are not revoked, by Instance-ID.", state.members),
         ("mappings", "Mappings, by Instance-ID.", state.sizes),
     ):
-        by_instance = {str(one): sizes[one] for one in instances}
-        yield gauge(f"{PREFIX}_instance_{what}", text, by_instance, "instance_id")
+        by_instance = {str(number): sizes[number] for number in instances}
+        yield gauge(f"{PREFIX}_instance_{name}", text, by_instance, "instance_id")
     yield gauge(
         f"{PREFIX}_control_tunnels",
         "Control tunnels to agents with a recent handshake.",
-        replica.note().reachable_agents if glance else None,
+        replica.note().reachable_agents if last_status else None,
     )
     yield gauge(
         f"{PREFIX}_responders",
         "Responders that are up to date.",
-        glance.responding if glance else 0,
+        last_status.responding if last_status else 0,
     )
     for name, text in HISTOGRAMS.items():
         yield histogram(f"{PREFIX}_{name}_seconds", text, counters["histograms"].get(name))
@@ -222,8 +226,8 @@ def families(
 
 
 def _sum(counters: Iterable[Mapping[str, int]]) -> Counter[str]:
-    """Add up; a restarted responder counts from 0, which Prometheus knows how to read."""
+    """Add up counters. A restarted responder counts from 0, which Prometheus treats as a reset."""
     summed = Counter[str]()
-    for one in counters:
-        summed.update(one)
+    for values in counters:
+        summed.update(values)
     return summed

@@ -1,4 +1,4 @@
-"""The replica as the admin process has it: a copy of the state, and what its log can do."""
+"""The admin process's client of the replica: a copy of the state, and remote calls to the log."""
 
 import asyncio
 from itertools import count
@@ -31,32 +31,35 @@ from wgmap_cluster.stream.messages import (
 )
 from wgmap_cluster.stream.proposer import ServerNote, free_bytes
 
-MORE_S = 2.0  # for an answer, beyond the deadline of what is asked
+GRACE_S = 2.0  # the time to wait for an answer beyond the call's own deadline
 LOST = "this server's replica did not confirm {}: check on another server"
 _LOG = Log("admin")
 
 
 class Replica:
-    """Has the methods of ``raft.interface.ReplicatedLog`` that operators need.
+    """Implements ``log.interface.OperatorsLog`` over the replica's socket.
 
-    While the replica restarts, the copy stays as it was, and what needs the log raises
+    While the replica restarts, the copy keeps its last state, and methods that need the log raise
     UnavailableError.
     """
 
     def __init__(self, path: Path) -> None:
         """``path`` is the replica's socket; ``run`` connects."""
         self.machine = Copy()
-        self.whole = asyncio.Event()  # all rows have come once
+        self.whole = asyncio.Event()  # set when the whole state has been received
         self._path = path
         self._link: Link[ToReplica, ToFollower] | None = None
-        self.glance: ReplicaStatus | None = None  # None: it is being started
+        self.last_status: ReplicaStatus | None = None  # None while the replica is starting
         self._counters = no_counters()
-        self.lease_until = 0.0  # this server's answers are authoritative
+        self.lease_until = 0.0  # until then this server's answers are authoritative
         self._numbers = count(1)
         self._calls: dict[int, asyncio.Future[Returned]] = {}
 
     async def run(self) -> NoReturn:
-        """Follow the replica, whichever runs, until cancelled; raises ValueError for nonsense."""
+        """Follow the replica until cancelled, and reconnect when it restarts.
+
+        Raises ValueError for a malformed message.
+        """
         while True:
             link = self._link = await connect(self._path)
             state = self.machine.state
@@ -64,27 +67,28 @@ class Replica:
             try:
                 while True:
                     for message in await link.receive():
-                        self._take(message)
+                        self._on_message(message)
             except (EOFError, ConnectionError) as error:
                 _LOG.info("replica disconnected", reason=error)
             finally:
-                self._link = self.glance = None
+                self._link = self.last_status = None
                 self.machine.break_off()
                 for answer in self._calls.values():
                     if not answer.done():
                         answer.set_exception(ConnectionError())
                 await link.close()
 
-    def _take(self, message: ToFollower) -> None:
+    def _on_message(self, message: ToFollower) -> None:
         match message:
             case Frame():
-                begins, ends = message.begins, message.ends
+                begins = message.begins
+                ends = message.ends
                 self.machine.put(message.index, message.rows, begins=begins, ends=ends)
                 if ends:
                     self.whole.set()
             case ReplicaStatus(counters=counters):
-                self.glance = message
-                # A responder that has not reported to a new replica yet did not begin again from 0.
+                self.last_status = message
+                # Until a responder reports to a restarted replica, its last counters still hold.
                 last = counters if any(counters["responders"]) else self._counters
                 self._counters = counters | {
                     "responders": last["responders"],
@@ -99,83 +103,84 @@ class Replica:
             case _:
                 pass  # for responders
 
-    # ------------------------------------------------------------------- what is known of it
+    # The replica's last reported status.
 
     def status(self) -> LogStatus:
-        """See ReplicatedLog."""
-        return self._seen().status
+        """See OperatorsLog."""
+        return self._require_status().status
 
     def members(self) -> tuple[Member, ...]:
-        """See ReplicatedLog."""
-        return self._seen().members
+        """See OperatorsLog."""
+        return self._require_status().members
 
     def note(self) -> ServerNote:
-        """Return what this server tells others about itself."""
-        note = ServerNote.decode(self._seen().note)
+        """Return the status that this server publishes to the other servers."""
+        note = ServerNote.decode(self._require_status().note)
         assert note is not None, "of the same version"
         return note
 
     def counters(self) -> CountersView:
-        """Return what was counted since the processes started, as last reported."""
+        """Return the counters of the server's processes, as last reported."""
         return self._counters
 
     def free_bytes(self) -> int | None:
         """Return the free space in the state directory, also while the replica cannot start."""
         return free_bytes(self._path.parent)
 
-    def _seen(self) -> ReplicaStatus:
-        if self.glance is None:
+    def _require_status(self) -> ReplicaStatus:
+        if self.last_status is None:
             if disk := disk_problem("this server", self.free_bytes()):
                 raise UnavailableError(f"the replica is not running, and {disk.what}: {disk.fix}")
             raise UnavailableError("this server's replica is being started: try again in a moment")
-        return self.glance
+        return self.last_status
 
-    # ------------------------------------------------------------------- what it does
+    # Remote calls.
 
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """See ReplicatedLog."""
+        """See OperatorsLog."""
         return await self._proposal("propose", command, deadline_s=deadline_s)
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
-        """See ReplicatedLog."""
+        """See OperatorsLog."""
         index: int | None = await self._call("read_barrier", deadline_s=deadline_s)
         return index
 
     async def add_member(self, member: Member, deadline_s: float = 30.0) -> Proposal:
-        """See ReplicatedLog."""
+        """See OperatorsLog."""
         return await self._proposal("add_member", member, deadline_s=deadline_s)
 
     async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
-        """See ReplicatedLog."""
+        """See OperatorsLog."""
         return await self._proposal("remove_member", name, deadline_s=deadline_s)
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
-        """See ReplicatedLog."""
+        """See OperatorsLog."""
         leader: str = await self._call("hand_over", target, deadline_s=deadline_s)
         return leader
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """See ReplicatedLog."""
+        """See OperatorsLog."""
         answer: bytes | None = await self._call("ask", name, request, deadline_s=deadline_s)
         return answer
 
-    async def _proposal(self, what: str, *arguments: Any, deadline_s: float) -> Proposal:
-        proposal: Proposal = await self._call(what, *arguments, deadline_s=deadline_s)
+    async def _proposal(self, method: str, *arguments: Any, deadline_s: float) -> Proposal:
+        proposal: Proposal = await self._call(method, *arguments, deadline_s=deadline_s)
         return replace(proposal, result=msgspec.convert(proposal.result, Done | Refused | None))
 
-    async def _call(self, what: str, *arguments: Any, deadline_s: float) -> Any:
-        """Have it done; raises as the log does, or UnavailableError without an answer."""
-        number, link = next(self._numbers), self._link
-        if link is None or not link.send(Call(number, what, (*arguments, deadline_s))):
+    async def _call(self, method: str, *arguments: Any, deadline_s: float) -> Any:
+        """Call a method of the log; raises its errors, or UnavailableError without an answer."""
+        number = next(self._numbers)
+        link = self._link
+        if link is None or not link.send(Call(number, method, (*arguments, deadline_s))):
             raise UnavailableError("this server's replica takes no requests now: try again")
         answer = self._calls[number] = asyncio.get_running_loop().create_future()
         try:
-            async with asyncio.timeout(deadline_s + MORE_S):
+            async with asyncio.timeout(deadline_s + GRACE_S):
                 returned = await answer
         except (ConnectionError, TimeoutError) as error:
-            raise UnavailableError(LOST.format(what)) from error
+            raise UnavailableError(LOST.format(method)) from error
         finally:
             del self._calls[number]
         if returned.refused is not None:
             raise (LogError if returned.ends else RefusedError)(returned.refused)
-        return msgspec.convert(returned.value, CALLS[what][1])
+        return msgspec.convert(returned.value, CALLS[method][1])

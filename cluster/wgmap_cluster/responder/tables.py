@@ -192,7 +192,9 @@ class Tables(State):
 
     def around(self, place: Place) -> list[Mapping]:
         """Return the mappings around a prefix, the narrowest first."""
-        wider = (self.mappings.get(one) for one in self._mapped.covering(place) if one != place)
+        wider = (
+            self.mappings.get(one) for one in self._mapping_lengths.covering(place) if one != place
+        )
         return [one for one in wider if one is not None]
 
     def dismantle(self, count: int) -> bool:

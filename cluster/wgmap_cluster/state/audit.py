@@ -1,4 +1,4 @@
-"""The trail of what operators did, and of cloned hosts: numbered rows, the oldest go."""
+"""The audit trail: numbered rows that record operators' actions and cloned hosts."""
 
 from collections.abc import Iterator
 
@@ -8,18 +8,19 @@ from wgmap_cluster.state.commands import Applied, Note, Origin
 from wgmap_cluster.state.rows import Audit, Cluster, Row, tombstone
 from wgmap_cluster.state.state import State
 
-MAX_ROWS = 50_000  # some 10 MB; the oldest goes. Part of the state: the same everywhere
-CLONED = "cloned"  # the action of rows about a peer whose keys two hosts have: an agent says so
-SHOWN_S = 900.0  # clones that continue are found at each renewal, every 300 s: noted again by then
-LOOKED_AT = 1000  # rows, for clones
+MAX_ROWS = 50_000  # about 10 MB; it affects the state, so all servers need the same value
+CLONED = "cloned"  # the action recorded when an agent reports that two hosts have its keys
+SHOWN_S = 900.0  # a remaining clone is detected at each renewal (300 s), and recorded again
+CLONE_SEARCH_ROWS = 1000  # only the newest rows are searched for clones
 
 
 def record(
     state: State, origin: Origin, *entries: tuple[str, str, str], cluster: Cluster | None = None
 ) -> Iterator[Row]:
-    """Yield the rows that note (action, subject, detail) of what an operator did.
+    """Yield an audit row for each (action, subject, detail), and the updated cluster row.
 
-    ``cluster``: its row, where the same command changes it.
+    Rows beyond MAX_ROWS get tombstones. A command that changes the cluster row itself passes its
+    version as ``cluster``.
     """
     cluster = cluster or state.cluster
     last = cluster.last_audit
@@ -31,14 +32,15 @@ def record(
 
 
 def note(state: State, command: Note) -> Applied:
-    """Note what an operator did that changes nothing."""
+    """Record an event that changes no other row."""
     entry = command.action, command.subject, command.detail
     return Applied(tuple(record(state, command.origin, entry)))
 
 
 def clones(state: State, within_s: float = SHOWN_S) -> dict[str, str]:
-    """Return the clones noted lately, by the replicated clock: name of a peer -> its two hosts."""
-    last, since = state.cluster.last_audit, state.cluster.clock - within_s
-    rows = (state.audit.get(number) for number in range(last - LOOKED_AT + 1, last + 1))
+    """Return the recently reported clones: by the peer's name, a description of its two hosts."""
+    last = state.cluster.last_audit
+    since = state.cluster.clock - within_s
+    rows = (state.audit.get(number) for number in range(last - CLONE_SEARCH_ROWS + 1, last + 1))
     recent = (row for row in rows if row and row.clock > since)
     return {row.subject: row.detail for row in recent if row.action == CLONED}

@@ -10,7 +10,7 @@ from wgmap_cluster.state.state import State
 
 
 def bootstrap(state: State, command: commands.Bootstrap) -> Applied:
-    """Found the cluster."""
+    """Create the cluster's row and its first servers."""
     if state.cluster.id:
         raise RefusedError(Reason.NOT_EMPTY)
     if len(command.control_prefix) != 17 or command.control_prefix[0] != 64:

@@ -1,13 +1,14 @@
-"""The commands of the replicated log: their fields, their bytes, and what comes of them.
+"""The commands of the replicated log: their fields, their encoding and their results.
 
-A command is one byte, the first version that reads it, and a msgpack array ``[number, fields...]``.
-An older server stops at a newer command: if it passed it by, it would differ from the others for
-ever. So whoever adds a command gives it ``SINCE``; a field that is added comes last, has a
-default, and is named in ``ADDED``: with its default older servers read the command as before.
-The same holds for rows and for the structs inside commands and rows: each has its own ``ADDED``.
+A command is one byte, which is the first version that can read it, and a msgpack array ``[number,
+fields...]``. An older server stops at a newer command: if it skipped the command, its state would
+differ from the others' for good. A new command therefore sets ``SINCE``. A new field comes last,
+has a default, and is listed in ``ADDED``; while it has its default, older servers read the command
+as before. The same holds for rows and for the structs inside commands and rows: each has its own
+``ADDED``.
 
-Addresses and prefixes are judged before a command is proposed, where people get an error; here
-only their form is checked, for all servers must decide alike.
+Addresses and prefixes are validated before a command is proposed, where an operator sees the error.
+Here only their form is checked, because all servers must decide alike.
 """
 
 from collections.abc import Iterable
@@ -41,8 +42,8 @@ from wgmap_cluster.state.rows import (
 VERSION = 1  # the newest that this server reads
 MAX_SERVERS = 32
 MAX_ENROLLED = 500  # peers in one command: a few ms to apply
-MAX_TUNNELS = 8  # of one invitation: so many hosts can join by it in the same moment
-MAX_BATCH = 2048  # peers in one Seen or Expire
+MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
+MAX_BATCH = 2048  # peers in one Renew or Expire
 
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock
@@ -50,17 +51,17 @@ Text = Annotated[str, Meta(max_length=256)]
 
 
 class CommandError(ValueError):
-    """Bytes that are no command, or a command that is too large."""
+    """The bytes are not a valid command, or the command is too large for the log."""
 
 
 class NewerCommandError(Exception):
-    """A command, or rows that commands made, of a version that this server does not read."""
+    """A command, snapshot or backup needs a newer version than this server's."""
 
 
 def check(
     addresses: Iterable[bytes] = (), prefixes: Iterable[bytes] = (), keys: Iterable[bytes] = ()
 ) -> None:
-    """See to it that these are what they are called, or b"" for none; raises ValueError."""
+    """Check the form of values; raises ValueError. An address or a key may be empty."""
     if not {0, 4, 16}.issuperset(map(len, addresses)):
         raise ValueError("not an address")
     if not {0, 32}.issuperset(map(len, keys)):
@@ -70,7 +71,7 @@ def check(
 
 
 def check_server(server: Server) -> None:
-    """See to it that a server has addresses and keys; raises ValueError."""
+    """Check the form of a server's addresses and keys; raises ValueError."""
     addresses = server.underlay, server.mesh_address, server.control_address
     check(addresses, keys=(server.mesh_key, server.control_key))
     if not all(addresses):
@@ -78,7 +79,7 @@ def check_server(server: Server) -> None:
 
 
 class Origin(Struct, frozen=True, array_like=True):
-    """Who asked, for the audit trail: the server that was asked, the operator, its wall clock."""
+    """The source of a request, for the audit trail: the server, the operator and the wall time."""
 
     server: Name
     operator: Text
@@ -86,14 +87,14 @@ class Origin(Struct, frozen=True, array_like=True):
 
 
 class Command(Struct, frozen=True, array_like=True):
-    """A command; its fields say what it asks for."""
+    """The base of all commands. ``machine.RULES`` has the function that applies each."""
 
     SINCE: ClassVar[int] = 1
     ADDED: ClassVar[dict[str, int]] = {}
 
 
 class Bootstrap(Command, frozen=True, tag=1):
-    """Found the cluster; takes effect only on an empty state."""
+    """Create the cluster. It takes effect only on an empty state."""
 
     cluster_id: Annotated[bytes, Meta(min_length=16, max_length=16)]
     control_prefix: Prefix
@@ -104,12 +105,12 @@ class Bootstrap(Command, frozen=True, tag=1):
     def __post_init__(self) -> None:
         """Check the form."""
         check(prefixes=(self.control_prefix, *self.overlay))
-        for one in self.servers:
-            check_server(one)
+        for server in self.servers:
+            check_server(server)
 
 
 class NewPeer(Struct, frozen=True, array_like=True):
-    """A peer to enrol: by its control key, or a plain LISP client by its address."""
+    """A peer to enrol: an agent by its control key, or a plain LISP client by its address."""
 
     name: Name
     instance: Word
@@ -124,7 +125,7 @@ class NewPeer(Struct, frozen=True, array_like=True):
 
 
 class Enrol(Command, frozen=True, tag=2):
-    """Enrol all of these peers, or none; those that are there already with these values stay."""
+    """Enrol all of these peers, or none. A peer that exists with the same values is skipped."""
 
     peers: Annotated[tuple[NewPeer, ...], Meta(max_length=MAX_ENROLLED)]
     origin: Origin
@@ -155,7 +156,8 @@ class SetPeer(Command, frozen=True, tag=3):
 class Revoke(Command, frozen=True, tag=4):
     """Revoke a peer permanently; its name stays reserved.
 
-    With ``if_match`` it takes effect on that revision only; who is revoked already, stays so.
+    With ``if_match`` it takes effect only at that revision. Revoking a revoked peer always
+    succeeds.
     """
 
     name: Name
@@ -164,7 +166,7 @@ class Revoke(Command, frozen=True, tag=4):
 
 
 class Offer(Struct, frozen=True, gc=False, array_like=True):
-    """A mapping to register: a prefix, locators in its peer's order, a TTL (0 withdraws)."""
+    """A mapping to register: a prefix, locators in the peer's order, and a TTL (0 withdraws)."""
 
     prefix: Prefix
     locators: Annotated[tuple[Locator, ...], Meta(max_length=MAX_LOCATORS)]
@@ -183,31 +185,31 @@ class Register(Command, frozen=True, tag=5):
     def __post_init__(self) -> None:
         """Check the form."""
         prefixes = [offer.prefix for offer in self.offers]
-        addresses = [at.address for offer in self.offers for at in offer.locators]
+        addresses = [locator.address for offer in self.offers for locator in offer.locators]
         check(addresses, prefixes, (self.data_key,))
 
     def digest(self) -> bytes:
-        """Return 16 bytes that are equal where the same is registered again."""
-        offers = sorted(self.offers, key=lambda one: one.prefix)
+        """Return a 16-byte hash of the content, by which a repeated registration is recognised."""
+        offers = sorted(self.offers, key=lambda offer: offer.prefix)
         content = msgspec.msgpack.encode((self.instance, self.data_key, offers))
         return sha256(content).digest()[:16]
 
 
 class Renew(Command, frozen=True, tag=6):
-    """Peers that repeated their register since the last batch."""
+    """Record that these peers, by number, have repeated their registration since the last batch."""
 
     peers: Annotated[tuple[Long, ...], Meta(max_length=MAX_BATCH)]
 
 
 class Expire(Command, frozen=True, tag=7):
-    """Set the clock, and take the mappings of those of these peers whose grace is over then."""
+    """Advance the replicated clock, and remove the mappings of listed peers that have expired."""
 
     clock: Time
     peers: Annotated[tuple[Long, ...], Meta(max_length=MAX_BATCH)] = ()
 
 
 class SetServer(Command, frozen=True, tag=8):
-    """Add a map server, or change what is known of one."""
+    """Add a map server, or change its keys and addresses."""
 
     server: Server
     origin: Origin
@@ -218,16 +220,16 @@ class SetServer(Command, frozen=True, tag=8):
 
 
 class RemoveServer(Command, frozen=True, tag=9):
-    """Take a map server out of the set; the last one stays."""
+    """Remove a map server, unless it is the last one."""
 
     name: Name
     origin: Origin
 
 
 class SetInstance(Command, frozen=True, tag=10):
-    """Set values of an instance; None leaves a field, empty or 0 means the default.
+    """Change the settings of an instance. None keeps a value; empty or 0 selects the default.
 
-    With ``if_match`` it takes effect on the values of that tag only (``instances.tag``).
+    With ``if_match`` it takes effect only if the settings have that ETag (``instances.tag``).
     """
 
     instance: Word
@@ -244,15 +246,15 @@ class SetInstance(Command, frozen=True, tag=10):
 
 
 class RestoreBegin(Command, frozen=True, tag=11):
-    """Begin to restore a backup into a cluster that is empty, or continue with the same one."""
+    """Begin to restore a backup into an empty cluster, or resume the same restore."""
 
-    digest: Digest  # SHA-256 of what is restored
-    control_prefix: Prefix  # must be this cluster's: control addresses come from it
+    digest: Digest  # the SHA-256 that identifies this restore
+    control_prefix: Prefix  # must equal this cluster's, from which control addresses derive
     origin: Origin
 
 
 class RestoreRows(Command, frozen=True, tag=12):
-    """Put one piece of a backup in; pieces count from 1, and each takes effect once."""
+    """Apply one piece of a backup. Pieces are numbered from 1, and each takes effect once."""
 
     digest: Digest
     number: Word
@@ -260,7 +262,7 @@ class RestoreRows(Command, frozen=True, tag=12):
 
 
 class RestoreEnd(Command, frozen=True, tag=13):
-    """End a restore, once all its pieces are in."""
+    """Finish a restore after all of its pieces have been applied."""
 
     digest: Digest
     pieces: Word
@@ -269,7 +271,7 @@ class RestoreEnd(Command, frozen=True, tag=13):
 
 
 class Note(Command, frozen=True, tag=14):
-    """Leave a row in the audit trail of what changes nothing else (a backup was taken)."""
+    """Add an audit row for an event that changes nothing else, such as taking a backup."""
 
     action: Text
     subject: Text
@@ -278,7 +280,7 @@ class Note(Command, frozen=True, tag=14):
 
 
 class Invite(Command, frozen=True, tag=15):
-    """Let hosts join by themselves; the fields are those of the row."""
+    """Create an invitation. ``rows.Invitation`` describes the fields."""
 
     id: Name
     name: Text
@@ -297,16 +299,16 @@ class Invite(Command, frozen=True, tag=15):
 
 
 class Join(Command, frozen=True, tag=16):
-    """Enrol the host that has this key, by an invitation: name, addresses and count in one."""
+    """Enrol a host with an invitation: its name, addresses and use are assigned atomically."""
 
     invitation: Name
     control_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
-    host: Name  # what it calls itself
+    host: Name  # its own host name
     origin: Origin
 
 
 class Withdraw(Command, frozen=True, tag=17):
-    """End an invitation; who has joined by it, stays."""
+    """End an invitation. Hosts that have joined with it stay enrolled."""
 
     invitation: Name
     origin: Origin
@@ -374,7 +376,7 @@ def require_readable(version: int, subject: str) -> None:
 
 
 def encode(command: Command) -> bytes:
-    """Write a command; raises CommandError where it is larger than the log takes."""
+    """Encode a command; raises CommandError if it is too large for the log."""
     data = bytes((version_of(command),)) + msgspec.msgpack.encode(command)
     if len(data) > MAX_COMMAND_BYTES:
         raise CommandError(f"{type(command).__name__}: {len(data)} bytes are too many")
@@ -382,7 +384,7 @@ def encode(command: Command) -> bytes:
 
 
 def decode(data: bytes) -> Command:
-    """Read a command; raises CommandError saying what is wrong with it, or NewerCommandError."""
+    """Decode a command; raises CommandError if it is malformed, or NewerCommandError."""
     if data:
         require_readable(data[0], "a command")
     try:
@@ -391,7 +393,7 @@ def decode(data: bytes) -> Command:
         raise CommandError(str(error)) from error
 
 
-# What comes of a command.
+# Results of commands.
 
 
 class Reason(StrEnum):
@@ -422,31 +424,31 @@ class Reason(StrEnum):
 
 
 class Refused(NamedTuple):
-    """Nothing was changed."""
+    """The result of a command that was refused and changed nothing."""
 
     reason: Reason
     detail: str = ""
-    position: int | None = None  # Enrol: which of its peers, from 0
+    position: int | None = None  # for Enrol, the position of the invalid peer, from 0
 
     def __str__(self) -> str:
         return f"{self.reason}: {self.detail}" if self.detail else str(self.reason)
 
 
 class Done(Struct, frozen=True):
-    """It took effect, or had done so before (``count`` is 0)."""
+    """The result of a command that took effect. ``count`` is 0 if there was nothing to do."""
 
-    count: int  # how many peers or others it concerned; restore: pieces that are in
+    count: int  # the number of objects changed; for a restore, the pieces applied so far
 
 
 class Applied(Struct, frozen=True):
-    """What a rule makes of a command: the rows that change, in order."""
+    """The result of a rule: the rows that change, in order."""
 
     rows: tuple[Row, ...] = ()
-    subjects: int = 1  # Done's ``count``
+    subjects: int = 1  # becomes ``Done.count``
 
 
 class RefusedError(Exception):
-    """Raised by a rule; the machine turns it into its Refused."""
+    """Raised by a rule. The machine turns it into the result ``Refused``."""
 
     def __init__(self, reason: Reason, detail: str = "", position: int | None = None) -> None:
         self.refused = Refused(reason, detail, position)

@@ -16,7 +16,7 @@ _ETAG_BYTES = 6  # so that a JavaScript number holds the value exactly
 
 
 def tag(row: Instance) -> int:
-    """Return a number that stands for the values of an instance: other values have another one."""
+    """Return the ETag of an instance: a hash of its settings."""
     values: tuple[object, ...] = row.overlay, row.max_mappings, row.early_packets
     if row.pool:
         values += (row.pool,)
@@ -25,15 +25,16 @@ def tag(row: Instance) -> int:
 
 
 def set_instance(state: State, command: commands.SetInstance) -> Applied:
-    """Set the values of an instance; one that has only defaults needs no row."""
-    number, default = command.instance, Instance(command.instance)
+    """Change the settings of an instance. An instance with only defaults has no row."""
+    number = command.instance
+    default = Instance(number)
     old = state.instances.get(number, default)
     if command.if_match not in {None, tag(old)}:
         raise RefusedError(Reason.CHANGED, f"instance {number} is at tag {tag(old)}")
     reserved = tuple(state.reserved())
     for prefix in (*(command.overlay or ()), *(command.pool or ())):
-        if why := problem(prefix, reserved):
-            raise RefusedError(Reason.PREFIX_RESERVED, why)
+        if reason := problem(prefix, reserved):
+            raise RefusedError(Reason.PREFIX_RESERVED, reason)
     new = Instance(
         number,
         old.overlay if command.overlay is None else tuple(sorted(set(command.overlay))),
@@ -46,8 +47,9 @@ def set_instance(state: State, command: commands.SetInstance) -> Applied:
     if number not in state.instances and len(state.instances) >= MAX_INSTANCES:
         raise RefusedError(Reason.LIMIT, f"more than {MAX_INSTANCES} instances")
     overlay = " ".join(map(text, new.overlay)) or "of the cluster"
-    most, early = new.max_mappings or "default", "on" if new.early_packets else "off"
-    detail = f"overlay {overlay}, most mappings {most}, early packets {early}"
+    limit = new.max_mappings or "default"
+    early = "on" if new.early_packets else "off"
+    detail = f"overlay {overlay}, most mappings {limit}, early packets {early}"
     if new.pool:
         detail += f", pool {' '.join(map(text, new.pool))}"
     audit_rows = record(state, command.origin, ("set instance", str(number), detail))

@@ -1,4 +1,4 @@
-"""The state machine that the replicated log drives, and its newest changes."""
+"""The state machine that the replicated log drives, its snapshots, and its recent changes."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
@@ -24,11 +24,15 @@ from wgmap_cluster.state.state import State
 
 SNAPSHOT_FORMAT = 4
 PIECE_BYTES = 64 * 1024
-MAX_ROWS = 200_000  # of changes that are kept; the oldest go
-# What is possible while a backup is being restored.
+MAX_ROWS = 200_000  # in the buffer of recent changes
+# The commands that are allowed while a backup is being restored.
 DURING_RESTORE = (
-    *(commands.RestoreBegin, commands.RestoreRows, commands.RestoreEnd),
-    *(commands.Expire, commands.SetServer, commands.RemoveServer),
+    commands.RestoreBegin,
+    commands.RestoreRows,
+    commands.RestoreEnd,
+    commands.Expire,
+    commands.SetServer,
+    commands.RemoveServer,
 )
 RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Bootstrap: cluster.bootstrap,
@@ -39,7 +43,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.SetPeer: peers.set_peer,
     commands.Revoke: peers.revoke,
     commands.Register: registration.register,
-    commands.Renew: registration.seen,
+    commands.Renew: registration.renew,
     commands.Expire: registration.expire,
     commands.RestoreBegin: restore.begin,
     commands.RestoreRows: restore.rows,
@@ -53,28 +57,28 @@ _HEAD = msgspec.msgpack.Decoder(tuple[int, int, int])  # format, index, version 
 
 
 class SnapshotError(ValueError):
-    """The bytes are no snapshot of this version."""
+    """The bytes are not a snapshot that this version can read."""
 
 
 class ChangeSet(msgspec.Struct, frozen=True):
-    """What commands changed: rows, in order, as of the last one's index."""
+    """The rows that consecutive commands changed, in order, and the last command's index."""
 
     index: int
     rows: Sequence[Row]
 
 
 class Changes:
-    """The rows that the last commands changed, kept once: who follows is an index in the log."""
+    """A bounded buffer of recently changed rows. Each consumer keeps only its index in the log."""
 
     def __init__(self) -> None:
         self.index = 0  # of the last command that was applied
         self._count = 0
-        self._base = 0  # everything behind it is there
+        self._base = 0  # all changes after this index are in the buffer
         self._rows: dict[int, tuple[Row, ...]] = {}
         self._waiting = set[Callable[[], None]]()
 
     def add(self, index: int, rows: tuple[Row, ...]) -> None:
-        """Keep what a command changed, perhaps nothing."""
+        """Store the rows, if any, that a command changed, and drop the oldest beyond MAX_ROWS."""
         self.index = index
         if rows:
             self._rows[index] = rows
@@ -85,16 +89,18 @@ class Changes:
         self._wake()
 
     def restart(self, index: int) -> None:
-        """Forget all: the state was replaced as a whole, and is as of ``index``."""
-        self.index = self._base = index
-        self._rows, self._count = {}, 0
+        """Empty the buffer, because the whole state was replaced by the state at ``index``."""
+        self.index = index
+        self._base = index
+        self._rows = {}
+        self._count = 0
         self._wake()
 
     def since(self, index: int, most: int = 1) -> ChangeSet | None:
-        """Return what changed after an index: of one command, or of several with ``most`` rows.
+        """Return the changes after ``index``: whole commands, until there are ``most`` rows.
 
-        None where some of it is no longer here, and for an index below 0: then the whole state is
-        to be looked at, as of the present index.
+        Returns None if some of them have been dropped, or if ``index`` is negative. The consumer
+        must then read the whole state, as of the current index.
         """
         if index < self._base:
             return None
@@ -105,19 +111,22 @@ class Changes:
         return ChangeSet(index, rows)
 
     def once(self, callback: Callable[[], None]) -> None:
-        """Call back once when there is more, however often this is asked; at times there is not."""
+        """Call back once at the next command or restart, even if it changes no row.
+
+        Registering the same callback again has no effect.
+        """
         self._waiting.add(callback)
 
     def _wake(self) -> None:
-        """Have everybody who waits look again."""
+        """Call and forget all waiting callbacks."""
         while self._waiting:
             self._waiting.pop()()
 
 
 class Machine:
-    """Implements ``raft.interface.StateMachine``.
+    """Implements ``log.interface.StateMachine``.
 
-    ``state`` is for reading, ``changes`` for who follows it; nobody is called back.
+    Other components read ``state``, and follow ``changes`` at their own pace.
     """
 
     def __init__(self) -> None:
@@ -131,16 +140,17 @@ class Machine:
         return self.changes.index
 
     def apply(self, index: int, command: bytes) -> Done | Refused:
-        """Apply one committed command; returns what came of it.
+        """Apply one committed command and return its result.
 
-        Total, but for a command of a newer version: that raises CannotApplyError, for others
-        apply it.
+        Invalid commands are refused. Only a command of a newer version raises CannotApplyError:
+        other servers apply it, so this one must stop.
         """
         rows: tuple[Row, ...] = ()
         result: Done | Refused
         try:
             applied = decide(self.state, commands.decode(command))
-            rows, result = applied.rows, Done(applied.subjects)
+            rows = applied.rows
+            result = Done(applied.subjects)
         except commands.NewerCommandError as error:
             raise CannotApplyError(str(error)) from error
         except commands.CommandError as error:
@@ -153,15 +163,15 @@ class Machine:
         return result
 
     def snapshot(self) -> Iterable[bytes]:
-        """Copy the tables (shallow) now; the pieces may be drawn later, in another thread."""
+        """Copy the tables now, and return pieces that another thread may encode later."""
         return _snapshot_pieces(self.index, self.copies())
 
     def copies(self) -> list[list[Row]]:
-        """Return all rows as they are now, table by table."""
+        """Return a shallow copy of the rows of each table."""
         return [list(table.values()) for table in self.state.tables]
 
     def restore(self, pieces: Iterator[bytes]) -> None:
-        """Replace the whole state; raises SnapshotError and then changes nothing."""
+        """Replace the whole state by a snapshot; raises SnapshotError and then changes nothing."""
         state = State()
         try:
             form, index, version = _HEAD.decode(next(pieces, b""))
@@ -180,21 +190,21 @@ class Machine:
 
 
 class Copy(Machine):
-    """A machine of another process: it gets the rows that commands changed, not the commands."""
+    """The state in another process, which receives changed rows instead of commands."""
 
     def __init__(self) -> None:
         """Start with an empty state."""
         super().__init__()
-        self._next: State | None = None  # being filled; until then the present one stays
+        self._next: State | None = None  # replaces ``state`` once it is complete
 
     def break_off(self) -> None:
-        """Forget rows that did not all come."""
+        """Discard an incomplete transfer of the whole state."""
         self._next = None
 
     def put(
         self, index: int, rows: tuple[Row, ...], *, begins: bool = False, ends: bool = False
     ) -> None:
-        """Take rows as of an index; between ``begins`` and ``ends`` all come again."""
+        """Store rows as of ``index``. From ``begins`` to ``ends`` they replace the whole state."""
         if begins:
             self._next = State()
         state = self._next or self.state
@@ -203,7 +213,8 @@ class Copy(Machine):
         if self._next is None:
             self.changes.add(index, rows)
         elif ends:
-            self.state, self._next = self._next, None
+            self.state = self._next
+            self._next = None
             self.changes.restart(index)
 
 
@@ -215,7 +226,7 @@ def _snapshot_pieces(index: int, tables: list[list[Row]]) -> Iterator[bytes]:
 
 
 def decide(state: State, command: commands.Command) -> Applied:
-    """Return what a command does to a state, which is not touched; raises RefusedError."""
+    """Return the rows that a command changes, without changing the state; raises RefusedError."""
     if not state.cluster.id and not isinstance(command, commands.Bootstrap):
         raise RefusedError(Reason.NOT_FOUNDED)
     if state.cluster.restoring and not isinstance(command, DURING_RESTORE):
@@ -224,7 +235,7 @@ def decide(state: State, command: commands.Command) -> Applied:
 
 
 def digest(tables: Iterable[Iterable[Row]]) -> bytes:
-    """Return 32 bytes that are equal for the same rows, in whatever order."""
+    """Return a 32-byte hash of rows that does not depend on their order."""
     rows = (msgspec.msgpack.encode(row) for table in tables for row in table)
     total = sum(int.from_bytes(sha256(row).digest()) for row in rows)
     return (total % (1 << 256)).to_bytes(32)

@@ -1,7 +1,7 @@
-"""Prefixes as bytes: which hold others, and which may be enrolled.
+"""Prefixes as bytes (the length, then the address): containment, and which may be enrolled.
 
-Without ``ipaddress``: what it says of a prefix has changed between releases of Python, and all
-servers must decide alike.
+This module avoids ``ipaddress``, whose classification of prefixes has changed between releases of
+Python, because all servers must decide alike.
 """
 
 import socket
@@ -14,7 +14,7 @@ MAX_PREFIXES = 64  # enrolled for one peer, and registered by one peer
 Prefix = Annotated[bytes, Meta(min_length=5, max_length=17)]
 Prefixes = Annotated[tuple[Prefix, ...], Meta(max_length=MAX_PREFIXES)]
 
-MESH_BITS = {4: 32, 16: 64}  # around a server's mesh address nobody may enrol anything
+MESH_BITS = {4: 32, 16: 64}  # by address size: the prefix reserved around a mesh address
 _NEVER_UNICAST = (
     *(bytes((8, first, 0, 0, 0)) for first in (0, 127)),
     bytes((16, 169, 254, 0, 0)),
@@ -27,53 +27,56 @@ _NEVER_UNICAST = (
 
 
 def is_prefix(data: bytes) -> bool:
-    """Say whether these bytes are a prefix, with no bit set behind its length."""
-    spare = 8 * (len(data) - 1) - data[0] if data else -1
-    return len(data) in {5, 17} and spare >= 0 and not int.from_bytes(data[1:]) & (1 << spare) - 1
+    """Return whether the bytes are a prefix without host bits."""
+    if len(data) not in {5, 17}:
+        return False
+    host_bits = 8 * (len(data) - 1) - data[0]
+    return host_bits >= 0 and int.from_bytes(data[1:]) % (1 << host_bits) == 0
 
 
 def is_host(prefix: bytes) -> bool:
-    """Say whether a prefix is one address."""
+    """Return whether a prefix is a single address."""
     return prefix[0] == 8 * (len(prefix) - 1)
 
 
 def host(address: bytes) -> bytes:
-    """Return the prefix of one address."""
+    """Return the /32 or /128 prefix of an address."""
     return bytes((8 * len(address),)) + address
 
 
 def nth_host(prefix: bytes, number: int) -> bytes:
-    """Return the prefix of one address in a prefix; 0 is the first."""
+    """Return the host prefix of an address inside a prefix, counting from 0."""
     return host((int.from_bytes(prefix[1:]) + number).to_bytes(len(prefix) - 1))
 
 
 def around(address: bytes, length: int) -> bytes:
-    """Return the prefix of this length that holds an address."""
-    spare = 8 * len(address) - length
-    return bytes((length,)) + (int.from_bytes(address) >> spare << spare).to_bytes(len(address))
+    """Return the prefix of the given length that contains an address."""
+    host_bits = 8 * len(address) - length
+    network = int.from_bytes(address) >> host_bits << host_bits
+    return bytes((length,)) + network.to_bytes(len(address))
 
 
 def covers(wide: bytes, prefix: bytes) -> bool:
-    """Say whether one prefix holds another, or is the same."""
+    """Return whether ``wide`` contains or equals ``prefix``."""
     if len(wide) != len(prefix) or wide[0] > prefix[0]:
         return False
-    spare = 8 * (len(wide) - 1) - wide[0]
-    return int.from_bytes(wide[1:]) >> spare == int.from_bytes(prefix[1:]) >> spare
+    host_bits = 8 * (len(wide) - 1) - wide[0]
+    return int.from_bytes(wide[1:]) >> host_bits == int.from_bytes(prefix[1:]) >> host_bits
 
 
-def overlaps(one: bytes, other: bytes) -> bool:
-    """Say whether two prefixes share an address."""
-    return covers(one, other) or covers(other, one)
+def overlaps(first: bytes, second: bytes) -> bool:
+    """Return whether two prefixes share an address."""
+    return covers(first, second) or covers(second, first)
 
 
 def text(prefix: bytes) -> str:
-    """Write a prefix for people. The audit trail has it, so the C library does: its form stays."""
+    """Return CIDR notation. The audit trail stores it, so the C library's stable form is used."""
     family = socket.AF_INET if len(prefix) == 5 else socket.AF_INET6
     return f"{socket.inet_ntop(family, prefix[1:])}/{prefix[0]}"
 
 
 def problem(prefix: bytes, reserved: Iterable[bytes]) -> str | None:
-    """Say why nobody may enrol a prefix; ``reserved``: the cluster's own. None: somebody may."""
+    """Return why a prefix cannot be enrolled, or None. ``reserved`` are the cluster's own."""
     for own in reserved:
         if overlaps(prefix, own):
             return f"{text(prefix)} overlaps {text(own)}, which is the cluster's own"

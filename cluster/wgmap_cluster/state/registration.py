@@ -1,4 +1,4 @@
-"""Decisions about registrations: Map-Registers, peers seen, the clock and expiry."""
+"""Rules for mappings: Map-Registers, renewals, the replicated clock and expiry."""
 
 from enum import StrEnum
 
@@ -13,19 +13,19 @@ from wgmap_cluster.state.rows import Mapping, Peer, Place, Registration, Row, ne
 from wgmap_cluster.state.state import State
 
 GRACE = 3  # TTLs without a registration, then the mappings are removed
-INSTANCE_MAPPINGS = 1_000_000  # of one instance, by default: part of the rules, the same everywhere
+INSTANCE_MAPPINGS = 1_000_000  # the default limit; all servers need the same value
 
 
 class Taken(StrEnum):
-    """What a registration means to what is stored."""
+    """The effect of a registration on the stored state."""
 
     APPLIED = "applied"
     UNCHANGED = "unchanged"  # the same nonce and content again
-    OUTDATED = "outdated"  # nothing changes: its peer continues from the stored nonce and mappings
+    OUTDATED = "outdated"  # ignored; the peer must continue from the stored nonce and mappings
 
 
 def expires_at(last: Registration) -> float:
-    """Return when a peer's mappings go unless it is seen again, by the replicated clock."""
+    """Return when a peer's mappings expire without a renewal, by the replicated clock."""
     return last.seen + GRACE * 60 * last.ttl_minutes
 
 
@@ -36,11 +36,11 @@ def instance_limit(state: State, instance: int) -> int:
 
 
 def find_peer(state: State, command: commands.Register) -> Peer:
-    """Return the peer that registers; raises RefusedError where it may not do so.
+    """Return the peer that sent a registration; raises RefusedError if it is not allowed.
 
-    A prefix belongs to the peer with the longest enrolled prefix over it, a data key to the one
-    that registered it first: agents know peers by their keys, and drop them by these. Called as
-    well before a registration is proposed: what is refused now would be refused then.
+    A prefix belongs to the peer with the longest enrolled prefix that covers it. A data key belongs
+    to the peer that registered it first, because agents identify WireGuard peers by their keys. The
+    responder calls this too, so that it proposes no registration that would be refused.
     """
     peer = state.peers.get(state.addresses.get(command.control_address, 0))
     if peer is None:
@@ -52,7 +52,7 @@ def find_peer(state: State, command: commands.Register) -> Peer:
     keyless = () if command.data_key else [offer for offer in command.offers if offer.ttl_minutes]
     if keyless and peer.control_key:
         raise RefusedError(Reason.INVALID, f"{peer.name}: no data key")
-    if keyless and not all(offer.locators for offer in keyless):  # no relay reaches it
+    if keyless and not all(offer.locators for offer in keyless):  # It cannot be relayed either.
         raise RefusedError(Reason.INVALID, f"{peer.name}: a mapping without endpoints")
     if state.data_keys.get(command.data_key, peer.number) != peer.number:
         raise RefusedError(Reason.DATA_KEY_TAKEN, peer.name)
@@ -64,10 +64,10 @@ def find_peer(state: State, command: commands.Register) -> Peer:
 
 
 def classify(state: State, peer: Peer, command: commands.Register) -> Taken:
-    """Tell by its nonce what a registration means.
+    """Compare a registration with the peer's last one, by nonce and content.
 
-    Nonces of plain LISP clients (those with a LISP key) are not in order: theirs take effect in the
-    order of commit.
+    The nonces of plain LISP clients (peers with a LISP key) are not ordered, so their registrations
+    take effect in the order of commit.
     """
     last = state.registrations.get(peer.number)
     if last is None:
@@ -80,7 +80,7 @@ def classify(state: State, peer: Peer, command: commands.Register) -> Taken:
 
 
 def is_in_force(state: State, peer: Peer, command: commands.Register) -> bool:
-    """Say whether all that a registration would set is so already (nothing has expired)."""
+    """Return whether a registration would change no mapping."""
     changes, _ = _set_mappings(state, peer, command)
     return not changes
 
@@ -92,7 +92,7 @@ def standing(state: State, peer: int) -> tuple[Mapping, ...]:
 
 
 def register(state: State, command: commands.Register) -> Applied:
-    """Register: replace the peer's mappings by what it offers."""
+    """Replace a peer's mappings by those in its registration."""
     peer = find_peer(state, command)
     last = state.registrations.get(peer.number)
     if classify(state, peer, command) is Taken.OUTDATED:
@@ -104,7 +104,7 @@ def register(state: State, command: commands.Register) -> Applied:
         command.nonce,
         command.digest(),
         state.cluster.clock,
-        min([one.ttl_minutes for one in mappings.values()] or [0]),
+        min([mapping.ttl_minutes for mapping in mappings.values()] or [0]),
         command.data_key or (last.data_key if last else b""),
     )
     if new != last:
@@ -112,18 +112,18 @@ def register(state: State, command: commands.Register) -> Applied:
     return Applied(tuple(rows))
 
 
-def seen(state: State, command: commands.Renew) -> Applied:
-    """Note that these peers repeated their register."""
+def renew(state: State, command: commands.Renew) -> Applied:
+    """Postpone the expiry of peers that have repeated their registration."""
     clock = state.cluster.clock
-    known = (state.registrations.get(one) for one in dict.fromkeys(command.peers))
+    known = (state.registrations.get(number) for number in dict.fromkeys(command.peers))
     rows = [replace(last, seen=clock) for last in known if last and last.seen < clock]
     return Applied(tuple(rows), len(rows))
 
 
 def expire(state: State, command: commands.Expire) -> Applied:
-    """Set the clock; remove old invitations, and the mappings of peers whose grace is over.
+    """Advance the clock, and remove old invitations and the mappings of expired peers.
 
-    A peer that was seen meanwhile keeps them.
+    A listed peer that has renewed its registration in the meantime keeps its mappings.
     """
     rows: list[Row] = list(delete_old(state, command.clock))
     for number in dict.fromkeys(command.peers):
@@ -142,21 +142,25 @@ def _set_mappings(
     """Return the changes to the peer's mappings, and the mappings afterwards."""
     mappings = dict(state.held.get(peer.number, {}))
     offers = {(command.instance, offer.prefix): offer for offer in command.offers}
-    left = [place for place, offer in offers.items() if not offer.ttl_minutes and place in mappings]
+    removed = [
+        place for place, offer in offers.items() if not offer.ttl_minutes and place in mappings
+    ]
     if not peer.spec.lisp_key:  # a plain LISP client registers each of its prefixes alone
-        left += [place for place in mappings if place not in offers]
-    rows = list(withdraw(state, [mappings.pop(place) for place in left])) if left else []
+        removed += [place for place in mappings if place not in offers]
+    rows = list(withdraw(state, [mappings.pop(place) for place in removed])) if removed else []
     for place, offer in offers.items():
         if offer.ttl_minutes:
-            new = _next(state, peer, place, command.data_key, offer)
+            new = _next_mapping(state, peer, place, command.data_key, offer)
             if mappings.get(place) != new:
                 rows.append(new)
             mappings[place] = new
     return rows, mappings
 
 
-def _next(state: State, peer: Peer, place: Place, key: bytes, offer: commands.Offer) -> Mapping:
-    """Return the mapping that an offer makes: the present one, or one of the next version."""
+def _next_mapping(
+    state: State, peer: Peer, place: Place, key: bytes, offer: commands.Offer
+) -> Mapping:
+    """Return the mapping for an offer: the current one if equal, else one of the next version."""
     present = state.mappings.get(place)
     version = present.version if present else state.last_version(place)
     new = Mapping(*place, peer.number, key, offer.locators, offer.ttl_minutes, version)
@@ -172,6 +176,6 @@ def _check_limits(state: State, peer: Peer, instance: int, count: int) -> None:
     if count > limit:
         detail = f"{peer.name}: {count} mappings, its limit is {limit}"
         raise RefusedError(Reason.LIMIT, detail)
-    most = instance_limit(state, instance)
-    if state.sizes[instance] + added > most:
-        raise RefusedError(Reason.LIMIT, f"{peer.name}: instance {instance} is limited to {most}")
+    limit = instance_limit(state, instance)
+    if state.sizes[instance] + added > limit:
+        raise RefusedError(Reason.LIMIT, f"{peer.name}: instance {instance} is limited to {limit}")

@@ -1,8 +1,8 @@
-"""A backup comes back, piece by piece, into a cluster that is empty.
+"""Rules for restoring a backup, piece by piece, into an empty cluster.
 
-While it does, nobody registers and operators change nothing but servers. Pieces are numbered and
-take effect once, so a restore that was broken off continues where it stopped. What is not restored:
-the cluster's id (a restored cluster is another one), its servers and its clock.
+During a restore agents cannot register, and operators can change only the servers. Pieces are
+numbered and take effect once, so an interrupted restore continues where it stopped. The cluster's
+ID, servers and clock are not restored: the result is a new cluster.
 """
 
 from collections.abc import Iterator
@@ -32,12 +32,12 @@ from wgmap_cluster.state.rows import (
 )
 from wgmap_cluster.state.state import State
 
-MAX_FRESH_AUDIT = 1000  # audit rows that an empty cluster may have; they give way
+MAX_FRESH_AUDIT = 1000  # audit rows that an empty cluster may have; a restore deletes them
 RESTORED = ("overlay", "last_peer", "last_revocation", "last_audit", "version_floor")
 
 
 def begin(state: State, command: commands.RestoreBegin) -> Applied:
-    """Begin, or say how many pieces of the same backup are in already."""
+    """Begin a restore. If it is under way, the result counts the pieces already applied."""
     cluster = state.cluster
     if cluster.restoring == command.digest:
         return Applied(subjects=cluster.restored)
@@ -52,17 +52,18 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
     if len(state.audit) > MAX_FRESH_AUDIT:
         raise RefusedError(Reason.NOT_EMPTY, "it has a long audit trail")
     if command.control_prefix != cluster.control_prefix:
-        own, its = text(cluster.control_prefix), text(command.control_prefix)
-        detail = f"the backup's control prefix is {its}, this cluster's {own}"
+        own = text(cluster.control_prefix)
+        of_backup = text(command.control_prefix)
+        detail = f"the backup's control prefix is {of_backup}, this cluster's {own}"
         raise RefusedError(Reason.INVALID, detail)
     begun = replace(cluster, restoring=command.digest, restored=0)
     return Applied((*map(tombstone, state.audit.values()), begun), 0)
 
 
 def rows(state: State, command: commands.RestoreRows) -> Applied:
-    """Put one piece in."""
+    """Apply one piece, unless it has been applied before."""
     cluster = state.cluster
-    if cluster.restored_from == command.digest:  # somebody else was faster
+    if cluster.restored_from == command.digest:  # A concurrent request has finished the restore.
         return Applied(subjects=command.number)
     _check_digest(cluster, command.digest)
     if command.number <= cluster.restored:
@@ -72,7 +73,7 @@ def rows(state: State, command: commands.RestoreRows) -> Applied:
         raise RefusedError(Reason.INVALID, detail)
     cluster = replace(cluster, restored=command.number)
     changed: list[Row] = []
-    for row in _checked(state, command.rows):
+    for row in _validate_rows(state, command.rows):
         if isinstance(row, Cluster):
             cluster = replace(cluster, **{name: getattr(row, name) for name in RESTORED})
         else:
@@ -81,7 +82,7 @@ def rows(state: State, command: commands.RestoreRows) -> Applied:
 
 
 def end(state: State, command: commands.RestoreEnd) -> Applied:
-    """End: from here on this is a cluster like any other."""
+    """Finish the restore, after which the cluster accepts all commands again."""
     cluster = state.cluster
     if cluster.restored_from == command.digest:
         return Applied(subjects=command.pieces)
@@ -99,32 +100,32 @@ def _check_digest(cluster: Cluster, digest: bytes) -> None:
         raise RefusedError(Reason.INVALID, "this backup is not being restored")
 
 
-def _checked(state: State, data: bytes) -> Iterator[Row]:
-    """Yield the rows of a piece; raises RefusedError for what no command could have made."""
-    seen = set[object]()
+def _validate_rows(state: State, data: bytes) -> Iterator[Row]:
+    """Yield the rows of a piece; raises RefusedError for a row that no command could create."""
+    claimed = set[object]()
     try:
-        found = unpack(data)
+        unpacked = unpack(data)
     except ValueError as error:
         raise RefusedError(Reason.INVALID, f"a row of the backup: {error}") from error
-    for row in found:
+    for row in unpacked:
         try:
             _check(row)
         except ValueError as error:
             raise RefusedError(Reason.INVALID, f"{type(row).__name__}: {error}") from error
         if isinstance(row, Peer) and not row.revoked:
             peers.check_conflicts(state, row)
-            peers.claim_in_batch(row, seen)
+            peers.claim_in_batch(row, claimed)
         yield row
 
 
 def _check(row: Row) -> None:
-    """See to it that a row is one of a backup, and well formed; raises ValueError."""
+    """Check that a row is well formed and may be in a backup; raises ValueError."""
     match row:
         case Peer():
             check(addresses=(row.control_address,), keys=(row.control_key,))
             row.spec.validate()
         case Mapping():
-            check((at.address for at in row.locators), (row.prefix,), (row.data_key,))
+            check((locator.address for locator in row.locators), (row.prefix,), (row.data_key,))
         case Cluster(overlay=prefixes):
             check(prefixes=prefixes)
         case Instance():

@@ -1,8 +1,8 @@
-"""The rows of the replicated tables: one form in log, snapshot, change stream and backup.
+"""The rows of the replicated tables, encoded alike in snapshots, the change stream and backups.
 
 A row is a msgpack array that begins with the number of its table. Prefixes are bytes as
-``wgmap.addresses.prefix_to_bytes`` writes them, addresses are packed. Rows refer to a peer by its
-number, which is never used again; names are for people, and may change.
+``wgmap.addresses.prefix_to_bytes`` writes them, and addresses are packed. Rows refer to a peer by
+its number, which is never reused; names are for people, and may change.
 """
 
 from collections.abc import Container, Iterable, Iterator
@@ -25,38 +25,39 @@ Key = Annotated[bytes, Meta(max_length=32)]  # of WireGuard; b"": none
 Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
 MAX_LOCATORS = 8  # of a mapping
 # Map-Versions: 12 bits, 1 to 4095, in the circular order of RFC 9302, section 6.
-NO_VERSION = 0  # the null Map-Version: no statement
+NO_VERSION = 0  # the null Map-Version, which means "unknown"
 HIGHEST_VERSION = 4095
 _HALF = 2048
+_MSGPACK_ARRAY_32 = b"\xdd"  # followed by the number of items, in 32 bits
 Place: TypeAlias = tuple[int, bytes]  # an instance, and a prefix or an address in it
 
 
 class Base(Struct, frozen=True, gc=False, array_like=True):
-    """A row; ``key`` is its place in its table."""
+    """The base of all rows. ``key`` is the row's primary key in its table."""
 
     key = property(attrgetter("number"))
 
 
 class Cluster(Base, frozen=True, tag=0):
-    """The one row about the cluster as a whole."""
+    """The single row with the cluster's identity, clock and counters."""
 
-    id: bytes = b""  # 16 bytes; b"": it is not founded
+    id: bytes = b""  # 16 bytes; empty before the bootstrap
     control_prefix: bytes = b""  # a /64
     overlay: Prefixes = ()  # of instances that have none of their own
-    clock: float = 0.0  # replicated: seconds that never go back
-    last_peer: Long = 0  # the last numbers that were given
+    clock: float = 0.0  # the replicated clock, in seconds; it never goes back
+    last_peer: Long = 0  # this and the next two are the last numbers assigned
     last_revocation: Long = 0
     last_audit: Long = 0
-    version_floor: Word = 0  # the last version of prefixes that nothing is known of
+    version_floor: Word = 0  # versions of prefixes without a VersionFloor start above this
     restoring: bytes = b""  # digest of the backup that is being restored
-    restored: Word = 0  # how many of its pieces are in
+    restored: Word = 0  # the number of its pieces that have been applied
     restored_from: bytes = b""  # digest of the backup that this cluster was made from
 
     key = property(lambda _: 0)
 
 
 class Server(Base, frozen=True, tag=1):
-    """A map server; ``underlay`` is its address there, with the two ports of WireGuard."""
+    """A map server. ``underlay`` is the outer address at which its two WireGuard ports listen."""
 
     name: Name
     mesh_key: Key
@@ -81,7 +82,7 @@ class Peer(Base, frozen=True, tag=2):
     spec: PeerSpec
     revoked: bool = False
     revision: Long = 1  # rises with every change by an operator
-    id: Long = 0  # by which agents know it: unlike its number, unique among all clusters
+    id: Long = 0  # identifies it to agents; unlike its number, it is unique among all clusters
 
 
 class Registration(Base, frozen=True, tag=3):
@@ -89,7 +90,7 @@ class Registration(Base, frozen=True, tag=3):
 
     peer: Long
     nonce: Nonce
-    digest: bytes  # of what was registered: equal means "the same again"
+    digest: bytes  # of the content, to recognise a repetition
     seen: float  # replicated clock
     ttl_minutes: Word  # shortest of its mappings; 0: none is left (withdrawn or expired)
     data_key: Key = b""  # stays reserved for the peer after its mappings are gone
@@ -98,7 +99,7 @@ class Registration(Base, frozen=True, tag=3):
 
 
 class Locator(Struct, frozen=True, gc=False, array_like=True):
-    """One endpoint of a mapping, which keeps them in the order of its peer."""
+    """One endpoint of a mapping. A mapping keeps them in the order that its peer registered."""
 
     address: Address
     port: Port
@@ -108,7 +109,7 @@ class Locator(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Mapping(Base, frozen=True, tag=4):
-    """What is served for a prefix."""
+    """The data key and the endpoints that a lookup of a prefix returns."""
 
     instance: Word
     prefix: Prefix
@@ -122,7 +123,7 @@ class Mapping(Base, frozen=True, tag=4):
 
 
 class VersionFloor(Base, frozen=True, tag=5):
-    """The newest version of mappings inside an enrolled prefix that are gone."""
+    """The newest version of any removed mapping inside an enrolled prefix."""
 
     instance: Word
     prefix: Prefix
@@ -132,7 +133,7 @@ class VersionFloor(Base, frozen=True, tag=5):
 
 
 class Audit(Base, frozen=True, tag=6):
-    """Who did what, when (replicated clock, and the wall clock of the server that was asked)."""
+    """An entry of the audit trail, with the replicated clock and the proposing server's time."""
 
     number: Long
     clock: float
@@ -145,35 +146,35 @@ class Audit(Base, frozen=True, tag=6):
 
 
 class Revocation(Base, frozen=True, tag=7):
-    """What every agent must drop; agents that were away ask for those since their last one."""
+    """A revoked peer. Agents that were offline ask for the numbers after their last one."""
 
     number: Long
     peer: Long
     instance: Word
-    prefixes: Prefixes  # enrolled ones, under which its mappings lay
+    prefixes: Prefixes  # its enrolled prefixes, which covered its mappings
     data_key: Key  # the last one, for operators; b"" where the peer never had any
-    peer_id: Long = 0  # agents go by this alone, because the peer had no say in it
+    peer_id: Long = 0  # agents use only this, because the peer could not choose it
 
 
 class Instance(Base, frozen=True, tag=8):
-    """A virtual network that has values of its own."""
+    """The settings of a virtual network, if they differ from the defaults."""
 
     number: Word
     overlay: Prefixes = ()  # empty: the cluster's
     max_mappings: Word = 0  # 0: the default
     early_packets: bool = True
-    pool: Prefixes = ()  # of which hosts that join get addresses; empty: the overlay
+    pool: Prefixes = ()  # the addresses for hosts that join; if empty, the overlay
 
 
 class Invitation(Base, frozen=True, tag=9):
-    """Lets hosts join. The row stays for a day after its end: to say what became of it."""
+    """An invitation for hosts to join. It is kept for a day after its end, to explain refusals."""
 
     id: Name
-    name: str  # of who joins: {host} is its own name, {n} the number in its addresses
+    name: str  # for new peers: {host} is the host's name, {n} the number in its addresses
     instance: Word
     spec: PeerSpec  # of each host that joins; without prefixes it gets the next free addresses
-    keys: tuple[Key, ...]  # public ones of its control tunnels, ...
-    addresses: tuple[Address, ...]  # ... and their control addresses
+    keys: tuple[Key, ...]  # the public keys of its temporary control tunnels
+    addresses: tuple[Address, ...]  # the control addresses of those keys
     expires: float  # replicated clock
     uses: Word  # hosts that may join; 0: it was withdrawn
     replaces: Word  # number of the peer whose name and prefixes the host takes over; 0: none
@@ -184,14 +185,14 @@ class Invitation(Base, frozen=True, tag=9):
 
 
 class Allocation(Base, frozen=True, tag=10):
-    """Where the search for the next free addresses of an instance begins."""
+    """The position at which the search for an instance's next free addresses starts."""
 
     number: Word  # of the instance
     last: Long  # the last host number that was given
 
 
 class Tombstone(Base, frozen=True, tag=255):
-    """A row that was removed: the number of its table, and its place there."""
+    """The removal of a row: the number of its table, and its key."""
 
     table: Octet
     place: int | str | tuple[int, bytes]
@@ -220,14 +221,14 @@ table_of = TABLES.index
 
 
 def about(rows: Iterable[Row], kinds: Container[type[Row]]) -> list[Row]:
-    """Return the rows of these types, and those that remove such a row."""
+    """Return the rows of the given types, and the tombstones of such rows."""
     return [
         row for row in rows if (TABLES[row.table] if type(row) is Tombstone else type(row)) in kinds
     ]
 
 
 def tombstone(row: Row) -> Tombstone:
-    """Return what removes a row."""
+    """Return the tombstone that removes a row."""
     return Tombstone(table_of(type(row)), row.key)
 
 
@@ -235,14 +236,15 @@ _DECODER = msgspec.msgpack.Decoder(list[Row])
 
 
 def pack(rows: Iterable[Row], most: int) -> Iterator[bytes]:
-    """Write rows as msgpack arrays of about ``most`` bytes at most; no row is divided."""
+    """Encode rows as msgpack arrays of up to about ``most`` bytes, without splitting a row."""
     piece: list[bytes] = []
     size = 0
     for row in rows:
         data = msgspec.msgpack.encode(row)
         if piece and size + len(data) > most:
             yield _array(piece)
-            piece, size = [], 0
+            piece = []
+            size = 0
         piece.append(data)
         size += len(data)
     if piece:
@@ -250,11 +252,11 @@ def pack(rows: Iterable[Row], most: int) -> Iterator[bytes]:
 
 
 def _array(items: list[bytes]) -> bytes:
-    return b"\xdd" + len(items).to_bytes(4) + b"".join(items)
+    return _MSGPACK_ARRAY_32 + len(items).to_bytes(4) + b"".join(items)
 
 
 def unpack(piece: bytes) -> list[Row]:
-    """Read one piece; raises ValueError."""
+    """Decode one array of rows; raises ValueError."""
     return _DECODER.decode(piece)
 
 
@@ -264,7 +266,7 @@ def next_version(version: int) -> int:
 
 
 def is_newer(version: int, other: int) -> bool:
-    """Tell whether ``version`` is newer than ``other``; anything is newer than no version."""
+    """Return whether ``version`` is newer than ``other``. Any version is newer than null."""
     if NO_VERSION in (version, other):
         return version != other and other == NO_VERSION
     if version > other:

@@ -26,7 +26,7 @@ def set_server(state: State, command: commands.SetServer) -> Applied:
 
 
 def remove_server(state: State, command: commands.RemoveServer) -> Applied:
-    """Take a server out of the set."""
+    """Remove a server, unless it is the last one."""
     if command.name not in state.servers:
         raise RefusedError(Reason.UNKNOWN_SERVER, command.name)
     if len(state.servers) == 1:

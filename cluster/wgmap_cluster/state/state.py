@@ -1,6 +1,6 @@
-"""The replicated tables with the indexes that follow from them: the same in every process.
+"""The replicated tables and their indexes, used by every process of a server.
 
-Everything is changed through ``put``, row by row, so that indexes and tables cannot disagree.
+All changes go through ``put``, row by row, so that indexes and tables cannot disagree.
 """
 
 from collections import Counter, defaultdict
@@ -35,7 +35,7 @@ from wgmap_cluster.state.rows import (
 
 
 class Lengths:
-    """Which prefix lengths a table has: a longest match tries only those, a handful in practice."""
+    """The prefix lengths in use in a table. A longest-prefix match tries only these few."""
 
     def __init__(self) -> None:
         """Start without any prefix."""
@@ -43,15 +43,18 @@ class Lengths:
         self._longest_first: dict[tuple[int, int], tuple[int, ...]] = {}
 
     def count(self, place: Place, by: int) -> None:
-        """Count one more prefix, or (-1) one less."""
-        space, length = (place[0], len(place[1])), place[1][0]
+        """Record that a prefix was added (``by`` is 1) or removed (-1)."""
+        instance, prefix = place
+        space = (instance, len(prefix))  # one address family of one instance
+        length = prefix[0]
         counts = self._counts[space]
-        before, counts[length] = counts[length], counts[length] + by
+        before = counts[length]
+        counts[length] = before + by
         if not (before and counts[length]):
             self._longest_first[space] = tuple(sorted(+counts, reverse=True))
 
     def covering(self, place: Place) -> Iterator[Place]:
-        """Yield the places of all lengths in use around a prefix, itself first."""
+        """Yield the covering prefix of each length in use, the longest first."""
         instance, prefix = place
         for length in self._longest_first.get((instance, len(prefix)), ()):
             if length == prefix[0]:
@@ -61,7 +64,7 @@ class Lengths:
 
 
 class Counts(NamedTuple):
-    """Sizes, for status and metrics; ``peers`` without the revoked ones."""
+    """The sizes of the tables. ``peers`` excludes revoked peers."""
 
     peers: int
     revoked: int
@@ -81,49 +84,64 @@ class State:
         self.mappings: dict[Place, Mapping] = {}
         self.past: dict[Place, VersionFloor] = {}
         self.audit: dict[int, Audit] = {}
-        # By number: a copy gets new ones before it has all that are older.
+        # Sorted by number, because a copy may receive new revocations before older ones.
         self._revocations = SortedDict()
         self.revocations: dict[int, Revocation] = self._revocations
         self.instances: dict[int, Instance] = {}
         self.invitations: dict[str, Invitation] = {}
         self.allocations: dict[int, Allocation] = {}
         self.tables: tuple[dict[Any, Any], ...] = (  # as in TABLES
-            *({}, self.servers, self.peers, self.registrations, self.mappings),
-            *(self.past, self.audit, self.revocations, self.instances),
-            *(self.invitations, self.allocations),
+            {},
+            self.servers,
+            self.peers,
+            self.registrations,
+            self.mappings,
+            self.past,
+            self.audit,
+            self.revocations,
+            self.instances,
+            self.invitations,
+            self.allocations,
         )
-        self.names: dict[str, int] = {}  # of peers, revoked or not: their numbers
-        self.keys: dict[bytes, int] = {}  # by control key
-        self.addresses: dict[bytes, int] = {}  # by control address
-        self.invited: dict[bytes, str] = {}  # by control address: of which invitation
-        self.data_keys: dict[bytes, int] = {}  # by the data key that a peer registered last
-        self.held: dict[int, dict[Place, Mapping]] = {}  # by peer: what it has registered
-        self.members: Counter[int] = Counter()  # of instances: peers that are not revoked
-        self.sizes: Counter[int] = Counter()  # of instances: mappings
+        self.names: dict[str, int] = {}  # peer numbers by name, including revoked peers
+        self.keys: dict[bytes, int] = {}  # peer numbers by control key
+        self.addresses: dict[bytes, int] = {}  # peer numbers by control address
+        self.invited: dict[bytes, str] = {}  # invitation IDs by control address
+        self.data_keys: dict[bytes, int] = {}  # peer numbers by their last registered data key
+        self.held: dict[int, dict[Place, Mapping]] = {}  # mappings by peer number
+        self.members: Counter[int] = Counter()  # by instance: the peers that are not revoked
+        self.sizes: Counter[int] = Counter()  # by instance: the number of mappings
         self._numbers: list[int] = []  # of all peers; it only grows, so all walks share it
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
-        self._owned, self._mapped, self._passed = Lengths(), Lengths(), Lengths()
+        self._enrolled_lengths = Lengths()
+        self._mapping_lengths = Lengths()
+        self._floor_lengths = Lengths()
 
     def put(self, row: Row) -> None:
-        """Set or remove one row, and keep the indexes."""
+        """Insert or replace a row, or apply a tombstone, and update the indexes."""
         old: Any
         new: Any = None
         key: Any
         if type(row) is Tombstone:
-            kind, key = TABLES[row.table], row.place
+            kind = TABLES[row.table]
+            key = row.place
             old = self.tables[row.table].pop(key, None)
         else:
             if type(row) is Mapping:
                 self._share(row)
-            kind, key, new = type(row), row.key, row
+            kind = type(row)
+            key = row.key
+            new = row
             table = self.tables[table_of(kind)]
-            old, table[key] = table.get(key), row
+            old = table.get(key)
+            table[key] = row
         if kind is Registration:
             self._index_data_key(key, old.data_key if old else b"", new.data_key if new else b"")
         elif kind is Mapping:
             self._index_mapping(key, old, new)
         elif kind is Peer:
-            self._numbers += () if old else (key,)
+            if old is None:
+                self._numbers.append(key)
             self._index_peer(old, -1)
             self._index_peer(new, 1)
         elif kind is Cluster:
@@ -131,7 +149,7 @@ class State:
         elif kind is Invitation:
             self._index_invitation(old, new)
         elif kind is VersionFloor and (old is None) != (new is None):
-            self._passed.count(key, 1 if new else -1)
+            self._floor_lengths.count(key, 1 if new else -1)
 
     def _share(self, row: Mapping) -> None:
         """Reuse equal values of the peer's other rows: each decoded row has its own copies."""
@@ -176,7 +194,7 @@ class State:
         self.members[peer.instance] += by
         owners = self._owners.setdefault(peer.instance, {})
         for prefix in peer.spec.prefixes:
-            self._owned.count((peer.instance, prefix), by)
+            self._enrolled_lengths.count((peer.instance, prefix), by)
             if by < 0:
                 owners.pop(prefix, None)
             else:
@@ -193,12 +211,12 @@ class State:
         if (old is None) != (new is None):
             by = -1 if new is None else 1
             self.sizes[place[0]] += by
-            self._mapped.count(place, by)
+            self._mapping_lengths.count(place, by)
 
     def walk(self, kinds: Collection[type[Row]], most: int) -> Iterator[tuple[Row, ...]]:
-        """Yield the rows of some tables, ``most`` in a piece, each as it is when its piece comes.
+        """Yield the rows of some tables in batches of ``most``, each read when it is requested.
 
-        Rows that are added meanwhile may be left out: whoever needs them takes the changes as well.
+        Rows that are added meanwhile may be missed, so a consumer must also follow the changes.
         """
         places = (place for peer in self._numbers for place in list(self.held.get(peer, ())))
         # A copy of the keys of these tables would cost megabytes for each reader that is stuck.
@@ -211,7 +229,7 @@ class State:
                 if rows := tuple(table[key] for key in piece if key in table):
                     yield rows
 
-    # What is there.
+    # Queries.
 
     def peer(self, name: str) -> Peer | None:
         """Return the peer of a name, revoked or not."""
@@ -224,30 +242,30 @@ class State:
         return (own.overlay if own else ()) or self.cluster.overlay
 
     def reserved(self) -> Iterator[bytes]:
-        """Yield the prefixes that nobody may enrol: control, and around mesh addresses."""
+        """Yield the prefixes that cannot be enrolled: the control prefix and those of the mesh."""
         if self.cluster.control_prefix:
             yield self.cluster.control_prefix
         for server in self.servers.values():
             yield around(server.mesh_address, MESH_BITS[len(server.mesh_address)])
 
     def owners(self, place: Place) -> Iterator[tuple[Place, int]]:
-        """Yield the enrolled prefixes that hold a prefix, the longest first, and their peers."""
-        for wide in self._owned.covering(place):
+        """Yield each enrolled prefix that covers a prefix, with its peer, the longest first."""
+        for wide in self._enrolled_lengths.covering(place):
             if (peer := self._owners[place[0]].get(wide[1])) is not None:
                 yield wide, peer
 
     def owner(self, place: Place) -> tuple[Place, int]:
-        """Return the longest enrolled prefix that holds a prefix, and the peer that so owns it.
+        """Return the longest enrolled prefix that covers a prefix, and the number of its peer.
 
-        Itself and 0, which is nobody's number, where there is none.
+        If there is none, return the prefix itself and 0, which is no peer's number.
         """
         exact = self._owners.get(place[0], {}).get(place[1])
         return (place, exact) if exact else next(self.owners(place), (place, 0))
 
     def match(self, place: Place) -> Mapping | None:
-        """Return the most specific mapping that holds a prefix, if it serves that prefix."""
-        found = (self.mappings.get(wide) for wide in self._mapped.covering(place))
-        mapping = next(filter(None, found), None)
+        """Return the most specific mapping that covers a prefix, if it applies to that prefix."""
+        candidates = (self.mappings.get(wide) for wide in self._mapping_lengths.covering(place))
+        mapping = next(filter(None, candidates), None)
         return mapping if mapping and self.serves(mapping, place) else None
 
     def serves(self, mapping: Mapping, place: Place) -> bool:
@@ -265,7 +283,7 @@ class State:
     def last_version(self, place: Place) -> int:
         """Return the newest version that a mapping of a prefix may have had before."""
         version = NO_VERSION
-        for wide in self._passed.covering(place):
+        for wide in self._floor_lengths.covering(place):
             if wide in self.past:
                 version = newest(version, self.past[wide].version)
         # Never compared with the others: the floor may be half the circle away from them.
@@ -274,12 +292,12 @@ class State:
     def revoked_since(self, number: int, most: int) -> Iterator[Revocation]:
         """Yield the first ``most`` revocations after a number, the oldest first.
 
-        Numbers have gaps: a restore continues far above those of its backup.
+        Numbers have gaps: after a restore they continue far above those of the backup.
         """
         newer = self._revocations.irange(minimum=number, inclusive=(False, True))
-        return (self.revocations[each] for each in islice(newer, most))
+        return (self.revocations[later] for later in islice(newer, most))
 
     def counts(self) -> Counts:
-        """Return sizes."""
+        """Return the sizes of the tables."""
         revoked = len(self.peers) - sum(self.members.values())
         return Counts(len(self.peers) - revoked, revoked, len(self.mappings), len(self.servers))

@@ -1,4 +1,4 @@
-"""Who sends a request over TCP: bearer tokens, and limits for requests with and without one.
+"""Authentication over TCP: bearer tokens, and rate limits for requests with and without one.
 
 The guard only finds the caller's role. ``routing`` decides whether that role is enough.
 """
@@ -17,8 +17,8 @@ from wgmap_cluster.admin.http.routing import CALLER, ROLE, problem
 from wgmap_cluster.admin.http.tokens import TokenFile, bearer_token
 from wgmap_cluster.rate_limit import RateLimiter
 
-REQUESTS = (50.0, 200)  # a second and at once, of each token
-FAILURES = (0.5, 10)  # of each source; then its requests without a valid token get 429
+REQUESTS = (50.0, 200)  # per second and burst, for each token
+FAILURES = (0.5, 10)  # likewise for each source's requests without a valid token; then 429
 _LOG = Log("admin.guard")
 
 

@@ -1,4 +1,4 @@
-"""The connections of the API over TCP, and whose share each one takes.
+"""Accepts the API's TCP connections, and limits them for each token and for anonymous clients.
 
 A connection counts from ``accept``, before TLS, until its socket is closed and its last request is
 finished. It is anonymous until a valid token is shown on it, and then belongs to that token.
@@ -33,7 +33,7 @@ _LOG = Log("admin.connections")
 
 
 def source_of(address: str) -> str:
-    """Return what counts as one sender: an IPv4 address, or the /64 of an IPv6 address.
+    """Return the source that limits apply to: an IPv4 address, or the /64 of an IPv6 address.
 
     An IPv6 host can use any address of its subnet (RFC 8981).
     """
@@ -54,12 +54,12 @@ class Connection:
     is_serving: bool = False
 
     def is_finished(self) -> bool:
-        """Return whether it costs nothing any more: a request goes on after its client hangs up."""
+        """Return whether the socket is closed and no request runs; one may outlive its client."""
         return self.client.fileno() < 0 and not self.is_serving
 
 
 class Connections:
-    """Accepts TLS connections, and closes those that have no right to stay."""
+    """Accepts TLS connections, and closes those that exceed a limit or lack a valid token."""
 
     def __init__(self, tokens: TokenFile) -> None:
         self._tokens = tokens
@@ -114,7 +114,7 @@ class Connections:
     def _limit_anonymous(self) -> None:
         """If there are too many, close the oldest one of the source that has the most."""
         self._forget_finished()
-        anonymous = {key: each for key, each in self._open.items() if each.holder is None}
+        anonymous = {key: entry for key, entry in self._open.items() if entry.holder is None}
         if len(anonymous) <= MAX_ANONYMOUS:
             return
         counts = Counter(connection.source for connection in anonymous.values())
@@ -124,8 +124,8 @@ class Connections:
     def _limit_garbage(self) -> None:
         """Free the TLS buffers that errors of closed connections hold in reference cycles.
 
-        ``wgmap.daemon.collector`` freezes what is open at one of its looks, and collects that only
-        once an hour. Without a collection by count, strangers could fill gigabytes in that time.
+        ``wgmap.daemon.collector`` freezes objects that are alive when it runs, and collects them
+        only once an hour. Without this collection, strangers could fill gigabytes in that time.
         """
         self._accepted += 1
         if self._accepted % COLLECT_EVERY == 0:
@@ -155,7 +155,7 @@ class Connections:
             self._open.pop(protocol).client.shutdown(socket.SHUT_RDWR)
 
     def _forget_finished(self) -> None:
-        self._open = {key: each for key, each in self._open.items() if not each.is_finished()}
+        self._open = {key: entry for key, entry in self._open.items() if not entry.is_finished()}
 
 
 async def _start_tls(client: socket.socket, protocol: asyncio.Protocol, tls: SSLContext) -> None:

@@ -1,4 +1,4 @@
-"""The HTTP server of the admin API: a unix socket, and where an operator opens it TLS over TCP.
+"""The HTTP server of the admin API: a unix socket and, if configured, TLS over TCP.
 
 It serves the routes of ``api.root`` and the files of the web UI.
 """
@@ -46,20 +46,22 @@ class AdminServer:
     """Serves the admin API on its listeners, and runs the API's background tasks."""
 
     def __init__(self, api: AdminApi, path: Path, tcp: AdminSection | None = None) -> None:
-        """Listen on the unix socket ``path``, and where ``tcp`` says so."""
+        """``path`` is the unix socket. ``tcp`` may configure a TLS listener as well."""
         self._api = api
         self._routes = api.routes()
         self._path = path
         self._tcp = tcp
-        self._open = AsyncExitStack()  # ends what was started, the last first
+        self._open = AsyncExitStack()  # stops everything in the reverse order of starting
 
     async def start(self) -> None:
-        """Listen; raises ConfigError where a listener cannot be had."""
+        """Start listening; raises ConfigError if a listener cannot be opened."""
         async with AsyncExitStack() as opening:
             listener = unix.listen(self._path)
             opening.callback(listener.close)
             runner = await self._run(opening, None)
-            opening.callback(self._path.unlink, missing_ok=True)  # while it is nobody else's
+            opening.callback(
+                self._path.unlink, missing_ok=True
+            )  # before another process can bind it
             await web.SockSite(runner, listener, backlog=tcp_listener.ACCEPT_BATCH).start()
             tcp_listener.set_backlog([listener])
             if self._tcp is not None and self._tcp.listen is not None:
@@ -70,7 +72,7 @@ class AdminServer:
             self._open = opening.pop_all()
 
     async def stop(self) -> None:
-        """Finish what is being answered, for at most SHUTDOWN_S a listener; idempotent."""
+        """Stop, and wait up to SHUTDOWN_S for each listener's running requests. Idempotent."""
         await self._open.aclose()
 
     async def _open_tcp(self, opening: AsyncExitStack, section: AdminSection) -> None:
@@ -109,7 +111,7 @@ class AdminServer:
 
 
 def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> web.Application:
-    """Make the application of one listener of server ``name``; over TCP there is a guard."""
+    """Create the application for one listener of server ``name``. TCP needs a ``guard``."""
     authenticate = _socket_role if guard is None else guard.authenticate
     app = web.Application(middlewares=[problems, authenticate], client_max_size=MAX_BODY_BYTES)
     app[SERVER] = name

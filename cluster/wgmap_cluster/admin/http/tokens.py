@@ -1,8 +1,8 @@
-"""Bearer tokens for the API over TCP: made here, kept as hashes in a file, checked.
+"""Bearer tokens for the API over TCP: their creation, their file of hashes, and their check.
 
-The file has one token a line, ``NAME ROLE HASH``, and comments after ``#``. It is read again when
-it has changed, so a line that is taken out revokes its token at once. A token is ``NAME.SECRET``
-with 32 random bytes in it: a plain SHA-256 is enough for what cannot be guessed.
+The file has one token on each line, ``NAME ROLE HASH``, and comments after ``#``. It is read again
+when it has changed, so deleting a line revokes its token at once. A token is ``NAME.SECRET`` with
+32 random bytes, which cannot be guessed, so a plain SHA-256 is enough.
 """
 
 import hashlib
@@ -23,11 +23,11 @@ MAX_TOKEN = 256  # characters
 ROLE_HEADER = "Wgmap-Role"  # on the admin socket: the role to which a client limits itself
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _HASH = re.compile(r"[0-9a-f]{64}")
-_NOBODY = "0" * 64  # no token has this hash: somebody unknown takes as long as somebody known
+_NOBODY = "0" * 64  # compared for unknown names, so that they take as long as known ones
 
 
 class Role(IntEnum):
-    """What a caller may do; each may do what those before it may."""
+    """A caller's permissions. Each role includes the lower ones."""
 
     READ = 1
     OPERATE = 2
@@ -38,14 +38,14 @@ ROLES = {role.name.lower(): role for role in Role}
 
 
 class Holder(NamedTuple):
-    """Who has a token, and what it may do."""
+    """An entry of the token file: a token's name, its role and its hash."""
 
     name: str
     role: Role
     digest: str
 
     def line(self) -> str:
-        """Write it as in the file."""
+        """Return the entry as a line of the token file."""
         return f"{self.name} {self.role.name.lower()} {self.digest}"
 
 
@@ -64,7 +64,7 @@ def bearer_token(headers: Mapping[str, str]) -> str:
 
 
 def read(text: str, where: str) -> dict[str, Holder]:
-    """Read the file's text; raises ConfigError that names the line, and shows nothing of it."""
+    """Parse the token file; raises ConfigError with the line's number but not its content."""
     holders: dict[str, Holder] = {}
     for number, line in enumerate(text.splitlines(), 1):
         fields = line.partition("#")[0].split()
@@ -86,7 +86,7 @@ def _holder(fields: list[str]) -> Holder | None:
 
 
 def add(path: Path, holder: Holder) -> None:
-    """Add a line to a file, which is made (0600) where there is none; raises WgmapErrors."""
+    """Append an entry to the token file, creating it with mode 0600; raises WgmapErrors."""
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "r+") as file:
@@ -99,19 +99,19 @@ def add(path: Path, holder: Holder) -> None:
 
 
 class TokenFile:
-    """The tokens of a file as it is now."""
+    """The token file, which is read again whenever it changes."""
 
     def __init__(self, path: Path) -> None:
-        """Read it; raises ConfigError."""
+        """Read the file; raises ConfigError."""
         self._path = path
         self._stamp: tuple[int, int, int] | None = None
         self._holders: dict[str, Holder] = {}
         self._refresh()
 
     def check(self, token: str) -> Holder | None:
-        """Return whose token it is; raises ConfigError where the file cannot be read now.
+        """Return a valid token's entry, or None; raises ConfigError if the file is unreadable.
 
-        Takes the same time for every token of a length, known or not.
+        It takes the same time for all tokens of one length, whether known or not.
         """
         self._refresh()
         holder = self._holders.get(token.partition(".")[0]) if len(token) <= MAX_TOKEN else None
@@ -126,11 +126,11 @@ class TokenFile:
     def _refresh(self) -> None:
         try:
             with self._path.open("rb") as file:
-                found = os.fstat(file.fileno())
-                stamp = (found.st_ino, found.st_mtime_ns, found.st_size)
+                status = os.fstat(file.fileno())
+                stamp = (status.st_ino, status.st_mtime_ns, status.st_size)
                 if stamp == self._stamp:
                     return
-                if found.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
+                if status.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
                     raise ConfigError(f"{self._path}: other users have access; run chmod 600 on it")
                 self._holders = read(file.read(MAX_BYTES).decode(), str(self._path))
                 self._stamp = stamp

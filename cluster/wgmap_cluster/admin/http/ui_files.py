@@ -8,7 +8,7 @@ FOLDER = Path(__file__).parent.parent / "web"
 FILES = {f"/{file.name}": file for file in FOLDER.iterdir()} | {"/": FOLDER / "index.html"}
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 HEADERS = {
-    # Nothing from outside, no inline script or style, in nobody's frame.
+    # This forbids foreign resources, inline scripts and styles, and framing.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self';"
     " img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none';"
     " frame-ancestors 'none'",

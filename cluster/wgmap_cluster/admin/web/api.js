@@ -1,6 +1,6 @@
-// Asking the server that this page came from. A token, where one is wanted, stays in this tab.
+// The client of the admin API on the server that served this page. The token is stored only in this tab.
 
-const KEPT = "wgmap-token";
+const TOKEN_KEY = "wgmap-token";
 const CODE = "#once="; // in the link that `wgmap ui` prints
 
 export class Problem extends Error {
@@ -17,7 +17,7 @@ export function onSignIn(callback) {
 }
 
 export function keep(token) {
-  sessionStorage.setItem(KEPT, token);
+  sessionStorage.setItem(TOKEN_KEY, token);
 }
 
 export function hasCode() {
@@ -34,7 +34,7 @@ export async function exchangeCode() {
 
 async function ask(path, options = {}) {
   const headers = { ...options.headers };
-  const token = sessionStorage.getItem(KEPT);
+  const token = sessionStorage.getItem(TOKEN_KEY);
   if (token) headers.Authorization = `Bearer ${token}`;
   let response;
   try {
@@ -46,7 +46,7 @@ async function ask(path, options = {}) {
   if (response.status === 401) {
     const needsLink = response.headers.get("WWW-Authenticate") === 'Bearer realm="ui"';
     // The answer may be late, and about a token that has been replaced since.
-    if (sessionStorage.getItem(KEPT) !== token || (await signIn(needsLink))) return ask(path, options);
+    if (sessionStorage.getItem(TOKEN_KEY) !== token || (await signIn(needsLink))) return ask(path, options);
   }
   if (!response.ok) throw await problem(response);
   return response;
@@ -70,7 +70,7 @@ export async function post(path, body = {}) {
   return (await ask(path, { method: "POST", headers, body: JSON.stringify(body) })).json();
 }
 
-// One page of a list: its rows, how many there are, and where the next page is (or null).
+// Fetch one page of a list: its rows, the total count, and the URL of the next page (or null).
 export async function page(path, options) {
   const response = await ask(path, options);
   const link = /<([^>]+)>; rel="next"/.exec(response.headers.get("Link") ?? "");
@@ -86,7 +86,7 @@ export async function recent() {
   return text.split("\n").filter(Boolean).map((line) => JSON.parse(line));
 }
 
-// Follow what happens until the tab is closed; after a break it begins again.
+// Stream events until the tab is closed, and reconnect after a failure.
 export async function follow(each, connected) {
   for (;;) {
     try {
@@ -94,7 +94,7 @@ export async function follow(each, connected) {
       connected(true);
       await lines(reader, (line) => each(JSON.parse(line)));
     } catch {
-      // it is begun again below
+      // The loop reconnects below.
     }
     connected(false);
     await new Promise((resolve) => setTimeout(resolve, 1000));

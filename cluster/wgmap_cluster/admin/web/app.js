@@ -1,4 +1,4 @@
-// The web UI as a whole: which view is shown, what is asked again and when, and the keyboard.
+// The entry point of the web UI: navigation between views, polling, signing in, and the keyboard.
 
 import * as api from "./api.js";
 import * as charts from "./charts.js";
@@ -11,8 +11,8 @@ import * as timeline from "./timeline.js";
 
 const STATUS_MS = 1000;
 const HISTORY_MS = 5000;
-const CALM_MS = 400; // delay between an event and reloading the list: events come in bursts
-const MOST = 1000; // events that are kept
+const DEBOUNCE_MS = 400; // delay between an event and reloading the list: events come in bursts
+const MAX_EVENTS = 1000; // events that are kept
 const HOUR_MS = 3_600_000; // of samples
 const CHANGES_ROWS = new Set(["enrolled", "changed", "revoked", "registered", "withdrawn", "expired", "snapshot installed", "restored"]);
 
@@ -44,7 +44,7 @@ function render() {
   refresh();
 }
 
-// Draw what is not a list: it keeps no focus and no place, so it is redrawn each time.
+// Redraw the views that are not lists. They have no focus or scroll position to preserve.
 function refresh() {
   const seen = JSON.stringify([now(), known.status, known.samples.at(-1), known.events.length]);
   if (seen === drawn) return;
@@ -85,28 +85,28 @@ async function askStatus() {
   known.status = await api.get("/v1/status").catch(() => null);
 }
 
-// What is there is kept; only what came since is asked for. Where that is all again, the host was booted.
+// Fetch only new samples. If their numbers have gone back, the host has rebooted, and the old ones are dropped.
 async function askHistory() {
   const last = known.samples.at(-1);
   const more = await api.get(`/v1/history${last ? `?after=${last.number}` : ""}`).catch(() => []);
   if (!more.length) return;
   const kept = last && more[0].number > last.number ? known.samples : [];
   const from = Date.parse(more.at(-1).time) - HOUR_MS;
-  known.samples = [...kept, ...more].filter((one) => Date.parse(one.time) >= from);
+  known.samples = [...kept, ...more].filter((sample) => Date.parse(sample.time) >= from);
 }
 
 let calm = null;
 
 function happened(event) {
   known.events.push(event);
-  if (known.events.length > MOST) known.events.shift();
+  if (known.events.length > MAX_EVENTS) known.events.shift();
   if (CHANGES_ROWS.has(event.event)) {
     clearTimeout(calm);
     calm = setTimeout(() => {
       panel.changed(event.subject);
-      // A list that somebody has scrolled through keeps its place; its next look is up to date.
+      // Reloading would lose the scroll position, so a scrolled list waits until it is shown again.
       if (lists[now()] && window.scrollY < 200) lists[now()].load();
-    }, CALM_MS);
+    }, DEBOUNCE_MS);
   }
   refresh();
 }

@@ -1,4 +1,4 @@
-// Lines over time, drawn from the samples of /v1/history.
+// Line charts of the samples of /v1/history.
 
 import { draw, make, number, took } from "./dom.js";
 
@@ -30,7 +30,7 @@ export function show(samples) {
   return make("div", { class: "charts" }, CHARTS.map((chart) => figure(chart, drawn)));
 }
 
-// Of each run of samples: the worst latency, the mean rate; null where nothing was timed.
+// Reduce each run of samples to one point: the worst latency and the mean rate, or null without data.
 function thinned(samples) {
   const run = Math.ceil(samples.length / POINTS) || 1;
   const points = [];
@@ -38,7 +38,7 @@ function thinned(samples) {
     const piece = samples.slice(from, from + run);
     const point = { time: piece[0].time };
     for (const name of Object.keys(piece[0]).filter((name) => !["time", "number"].includes(name))) {
-      const values = piece.map((one) => one[name]).filter((value) => value !== null);
+      const values = piece.map((sample) => sample[name]).filter((value) => value !== null);
       const sum = values.reduce((total, value) => total + value, 0);
       point[name] = !values.length ? null : name.endsWith("per_s") ? sum / values.length : Math.max(...values);
     }
@@ -48,7 +48,7 @@ function thinned(samples) {
 }
 
 function figure(chart, samples) {
-  const most = Math.max(0, ...samples.flatMap((one) => chart.names.map((name) => one[name] ?? 0)));
+  const most = Math.max(0, ...samples.flatMap((sample) => chart.names.map((name) => sample[name] ?? 0)));
   const latest = samples.length ? samples[samples.length - 1][chart.names[0]] : null;
   const picture = draw("svg", {
     viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
@@ -82,7 +82,7 @@ function says(chart, most) {
 function line(samples, name, most) {
   const step = WIDTH / Math.max(1, samples.length - 1);
   const at = (value) => (value === null ? null : HEIGHT - (HEIGHT * value) / (most || 1));
-  return samples.map((one, index) => [index * step, at(one[name])]);
+  return samples.map((sample, index) => [index * step, at(sample[name])]);
 }
 
 // Points without a value are a gap in the line.

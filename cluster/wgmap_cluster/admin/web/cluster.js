@@ -23,13 +23,13 @@ export function show(status) {
       ["agents connected", reached(status)],
     ]),
     make("h2", {}, "Servers"),
-    make("div", { class: "servers" }, status.servers.map((one) => card(one, status))),
+    make("div", { class: "servers" }, status.servers.map((server) => card(server, status))),
   );
   return parts;
 }
 
 function reached(status) {
-  const counts = status.servers.map((one) => one.reachable_agents).filter((one) => one !== null);
+  const counts = status.servers.map((server) => server.reachable_agents).filter((count) => count !== null);
   return counts.length ? Math.max(...counts) : null;
 }
 
@@ -41,7 +41,7 @@ function figures(pairs) {
 }
 
 function card(server, status) {
-  const newest = Math.max(0, ...status.servers.map((one) => one.applied_index ?? 0));
+  const newest = Math.max(0, ...status.servers.map((server) => server.applied_index ?? 0));
   const behind = server.applied_index === null ? null : newest - server.applied_index;
   const kind = { leader: "good", follower: "", candidate: "warn", unreachable: "bad" };
   const authoritative = server.authoritative === null ? "–" : server.authoritative ? "yes" : "no";

@@ -1,12 +1,12 @@
 // Which peers talk to each other: a map of the newest contacts, or of those around one peer, and the same as a list.
 //
-// The servers know which notifications they sent. A line is a pair of peers; it is strong while it is new.
+// The servers know which notifications they sent. A line is a pair of peers; recent lines are highlighted.
 
 import { get } from "./api.js";
 import { ago, chip, column, draw, make } from "./dom.js";
 import { redrawn, walked } from "./rows.js";
 
-const LIMIT = 300; // pairs that are asked for
+const LIMIT = 300; // pairs in one request
 const NODES = 48; // peers that are drawn; the list has the others
 const LISTED = 100;
 const EVERY_MS = 2000;
@@ -62,7 +62,7 @@ export class Contacts {
     this.timer = setTimeout(() => this.load(), 200);
   }
 
-  // Ask, draw, and again while it is to be seen.
+  // Fetch and draw the contacts, and repeat while the view is visible.
   async load() {
     clearTimeout(this.timer);
     const asked = ++this.asked;
@@ -85,25 +85,25 @@ export class Contacts {
     this.caption.textContent = view.unreachable_servers.length
       ? `Incomplete: ${view.unreachable_servers.join(", ")} did not respond.`
       : `Sent by ${view.servers.join(", ")} within the TTL.`;
-    const seen = JSON.stringify([peer, view.contacts.map((one) => [one.peer, one.notified_about, one.notifications.map((each) => each.state), isNew(one)])]);
+    const seen = JSON.stringify([peer, view.contacts.map((contact) => [contact.peer, contact.notified_about, contact.notifications.map((notification) => notification.state), isNew(contact)])]);
     const listed = view.contacts.slice(0, LISTED);
     if (seen !== this.drawn) {
       this.drawn = seen;
       this.picture.replaceChildren(this.map(peer, pairs));
-      redrawn(this.body, () => this.body.replaceChildren(...listed.map((one) => this.row(one))));
+      redrawn(this.body, () => this.body.replaceChildren(...listed.map((contact) => this.row(contact))));
     }
-    listed.forEach((one, index) => (this.body.children[index].children[2].textContent = ago(one.notifications[0].age_s)));
+    listed.forEach((contact, index) => (this.body.children[index].children[2].textContent = ago(contact.notifications[0].age_s)));
   }
 
-  row(one) {
-    const [newest] = one.notifications;
+  row(contact) {
+    const [newest] = contact.notifications;
     const [word, kind] = STATES[newest.state];
-    const open = () => this.open(one.peer);
-    const cells = [one.peer, one.notified_about, "", make("span", {}, `${one.notifications.map((each) => each.server).join(", ")} `, chip(word, kind))];
+    const open = () => this.open(contact.peer);
+    const cells = [contact.peer, contact.notified_about, "", make("span", {}, `${contact.notifications.map((notification) => notification.server).join(", ")} `, chip(word, kind))];
     const labels = [null, "notified about", "when", "by"];
     return make(
       "tr",
-      { tabindex: 0, "data-key": `${one.peer} ${one.notified_about}`, onclick: open, onkeydown: (event) => event.key === "Enter" && open() },
+      { tabindex: 0, "data-key": `${contact.peer} ${contact.notified_about}`, onclick: open, onkeydown: (event) => event.key === "Enter" && open() },
       cells.map((cell, index) => make("td", { "data-label": labels[index] }, cell)),
     );
   }
@@ -111,10 +111,10 @@ export class Contacts {
   map(peer, pairs) {
     if (!pairs.length) return make("div", { class: "empty" }, peer ? `No notifications to or about ${peer}.` : "No notifications yet.");
     const places = placed(peer, pairs);
-    const drawn = pairs.filter((pair) => places.has(pair.one) && places.has(pair.other));
+    const drawn = pairs.filter((pair) => places.has(pair.first) && places.has(pair.second));
     const label = `${drawn.length} pairs of ${places.size} peers that talk, or wanted to`;
     const picture = draw("svg", { viewBox: `0 0 ${SIZE} ${SIZE}`, role: "img", "aria-label": label });
-    for (const pair of drawn) picture.append(edge(pair, places.get(pair.one), places.get(pair.other)));
+    for (const pair of drawn) picture.append(edge(pair, places.get(pair.first), places.get(pair.second)));
     for (const [name, place] of places) picture.append(this.node(name, place));
     return picture;
   }
@@ -132,30 +132,30 @@ export class Contacts {
   }
 }
 
-function isNew(one) {
-  return one.notifications[0].age_s < NEW_S;
+function isNew(contact) {
+  return contact.notifications[0].age_s < NEW_S;
 }
 
-// Both directions of a pair are one line: as new as the newer, as bad as the worse.
+// Merge both directions of a pair into one line, with the newer age and the worse state.
 function joined(contacts) {
   const pairs = new Map();
   const rank = { acknowledged: 0, pending: 1, timed_out: 2 };
-  for (const one of contacts) {
-    const [a, b] = [one.peer, one.notified_about].sort();
-    const state = one.notifications.map((each) => each.state).sort((x, y) => rank[x] - rank[y])[0];
-    const pair = pairs.get(`${a} ${b}`) ?? { one: a, other: b, age_s: Infinity, state };
-    pair.age_s = Math.min(pair.age_s, one.notifications[0].age_s);
+  for (const contact of contacts) {
+    const [a, b] = [contact.peer, contact.notified_about].sort();
+    const state = contact.notifications.map((notification) => notification.state).sort((x, y) => rank[x] - rank[y])[0];
+    const pair = pairs.get(`${a} ${b}`) ?? { first: a, second: b, age_s: Infinity, state };
+    pair.age_s = Math.min(pair.age_s, contact.notifications[0].age_s);
     if (rank[state] > rank[pair.state]) pair.state = state;
     pairs.set(`${a} ${b}`, pair);
   }
   return [...pairs.values()];
 }
 
-// On a circle in the order of names, so that a peer keeps its place; the one that is looked at in the middle.
+// Place peers on a circle by name, so that each keeps its position. The selected peer is in the centre.
 function placed(peer, pairs) {
   const names = new Set();
   for (const pair of pairs) {
-    const more = [pair.one, pair.other].filter((name) => !names.has(name));
+    const more = [pair.first, pair.second].filter((name) => !names.has(name));
     if (names.size + more.length <= NODES) more.forEach((name) => names.add(name));
   }
   const middle = SIZE / 2;
@@ -174,6 +174,6 @@ function edge(pair, from, to) {
   const middle = SIZE / 2;
   const path = `M${from.x.toFixed(1)} ${from.y.toFixed(1)}Q${middle} ${middle} ${to.x.toFixed(1)} ${to.y.toFixed(1)}`;
   const kind = `edge ${pair.state} ${pair.age_s < NEW_S ? "new" : ""}`;
-  const caption = `${pair.one} and ${pair.other}, ${ago(pair.age_s)}, ${STATES[pair.state][0]}`;
-  return draw("path", { class: kind, d: path, "data-pair": `${pair.one} ${pair.other}` }, draw("title", {}, caption));
+  const caption = `${pair.first} and ${pair.second}, ${ago(pair.age_s)}, ${STATES[pair.state][0]}`;
+  return draw("path", { class: kind, d: path, "data-pair": `${pair.first} ${pair.second}` }, draw("title", {}, caption));
 }

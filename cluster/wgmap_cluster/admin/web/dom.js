@@ -1,4 +1,4 @@
-// Making elements: text is always text, so nothing that a server says becomes markup.
+// Helpers that create elements and format values. Strings become text nodes, so API data never becomes markup.
 
 export function make(name, attributes = {}, ...children) {
   const element = document.createElement(name);

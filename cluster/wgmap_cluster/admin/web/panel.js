@@ -1,4 +1,4 @@
-// One peer in full, and the way to revoke it.
+// The side panel with a peer's details, and the dialog that revokes it.
 
 import { get, post } from "./api.js";
 import { ago, facts, make } from "./dom.js";
@@ -12,13 +12,13 @@ let before = null;
 
 let contacts = () => {};
 
-// What shows the contacts of a peer.
+// Set the callback that shows the contacts of a peer.
 export function onContacts(callback) {
   contacts = callback;
 }
 
 export function close() {
-  if (shown === null) return false; // where it is still being read, it does not open either
+  if (shown === null) return false; // A panel that is still loading counts as shown, and is cancelled.
   panel.hidden = true;
   shown = null;
   (before?.isConnected ? before : rowOf(before?.dataset.key))?.focus();
@@ -39,7 +39,7 @@ export async function changed(name) {
 async function show(name) {
   shown = name;
   const parts = await get(`/v1/peers/${encodeURIComponent(name)}`).then(content, (error) => failed(name, error));
-  if (shown !== name) return; // it was shut meanwhile, or shows another one
+  if (shown !== name) return; // Meanwhile the panel was closed, or shows another peer.
   panel.replaceChildren(...parts);
   panel.hidden = false;
 }
@@ -78,8 +78,8 @@ function content(peer) {
 
 function mappings(peer, mono) {
   if (!peer.mappings.length) return [make("p", { class: "soft" }, stateOf(peer) === "revoked" ? "None: the peer is revoked." : "None: its agent is not registered.")];
-  return peer.mappings.map((one) =>
-    make("div", { class: "card" }, facts([["prefix", mono(one.prefix)], ["endpoints", mono(endpoints(one.endpoints).join(" "))], ["key", mono(one.key)], ["version", String(one.version)]])),
+  return peer.mappings.map((mapping) =>
+    make("div", { class: "card" }, facts([["prefix", mono(mapping.prefix)], ["endpoints", mono(endpoints(mapping.endpoints).join(" "))], ["key", mono(mapping.key)], ["version", String(mapping.version)]])),
   );
 }
 

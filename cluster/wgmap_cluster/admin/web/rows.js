@@ -1,11 +1,11 @@
-// Rows of a table: walked with keys, and in place of those before without the focus getting lost.
+// Keyboard navigation in tables, and redrawing their rows without losing the focus.
 
 // Find the current row of a key: its element may have been replaced.
 export function rowOf(key) {
   return key ? document.querySelector(`tr[data-key="${CSS.escape(key)}"]`) : null;
 }
 
-// Redraw the rows of a table's body; the one that had the focus has it again.
+// Redraw the rows of a table's body, and return the focus to the row that had it.
 export function redrawn(body, redraw) {
   const at = body.contains(document.activeElement) ? document.activeElement.dataset.key : null;
   redraw();

@@ -1,4 +1,4 @@
-// Peers and mappings: the server searches, and gives a page at a time.
+// The lists of peers and mappings. The server does the searching, and returns one page at a time.
 
 import { page } from "./api.js";
 import { ago, chip, column, make, number } from "./dom.js";
@@ -19,7 +19,7 @@ export function stateChip(peer) {
 }
 
 export function endpoints(locators) {
-  return locators.map((one) => (one.address.includes(":") ? `[${one.address}]:${one.port}` : `${one.address}:${one.port}`));
+  return locators.map((locator) => (locator.address.includes(":") ? `[${locator.address}]:${locator.port}` : `${locator.address}:${locator.port}`));
 }
 
 const KINDS = {
@@ -70,7 +70,7 @@ export class List {
     this.table = make("table", {}, make("thead", {}, make("tr", {}, this.kind.head.map(column))), this.body);
     walked(this.input, this.table, this.body);
     this.foot = make("div");
-    this.watcher = new IntersectionObserver((seen) => seen.some((one) => one.isIntersecting) && this.more());
+    this.watcher = new IntersectionObserver((seen) => seen.some((entry) => entry.isIntersecting) && this.more());
   }
 
   show() {
@@ -98,7 +98,7 @@ export class List {
     this.timer = setTimeout(() => this.load(), WAIT_MS);
   }
 
-  // Reload the first page; with ``quietly`` what is shown stays until the answer is there.
+  // Reload the first page. The old rows stay visible until the response arrives.
   async load() {
     const query = new URLSearchParams({ limit: LIMIT });
     if (this.input.value.trim()) query.set("search", this.input.value.trim());
@@ -120,7 +120,7 @@ export class List {
     if (loaded) this.add(loaded);
   }
 
-  // The answer to the last request, or null where another was asked meanwhile.
+  // Fetch a page. Returns null if the request fails, or if a newer request has replaced it.
   async ask(path) {
     this.asked?.abort();
     const asked = (this.asked = new AbortController());

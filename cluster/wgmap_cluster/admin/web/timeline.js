@@ -1,4 +1,4 @@
-// What happened: faults and changes, the newest first.
+// The timeline of events, newest first.
 
 import { clock } from "./charts.js";
 import { make } from "./dom.js";
@@ -14,7 +14,7 @@ const KINDS = {
   withdrawn: "warn",
   "server removed": "warn",
 };
-// These come with every agent that starts or moves; the others tell of faults and of operators.
+// Every agent that starts or moves causes these events. The others report faults and operators' actions.
 export const ROUTINE = new Set(["registered", "withdrawn", "expired"]);
 
 export function show(events, most) {

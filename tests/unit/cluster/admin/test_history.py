@@ -67,9 +67,9 @@ def test_a_responder_is_not_counted_again_with_each_replica() -> None:
     reports = [[{"lookup.received": 1000}], [], [{}], [{"lookup.received": 1010}]]
     for reported in reports:
         counters = no_counters() | {"responders": reported}
-        replica._take(ReplicaStatus(LogStatus(Role.LEADER, None, 1, 1), (), b"", 1, counters))
+        replica._on_message(ReplicaStatus(LogStatus(Role.LEADER, None, 1, 1), (), b"", 1, counters))
         history.take_sample()
-        replica.glance = None  # its connection ended
+        replica.last_status = None  # its connection ended
         history.take_sample()
     rates = [one["lookups_per_s"] for one in history.list_samples()]
     assert rates == [200.0, 0.0, 0.0, 0.0, 0.0, 0.0, 2.0, 0.0]

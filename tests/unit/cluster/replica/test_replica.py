@@ -246,7 +246,7 @@ async def test_who_waits_for_a_replica_that_ends_is_notified(whole: Whole) -> No
         end()
         with pytest.raises(UnavailableError, match="check on another server"):
             await asked
-        await eventually(lambda: remote.glance is None)
+        await eventually(lambda: remote.last_status is None)
         with pytest.raises(UnavailableError, match="try again"):
             remote.status()
 
