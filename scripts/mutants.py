@@ -120,8 +120,10 @@ def _log_fault(mutant: Mutant) -> str | None:
             return mutant.test if done.returncode else None
         sizes = ("--seed", "1", "--seeds", str(LOG_SEEDS), "--servers", str(mutant.servers))
         done = execute(PYTHON, "-m", "support.sim.raft", *sizes, env=env, timeout_s=LOG_S)
-        text = done.stderr.strip().splitlines()
-        return text[-1].partition("Error: ")[2] if done.returncode else None
+        if not done.returncode:
+            return None
+        last_line = done.stderr.strip().splitlines()[-1]
+        return last_line.partition("Error: ")[2] or last_line  # An exception may have no message.
 
 
 def by_tests(mutant: Mutant) -> str | None:
