@@ -220,7 +220,7 @@ CLI = f"""\
 
 {EPILOG}
 
-`--socket` and `--json` can come before or after the command. To give is_array values, repeat the
+`--socket` and `--json` can come before or after the command. To give several values, repeat the
 option. In JSON, unknown values are null, never absent.
 Errors go to standard error. `WG_COLOR_MODE` (`auto`, `always`, `never`) controls
 colours, and `WG_HIDE_KEYS=always` hides keys.
