@@ -1,4 +1,4 @@
-"""Settings for all tests."""
+"""Settings for all tests: containment, scheduling, priorities and failure reports."""
 
 import fcntl
 import os
@@ -15,29 +15,29 @@ from hypothesis import HealthCheck, settings
 
 from support import contained, diagnostics
 
-# What a test asks is never how fast the machine is: a busy one fails nothing.
+# A busy machine must not fail a test.
 settings.register_profile("wgmap", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("wgmap")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Contain the run, and have fixtures take down what they made also when it is asked to end."""
+    """Contain the run, and make SIGTERM run the fixtures' cleanup as Ctrl-C does."""
     if contained.is_allowed() and not _is_worker(config) and not OUTSIDE & os.environ.keys():
         contained.contain()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if not _is_worker(config):
-        with suppress(PermissionError):  # of a run as root
+        with suppress(PermissionError):  # An earlier run as root owns the file.
             FAILURES.unlink(missing_ok=True)
 
 
 FAILURES = Path(__file__).parent.parent / "build/failures.txt"
 
-# With these the tests use what runs outside: a lab (support/lab.py), booted machines (rollout).
+# With these variables, tests use a lab or booted machines outside the run's namespaces.
 OUTSIDE = {"WGMAP_LAB", "WGMAP_ROLLOUT"}
 
-# Tests run side by side in three processes. What keeps real time runs in turn, in two groups: one
-# shares a lab, the other makes its hosts itself. All else gives way to them, a file at a time.
-_GROUPS = {  # the first prefix that fits counts
+# Tests run in three processes. Real-time tests form two groups, each of which runs serially: one
+# group shares a lab, and the other creates its own hosts. All other tests have a lower priority.
+_GROUPS = {  # The first matching prefix wins.
     **dict.fromkeys((f"tests/e2e/{name}/" for name in ("interfaces", "net", "wg")), ""),
     **dict.fromkeys(
         (f"tests/e2e/{name}" for name in ("agent/", "test_chaos", "test_log", "test_documents")),
@@ -58,7 +58,7 @@ def _is_worker(config: pytest.Config) -> bool:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Give each group, and each other file, to the next process that is free."""
+    """Schedule each real-time group, and each other file, as one unit of work."""
     from xdist.scheduler import LoadScopeScheduling  # noqa: PLC0415  # absent where it is not used
 
     class Scheduling(LoadScopeScheduling):  # type: ignore[misc]  # it has no types
@@ -69,7 +69,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with what takes longest; skip what needs namespaces where we may not make any."""
+    """Run the long real-time groups first; skip namespace tests if we lack the privilege."""
     items.sort(key=lambda item: not _real_time_group(item.nodeid))
     if contained.is_allowed():
         return
@@ -81,20 +81,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Have what keeps real time run in turn with that of other runs on this machine too.
+    """Let a real-time test take turns with its group in other runs on this machine.
 
-    Before the test's time begins to count.
+    The lock is taken before the test's timeout starts.
     """
     group = _real_time_group(item.nodeid)
     if not group:
         return (yield)
     with Path(gettempdir(), f"wgmap-tests-{os.getuid()}-{group}").open("w") as turn:
-        fcntl.lockf(turn, fcntl.LOCK_EX)  # unlike flock(2) not shared with what is forked
+        fcntl.lockf(turn, fcntl.LOCK_EX)  # Unlike flock(2), children do not inherit this lock.
         return (yield)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Let the other processes give way to those that keep real time."""
+    """Lower the priority of a worker that runs no real-time test."""
     diagnostics.forget()
     if _is_worker(item.config):
         _weigh(0 if _real_time_group(item.nodeid) else NICE)
@@ -102,10 +102,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @cache
 def _weigh(nice: int) -> None:
-    """Set the priority of this process and of what it starts.
+    """Set the priority of this process and of its children.
 
-    As a session, for kernels that share the processors among sessions (sched(7), autogroup): else
-    each server of a lab, which is one, would get as much as all tests together.
+    With autogroups the kernel shares the processors among sessions (sched(7)). Each server of a lab
+    is a session, and would otherwise get as much time as all tests together.
     """
     if os.getsid(0) != os.getpid():
         os.setsid()
@@ -118,7 +118,7 @@ def _weigh(nice: int) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add where a coroutine was waiting, and what the hosts of a failed test say of themselves."""
+    """Add to a failure where its coroutine was waiting, and the state of its hosts."""
     if call.excinfo is not None:
         _drop_entries_without_line(call.excinfo.value)
     report = yield
@@ -130,10 +130,9 @@ def pytest_runtest_makereport(
 
 
 def _drop_entries_without_line(error: BaseException | None) -> None:
-    """Make a traceback readable for pytest.
+    """Remove traceback entries that have no line number.
 
-    The interpreter knows no line where a timeout's signal comes between two statements, and pytest
-    ends the whole run on such an entry.
+    They appear when a timeout's signal arrives between two statements, and would crash pytest.
     """
     while error is not None:
         entry = error.__traceback__
@@ -145,7 +144,7 @@ def _drop_entries_without_line(error: BaseException | None) -> None:
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Write a failure down at once: pytest tells it at the end, which a long run may not see."""
+    """Append a failure to build/failures.txt at once, because a long run may be cut short."""
     if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
         FAILURES.parent.mkdir(exist_ok=True)
         with suppress(PermissionError), FAILURES.open("a") as file:

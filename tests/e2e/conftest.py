@@ -1,4 +1,4 @@
-"""Fixtures of the tests that need network namespaces."""
+"""Fixtures for the tests that need network namespaces."""
 
 import pytest
 
@@ -12,5 +12,5 @@ __all__ = ["backend", "lab", "shared_lab"]
 @pytest.fixture(params=BACKENDS)
 def backend(request: pytest.FixtureRequest) -> Backend:
     """Run a test with each WireGuard backend that this machine has."""
-    made: Backend = request.param
-    return made
+    chosen: Backend = request.param
+    return chosen

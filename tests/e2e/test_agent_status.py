@@ -1,4 +1,4 @@
-"""What an agent shows of itself over a lab: status, resolve, trace, exit codes, metrics."""
+"""An agent's status, resolve and trace commands, exit codes and metrics, in a lab."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
-# Contract: keys and what their values may be; None stands for null.
+# The documented JSON keys and their types.
 STATUS = {"version": str, "registered": bool, "servers": list, "peers": list, "counters": dict}
 STATUS |= {"problems": list}
 SERVER: dict[str, Any] = {
@@ -54,14 +54,14 @@ ENDPOINT = {"address": str, "port": int, "priority": int, "weight": int}
 DELAY_MS = 20.0
 
 
-def is_of(found: dict[str, Any], wanted: dict[str, Any]) -> None:
-    assert set(found) == set(wanted)
+def is_of(document: dict[str, Any], wanted: dict[str, Any]) -> None:
+    assert set(document) == set(wanted)
     for name, kind in wanted.items():
-        assert isinstance(found[name], kind), (name, found[name])
+        assert isinstance(document[name], kind), (name, document[name])
 
 
 def ask(agent: AgentEntry, *arguments: str) -> tuple[int, str, str]:
-    """Run ``wgmap-agent`` against an agent; returns exit code, output and complaints."""
+    """Run ``wgmap-agent`` against an agent; return its exit code, stdout and stderr."""
     done = execute(program("wgmap-agent"), "--socket", str(agent.socket), *arguments)
     return done.returncode, done.stdout, done.stderr
 
@@ -72,8 +72,8 @@ def contact(lab: Lab, source: AgentEntry, target: AgentEntry) -> None:
     assert lab.ping(source, target) is not None
     wait_until(
         lambda: any(
-            one["state"] == "up" and f"{target.eids[0]}/32" in one["eids"]
-            for one in lab.agent_status(source)["peers"]
+            peer["state"] == "up" and f"{target.eids[0]}/32" in peer["eids"]
+            for peer in lab.agent_status(source)["peers"]
         ),
         "the tunnel is up",
     )
@@ -86,20 +86,22 @@ def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
     status = json.loads(output)
     assert code == 0
     is_of(status, STATUS)
-    for one in status["servers"]:
-        is_of(one, SERVER)
-    for one in status["peers"]:
-        is_of(one, PEER)
-        assert one["state"] in ("pending", "up", "silent", "idle")
-    assert {one["name"] for one in status["servers"]} == {one.name for one in lab.file.servers}
-    assert sum(one["preferred"] for one in status["servers"]) == 1
+    for row in status["servers"]:
+        is_of(row, SERVER)
+    for row in status["peers"]:
+        is_of(row, PEER)
+        assert row["state"] in ("pending", "up", "silent", "idle")
+    assert {server["name"] for server in status["servers"]} == {
+        server.name for server in lab.file.servers
+    }
+    assert sum(server["preferred"] for server in status["servers"]) == 1
     assert all(isinstance(value, int) for value in status["counters"].values())
     for arguments in (("--json", "resolve", str(target.eids[0])),):
         code, output, _ = ask(source, *arguments)
         assert code == 0
         is_of(json.loads(output), RESOLVE)
-        for one in json.loads(output)["endpoints"]:
-            is_of(one, ENDPOINT)
+        for row in json.loads(output)["endpoints"]:
+            is_of(row, ENDPOINT)
     code, output, _ = ask(source, "resolve", "10.66.200.200", "--json")
     assert code == 1
     is_of(json.loads(output), RESOLVE)
@@ -113,7 +115,7 @@ def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
         (("resolve", "192.0.2.1"), 2),  # outside the overlay
         (("resolve", "nonsense"), 2),
         (("trace", "10.66.200.200"), 1),
-        (("trace", "192.0.2.1"), 1),  # it says where a packet stops
+        (("trace", "192.0.2.1"), 1),  # The trace shows where the packet stops.
         (("trace", "nonsense"), 2),
         (("forget", "10.66.200.200"), 1),
         (("forget", "nonsense"), 2),
@@ -133,7 +135,7 @@ def test_exit_codes(lab: Lab, arguments: tuple[str, ...], expected: int) -> None
 
 def applied(lab: Lab) -> int:
     """Return the last index that any server has applied."""
-    return max(one["applied_index"] or 0 for one in lab.status()["servers"])
+    return max(server["applied_index"] or 0 for server in lab.status()["servers"])
 
 
 def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
@@ -146,17 +148,19 @@ def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
         text = ask(source, "trace", str(target.eids[0]))[1]
     # The lab's delay can be short by some tenths of a millisecond.
     round_trip = 0.95 * 2 * DELAY_MS / 1e3
-    assert {one["name"] for one in trace["servers"]} == {one.name for one in lab.file.servers}
-    for one in trace["servers"]:
-        assert round_trip <= one["answered_s"]
-        assert one["authoritative"]
-        assert one["notified_s"] == 0
-        assert round_trip <= one["acknowledged_s"]
-        index = one["index"]
+    assert {server["name"] for server in trace["servers"]} == {
+        server.name for server in lab.file.servers
+    }
+    for row in trace["servers"]:
+        assert round_trip <= row["answered_s"]
+        assert row["authoritative"]
+        assert row["notified_s"] == 0
+        assert round_trip <= row["acknowledged_s"]
+        index = row["index"]
         assert index > 0
         wait_until(lambda index=index: applied(lab) >= index, "servers say that it is applied")  # type: ignore[misc]
-    assert [one["step"] for one in trace["steps"]] == ["overlay", "mapping", "peer", "tunnel"]
-    assert all(one["ok"] for one in trace["steps"])
+    assert [step["step"] for step in trace["steps"]] == ["overlay", "mapping", "peer", "tunnel"]
+    assert all(step["ok"] for step in trace["steps"])
     assert text.count("log index") == len(lab.file.servers)
     assert text.count("acknowledged after") == len(lab.file.servers)
 
@@ -164,16 +168,16 @@ def test_a_trace_has_every_step_with_its_time(lab: Lab) -> None:
 def test_a_trace_tells_that_nobody_has_an_eid(lab: Lab) -> None:
     code, output, _ = ask(lab.file.agents[0], "trace", "10.66.200.200", "--json")
     assert code == 1
-    for one in json.loads(output)["servers"]:
-        assert one["index"] > 0
-        assert (one["notified_s"], one["acknowledged_s"]) == (None, None)
+    for row in json.loads(output)["servers"]:
+        assert row["index"] > 0
+        assert (row["notified_s"], row["acknowledged_s"]) == (None, None)
 
 
 def scraped(path: Path) -> dict[str, dict[tuple[str, ...], float]]:
-    """Read the metrics as Prometheus does: sample names to values by their labels' values."""
+    """Return the metrics as {sample name: {label values: value}}."""
     samples: dict[str, dict[tuple[str, ...], float]] = {}
-    for one in Probe(path).samples():
-        samples.setdefault(one.name, {})[tuple(one.labels.values())] = one.value
+    for sample in Probe(path).samples():
+        samples.setdefault(sample.name, {})[tuple(sample.labels.values())] = sample.value
     return samples
 
 
@@ -195,7 +199,7 @@ def test_metrics_show_a_contact_and_what_status_counts(lab: Lab, measured: Path)
     buckets = list(page[f"{histogram}_bucket"].values())
     assert buckets == sorted(buckets)
     assert buckets[-1] == before + 1
-    names = {(one.name,) for one in lab.file.servers}
+    names = {(server.name,) for server in lab.file.servers}
     assert page["wgmap_agent_registered"][()] == 1
     assert page["wgmap_agent_peers"]["up",] >= 1
     assert set(page["wgmap_agent_server_preferred"]) == names
@@ -215,7 +219,7 @@ WELL = {"registered": True, "map_server": True}
 
 @contextmanager
 def deaf(agent: AgentEntry) -> Iterator[None]:
-    """Have nothing of the map servers reach an agent; its tunnels to other agents continue."""
+    """Drop all packets from the map servers to an agent. Its data tunnels keep working."""
     nothing = Loss(agent.netns, agent.underlay_port, "udp sport 51822", 1 << 20)
     with losing(nothing) as losses:
         yield
@@ -259,9 +263,9 @@ def test_health_is_not_ready_once_no_server_has_responded_for_long(
     with deaf(source):
         wait_until(lambda: not probe.well(), "no server responds", RESPONSE_S + 60)
         assert not probe.ready()["map_server"]
-        silences = [one["last_response_s"] for one in lab.agent_status(source)["servers"]]
+        silences = [server["last_response_s"] for server in lab.agent_status(source)["servers"]]
         assert min(silences) >= RESPONSE_S
         shown = probe.metrics()["wgmap_agent_server_last_response_seconds"].samples
-        assert min(one.value for one in shown) >= RESPONSE_S
+        assert min(sample.value for sample in shown) >= RESPONSE_S
         lives(lab, measured, source, target)
     wait_until(lambda: probe.ready() == WELL, "a server responds again")

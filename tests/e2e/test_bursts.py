@@ -1,4 +1,4 @@
-"""Many packets to one new destination, and a scan of ten thousand that do not exist."""
+"""A burst of packets to a new destination, and a scan of 10,000 unknown destinations."""
 
 import asyncio
 import socket
@@ -20,18 +20,19 @@ pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
 
 SCANNED = 10_000
 PORT = 9000
-GROWTH_KB = 16 * 1024  # what a scan may cost: lookups and the negative cache are limited
+GROWTH_KB = 16 * 1024  # Pending lookups and the negative cache are bounded.
 _NUMBER = struct.Struct("!I")
-_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
+_SO_SNDBUFFORCE = 32
+_SO_RCVBUFFORCE = 33
 
 
 def counters(agent: AgentEntry) -> dict[str, int]:
-    found: dict[str, int] = request(agent.socket, {"op": "status"})["counters"]
-    return found
+    values: dict[str, int] = request(agent.socket, {"op": "status"})["counters"]
+    return values
 
 
 def burst(lab: Lab, source: AgentEntry, target: AgentEntry, count: int, family: int) -> None:
-    """Send so many packets at once; fails with those that are missing where not all arrive."""
+    """Send ``count`` packets at once, and wait until all have arrived."""
     kind = (socket.AF_INET, socket.AF_INET6)[family]
     destination = (str(target.eids[family]), PORT)
     with socket_in(target.netns, kind) as receiver, socket_in(source.netns, kind) as sender:
@@ -78,23 +79,26 @@ def scan(source: AgentEntry) -> None:
 
 
 def is_at_rest(agent: AgentEntry) -> bool:
-    """Say whether an agent has taken all packets out of its TUN, and all lookups are answered.
+    """Return whether an agent has drained its TUN, and has no pending lookup.
 
-    Fast servers leave no lookup pending while the rest of a scan still uses up the lookup rate.
+    Pending lookups alone are not enough: fast servers answer them all while the scan is still being
+    read.
     """
-    first, second = counters(agent), counters(agent)
+    first = counters(agent)
+    second = counters(agent)
     taken = ("lookup_sent", "lookup_limit_reached")
     is_reading = any(first.get(name) != second.get(name) for name in taken)
     return not (is_reading or second["now.lookups_pending"])
 
 
 async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
-    """The scanner's established flow, the others' first contacts, memory, the servers."""
+    """The scanner's flow and other agents' first contacts work, and memory stays bounded."""
     scanner, other, third, fourth = lab.file.agents
     lab.forget(third, fourth)
     assert lab.ping(scanner, other) is not None
     pids = [scanner.pids["agent"], *(server.pids["responder"] for server in lab.file.servers)]
-    before, known = [memory_kb(pid) for pid in pids], counters(scanner)
+    before = [memory_kb(pid) for pid in pids]
+    known = counters(scanner)
     async with Flow(scanner.netns, other.netns, other.eids[0]) as flow:
         scanning = asyncio.create_task(asyncio.to_thread(scan, scanner))
         contact = await asyncio.to_thread(lab.ping, third, fourth)
@@ -108,5 +112,5 @@ async def test_a_scan_disturbs_nobody(lab: Lab) -> None:
     asked = scanned["lookup_sent"] - known.get("lookup_sent", 0)
     assert asked <= SCANNED
     repeated = scanned.get("lookup_retried", 0) - known.get("lookup_retried", 0)
-    assert repeated <= 10 * asked  # at growing intervals, where a busy server does not answer
+    assert repeated <= 10 * asked  # Retries back off if a busy server does not answer.
     assert await asyncio.to_thread(lab.ping, scanner, third) is not None, counters(scanner)

@@ -1,4 +1,4 @@
-"""Every map server is dead, and agents are rebooted: real daemons reach their recent peers."""
+"""Agents that reboot while all map servers are down still reach their recent peers."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
 
-CONTACT_S = 9.0  # packets wait for longer
+CONTACT_S = 9.0  # This is below the agent's lookup timeout.
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def kill_servers(lab: Lab) -> None:
 
 
 def power_off(lab: Lab, *agents: AgentEntry) -> None:
-    """Take agents away with all their interfaces; only their state directories stay."""
+    """Kill agents and remove their interfaces. Only their state directories stay."""
     for agent in agents:
         pid = lab.file.agent(agent.name).pids["agent"]
         if pid is not None and removal.alive(pid):
@@ -48,14 +48,14 @@ def power_off(lab: Lab, *agents: AgentEntry) -> None:
 
 
 def runs(lab: Lab, agent: AgentEntry) -> bool:
-    """Say whether an agent has its routes to the overlay: it answers before that."""
+    """Return whether an agent answers and has its overlay routes, which come later."""
     routes = (lab.run(agent.netns, "ip", family, "route") for family in ("-4", "-6"))
-    return bool(lab.agent_status(agent)) and all(agent.tun in one for one in routes)
+    return bool(lab.agent_status(agent)) and all(agent.tun in source for source in routes)
 
 
 @contextmanager
 def powered_on(lab: Lab, *agents: AgentEntry) -> Iterator[None]:
-    """Start agents that cannot register: no server lives."""
+    """Start agents without waiting for their registration, because no server runs."""
     with ExitStack() as stack:
         for agent in agents:
             log = stack.enter_context((lab.directory / f"{agent.name}-again.log").open("a"))
@@ -83,52 +83,53 @@ def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
 @pytest.mark.parametrize(("delay_ms", "both"), [(0, False), (20, False), (20, True)])
 def test_first_contact_without_any_server(own_lab: Lab, delay_ms: int, both: bool) -> None:
     lab = own_lab
-    one, other = lab.file.agents[:2]
+    source, other = lab.file.agents[:2]
     with lab.underlay(delay_ms=delay_ms):
         for eid in other.eids:
-            assert lab.ping(one, other, eid) is not None
-        for agent in (one, other):
+            assert lab.ping(source, other, eid) is not None
+        for agent in (source, other):
             wait_until(lambda a=agent: saved_peers(a) >= 1, f"{agent.name} has saved")  # type: ignore[misc]
-        gone = (one, other) if both else (one,)
+        gone = (source, other) if both else (source,)
         kill_servers(lab)
         power_off(lab, *gone)
         with powered_on(lab, *gone):
-            first, second = (lab.ping(one, other, eid, CONTACT_S) for eid in other.eids)
+            first, second = (lab.ping(source, other, eid, CONTACT_S) for eid in other.eids)
             assert first is not None
             assert second is not None
-            assert counter(lab, one, "now.unconfirmed_peers") == 1
-            assert lab.ping(other, one) is not None
+            assert counter(lab, source, "now.unconfirmed_peers") == 1
+            assert lab.ping(other, source) is not None
         lab.start_servers()
         lab.start_agents()
 
 
 def knows(lab: Lab, agent: AgentEntry, other: AgentEntry) -> bool:
-    """Tell whether an agent has a tunnel to another."""
+    """Return whether an agent has a tunnel to another."""
     eids = {eid for peer in lab.agent_status(agent)["peers"] for eid in peer["eids"]}
     return bool(eids & {f"{other.eids[0]}/32", f"{other.eids[1]}/128"})
 
 
 def test_a_peer_revoked_while_away_is_cut_as_soon_as_a_server_is_back(own_lab: Lab) -> None:
     lab = own_lab
-    one, _, third = lab.file.agents
-    assert lab.ping(one, third) is not None
-    wait_until(lambda: lab.agent_status(one)["peers"][-1]["state"] == "up", "the tunnel is up")
-    # Known peers are saved at the end of a run, whatever was saved before.
-    pid = lab.file.agent(one.name).pids["agent"]
+    source, _, third = lab.file.agents
+    assert lab.ping(source, third) is not None
+    wait_until(lambda: lab.agent_status(source)["peers"][-1]["state"] == "up", "the tunnel is up")
+    # An agent always saves its known peers when it stops.
+    pid = lab.file.agent(source.name).pids["agent"]
     assert pid is not None
     os.kill(pid, signal.SIGTERM)
     wait_until(lambda: not removal.alive(pid), "it ends")
-    assert saved_peers(one) >= 1
-    power_off(lab, one)
+    assert saved_peers(source) >= 1
+    power_off(lab, source)
     lab.wgmap("peer", "revoke", third.name)
     kill_servers(lab)
-    with powered_on(lab, one):
-        assert lab.ping(one, third, wait_s=CONTACT_S) is not None  # nobody could tell
+    with powered_on(lab, source):
+        # No server can report the revocation.
+        assert lab.ping(source, third, wait_s=CONTACT_S) is not None
         lab.start_servers(lab.file.servers[0].name, lab.file.servers[1].name)
-        wait_until(lambda: not knows(lab, one, third), "it is cut")
-        assert lab.ping(one, third, wait_s=1.0) is None
+        wait_until(lambda: not knows(lab, source, third), "it is cut")
+        assert lab.ping(source, third, wait_s=1.0) is None
     lab.start_servers()
     kill_servers(lab)
-    with powered_on(lab, one):  # and it is no known peer any more
-        assert lab.ping(one, third, wait_s=3.0) is None
-        assert not knows(lab, one, third)
+    with powered_on(lab, source):  # The revoked peer is gone from the cache too.
+        assert lab.ping(source, third, wait_s=3.0) is None
+        assert not knows(lab, source, third)

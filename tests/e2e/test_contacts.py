@@ -1,7 +1,4 @@
-"""Contacts between peers: every server reports all of them, and a trace from a peer uses it.
-
-And how long it takes until the other side has heard.
-"""
+"""Every server reports the notifications of all servers, for traces and for metrics."""
 
 import json
 import time
@@ -28,7 +25,7 @@ def traced(lab: Lab, source: AgentEntry, target: AgentEntry, server: ServerEntry
 
 
 def steps(trace: Any) -> dict[str, bool | None]:
-    return {one["step"]: one["ok"] for one in trace["steps"]}
+    return {step["step"]: step["ok"] for step in trace["steps"]}
 
 
 def heard(trace: Any) -> bool | None:
@@ -51,15 +48,18 @@ def test_every_server_tells_what_all_told(lab: Lab, delay_ms: float) -> None:
                 names,
                 [],
             )
-            told = {one["peer"]: one["notifications"] for one in trace["contacts"]["contacts"]}
+            told = {
+                contact["peer"]: contact["notifications"]
+                for contact in trace["contacts"]["contacts"]
+            }
             assert set(told) == {source.name, target.name}
-            assert {one["server"] for one in told[source.name]} <= set(names)
+            assert {notification["server"] for notification in told[source.name]} <= set(names)
             youngest_s = min(notification["age_s"] for notification in told[target.name])
             assert youngest_s <= now() - began, "the notification belongs to this contact"
 
 
 def timed(lab: Lab) -> tuple[int, float]:
-    """Return how many peer notifications all servers timed, and their seconds together."""
+    """Return the count and the total seconds of the notifications that all servers timed."""
     views = [admin_get(server.admin_socket, "/v1/counters") for server in lab.file.servers]
     reported = [view["histograms"].get("peer_notification") for view in views if view]
     histograms = [buckets for buckets in reported if buckets]
@@ -67,13 +67,13 @@ def timed(lab: Lab) -> tuple[int, float]:
 
 
 def more(lab: Lab, than: int) -> tuple[int, float] | None:
-    """Return what timed() does if there is one more."""
+    """Return ``timed(lab)`` if its count exceeds ``than``."""
     counted = timed(lab)
     return counted if counted[0] > than else None
 
 
 def settled(lab: Lab) -> tuple[int, float]:
-    """Return what timed() does once nothing is under way: responders tell it every second."""
+    """Wait until no notification is in progress, and return ``timed(lab)``."""
 
     def same() -> tuple[int, float] | None:
         before = timed(lab)
@@ -87,7 +87,7 @@ def settled(lab: Lab) -> tuple[int, float]:
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0.0, 20.0])
 def test_servers_time_until_the_other_side_has_heard(lab: Lab, delay_ms: float) -> None:
-    """It is at least there and back: the push, and its acknowledgement."""
+    """The measured time covers at least a round trip: notification and acknowledgement."""
     source, target = lab.file.agents[1:3]
     with lab.underlay(delay_ms=delay_ms):
         count, seconds = settled(lab)
@@ -99,9 +99,10 @@ def test_servers_time_until_the_other_side_has_heard(lab: Lab, delay_ms: float) 
 
 
 def test_an_agent_that_is_paused_has_not_acknowledged(lab: Lab) -> None:
-    """It is pushed to until it continues, and acknowledges then."""
+    """The notification is repeated until the agent resumes and acknowledges it."""
     server = lab.file.servers[0]
-    source, target = lab.file.agents[2], lab.file.agents[3]
+    source = lab.file.agents[2]
+    target = lab.file.agents[3]
     lab.forget(source, target)
     pid = lab.file.agent(target.name).pids["agent"]
     assert pid is not None
@@ -124,4 +125,4 @@ def test_an_agent_that_is_paused_has_not_acknowledged(lab: Lab) -> None:
 
 def told_to(trace: Any, agent: AgentEntry) -> list[Any]:
     pairs = trace["contacts"]["contacts"]
-    return [each for one in pairs if one["peer"] == agent.name for each in one["notifications"]]
+    return [each for pair in pairs if pair["peer"] == agent.name for each in pair["notifications"]]

@@ -38,10 +38,10 @@ def follow(names: tuple[str, ...], shells: dict[str, Shell]) -> None:
             report = f"docs/{name}.md: {step.host}# {command}\n{printed}"
             log.info(report)
             assert code == 0, report
-            found = pages.compare(step.shown, printed)
-            if found is None:
+            matched = pages.compare(step.shown, printed)
+            if matched is None:
                 differences.append(f"{report}\n--- but the documentation shows:\n{step.shown}")
-            values |= found or {}
+            values |= matched or {}
     assert not differences, "\n\n".join(differences)
 
 

@@ -20,7 +20,7 @@ CONTACTS = 100
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("delay_ms", [0, 20])
 def test_cold_first_contacts(lab: Lab, delay_ms: int) -> None:
-    """One packet to a peer without a tunnel is answered, in either family, over every pair."""
+    """A single packet to a peer without a tunnel is answered, for each pair and family."""
     with lab.underlay(delay_ms=delay_ms):
         pairs = itertools.cycle(itertools.permutations(lab.file.agents, 2))
         for turn, (source, target) in zip(range(CONTACTS), pairs, strict=False):
@@ -30,7 +30,7 @@ def test_cold_first_contacts(lab: Lab, delay_ms: int) -> None:
 
 
 def test_the_tunnel_then_stays_in_the_kernel(lab: Lab) -> None:
-    """Warm packets bypass the agent; the control: a cold one goes through it, and is counted."""
+    """Only the first packet passes through the agent's TUN; later ones bypass it."""
     source, target = lab.file.agents[:2]
     lab.forget(source, target)
     cold = captured(lab, source)

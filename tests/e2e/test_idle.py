@@ -1,4 +1,4 @@
-"""Tunnels that are not used are removed, and peers that never answer; on both sides."""
+"""Both ends remove idle tunnels, and tunnels whose handshake never completes."""
 
 from collections.abc import Iterator
 
@@ -13,22 +13,22 @@ from wgmap_chaos.lab.topology import DATA_PORT
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(400)]
 
-IDLE_S = 180.0  # the least: the lifetime of a WireGuard session
+IDLE_S = 180.0  # the minimum, which is the lifetime of a WireGuard session
 HANDSHAKE_S = 5.0
 
 
 @pytest.fixture
 def pair(lab: Lab) -> Iterator[tuple[AgentEntry, AgentEntry]]:
-    """Two agents that give up soon."""
+    """Two agents with short timeouts and no tunnels."""
     agents = lab.file.agents[2:4]
     section = {"idle_timeout_s": IDLE_S, "handshake_timeout_s": HANDSHAKE_S}
     with reconfigured(lab, agents, agent=section):
-        one, other = lab.file.agents[2:4]
+        source, other = lab.file.agents[2:4]
         for agent in lab.file.agents:
-            for peer in (one, other):
+            for peer in (source, other):
                 if agent.name != peer.name:
                     lab.forget(agent, peer)
-        yield one, other
+        yield source, other
 
 
 def peers(lab: Lab, agent: AgentEntry) -> list[str]:
@@ -41,11 +41,12 @@ def keepalives(lab: Lab, agent: AgentEntry) -> list[str]:
 
 
 def routes(lab: Lab, agent: AgentEntry) -> list[str]:
-    found = []
+    lines = []
     for family in ("-4", "-6"):
         argv = ["ip", family, "route", "show", "dev", agent.data_interface]
-        found += lab.run(agent.netns, *argv).splitlines()
-    return [line for line in found if "proto kernel" not in line]  # that of its own address
+        lines += lab.run(agent.netns, *argv).splitlines()
+    # Skip the route of its own address.
+    return [line for line in lines if "proto kernel" not in line]
 
 
 def removed(lab: Lab, *agents: AgentEntry, within_s: float) -> None:
@@ -58,25 +59,25 @@ def removed(lab: Lab, *agents: AgentEntry, within_s: float) -> None:
 def test_idle_tunnels_are_removed_on_both_sides_and_come_back(
     lab: Lab, pair: tuple[AgentEntry, AgentEntry]
 ) -> None:
-    one, other = pair
-    assert lab.ping(one, other) is not None
+    source, other = pair
+    assert lab.ping(source, other) is not None
     for agent in pair:
         wait_until(lambda a=agent: len(routes(lab, a)) == 2, "both are routed")  # type: ignore[misc]
         wait_until(lambda a=agent: keepalives(lab, a) == ["off"], "the keepalive is cleared")  # type: ignore[misc]
     removed(lab, *pair, within_s=IDLE_S + TIMEOUT_S)
-    assert lab.ping(one, other) is not None
+    assert lab.ping(source, other) is not None
 
 
 def test_peers_that_never_answer_are_removed(lab: Lab, pair: tuple[AgentEntry, AgentEntry]) -> None:
-    one, other = pair
+    source, other = pair
     dead = Loss(other.netns, other.underlay_port, f"udp dport {DATA_PORT}", 1 << 20)
     with losing(dead) as losses:
-        assert lab.ping(one, other, wait_s=0.5) is None
-        wait_until(lambda: len(peers(lab, one)) == 1, "the tunnel setup begins")
-        assert routes(lab, one) == []  # without a tunnel packets go to the agent
+        assert lab.ping(source, other, wait_s=0.5) is None
+        wait_until(lambda: len(peers(lab, source)) == 1, "the tunnel setup begins")
+        assert routes(lab, source) == []  # without a tunnel packets go to the agent
         removed(lab, *pair, within_s=HANDSHAKE_S + TIMEOUT_S)
         assert losses.lost()[0] > 0
-        counters = lab.agent_status(one)["counters"]
+        counters = lab.agent_status(source)["counters"]
         assert counters["tunnel_setup_timed_out"] == 1
         assert counters["now.queued_packets"] == 0
-    assert lab.ping(one, other) is not None
+    assert lab.ping(source, other) is not None

@@ -1,4 +1,4 @@
-"""A bare host joins with one command; of two hosts with one invitation exactly one does."""
+"""Hosts join with one command, and each mistake or fault has its own message."""
 
 import json
 import re
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 
 
 class Ended(NamedTuple):
-    """How a command ended."""
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -52,15 +52,16 @@ def join(host: BareHost, line: str, *arguments: str) -> Ended:
         input=line,
         capture_output=True,
         text=True,
-        timeout=COMMAND_S,  # only against a hang: twelve at once take a minute on a busy machine
+        timeout=COMMAND_S,  # Twelve joins at once take a minute on a busy machine.
         check=False,
     )
     return Ended(done.returncode, done.stdout, done.stderr)
 
 
 def test_a_host_joins_with_one_command(lab: Lab) -> None:
-    """It has an address that is free, reaches the others, and gets the same answer again."""
-    host, target = lab.file.hosts[0], lab.file.agents[0]
+    """The host gets free addresses and reaches others. Repeating the command changes nothing."""
+    host = lab.file.hosts[0]
+    target = lab.file.agents[0]
     line = lab.wgmap("invite")
     joined = join(host, line)
     assert joined.code == 0, joined
@@ -75,13 +76,13 @@ def test_a_host_joins_with_one_command(lab: Lab) -> None:
 
 
 def test_two_hosts_with_one_invitation(lab: Lab) -> None:
-    """At the same time: one joins, the other learns which one did, and joins by another line."""
+    """Both join at the same time: one succeeds, and the other is told which one did."""
     hosts = lab.file.hosts[1:3]
     line = lab.wgmap("invite")
     with ThreadPoolExecutor() as pool:
         ended = [*pool.map(join, hosts, (line, line))]
-    (winner,) = [host.name for host, one in zip(hosts, ended, strict=True) if one.code == 0]
-    (refused,) = [one for one in ended if one.code]
+    (winner,) = [host.name for host, outcome in zip(hosts, ended, strict=True) if outcome.code == 0]
+    (refused,) = [outcome for outcome in ended if outcome.code]
     assert refused == (
         1,
         "",
@@ -92,8 +93,9 @@ def test_two_hosts_with_one_invitation(lab: Lab) -> None:
 
 @pytest.mark.slow
 def test_a_new_machine_takes_over_while_a_server_is_dead(lab: Lab) -> None:
-    """It has the name and the addresses of the old one, which is no peer any more."""
-    host, dead = lab.file.hosts[3], lab.file.servers[2]
+    """The new machine gets the name and the addresses of the old one."""
+    host = lab.file.hosts[3]
+    dead = lab.file.servers[2]
     assert join(lab.file.hosts[0], lab.wgmap("invite")).code == 0  # as h1, maybe again
     addresses = json.loads(lab.wgmap("peer", "show", "h1", "--json"))["prefixes"]
     line = lab.wgmap("invite", "--replace", "h1")
@@ -122,7 +124,7 @@ def test_what_people_get_wrong(lab: Lab) -> None:
     ):
         assert join(host, text) == (2, "", f"wgmap-agent: {message}\n")
     listed = json.loads(lab.wgmap("invitation", "list", "--json"))
-    (spare,) = [one["id"] for one in listed if one["name"] == "spare"]
+    (spare,) = [entry["id"] for entry in listed if entry["name"] == "spare"]
     lab.wgmap("invitation", "withdraw", spare)
     withdrawn = "the invitation was withdrawn. Ask for a new one: wgmap invite"
     assert join(host, line) == (1, "", f"wgmap-agent: {withdrawn}\n")
@@ -142,13 +144,13 @@ def test_a_revoked_host_joins_as_another_one(lab: Lab) -> None:
 
 @pytest.mark.slow
 def test_all_hosts_of_an_inventory_join_at_once(tmp_path: Path) -> None:
-    """By one line, which has fewer tunnels than there are hosts."""
+    """They share one invitation, which has fewer tunnel keys than there are hosts."""
     with running_lab(tmp_path, "--agents", "0", "--hosts", "12") as lab:
         line = lab.wgmap("invite", "node{n}", "--uses", "12")
         with ThreadPoolExecutor(12) as pool:
             ended = [*pool.map(lambda host: join(host, line), lab.file.hosts)]
-        assert [one.code for one in ended] == [0] * 12, ended
-        names = {one.out.partition(":")[0].removeprefix("This host is ") for one in ended}
+        assert [outcome.code for outcome in ended] == [0] * 12, ended
+        names = {outcome.out.partition(":")[0].removeprefix("This host is ") for outcome in ended}
         assert names == {f"node{number}" for number in range(1, 13)}
 
 

@@ -1,4 +1,4 @@
-"""Peers have names on every host, for as long as one map server answers and after that."""
+"""Every host resolves peers' names, and repeats its last answers while no server responds."""
 
 import socket
 from contextlib import AbstractContextManager
@@ -21,10 +21,10 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 
 def ask(agent: AgentEntry, name: str, kind: str = "A") -> tuple[int, list[str]]:
-    """Ask as the host's own resolver does."""
+    """Query the agent as the host's resolver does; return the code and the answers."""
     with Namespace(agent.netns).entered():
         message = dns.query.udp(dns.message.make_query(name, kind), str(LISTEN), timeout=TIMEOUT_S)
-    return message.rcode(), [str(one) for found in message.answer for one in found]
+    return message.rcode(), [str(data) for rrset in message.answer for data in rrset]
 
 
 def stopped(*servers: ServerEntry) -> AbstractContextManager[None]:

@@ -1,4 +1,4 @@
-"""Agents behind NATs, with real servers: they are registered, and a relay leads to them."""
+"""Agents behind NATs register at real servers, and are reachable through the relay."""
 
 import asyncio
 import subprocess
@@ -62,7 +62,7 @@ def test_a_server_sets_its_rules_again(lab: Lab) -> None:
 
 
 def endpoint(lab: Lab, agent: AgentEntry) -> str:
-    """Have an agent write to its server; return from which address that comes."""
+    """Make an agent send to its server, and return the source address that the server sees."""
     server = lab.file.servers[0]
     lab.run(agent.netns, "ping", "-c1", "-W1", str(server.control), check=False)
     endpoints = lab.run(server.netns, "wg", "show", server.control_interface, "endpoints")
@@ -97,7 +97,7 @@ def second_ports(lab: Lab) -> None:
 
 def findings(agent: AgentEntry) -> dict[str, Finding]:
     with Namespace(agent.netns).entered():
-        return {one.check: one for one in doctor.check(agent.config)}
+        return {finding.check: finding for finding in doctor.check(agent.config)}
 
 
 @pytest.mark.slow
@@ -112,15 +112,16 @@ def test_one_open_port_is_enough_and_doctor_says_which(lab: Lab) -> None:
         for source, target in ((peers[0], host), (host, peers[1])):
             assert lab.ping(source, target) is not None
             asyncio.run(nat_paths.wait_for_path(source, target, "relay"))
-        found = findings(host)
-    assert "192.0.2.1:443" in found["ms1"].detail
-    assert "forward UDP port 4500" in str(found["relay"].advice)
+        by_check = findings(host)
+    assert "192.0.2.1:443" in by_check["ms1"].detail
+    assert "forward UDP port 4500" in str(by_check["relay"].advice)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("second_ports")
 def test_a_host_with_a_public_address_joins_through_one_open_port(lab: Lab) -> None:
-    host, peer = lab.file.hosts[0], lab.file.agent("a4")
+    host = lab.file.hosts[0]
+    peer = lab.file.agent("a4")
     join = program("wgmap-agent"), "join", f"--state-dir={host.state_dir}", "--control-port=443"
     with lab.only_port(host.netns, 443):
         argv = "ip", "netns", "exec", host.netns, *join

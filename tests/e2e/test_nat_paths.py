@@ -1,4 +1,4 @@
-"""Hosts behind real NATs: every pair talks from the first packet on, directly where possible."""
+"""Hosts behind real NATs lose no first packet, and use a direct path if one exists."""
 
 import asyncio
 import os
@@ -62,9 +62,10 @@ def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
 @pytest.mark.parametrize(("one", "other", "expected"), PAIRS)
 async def test_every_pair_talks_from_the_first_packet_on(
-    lab: Lab, one: int, other: int, expected: str, delay_ms: int
+    lab: Lab, caller: int, other: int, expected: str, delay_ms: int
 ) -> None:
-    source, target = lab.file.agents[one], lab.file.agents[other]
+    source = lab.file.agents[caller]
+    target = lab.file.agents[other]
     with lab.underlay(delay_ms=delay_ms):
         for first, second in ((source, target), (target, source)):
             lab.forget(first, second)
@@ -73,7 +74,8 @@ async def test_every_pair_talks_from_the_first_packet_on(
 
 
 async def test_what_a_relay_carries_is_no_larger_than_it_can_be(lab: Lab) -> None:
-    source, target = lab.file.agents[SYMMETRIC], lab.file.agents[KEEP]
+    source = lab.file.agents[SYMMETRIC]
+    target = lab.file.agents[KEEP]
     assert lost(lab, source, target) == 0
     await wait_for_path(source, target, "relay")
     assert lost(lab, source, target, "-s", str(1280 - 28), "-M", "do") == 0
@@ -90,19 +92,20 @@ async def test_what_a_relay_carries_is_no_larger_than_it_can_be(lab: Lab) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize(("source", "target"), [(CHANGE, KEEP), (KEEP, NONE)])
 async def test_a_session_survives_a_nat_that_changes(lab: Lab, source: int, target: int) -> None:
-    """Also if the host behind it only answers, and so has no unanswered packets."""
-    one, other = lab.file.agents[source], lab.file.agents[target]
+    """Also if the host behind it only answers, and so never has unanswered packets."""
+    caller = lab.file.agents[source]
+    other = lab.file.agents[target]
     router = nats.outermost(lab, lab.file.agents[KEEP].name)
-    lab.forget(one, other)
+    lab.forget(caller, other)
     with lab.underlay(delay_ms=20):
-        async with flowing(one, other) as record:
-            before = handshake(one, other)
+        async with flowing(caller, other) as record:
+            before = handshake(caller, other)
             async with nats.renumbered(router):
                 await steady(record)
-                await wait_for_path(one, other, "direct")
+                await wait_for_path(caller, other, "direct")
             await steady(record)
-            await wait_for_path(one, other, "direct")
-            assert handshake(one, other) == before
+            await wait_for_path(caller, other, "direct")
+            assert handshake(caller, other) == before
 
 
 @pytest.mark.slow
@@ -115,18 +118,19 @@ async def test_a_session_survives_a_nat_that_changes(lab: Lab, source: int, targ
 async def test_hosts_move_to_other_nats_and_back(
     lab: Lab, visits: dict[str, str], away: str, delay_ms: int
 ) -> None:
-    one, other = lab.file.agents[CHANGE], lab.file.agents[KEEP]
-    lab.forget(one, other)
+    caller = lab.file.agents[CHANGE]
+    other = lab.file.agents[KEEP]
+    lab.forget(caller, other)
     with lab.underlay(delay_ms=delay_ms):
-        async with flowing(one, other) as record:
-            before = handshake(one, other)
+        async with flowing(caller, other) as record:
+            before = handshake(caller, other)
             moves = counter(lab, other, "tunnel_event_moved")
             async with nats.visiting(lab, visits):
                 await steady(record)
-                await wait_for_path(one, other, away)
+                await wait_for_path(caller, other, away)
             await steady(record)
-            await wait_for_path(one, other, "direct")
-            assert handshake(one, other) == before
+            await wait_for_path(caller, other, "direct")
+            assert handshake(caller, other) == before
     assert counter(lab, other, "tunnel_event_moved") >= moves + 2, "the agent noticed both moves"
 
 
@@ -134,10 +138,13 @@ class Transfer:
     """A TCP connection whose data is compared at the far end."""
 
     def __init__(self, sender: socket.socket, receiver: socket.socket) -> None:
-        self._sender, self._receiver = sender, receiver
+        self._sender = sender
+        self._receiver = receiver
 
     async def carry(self, size: int) -> None:
-        loop, data, received = asyncio.get_running_loop(), os.urandom(size), bytearray()
+        loop = asyncio.get_running_loop()
+        data = os.urandom(size)
+        received = bytearray()
         async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
             tasks.create_task(loop.sock_sendall(self._sender, data))
             while len(received) < size:
@@ -147,7 +154,8 @@ class Transfer:
 
 @asynccontextmanager
 async def connected(source: AgentEntry, target: AgentEntry) -> AsyncIterator[Transfer]:
-    loop, tcp = asyncio.get_running_loop(), (socket.AF_INET, socket.SOCK_STREAM)
+    loop = asyncio.get_running_loop()
+    tcp = (socket.AF_INET, socket.SOCK_STREAM)
     with socket_in(target.netns, *tcp) as listener, socket_in(source.netns, *tcp) as sender:
         listener.bind((str(target.eids[0]), 0))
         listener.listen()
@@ -165,41 +173,44 @@ def control_bytes(lab: Lab, agent: AgentEntry) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0, 20])
 async def test_a_tcp_transfer_goes_from_the_relay_to_a_direct_path(lab: Lab, delay_ms: int) -> None:
-    # Not the two NATs of the double jump: they keep the data ports between them for its visitors.
-    one, other = lab.file.agents[ONE], lab.file.agents[FIREWALL]
-    lab.forget(one, other)
+    # Avoid the two NATs of the double jump, which still hold port mappings for its visitors.
+    caller = lab.file.agents[ONE]
+    other = lab.file.agents[FIREWALL]
+    lab.forget(caller, other)
     with lab.underlay(delay_ms=delay_ms), ExitStack() as blocked:
-        blocked.enter_context(lab.only_port(one.netns, 51822))
-        async with connected(one, other) as transfer:
-            await wait_for_path(one, other, "relay")
-            before, relayed = handshake(one, other), control_bytes(lab, one)
+        blocked.enter_context(lab.only_port(caller.netns, 51822))
+        async with connected(caller, other) as transfer:
+            await wait_for_path(caller, other, "relay")
+            before = handshake(caller, other)
+            relayed = control_bytes(lab, caller)
             await transfer.carry(MEGABYTE)
-            assert control_bytes(lab, one) - relayed > MEGABYTE
+            assert control_bytes(lab, caller) - relayed > MEGABYTE
             blocked.close()
-            direct = asyncio.create_task(wait_for_path(one, other, "direct"))
+            direct = asyncio.create_task(wait_for_path(caller, other, "direct"))
             while not direct.done():
                 await transfer.carry(MEGABYTE)
             await direct
-            relayed = control_bytes(lab, one)
+            relayed = control_bytes(lab, caller)
             await transfer.carry(MEGABYTE)
-            assert control_bytes(lab, one) - relayed < MEGABYTE / 100
-            assert handshake(one, other) == before
+            assert control_bytes(lab, caller) - relayed < MEGABYTE / 100
+            assert handshake(caller, other) == before
 
 
 @pytest.mark.slow
 async def test_a_relayed_flow_survives_its_agent_and_its_server(lab: Lab) -> None:
-    one, other = lab.file.agents[SYMMETRIC], lab.file.agents[NEIGHBOUR]
+    caller = lab.file.agents[SYMMETRIC]
+    other = lab.file.agents[NEIGHBOUR]
 
     def relays(server: ServerEntry) -> bool:
         key = lab.run(server.netns, "wg", "show", server.control_interface, "public-key")
-        address = Endpoint.parse(tunnel(one, other)["endpoint"]).address
+        address = Endpoint.parse(tunnel(caller, other)["endpoint"]).address
         return address in relay_prefix(PublicKey.parse(key.strip()))
 
-    async with flowing(one, other) as record:
-        await reconfigure(lab, [one.name])
+    async with flowing(caller, other) as record:
+        await reconfigure(lab, [caller.name])
         await steady(record)
         assert set(range(max(record.returned) - nat_paths.STEADY)) <= record.returned.keys()
         [server] = filter(relays, lab.file.servers)
         with lab.only_port(server.netns, 51821):  # the mesh
             await steady(record)
-    assert counter(lab, one, "tunnel_event_lost") == 0, "the session moved to another relay"
+    assert counter(lab, caller, "tunnel_event_lost") == 0, "the session moved to another relay"

@@ -1,4 +1,4 @@
-"""Operators at work while packets flow: what is no change for the data plane costs no packet."""
+"""Renames, backups and restores do not disturb traffic, and are recorded in the audit trail."""
 
 import contextlib
 import ipaddress
@@ -47,7 +47,7 @@ def lossless_pings(source: AgentEntry, target: AgentEntry, output: Path) -> Iter
 
 @pytest.mark.timeout(180)
 def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
-    """Pings run from a1 to a2 while a2 is renamed and named back, at different servers."""
+    """a1 pings a2 while a2 is renamed at one server, and renamed back at another."""
     source, target = lab.file.agents[:2]
     assert lab.ping(source, target) is not None
     first, second, _ = lab.file.servers
@@ -64,7 +64,8 @@ def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
 
 def test_a_peer_with_64_prefixes_registers_and_is_reached(lab: Lab) -> None:
     """Every message about it is longer than 4,096 bytes."""
-    source, target = lab.file.agents[0], lab.file.agents[3]
+    source = lab.file.agents[0]
+    target = lab.file.agents[3]
     own = [str(host_prefix(eid)) for eid in target.eids]
     prefixes = [*own, *(f"10.66.240.{number}/32" for number in range(62))]
     try:
@@ -104,10 +105,11 @@ def test_events_tell_who_leads_and_the_audit_who_was_enrolled(lab: Lab) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_the_audit_trail_names_the_server_and_outlives_the_leader(lab: Lab) -> None:
-    """Each change goes to another server, the last to the leader, which dies as it has answered."""
-    leader = next(one for one in lab.file.servers if one.name == lab.status()["leader"])
-    others = [one for one in lab.file.servers if one != leader]
-    peer, name = lab.file.agents[3].name, lab.file.agents[3].name
+    """Each server makes one change. The leader is last, and is killed right afterwards."""
+    leader = next(server for server in lab.file.servers if server.name == lab.status()["leader"])
+    others = [server for server in lab.file.servers if server != leader]
+    peer = lab.file.agents[3].name
+    name = lab.file.agents[3].name
     last = trail(lab, leader)[-1]["number"]
     for server in (*others, leader):
         renamed = f"{peer}-{server.name}"
@@ -119,7 +121,7 @@ def test_the_audit_trail_names_the_server_and_outlives_the_leader(lab: Lab) -> N
             os.kill(pid, signal.SIGKILL)
     try:
         told = [trail(lab, server, last) for server in others]
-        assert [row["server"] for row in told[0]] == [one.name for one in (*others, leader)]
+        assert [row["server"] for row in told[0]] == [server.name for server in (*others, leader)]
         assert name in str(told[0][-1])
         assert comparable(told[0]) == comparable(told[1])
     finally:
@@ -131,7 +133,7 @@ def test_the_audit_trail_names_the_server_and_outlives_the_leader(lab: Lab) -> N
 
 
 def trail(lab: Lab, server: ServerEntry, since: int | None = None) -> list[dict[str, Any]]:
-    """Return the audit trail as a server tells it, once it answers."""
+    """Wait until a server answers, and return its audit trail."""
     limits = [] if since is None else ["--since", str(since)]
     text = wait_until(
         lambda: lab.wgmap("audit", "--json", *limits, server=server, check=False) or None, "audit"
@@ -141,14 +143,14 @@ def trail(lab: Lab, server: ServerEntry, since: int | None = None) -> list[dict[
 
 
 def comparable(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Leave out what each server says by its own wall clock."""
+    """Remove the times, which come from each server's own clock."""
     return [{key: value for key, value in row.items() if key != "time"} for row in rows]
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_drill_of_a_restore(tmp_path: Path) -> None:
-    """All servers lose their state; keys and all else come back, and no tunnel feels it."""
+    """All servers lose their state and are restored from backups, without losing a packet."""
     with running_lab(tmp_path / "lab", "--agents", "2") as lab:
         source, target = lab.file.agents
         assert lab.ping(source, target) is not None
@@ -158,7 +160,7 @@ def test_the_drill_of_a_restore(tmp_path: Path) -> None:
             _lose_everything(lab, keys)
             lab.start_servers()
             assert lab.status()["peers"] == 0
-            # The agents whose tunnels the empty cluster found on its interfaces do not count.
+            # Agents that the empty cluster finds on its interfaces do not count.
             counts = wait_until(lambda: _all_counts(lab), "each server says how many it reaches")
             assert counts == [0, 0, 0]
             view = json.loads(lab.wgmap("restore", str(tmp_path / "ms2"), "--json"))
@@ -170,7 +172,7 @@ def test_the_drill_of_a_restore(tmp_path: Path) -> None:
 
 
 def _backups(lab: Lab, directory: Path) -> Path:
-    """Back up at each server with its keys, and take these out again; returns where they are."""
+    """Back up each server with its keys, and extract the keys; return their directory."""
     operator = keyfile.load_or_create(directory / "operator.key")
     for server in lab.file.servers:
         file = directory / server.name
@@ -196,19 +198,19 @@ def _lose_everything(lab: Lab, keys: Path) -> None:
 
 
 def _wait_back(lab: Lab) -> None:
-    """Wait for what an operator waits for: every server counts every agent again.
+    """Wait until every server reaches both agents again.
 
-    An agent at rest says nothing: WireGuard notices within two minutes that its session is gone.
+    An idle agent sends nothing, so WireGuard needs up to two minutes to replace its session.
     """
     wait_until(lambda: reachable(lab) == [2, 2, 2] or None, "the agents are back", 180.0)
 
 
 def _all_counts(lab: Lab) -> list[int | None] | None:
-    """Return reachable() once no server is unknown to the one that is asked."""
+    """Return ``reachable(lab)`` if every server has reported a count."""
     counts = reachable(lab)
     return None if None in counts else counts
 
 
 def reachable(lab: Lab) -> list[int | None]:
-    """Return how many agents each server says that it can reach."""
+    """Return the number of agents that each server reports as reachable."""
     return [server["reachable_agents"] for server in lab.status()["servers"]]

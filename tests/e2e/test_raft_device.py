@@ -1,4 +1,4 @@
-"""The Raft port is the mesh device's alone.
+"""The Raft port is reachable only through the mesh device.
 
 [ rfA: mesh fd00:77::1 ]====[ rfB: mesh fd00:77::2 ]    servers ms1, ms2
 [      under           ]----[      under           ]    whoever is not a server
@@ -28,7 +28,7 @@ def ip(*arguments: str) -> None:
 
 
 class Net:
-    """Two namespaces with two cables."""
+    """Two namespaces that are connected by two links."""
 
     def __init__(self) -> None:
         self.names = [f"rf{os.getpid()}{letter}" for letter in "AB"]
@@ -38,20 +38,20 @@ class Net:
         self.cable("mesh")
 
     def cable(self, device: str) -> None:
-        one, two = self.names
+        left, right = self.names
         ip(
             "link",
             "add",
             device,
             "netns",
-            one,
+            left,
             "type",
             "veth",
             "peer",
             "name",
             device,
             "netns",
-            two,
+            right,
         )
         for number, name in enumerate(self.names, 1):
             ip("-n", name, "link", "set", device, "up")
@@ -74,7 +74,7 @@ def net() -> Iterator[Net]:
 
 
 async def reaches(net: Net, device: str, host: int = 1) -> bool:
-    """Tell whether someone in B (or A: ``host`` 0) connects to the port in A over a device."""
+    """Return whether B (or A, with ``host`` 0) can connect to A's port over a device."""
     code = (
         "import socket,sys\n"
         "s = socket.socket(socket.AF_INET6); s.settimeout(1.5)\n"

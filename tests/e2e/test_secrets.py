@@ -1,4 +1,4 @@
-"""A private key is in its file and nowhere else that somebody might look."""
+"""A private key appears only in its file: not in output, logs, process lists or backups."""
 
 import base64
 import json
@@ -13,8 +13,15 @@ from wgmap_chaos.lab import topology
 pytestmark = [pytest.mark.slow, pytest.mark.netns, pytest.mark.timeout(180)]
 
 LOOKS = (
-    *(("status",), ("peer", "list"), ("peer", "show", "a1"), ("audit",), ("events",)),
-    *(("mapping", "list"), ("server", "list"), ("resolve", "10.66.2.1"), ("instance", "list")),
+    ("status",),
+    ("peer", "list"),
+    ("peer", "show", "a1"),
+    ("audit",),
+    ("events",),
+    ("mapping", "list"),
+    ("server", "list"),
+    ("resolve", "10.66.2.1"),
+    ("instance", "list"),
     ("trace", "10.66.2.1", "--from", "a1"),
 )
 
@@ -27,7 +34,7 @@ def private_keys(lab: Lab) -> dict[str, bytes]:
 
 
 def processes() -> Iterator[tuple[str, bytes]]:
-    """Yield what every process of this machine shows of itself: its words and environment."""
+    """Yield the command line and the environment of every process."""
     for entry in Path("/proc").glob("[0-9]*"):
         for name in ("cmdline", "environ"):
             try:
@@ -37,7 +44,7 @@ def processes() -> Iterator[tuple[str, bytes]]:
 
 
 def shown(lab: Lab) -> Iterator[tuple[str, bytes]]:
-    """Yield what programs and daemons say."""
+    """Yield the output of commands, and the daemons' logs."""
     for options in ((), ("--json",)):
         for words in LOOKS:
             yield f"wgmap {words}", lab.wgmap(*words, *options, check=False).encode()
@@ -65,6 +72,6 @@ def test_no_private_key_is_shown_logged_or_in_a_list_of_processes(lab: Lab, tmp_
 
 
 def test_it_would_be_found(lab: Lab) -> None:
-    """The same search finds what is public, so it does look where it should."""
+    """The control: the same search finds a public key."""
     public = json.loads(lab.wgmap("peer", "show", "a1", "--json"))["control_key"].encode()
     assert [place for place, text in shown(lab) if public in text]

@@ -1,7 +1,6 @@
-"""A peer that says nothing: the servers are asked for it, and nothing else is disturbed.
+"""An agent repairs a silent tunnel by its own lookup.
 
-Whatever would tell the agent by itself is dropped on its way in: all pushes, and all that the peer
-sends. So what repairs the flow is the agent's own lookup.
+The tests drop the notifications and the peer's packets that would otherwise inform the agent.
 """
 
 import asyncio
@@ -34,13 +33,13 @@ ONE_WAY = 1200  # packets, 100 a second: WireGuard answers data within 10 s
 
 
 def counters(lab: Lab, agent: AgentEntry) -> dict[str, int]:
-    found: dict[str, int] = lab.agent_status(agent)["counters"]
-    return found
+    values: dict[str, int] = lab.agent_status(agent)["counters"]
+    return values
 
 
 @contextmanager
 def deaf(agent: AgentEntry) -> Iterator[None]:
-    """Let an agent hear no push and nothing of its data tunnels, but answers to lookups."""
+    """Drop an agent's incoming notifications and data packets, but not the lookup replies."""
     pushes = Loss(agent.netns, agent.control_interface, MAP_NOTIFY, NEVER)
     data = Loss(agent.netns, agent.underlay_port, f"udp dport {DATA_PORT}", NEVER)
     with losing(pushes, data):
@@ -52,8 +51,9 @@ def one_way(source: AgentEntry, target: AgentEntry) -> OneWayFlow:
 
 
 async def arrives_again(flow: OneWayFlow) -> None:
-    """Wait until packets that are sent from now on come through."""
-    record, first = flow.record, len(flow.record.sent)
+    """Wait until a packet that is sent from now on arrives."""
+    record = flow.record
+    first = len(flow.record.sent)
     await eventually(lambda: max(record.echoed, default=-1) >= first, "the flow arrives again")
 
 
@@ -62,10 +62,10 @@ def pair(lab: Lab) -> tuple[AgentEntry, AgentEntry]:
     """Two agents with an established tunnel."""
     source, target = lab.file.agents[2:4]
     lab.forget(source, target)
-    # The test before may have had it withdrawn: that is remembered for some seconds.
+    # The previous test may have withdrawn the mapping, and negative answers are cached briefly.
     wait_until(lambda: lab.ping(source, target) is not None, "they meet")
-    for one in (source, target):
-        wait_until(lambda one=one: "up" in states(lab, one), "it is established")  # type: ignore[misc]
+    for agent in (source, target):
+        wait_until(lambda agent=agent: "up" in states(lab, agent), "it is established")  # type: ignore[misc]
     return source, target
 
 
@@ -86,17 +86,17 @@ async def test_a_one_way_flow_is_left_alone(
 
 
 def sends_to(lab: Lab, source: AgentEntry, places: Sequence[IPAddress]) -> bool:
-    """Say whether an agent's peers, of which the test makes one, have one of these addresses."""
+    """Return whether any peer of an agent has its endpoint at one of these addresses."""
     peers = lab.agent_status(source)["peers"]
     return any(Endpoint.parse(peer["endpoint"]).address in places for peer in peers)
 
 
 async def moved_unnoticed(lab: Lab, source: AgentEntry, target: AgentEntry) -> dict[str, int]:
-    """Move the target away from a deaf source until it is found, and home again.
+    """Move the target while the source is deaf, until the source finds it; then move it back.
 
-    The flow must arrive again only when the source hears: the target, which looks for the source
-    too and has no answer, may give the session up meanwhile, and a handshake needs both ways.
-    Returns by how much the source's counters grew until it knew where the target is.
+    The flow needs to resume only after the source receives again: the target may have given the
+    session up, and a handshake needs both directions. Returns the growth of the source's counters
+    until it found the target.
     """
     mover = Mover(target)
     try:
@@ -104,8 +104,8 @@ async def moved_unnoticed(lab: Lab, source: AgentEntry, target: AgentEntry) -> d
             with deaf(source):
                 before = counters(lab, source)
                 await mover.move()
-                found = functools.partial(sends_to, lab, source, mover.addresses)
-                await asyncio.to_thread(wait_until, found, "it is found")
+                is_found = functools.partial(sends_to, lab, source, mover.addresses)
+                await asyncio.to_thread(wait_until, is_found, "it is found")
                 after = counters(lab, source)
             await arrives_again(flow)
         return {name: count - before.get(name, 0) for name, count in after.items()}
@@ -125,7 +125,7 @@ async def test_a_new_endpoint_that_nobody_announced_is_found(
 
 
 def lose_the_key(lab: Lab, agent: AgentEntry) -> None:
-    """Let an agent begin with a new data key, and without the device that still has the old one."""
+    """Restart an agent with a new data key, after killing the device that has the old one."""
     for pid in (lab.file.agent(agent.name).pids["agent"], agent.wireguard[agent.data_interface]):
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
@@ -139,7 +139,7 @@ def lose_the_key(lab: Lab, agent: AgentEntry) -> None:
 async def test_a_new_key_that_nobody_announced_is_found(
     lab: Lab, pair: tuple[AgentEntry, AgentEntry], delay_ms: int
 ) -> None:
-    """Its handshake must be received, so only the pushes are dropped; any lookup may find it."""
+    """Only notifications are dropped, because the new handshake must arrive."""
     source, target = pair
     pushes = Loss(source.netns, source.control_interface, MAP_NOTIFY, NEVER)
     with lab.underlay(delay_ms=delay_ms):
@@ -176,7 +176,7 @@ async def test_a_withdrawal_that_nobody_announced_is_found(
 
 
 def knows(lab: Lab, agent: AgentEntry, other: AgentEntry) -> bool:
-    """Say whether an agent has the registered key of another one."""
+    """Return whether an agent has the key that another agent has registered."""
     keys = {peer["key"] for peer in lab.agent_status(agent)["peers"]}
     return lab.resolve(other.eids[0])["key"] in keys
 

@@ -16,7 +16,8 @@ def current() -> Path:
 
 def test_a_veth_pair_carries_packets() -> None:
     with netbed("wg") as bed:
-        left, right = bed.namespace("l"), bed.namespace("r")
+        left = bed.namespace("l")
+        right = bed.namespace("r")
         bed.veth(
             left, right, ["192.0.2.1/24", "2001:db8:6::1/64"], ["192.0.2.2/24", "2001:db8:6::2/64"]
         )

@@ -1,7 +1,6 @@
-"""What an enrolled agent and an underlay neighbour must not be able to do.
+"""Attacks by an enrolled agent and by an underlay neighbour fail.
 
-Each refusal comes with a control that shows that the same attempt, made by the right one or in
-the allowed way, would have been seen.
+Each test has a control, which shows that the legitimate form of the same attempt succeeds.
 """
 
 import json
@@ -38,10 +37,10 @@ FORGED_KEY = bytes(range(32))
 
 def control_socket(agent: AgentEntry) -> socket.socket:
     """Return a socket of a hostile program on an enrolled host, next to its agent."""
-    made = socket_in(agent.netns, socket.AF_INET6)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, agent.control_interface.encode())
-    made.bind((str(agent.control), 0))
-    return made
+    sock = socket_in(agent.netns, socket.AF_INET6)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, agent.control_interface.encode())
+    sock.bind((str(agent.control), 0))
+    return sock
 
 
 def exchange(
@@ -71,7 +70,8 @@ def forged_record(eid: IPAddress, address: IPAddress) -> Record:
 
 
 def test_an_agent_registers_its_own_prefix_and_no_others(lab: Lab) -> None:
-    thief, victim = lab.file.agents[0], lab.file.agents[1]
+    thief = lab.file.agents[0]
+    victim = lab.file.agents[1]
     server = lab.file.servers[0]
     before = lab.resolve(victim.eids[0])
     with control_socket(thief) as sender:
@@ -90,7 +90,9 @@ def test_an_agent_registers_its_own_prefix_and_no_others(lab: Lab) -> None:
 
 
 def test_an_agent_reaches_neither_raft_nor_the_admin_api(lab: Lab) -> None:
-    agent, server, other = lab.file.agents[0], lab.file.servers[0], lab.file.servers[1]
+    agent = lab.file.agents[0]
+    server = lab.file.servers[0]
+    other = lab.file.servers[1]
     targets = [server.mesh, server.control, server.underlay]
     wait_until(lambda: connects(other.netns, server.mesh, 4343), "another server reaches Raft")
     assert [at for at in targets if connects(agent.netns, at, 4343)] == []
@@ -100,7 +102,7 @@ def test_an_agent_reaches_neither_raft_nor_the_admin_api(lab: Lab) -> None:
 
 
 def connects(netns: str, address: IPAddress, port: int) -> bool:
-    """Tell whether a TCP connection is accepted within a second."""
+    """Return whether a TCP connection is accepted within a second."""
     with socket_in(netns, family_of(address), socket.SOCK_STREAM) as client:
         client.settimeout(1)
         try:
@@ -113,7 +115,7 @@ def connects(netns: str, address: IPAddress, port: int) -> bool:
 def test_an_agent_cannot_push_to_another(lab: Lab) -> None:
     thief, victim, third = lab.file.agents[:3]
     push = encode(MapNotify(7, (forged_record(third.eids[0], thief.underlay[0]),)))
-    lab.ping(thief, victim)  # the data tunnel between them is up, and is one way to try
+    lab.ping(thief, victim)  # Their data tunnel is one more path to try.
     with control_socket(thief) as inside:
         inside.sendto(push, (str(victim.control), LISP_PORT))
     for address in (victim.control, victim.eids[1], *victim.underlay):
@@ -144,7 +146,7 @@ def test_a_neighbour_that_forges_a_servers_address_cannot_push(lab: Lab) -> None
 
 
 def assert_refused(lab: Lab, victim: AgentEntry, third: AgentEntry) -> None:
-    """Check that the forged key is nowhere, after the victim's agent handled what came later."""
+    """Check that the victim does not have the forged key, after it has handled later messages."""
     assert lab.ping(victim, third) is not None, "the true mapping of the third is what counts"
     shown = lab.run(victim.netns, "wg", "show", victim.data_interface, "peers")
     key = str(PublicKey(FORGED_KEY))
@@ -162,7 +164,8 @@ def mac(lab: Lab, agent: AgentEntry) -> bytes:
 
 
 def test_what_looks_for_open_ports_sees_them(lab: Lab) -> None:
-    server, agent = lab.file.servers[0], lab.file.agents[0]
+    server = lab.file.servers[0]
+    agent = lab.file.agents[0]
     with socket_in(server.netns, socket.AF_INET, socket.SOCK_STREAM) as listener:
         listener.bind((str(server.underlay), 4999))
         listener.listen()

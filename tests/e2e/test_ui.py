@@ -1,4 +1,4 @@
-"""The web UI before a lab: a server dies, an agent is revoked, two meet for the first time."""
+"""The web UI of a lab shows a dead server, a revocation and a first contact."""
 
 import os
 import signal
@@ -37,7 +37,8 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
         _revoke(window, "a4")
         window.says("dialog .outcome", f"not yet confirmed by {last.name}")
         window.one("dialog .actions button:last-child").click()
-        source, target = own_lab.file.agents[0], own_lab.file.agents[3]
+        source = own_lab.file.agents[0]
+        target = own_lab.file.agents[3]
         assert own_lab.ping(source, target) is None
         window.driver.execute_script("location.hash = 'contacts'")
         window.says("#sources", f"Incomplete: {last.name} did not respond")
@@ -48,7 +49,7 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
         window.driver.execute_script("location.hash = 'contacts'")
         assert own_lab.ping(source, own_lab.file.agents[1]) is not None
         window.one('.map [data-pair="a1 a2"].new.acknowledged')
-        # Each server draws what it did itself, and a1 may ask any of them.
+        # Each server charts only its own notifications, and a1 may ask any of them.
         asked = wait_until(lambda: _notifier(own_lab), "a server has timed the notification")
         with proxied(asked.admin_socket) as other:
             window.open(other.address)
@@ -61,7 +62,7 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
 def _notifier(lab: Lab) -> ServerEntry | None:
     for server in lab.file.servers[:-1]:  # the last one is dead
         samples: Any = admin_get(server.admin_socket, "/v1/history") or []
-        if any(one["peer_notification_p99_s"] for one in samples):
+        if any(sample["peer_notification_p99_s"] for sample in samples):
             return server
     return None
 

@@ -1,4 +1,4 @@
-"""What a server tells Prometheus and probes, while its parts are stopped and killed."""
+"""A server's metrics and health checks, while its processes are paused and killed."""
 
 import os
 import signal
@@ -18,23 +18,23 @@ from wgmap_cluster.cli.main import main as wgmap
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    made = Server(
+    running = Server(
         tmp_path,
         replica="wgmap_cluster.replica",
         sections=f'[metrics]\nlisten = "{tmp_path}/metrics.sock"\n',
     )
     try:
-        made.ready()
-        yield made
+        running.ready()
+        yield running
     finally:
-        made.close()
+        running.close()
 
 
 @pytest.fixture
 def probe(server: Server, tmp_path: Path) -> Probe:
-    made = Probe(tmp_path / "metrics.sock")
-    wait_until(made.well, "a server that is ready says so")
-    return made
+    running = Probe(tmp_path / "metrics.sock")
+    wait_until(running.well, "a server that is ready says so")
+    return running
 
 
 def test_a_stopped_responder_is_not_ready(server: Server, probe: Probe) -> None:
@@ -73,7 +73,7 @@ def test_what_is_done_is_counted(server: Server, probe: Probe, tmp_path: Path) -
     wait_until(lambda: probe.value("wgmap_server_authoritative") == 1)
     wait_until(lambda: 0 < probe.value("wgmap_server_lease_left_seconds") <= 1)
     assert probe.value("wgmap_server_raft_is_leader") == 1
-    applied = probe.value("wgmap_server_raft_applied_index")  # read first: both only rise
+    applied = probe.value("wgmap_server_raft_applied_index")  # Read it first: both only grow.
     assert probe.value("wgmap_server_raft_commit_index") >= applied > 0
     syncs = probe.value("wgmap_server_raft_fsync_seconds_count")
     assert syncs > 0

@@ -1,4 +1,4 @@
-"""Operators' work against a real server process: imports, and a drill of backup and restore."""
+"""Imports, instances, backups and restores against a real server process."""
 
 import asyncio
 import json
@@ -41,7 +41,10 @@ def make(directory: Path) -> None:
 async def wgmap(replica: ReplicaProcess, *arguments: str) -> Ended:
     process = await asyncio.create_subprocess_exec(
         WGMAP,
-        *("--socket", str(replica.admin), "--json", *arguments),
+        "--socket",
+        str(replica.admin),
+        "--json",
+        *arguments,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
@@ -67,13 +70,19 @@ def inventory(path: Path, count: int) -> str:
 
 async def enrolled(replica: ReplicaProcess) -> None:
     await good(
-        *(replica, "peer", "add", "a1", "--prefix", "10.66.250.0/24"),
-        *("--control-address", PEER),
+        replica,
+        "peer",
+        "add",
+        "a1",
+        "--prefix",
+        "10.66.250.0/24",
+        "--control-address",
+        PEER,
     )
 
 
 async def registered(replica: ReplicaProcess, nonce: int, ttl: int = 60) -> int:
-    """Have the peer registered; return the nonce in force then."""
+    """Register the peer, and return its current nonce afterwards."""
     client = await replica.attach()
     try:
         assert (await client.propose(register(PEER, nonce, "10.66.250.0/24", ttl=ttl))).applied
@@ -100,8 +109,9 @@ async def test_ten_thousand_peers_over_a_real_log(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_drill(tmp_path: Path) -> None:
-    """Back up, lose everything, restore elsewhere while that is killed, and continue."""
-    file, names = tmp_path / "wgmap.backup", tmp_path / "revoked"
+    """Back up, restore on a new server, kill it during the restore, and finish the restore."""
+    file = tmp_path / "wgmap.backup"
+    names = tmp_path / "revoked"
     async with server(tmp_path / "old") as old:
         await enrolled(old)
         await good(old, "peer", "import", inventory(tmp_path / "peers.jsonl", 2000))
@@ -122,7 +132,7 @@ async def test_drill(tmp_path: Path) -> None:
         new.start()
         await (await new.attach()).close()
         before = await good(new, "status")
-        if before["restoring"] or not before["peers"]:  # or it was done before it was killed
+        if before["restoring"] or not before["peers"]:  # Otherwise it finished before the kill.
             view = await good(new, *restore)
             assert view["backup_of"] == backup["cluster_id"]
             assert view["cluster_id"] != backup["cluster_id"]
@@ -134,7 +144,7 @@ async def test_drill(tmp_path: Path) -> None:
         assert await registered(new, 11, ttl=61) == 11, "agents continue from their nonce"
         assert (await good(new, "resolve", "10.66.250.1"))["version"] == 1026
         actions = [row["action"] for row in await good(new, "audit", "--limit", "2")]
-        assert actions == ["backup", "restore"], "the backup tells of itself"
+        assert actions == ["backup", "restore"], "a backup contains its own audit entry"
         refused = await wgmap(new, "peer", "set", "p7", "--limit", "1")
         assert (refused.code, "revoked" in refused.err) == (1, True)
         assert (await wgmap(new, *restore)).code == 1
@@ -154,7 +164,7 @@ async def test_who_took_a_backup_is_in_the_audit_trail(tmp_path: Path) -> None:
 
 
 async def _restoring(replica: ReplicaProcess) -> None:
-    """Wait until a restore has begun (or is over already)."""
+    """Wait until a restore has begun or ended."""
     async with asyncio.timeout(TIMEOUT_S):
         while True:
             status = await good(replica, "status")

@@ -1,6 +1,6 @@
-"""A peer that renews its registration costs no log entry and stays; any other expires.
+"""Renewing a registration costs no log entry. Registrations that are not renewed expire.
 
-``WGMAP_LONG=1`` (``make test-guarantees``) waits for real graces: 180 s with a TTL of one minute.
+With ``WGMAP_LONG=1`` the tests wait for the real grace period: 180 s for a TTL of one minute.
 """
 
 import os
@@ -25,8 +25,8 @@ LONG = bool(os.environ.get("WGMAP_LONG"))
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900 if LONG else 180)]
 PEERS = 40
 QUIET_S = 1.0
-TICK_S = 5.0  # of the replicated clock, and of the batches of those who were seen
-GRACE_S = 180.0  # of a TTL of one minute, the shortest
+TICK_S = 5.0  # the interval of the replicated clock, and of the batches of renewals
+GRACE_S = 180.0  # for the shortest TTL, one minute
 
 
 def register(number: int, nonce: int = 1) -> bytes:
@@ -35,18 +35,18 @@ def register(number: int, nonce: int = 1) -> bytes:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    made = Server(tmp_path, replica="wgmap_cluster.replica")
+    running = Server(tmp_path, replica="wgmap_cluster.replica")
     try:
-        made.ready()
+        running.ready()
         file = write_peers(tmp_path / "peers", PEERS)
         socket = str(tmp_path / "admin.sock")
         done = execute(program("wgmap"), "--socket", socket, "peer", "import", str(file))
         assert done.returncode == 0, done.stderr
-        repeat(made, range(PEERS))
-        wait_until(lambda: len(present(made)) == PEERS)
-        yield made
+        repeat(running, range(PEERS))
+        wait_until(lambda: len(present(running)) == PEERS)
+        yield running
     finally:
-        made.close()
+        running.close()
 
 
 def repeat(server: Server, numbers: range, nonce: int = 1) -> None:
@@ -77,7 +77,7 @@ def applied(server: Server) -> int:
 
 
 def present(server: Server) -> list[int]:
-    """Return whose mappings there are."""
+    """Return the numbers of the peers that have a mapping."""
     eids = {number: prefix(number).partition("/")[0] for number in range(PEERS)}
     return [n for n, eid in eids.items() if ask(server, "resolve", eid=eid)["found"]]
 
@@ -95,7 +95,7 @@ def test_unchanged_registrations_cost_no_log_entries(server: Server) -> None:
     wait_until(lambda: applied(server) - before >= PEERS)
     # Peers that were seen are recorded in the log, not only acknowledged.
     wait_until(
-        lambda: all(one["last_seen_s"] < 4 * TICK_S for one in ask(server, "peers")),
+        lambda: all(peer["last_seen_s"] < 4 * TICK_S for peer in ask(server, "peers")),
         "all were seen lately",
     )
 
@@ -109,7 +109,7 @@ def kill(server: Server) -> None:
 
 def test_nobody_expires_because_the_cluster_was_down_for_hours(server: Server) -> None:
     kill(server)
-    # The next start is in a time in which the machine has been up two hours longer.
+    # At the next start, the machine's uptime is two hours greater.
     server.prefix = ("unshare", "-T", "--boottime", "7200", "--fork", "--kill-child")
     if os.geteuid() != 0:
         pytest.skip("a time namespace needs root")
@@ -129,16 +129,16 @@ def test_a_peer_that_does_not_come_back_expires_after_its_grace_and_nobody_else(
     end = now() + GRACE_S + 4 * TICK_S
     while now() < end:
         repeat(server, lives)
-        time.sleep(20)  # as agents do: they repeat their register now and then
+        time.sleep(20)  # Agents renew at intervals too.
     assert present(server) == list(lives)
 
 
 @pytest.mark.skipif(not LONG, reason="stops a server for a real grace: make test-guarantees")
 def test_nobody_expires_because_the_leader_was_suspended(server: Server) -> None:
-    """As its machine is: all of it is up still, and continues as it was."""
+    """All processes pause together and then continue, as when their machine is suspended."""
     pids = server.pids()
     with paused(*pids.values()):
-        time.sleep(GRACE_S + 2 * TICK_S)  # the fault itself, not a wait for anything
+        time.sleep(GRACE_S + 2 * TICK_S)  # The length of the pause is the fault.
     before = applied(server)
     wait_until(lambda: applied(server) > before + 2, "the leader has told the time twice")
     assert present(server) == list(range(PEERS))

@@ -1,7 +1,7 @@
-"""More comes in than can be served: who waits, who is served, and what is counted.
+"""An overloaded responder serves requests in a fair order, and counts those that it sheds.
 
-The responder is stopped while datagrams pile up in its socket, and then continues: what it does
-with them depends on no other load of the machine. Answers are in the order in which they came.
+The responder is paused while datagrams queue up in its socket, so the result does not depend on the
+machine's load.
 """
 
 from collections import Counter
@@ -29,17 +29,17 @@ Answers = list[tuple[str, Message]]  # in order of arrival, each with the agent'
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    made = Server(tmp_path, replica="wgmap_cluster.replica")
+    running = Server(tmp_path, replica="wgmap_cluster.replica")
     try:
-        made.ready()
+        running.ready()
         file = write_peers(tmp_path / "peers", PEERS)
         done = execute(
             program("wgmap"), "--socket", str(tmp_path / "admin.sock"), "peer", "import", str(file)
         )
         assert done.returncode == 0, done.stderr
-        yield made
+        yield running
     finally:
-        made.close()
+        running.close()
 
 
 @pytest.fixture
@@ -77,12 +77,14 @@ def receive(sources: Sources, is_complete: Callable[[Answers], bool]) -> Answers
 def test_who_asks_once_does_not_wait_for_a_flood_of_another(
     server: Server, sources: Sources
 ) -> None:
-    flood, honest, sent = address(1), [address(n) for n in (2, 3, 4)], 4000
+    flood = address(1)
+    honest = [address(n) for n in (2, 3, 4)]
+    sent = 4000
     with paused(server.pids()["responder"]):
         for _ in range(sent):
             sources.send(flood, request("10.0.0.7/32"))
-        for one in honest:
-            sources.send(one, request("10.0.0.7/32"))
+        for sender in honest:
+            sources.send(sender, request("10.0.0.7/32"))
 
     def all_are_answered_or_counted(answers: Answers) -> bool:
         counters = counted(server)
@@ -97,12 +99,11 @@ def test_who_asks_once_does_not_wait_for_a_flood_of_another(
 
 
 def test_lookups_come_before_new_registers(server: Server, sources: Sources) -> None:
-    """A refresh has a lookup's place once its barrier came, which may be at once.
+    """Refreshes are not compared, because they count as lookups once their barrier is done.
 
-    The order of all classes is shown where it is made, in
-    tests/unit/cluster/responder/test_backlog.py.
+    tests/unit/cluster/responder/test_backlog.py checks the order of all classes.
     """
-    # Those of the first turns are served before anything better is there.
+    # The first batches are served before any request of a higher class has been read.
     with paused(server.pids()["responder"]):
         for kind in ("refresh", "register", "lookup"):
             for number in range(PEERS):
@@ -127,7 +128,7 @@ def test_lookups_come_before_new_registers(server: Server, sources: Sources) -> 
             places["register"].append(place)
         elif isinstance(message, MapReply):
             places["refresh" if message.nonce & 1 << 62 else "lookup"].append(place)
-    middle = {kind: sorted(found)[len(found) // 2] for kind, found in places.items()}
+    middle = {kind: sorted(positions)[len(positions) // 2] for kind, positions in places.items()}
     assert middle["lookup"] < middle["register"], middle
     counters = counted(server)
     assert not any(counters[f"shed.{kind}"] for kind in ("lookup", "later"))
@@ -142,11 +143,12 @@ def datagram(kind: str, number: int, again: int) -> bytes:
 
 
 def test_every_class_counts_what_it_sheds(server: Server, sources: Sources) -> None:
-    flood, sent = address(5), 2000
+    flood = address(5)
+    sent = 2000
     with paused(server.pids()["responder"]):
         for again in range(sent):
             sources.send(flood, datagram("refresh", 5, again % 256))
-            sources.send(flood, register(5, 1))  # known: a repetition as well
+            sources.send(flood, register(5, 1))  # a renewal of a known registration
             sources.send(flood, register(5, 2 + again))
         sources.send(address(6), request("10.0.0.7/32"))
 

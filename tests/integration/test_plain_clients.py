@@ -1,4 +1,4 @@
-"""Plain LISP clients at a real server: an Open Overlay Router xTR (``support.fakes.xtr``)."""
+"""A real server serves plain LISP clients that behave like Open Overlay Router."""
 
 import ipaddress
 from collections.abc import Iterator
@@ -39,76 +39,85 @@ def enrol(server: Server, name: str, prefix: object, address: IPAddress, *more: 
 
 def xtr(server: Server, number: int, prefix: IPNetwork, *, sha: str = "sha1") -> Xtr:
     enrol(
-        *(server, f"site{number}", prefix, at(number)),
-        *("--lisp-key", SECRET.decode(), "--lisp-auth", sha),
-        *("--allowed-endpoint", "192.0.2.0/24", "--allowed-endpoint", "2001:db8::/32"),
+        server,
+        f"site{number}",
+        prefix,
+        at(number),
+        "--lisp-key",
+        SECRET.decode(),
+        "--lisp-auth",
+        sha,
+        "--allowed-endpoint",
+        "192.0.2.0/24",
+        "--allowed-endpoint",
+        "2001:db8::/32",
     )
     return Xtr(at(number), prefix, SECRET, server.address)
 
 
 def test_two_sites_find_each_other_and_follow_a_move(server: Server) -> None:
-    with xtr(server, 41, SITE1) as one, xtr(server, 42, SITE2) as two:
-        assert one.register()
-        assert two.register()
-        found = one.look_up(SITE2[7])
-        assert found is not None
-        assert (found.eid.prefix, found.authoritative) == (SITE2, True)
-        assert [each.address for each in found.locators] == [at(42)]
-        assert found.ttl_minutes == 60, "it registered 1440 minutes, and would mis-time them"
+    with xtr(server, 41, SITE1) as site1, xtr(server, 42, SITE2) as site2:
+        assert site1.register()
+        assert site2.register()
+        mapping = site1.look_up(SITE2[7])
+        assert mapping is not None
+        assert (mapping.eid.prefix, mapping.authoritative) == (SITE2, True)
+        assert [each.address for each in mapping.locators] == [at(42)]
+        assert mapping.ttl_minutes == 60, "it registered 1440 minutes, and would mis-time them"
 
         away = ipaddress.ip_address("192.0.2.42")
-        assert two.register(locator(away))
-        assert one.until_solicited()
-        moved = one.look_up(SITE2[7])
+        assert site2.register(locator(away))
+        assert site1.until_solicited()
+        moved = site1.look_up(SITE2[7])
         assert moved is not None
         assert [each.address for each in moved.locators] == [away]
-        assert one.solicited == 1
+        assert site1.solicited == 1
 
 
 @pytest.mark.slow
 def test_it_repeats_its_registration_with_another_nonce_each_time(server: Server) -> None:
-    """An agent's nonces order its registrations; those of such a client order nothing."""
-    with xtr(server, 41, SITE1) as one, xtr(server, 42, SITE2) as two:
+    """Unlike an agent's nonces, those of a plain client do not order its registrations."""
+    with xtr(server, 41, SITE1) as site1, xtr(server, 42, SITE2) as site2:
         away = ipaddress.ip_address("192.0.2.41")
         for _ in range(5):
-            assert one.register(locator(away))
-            assert one.register()
-        assert two.register()
-        found = two.look_up(SITE1[1])
-        assert found is not None
-        assert [each.address for each in found.locators] == [at(41)]
+            assert site1.register(locator(away))
+            assert site1.register()
+        assert site2.register()
+        mapping = site2.look_up(SITE1[1])
+        assert mapping is not None
+        assert [each.address for each in mapping.locators] == [at(41)]
 
 
 @pytest.mark.slow
 def test_locators_come_whole_and_in_their_order(server: Server) -> None:
-    """Multihoming: priorities and weights, both families."""
-    with xtr(server, 41, SITE1) as one, xtr(server, 42, SITE2) as two:
+    """A multihomed site keeps its priorities and weights, in both families."""
+    with xtr(server, 41, SITE1) as site1, xtr(server, 42, SITE2) as site2:
         wanted = (
             locator(ipaddress.ip_address("192.0.2.9"), 2, 30),
             locator(ipaddress.ip_address("2001:db8::9"), 1, 100),
             locator(at(41), 2, 70),
         )
-        assert one.register(*wanted)
-        assert two.register()
-        found = two.look_up(SITE1[1])
-        assert found is not None
-        values = [(each.address, each.priority, each.weight) for each in found.locators]
+        assert site1.register(*wanted)
+        assert site2.register()
+        mapping = site2.look_up(SITE1[1])
+        assert mapping is not None
+        values = [(each.address, each.priority, each.weight) for each in mapping.locators]
         assert values == [(each.address, each.priority, each.weight) for each in wanted]
 
 
 @pytest.mark.slow
 def test_it_never_sees_the_key_of_an_agent(server: Server) -> None:
-    """A locator with a key would be its end; the agent is notified of it all the same."""
+    """A locator with a key would crash the client. The agent is still notified of the lookup."""
     enrol(server, "agent", AGENT, at(49))
-    with xtr(server, 41, SITE1) as one, Xtr(at(49), AGENT, SECRET, server.address) as agent:
-        assert one.register()
+    with xtr(server, 41, SITE1) as site1, Xtr(at(49), AGENT, SECRET, server.address) as agent:
+        assert site1.register()
         record = Record(Eid(AGENT), (Locator(at(49), 51820, b"k" * 32),), 1440)
         agent._send(encode(MapRegister(7, (record,))))
         notified = decode(agent._socket.recv(65535))
         assert isinstance(notified, MapNotify)
-        found = one.look_up(AGENT[0])
-        assert found is not None
-        assert [(each.address, each.form) for each in found.locators] == [
+        mapping = site1.look_up(AGENT[0])
+        assert mapping is not None
+        assert [(each.address, each.form) for each in mapping.locators] == [
             (at(49), LocatorForm.PLAIN)
         ]
         told = decode(agent._socket.recv(65535))
@@ -120,22 +129,22 @@ def test_it_never_sees_the_key_of_an_agent(server: Server) -> None:
 @pytest.mark.parametrize("wrong", ["secret", "algorithm", "prefix"])
 def test_who_does_not_prove_himself_is_not_answered(server: Server, wrong: str) -> None:
     sha = "sha256" if wrong == "algorithm" else "sha1"
-    with xtr(server, 41, SITE1, sha=sha) as one, xtr(server, 42, SITE2) as two:
+    with xtr(server, 41, SITE1, sha=sha) as site1, xtr(server, 42, SITE2) as site2:
         if wrong == "secret":
-            one.secret = b"another"
+            site1.secret = b"another"
         if wrong == "prefix":
-            one.eid = ipaddress.ip_network("10.70.3.0/24")
-        assert not one.register(wait_s=1.5)
-        assert two.register(), "the server answers who does"
-        found = two.look_up(SITE1[1])
-        assert found is not None
-        assert found.locators == ()
+            site1.eid = ipaddress.ip_network("10.70.3.0/24")
+        assert not site1.register(wait_s=1.5)
+        assert site2.register(), "the server answers a valid client"
+        mapping = site2.look_up(SITE1[1])
+        assert mapping is not None
+        assert mapping.locators == ()
 
 
 @pytest.mark.slow
 def test_what_is_unknown_is_answered_and_not_for_long(server: Server) -> None:
-    with xtr(server, 41, SITE1) as one:
-        assert one.register()
-        found = one.look_up(ipaddress.ip_address("10.70.200.1"))
-        assert found is not None
-        assert (found.locators, found.ttl_minutes <= 15) == ((), True)
+    with xtr(server, 41, SITE1) as site1:
+        assert site1.register()
+        mapping = site1.look_up(ipaddress.ip_address("10.70.200.1"))
+        assert mapping is not None
+        assert (mapping.locators, mapping.ttl_minutes <= 15) == ((), True)

@@ -1,4 +1,4 @@
-"""What servers of the log meet in long lives: old versions, no descriptors, days of absence."""
+"""Raft servers with an old version, without file descriptors, or after a long absence."""
 
 import asyncio
 import resource
@@ -21,7 +21,7 @@ from wgmap_cluster.log.raft.transport import MeshTransport
 
 
 class OldMachine(ListMachine):
-    """Of a version that does not know the command b"new"."""
+    """A state machine of a version that does not know the command b"new"."""
 
     def apply(self, index: int, command: bytes) -> object:
         if command == b"new":
@@ -58,7 +58,7 @@ async def test_an_old_server_stops_at_a_new_command_and_continues_once_upgraded(
 
 @contextmanager
 def no_descriptors() -> Iterator[None]:
-    """Let this process open nothing more."""
+    """Prevent this process from opening any file or socket."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
     try:
@@ -102,7 +102,7 @@ async def test_a_snapshot_that_cannot_be_opened_stops_the_server_with_its_name(
 async def test_a_follower_that_was_away_for_more_than_thirty_seconds_catches_up(
     tmp_path: Path,
 ) -> None:
-    """The library continues for 30 s as if it were connected; snapshots pass the follower by."""
+    """The absence outlasts the library's 30 s connection timeout, and several snapshots."""
     async with ProcessCluster(tmp_path, 3, snapshot_entries=200, retain_entries=20) as cluster:
         leader = await cluster.leader()
         away = next(server for server in cluster.servers if server is not leader)
@@ -115,7 +115,7 @@ async def test_a_follower_that_was_away_for_more_than_thirty_seconds_catches_up(
         finally:
             away.signal(signal.SIGCONT)
         assert len(cluster.acknowledged) > 400
-        assert await cluster.leader() is leader  # whoever comes back disturbs nobody
+        assert await cluster.leader() is leader  # The follower's return causes no election.
         await cluster.require_nothing_lost()
 
 

@@ -1,4 +1,4 @@
-"""The replicated log as its users see it, over loopback."""
+"""The public interface of the replicated log, with real servers on loopback."""
 
 import asyncio
 import contextlib
@@ -48,7 +48,8 @@ async def test_a_single_server_applies_and_keeps_data_over_a_restart(tmp_path: P
 
 
 async def test_three_servers_apply_alike_from_leader_and_follower(three: Cluster) -> None:
-    leader, follower = await three.leader(), three.follower()
+    leader = await three.leader()
+    follower = three.follower()
     done = await asyncio.gather(
         *(leader.propose(b"l%d" % number) for number in range(100)),
         *(follower.propose(b"f%d" % number) for number in range(100)),
@@ -68,7 +69,8 @@ async def test_the_result_is_what_apply_returned_on_the_proposing_server(three: 
 
 
 async def test_a_read_on_a_follower_sees_what_was_acknowledged_before(three: Cluster) -> None:
-    leader, follower = await three.leader(), three.follower()
+    leader = await three.leader()
+    follower = three.follower()
     name = next(name for name, log in three.logs.items() if log is follower)
     for number in range(30):
         proposal = await leader.propose(b"%d" % number)
@@ -79,7 +81,8 @@ async def test_a_read_on_a_follower_sees_what_was_acknowledged_before(three: Clu
 
 
 async def test_servers_answer_one_another_outside_the_log(three: Cluster) -> None:
-    first, second = three.logs["ms1"], three.logs["ms2"]
+    first = three.logs["ms1"]
+    second = three.logs["ms2"]
 
     async def answer(request: bytes) -> bytes:
         await asyncio.sleep(0)
@@ -89,8 +92,8 @@ async def test_servers_answer_one_another_outside_the_log(three: Cluster) -> Non
     second.on_asked(answer)
     assert await first.ask("ms2", b"a") == b"ms2 heard a"
     asked = [b"%d" % number for number in range(10)]
-    answers = await asyncio.gather(*(first.ask("ms2", one) for one in asked))
-    assert answers == [b"ms2 heard " + one for one in asked]
+    answers = await asyncio.gather(*(first.ask("ms2", request) for request in asked))
+    assert answers == [b"ms2 heard " + request for request in asked]
     assert await first.ask("ms2", b"much", 0.3) is None, "an answer has a bound"
     assert await first.ask("ms2", b"x" * 100_000, 0.3) is None, "and a request"
     await three.stop("ms2")
@@ -103,7 +106,7 @@ async def test_a_cut_off_server_confirms_nothing(three: Cluster) -> None:
     name = next(name for name, log in three.logs.items() if log is leader)
     await three.stop(*(other for other in list(three.logs) if other != name))
     assert await leader.read_barrier(0.3) is None
-    # On a busy machine it may have noticed by now that it leads nobody.
+    # On a busy machine the leader may have stepped down by now.
     leads = leader.status().leader is not None
     expected = Outcome.UNKNOWN if leads else Outcome.NOT_APPLIED
     assert (await leader.propose(b"x", 0.3)).outcome is expected
@@ -170,7 +173,8 @@ async def test_a_server_with_a_wiped_disk_comes_back_only_as_a_new_one(
 
 
 async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
-    leader, follower = await three.leader(), three.follower()
+    leader = await three.leader()
+    follower = three.follower()
     before = leader.stats()
     fsync_s = leader.histograms()["fsync"]["sum_s"]
     for number in range(10):
@@ -206,8 +210,9 @@ async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
 async def test_a_frame_that_makes_no_sense_costs_its_connection_and_nothing_else(
     three: Cluster,
 ) -> None:
-    """A server with a bug, or of a version that it should not be, must not end the others."""
-    leader, follower = await three.leader(), three.follower()
+    """A server with a bug or a wrong version must not crash the others."""
+    leader = await three.leader()
+    follower = three.follower()
     name = next(name for name, log in three.logs.items() if log is leader)
     assert isinstance(follower._transport, MeshTransport)
     connection = follower._transport._connections[name]
@@ -251,7 +256,7 @@ async def test_leadership_goes_to_the_server_that_is_named(three: Cluster) -> No
 async def test_servers_of_two_versions_talk_where_there_is_one_that_both_read(
     versions: object, further: list[object], talks: bool, tmp_path: Path
 ) -> None:
-    """As in a rolling upgrade: the other one is of a later version, or this one is."""
+    """During a rolling upgrade, either server may have the later version."""
     own, other = loopback_members(2)
     log = RaftLog(own.name, [own, other], tmp_path, ListMachine())
     await log.start()
@@ -299,7 +304,8 @@ class FullDisk(Disk):
 
 class FullFile(OutFile):
     def __init__(self, file: OutFile, disk: FullDisk) -> None:
-        self._file, self._disk = file, disk
+        self._file = file
+        self._disk = disk
 
     def write(self, data: bytes) -> None:
         self._file.write(data)
@@ -364,7 +370,7 @@ def test_only_literals_are_addresses(address: str, tmp_path: Path) -> None:
 async def test_a_server_dials_again_when_its_device_was_gone(
     three: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The attempt while it was gone ended the dialling for ever."""
+    """A failed attempt to bind to the device must not end the reconnection loop."""
     leader = await three.leader()
     transport = three.logs["ms3"]._transport  # it dials both others
     assert isinstance(transport, MeshTransport)

@@ -1,4 +1,4 @@
-"""Real processes: killed, stopped, with a full, broken or slow disk, and attacked."""
+"""Raft server processes are killed, paused, attacked, and given full, broken or slow disks."""
 
 import asyncio
 import contextlib
@@ -18,9 +18,12 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.raft.directory import check_state
 
 BUSY = {
-    "snapshot_entries": 150, "retain_entries": 20, "install_timeout_s": 1.5,
-    "chunk_bytes": 512, "window_bytes": 4096,
-}  # fmt: skip
+    "snapshot_entries": 150,
+    "retain_entries": 20,
+    "install_timeout_s": 1.5,
+    "chunk_bytes": 512,
+    "window_bytes": 4096,
+}
 # Detached, so that the process that is killed and waited for is the server itself.
 STRACE = ("strace", "-D", "-f", "-qq", "-o", "/dev/null")
 needs_strace = pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
@@ -36,7 +39,7 @@ async def busy(tmp_path: Path) -> AsyncIterator[ProcessCluster]:
 async def writing(
     cluster: ProcessCluster, each: int = 4, only: ServerProcess | None = None
 ) -> AsyncIterator[None]:
-    """Keep clients writing to every server, or only to one."""
+    """Run ``each`` writers for every server during the block, or for ``only`` one server."""
     stop = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
         for server in [only] if only else cluster.servers:
@@ -61,7 +64,7 @@ async def test_kill_9_one_after_another_and_all_at_once(busy: ProcessCluster) ->
             victims = busy.servers if round_number % 4 == 3 else [rng.choice(busy.servers)]
             await asyncio.gather(*(victim.kill() for victim in victims))
             if len(victims) == 1:
-                await more(busy, 100)  # so that it comes back to a snapshot
+                await more(busy, 100)  # The victim will need a snapshot.
             for victim in victims:
                 await victim.start()
     await busy.require_nothing_lost()
@@ -103,10 +106,7 @@ async def test_kill_9_in_the_middle_of(file: str, call: str, busy: ProcessCluste
 
 
 async def _logs_begin_behind(cluster: ProcessCluster, down: ServerProcess) -> None:
-    """Have the others write until none of them has in its log what a server lacks that is down.
-
-    An install that was under way when it was killed holds their logs for a while.
-    """
+    """Wait until the other servers have compacted away the entries that a dead server needs."""
     state = check_state(down.state_dir)
     has = max(state.last_index, state.snapshot_index)
     async with asyncio.timeout(TIMEOUT_S):
@@ -183,7 +183,7 @@ async def test_a_disk_that_fails_in_a_snapshot_or_a_compaction_ends_the_server_a
         await victim.kill()
         path = victim.state_dir / helper
         await victim.start(*STRACE, "-P", str(path), "-e", f"inject={call}:error={error}")
-        # It sets the pace: one that lags is sent snapshots, and never writes one of its own.
+        # The victim sets the pace, because a server that lags writes no snapshot of its own.
         async with writing(cluster, 12, only=victim):
             code, output = await victim.wait()
         async with writing(cluster):
@@ -200,7 +200,7 @@ async def test_a_disk_that_fails_in_a_snapshot_or_a_compaction_ends_the_server_a
 async def test_a_leader_whose_disk_blocks_is_replaced_and_what_it_says_later_is_true(
     tmp_path: Path,
 ) -> None:
-    """Its loop waits for the disk with it, so it falls silent, and another one leads."""
+    """The blocked fsync stops the leader's event loop, so another server is elected."""
     async with ProcessCluster(tmp_path, 3) as cluster:
         victim = cluster.servers[0]
         await victim.kill()
@@ -223,7 +223,7 @@ async def test_a_leader_whose_disk_blocks_is_replaced_and_what_it_says_later_is_
 
 
 async def _leader_among(servers: list[ServerProcess]) -> str | None:
-    """Return the leader that all of them follow, None where they differ."""
+    """Return the leader that all these servers follow; None if they disagree."""
     leaders = {(await server.call("status"))["leader"] for server in servers}
     return leaders.pop() if len(leaders) == 1 else None
 
@@ -276,7 +276,7 @@ async def test_a_corrupt_middle_stops_the_start_with_file_and_offset(tmp_path: P
 
 
 class Touch:
-    """Its pickle makes a file where it is read."""
+    """Unpickling this object creates a file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -290,7 +290,7 @@ async def test_a_pickle_on_the_port_runs_nothing(busy: ProcessCluster, tmp_path:
     trap = tmp_path / "pwned"
     exploit = pickle.dumps(Touch(trap))
     pickle.loads(exploit)
-    assert trap.exists()  # it would work
+    assert trap.exists()  # The control: the exploit works.
     trap.unlink()
     for member in busy.members:
         host, port = member.address.rsplit(":", 1)

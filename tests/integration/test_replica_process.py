@@ -1,4 +1,4 @@
-"""A replica as a real process, with a real log, a test client in a responder's place."""
+"""A real replica process with a real log, and a fake responder attached to it."""
 
 import asyncio
 import contextlib
@@ -25,10 +25,10 @@ SOURCE = (PEER, 40000)
 
 @pytest.fixture
 async def replica(tmp_path: Path) -> AsyncIterator[ReplicaProcess]:
-    made = ReplicaProcess(tmp_path)
-    made.start()
-    yield made
-    made.kill()
+    running = ReplicaProcess(tmp_path)
+    running.start()
+    yield running
+    running.kill()
 
 
 async def ask(replica: ReplicaProcess, method: str, path: str, body: Any = None) -> Any:
@@ -53,7 +53,7 @@ def prefixes(client: Client) -> list[str]:
 
 
 def kept_by_replicas(state: State) -> int:
-    """Count the rows of which a responder has no use, so that they do not travel."""
+    """Count the rows that only replicas need, and that responders must not receive."""
     return len(state.past) + len(state.audit)
 
 
@@ -63,8 +63,8 @@ async def test_register_lookup_and_revoke(replica: ReplicaProcess) -> None:
     await enrol(replica)
     assert (await client.propose(register(PEER, 1, "10.66.1.0/24"))).applied
     assert prefixes(client) == ["10.66.1.0/24"], "told before its end"
-    found = await ask(replica, "GET", "resolve?eid=10.66.1.9")
-    assert (found["found"], found["authoritative"], found["version"]) == (True, True, 1)
+    mapping = await ask(replica, "GET", "resolve?eid=10.66.1.9")
+    assert (mapping["found"], mapping["authoritative"], mapping["version"]) == (True, True, 1)
     peers = await ask(replica, "GET", "peers")
     assert [(peer["name"], peer["registered"]) for peer in peers] == [("a1", True)]
     revoking = asyncio.create_task(ask(replica, "POST", "peers/a1/revoke"))
@@ -90,7 +90,7 @@ async def test_what_was_acknowledged_survives_kill_and_restart(replica: ReplicaP
     assert again.copies == 0, "it knew all but what came after its index"
     fresh = await replica.attach()
     assert prefixes(fresh) == ["10.66.1.0/24"], "the older one changed nothing"
-    assert [one.nonce for one in fresh.state.registrations.values()] == [7]
+    assert [value.nonce for value in fresh.state.registrations.values()] == [7]
     assert not kept_by_replicas(fresh.state)
     for each in (again, fresh):
         await each.close()
@@ -122,7 +122,7 @@ async def test_operators_see_the_state_while_the_replica_restarts(
 
 
 async def problem(replica: ReplicaProcess) -> str:
-    """Ask for the status, and return why there is none."""
+    """Request the status, and return the error's detail; empty on success."""
     connector = aiohttp.UnixConnector(str(replica.admin))
     async with (
         aiohttp.ClientSession(connector=connector) as session,
@@ -216,6 +216,6 @@ async def test_a_single_server_opens_no_tcp_port(replica: ReplicaProcess) -> Non
     (server,) = (await ask(replica, "GET", "status"))["servers"]
     assert server["state"] == "leader", "its log runs, without a port"
     await client.close()
-    with socket.create_server(("127.0.0.1", 0)) as listener:  # it would be seen
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # The control: a port is found.
         port = f"{listener.getsockname()[1]:04X}"
         assert any(address.endswith(f":{port}") for address in tcp_sockets(os.getpid()))

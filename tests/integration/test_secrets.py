@@ -1,4 +1,4 @@
-"""Nothing that is secret is where somebody might look: files, processes, logs, answers, errors."""
+"""Secrets appear in no public file, process list, log, answer or error."""
 
 import json
 import socket
@@ -20,16 +20,26 @@ pytestmark = pytest.mark.slow
 
 SECRET = "correct-horse-battery"
 PATHS = (
-    *("/v1/peers", "/v1/peers/x1", "/v1/status", "/v1/audit", "/v1/events", "/v1/counters"),
-    *("/v1/history", "/v1/servers", "/v1/instances", "/v1/revocations", "/v1/mappings"),
-    *("/v1/resolve?eid=10.66.9.1", "/v1/openapi.json"),
+    "/v1/peers",
+    "/v1/peers/x1",
+    "/v1/status",
+    "/v1/audit",
+    "/v1/events",
+    "/v1/counters",
+    "/v1/history",
+    "/v1/servers",
+    "/v1/instances",
+    "/v1/revocations",
+    "/v1/mappings",
+    "/v1/resolve?eid=10.66.9.1",
+    "/v1/openapi.json",
 )
 
 
 @pytest.fixture
 def api(tmp_path: Path) -> Iterator[Api]:
-    with serving(tmp_path) as made:
-        yield made
+    with serving(tmp_path) as running:
+        yield running
 
 
 def wgmap(folder: Path, *arguments: str, outputs: str = "") -> subprocess.CompletedProcess[str]:
@@ -83,7 +93,7 @@ def test_a_backup_with_secrets_says_so(api: Api, tmp_path: Path) -> None:
 def test_nobody_else_may_open_what_a_server_writes(api: Api, tmp_path: Path) -> None:
     enrol(tmp_path)
     state = api.server.state
-    assert state.stat().st_mode & 0o077 == 0  # so nothing below is reached, whatever its mode
+    assert state.stat().st_mode & 0o077 == 0  # This protects all files inside.
     assert (tmp_path / "admin.sock").stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "tokens").stat().st_mode & 0o777 == 0o600
     with pytest.raises(ConnectionRefusedError), socket.socket() as other:

@@ -1,4 +1,4 @@
-"""Operators at three real logs: any server serves them, and any may die meanwhile."""
+"""Admin operations on three real logs: any server serves them, and any may die meanwhile."""
 
 import asyncio
 import json
@@ -50,7 +50,7 @@ class Trio:
         assert proposal.outcome is Outcome.APPLIED
 
     async def leader(self) -> str:
-        """Wait until the running servers agree who leads: a busy machine makes them elect again."""
+        """Wait until the running servers agree on a leader. It can change on a busy machine."""
 
         def agreed() -> str:
             leaders = {log.status().leader for log in self.logs.values()}
@@ -112,7 +112,7 @@ def enrolments(count: int) -> list[Enrolment]:
 
 
 async def imported(trio: Trio, name: str, count: int) -> None:
-    """Enrol peers as an operator does: an election may drop a command, and it says to try again."""
+    """Import peers in batches. Like an operator, repeat a batch that an election has dropped."""
     many = enrolments(count)
     for start in range(0, count, 100):
         batch = Import(peers=tuple(many[start : start + 100]))
@@ -129,7 +129,7 @@ async def backup_of(api: AdminApi) -> list[bytes]:
 
 
 async def body(pieces: list[bytes], *revoked: str, half: asyncio.Event | None = None) -> Pieces:
-    """Yield what restores a backup; ``half`` is set before its middle."""
+    """Yield the body of a restore request; ``half`` is set before its middle piece."""
     yield json.dumps({"digest": "d" * 64, "revoke": revoked}).encode() + b"\n"
     for number, piece in enumerate(pieces):
         if number == len(pieces) // 2 and half is not None:
@@ -158,12 +158,13 @@ async def test_no_backup_without_a_quorum(trio: Trio) -> None:
         await backup_of(trio.apis[last])
 
 
-# Six servers in one process: 3 s, half a minute at a load of 27 on two processors.
+# Six servers share one process, which is slow on a busy machine.
 @pytest.mark.timeout(180)
 async def test_a_restore_survives_the_death_of_the_leader(trio: Trio, other: Trio) -> None:
     await imported(trio, await trio.follower(), 2000)
     backup = await backup_of(trio.apis[await trio.follower()])
-    via, doomed = await other.follower(), await other.leader()
+    via = await other.follower()
+    doomed = await other.leader()
     half = asyncio.Event()
     archive = other.apis[via].backups
     restoring = asyncio.create_task(

@@ -1,4 +1,4 @@
-"""A server of a cluster that was lost is not let in by the one that was restored in its place."""
+"""A restored cluster rejects a server of the cluster that it has replaced."""
 
 import asyncio
 from contextlib import AsyncExitStack

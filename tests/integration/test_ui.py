@@ -1,4 +1,4 @@
-"""The web UI in a real browser, before a cluster in memory: what is many, and what is refused."""
+"""The web UI in a real browser, in front of an in-memory cluster."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ return performance.getEntriesByType("resource")
 """
 SHOTS = Path(os.environ.get("WGMAP_SCREENSHOTS", ""))
 ESCAPE = "\ue00c"
-INSECURE = "--ignore-certificate-errors"  # it is the test's own
+INSECURE = "--ignore-certificate-errors"  # The certificate is self-signed.
 SHUT_MEANWHILE = """
     const [how, name, done] = arguments;
     import("./panel.js").then((panel) => {
@@ -84,7 +84,7 @@ def window() -> Iterator[Browser]:
 
 @contextmanager
 def opened(window: Browser, folder: Path, peers: int, *options: str) -> Iterator[UiServer]:
-    """Open the web UI; at the end the browser must have had nothing to complain of."""
+    """Open the web UI, and assert on exit that the browser's console has no errors."""
     socket = folder / "admin.sock"
     with ui_server(socket, peers) as server, proxied(socket, *options) as proxy:
         try:
@@ -95,7 +95,7 @@ def opened(window: Browser, folder: Path, peers: int, *options: str) -> Iterator
             troubles = [each for each in window.troubles() if " 403 " not in each]
             assert not troubles
         finally:
-            window.open("about:blank")  # it would keep asking, and complain in the next test
+            window.open("about:blank")  # Its polling would log errors in the next test.
 
 
 def shot(window: Browser, name: str) -> None:
@@ -154,7 +154,7 @@ def test_rows_come_as_one_scrolls(window: Browser, tmp_path: Path) -> None:
 
 
 def focus(window: Browser) -> str:
-    """Return the key of the row that has the focus, or what has it instead."""
+    """Return the key of the focused row, or the tag of any other focused element."""
     script = "return document.activeElement.dataset.key ?? document.activeElement.tagName"
     key: str = window.driver.execute_script(script)
     return key

@@ -1,4 +1,4 @@
-"""A test run as a container: nothing that it starts or makes can outlive it.
+"""Run the tests in their own namespaces, so that nothing can outlive the run.
 
 ::
 
@@ -6,9 +6,9 @@
       └─ process 1               reaps orphans; it dies with its parent, and all else with it
            └─ pytest             runs the tests
 
-Below the first one everything has process, mount and network namespaces of its own, with nothing
-but loopback in it. So the kernel removes processes, namespaces and interfaces however a run ends,
-runs side by side do not meet, and no packet of a test leaves the machine.
+The two lower processes have their own PID, mount and network namespaces, with no interface
+but loopback. So the kernel removes processes, namespaces and interfaces however a run ends,
+parallel runs do not interfere, and no packet of a test leaves the machine.
 
 ``python -m support.contained`` (``make clean-lab``) ends every active run of this checkout.
 """
@@ -23,31 +23,34 @@ import sys
 import time
 from pathlib import Path
 
-RUNS = Path(__file__).resolve().parents[2] / "build/test-runs"  # a file each, locked by process 1
-CLONE_NEWNS, CLONE_NEWPID, CLONE_NEWNET = 0x00020000, 0x20000000, 0x40000000
-MS_REC, MS_PRIVATE = 0x4000, 0x40000
+RUNS = Path(__file__).resolve().parents[2] / "build/test-runs"  # one locked file for each run
+CLONE_NEWNS = 0x00020000
+CLONE_NEWPID = 0x20000000
+CLONE_NEWNET = 0x40000000
+MS_REC = 0x4000
+MS_PRIVATE = 0x40000
 PR_SET_PDEATHSIG = 1
 CAP_SYS_ADMIN = 21  # capabilities(7)
-# Where ip and wireguard-go keep what belongs to a network: ours must not show in the machine's.
+# ip and wireguard-go keep their state here. The run's state must not appear on the machine.
 PRIVATE = ("/run/netns", "/run/wireguard")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def is_allowed() -> bool:
-    """Tell whether we may make namespaces; root inside a container often may not."""
+    """Return whether we may create namespaces; root inside a container often may not."""
     capabilities = Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0]
     return bool(int(capabilities, 16) >> CAP_SYS_ADMIN & 1)
 
 
 def contain(runs: Path = RUNS) -> None:
-    """Continue in namespaces of our own; returns only there. Raises OSError."""
+    """Fork into new namespaces, and return only in the innermost process. Raises OSError."""
     run = runs / str(os.getpid())
     sys.stdout.flush()
     sys.stderr.flush()
     _checked(_libc.unshare(CLONE_NEWNS | CLONE_NEWPID | CLONE_NEWNET), "unshare")
     first = os.fork()
     if first:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal sends it to all of us
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # A terminal sends it to the whole group.
         signal.signal(signal.SIGTERM, lambda *_: os.kill(first, signal.SIGTERM))
         code = _exit_code(os.waitpid(first, 0)[1])
         run.unlink(missing_ok=True)
@@ -63,7 +66,7 @@ def contain(runs: Path = RUNS) -> None:
 
 
 def _furnish() -> None:
-    """Give the new namespaces what programs expect: /proc of their own, loopback, empty folders."""
+    """Mount a new /proc and empty run directories, and bring loopback up."""
     _checked(_libc.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None), "mount /")
     _checked(_libc.mount(b"proc", b"/proc", b"proc", 0, None), "mount /proc")
     for folder in PRIVATE:
@@ -73,7 +76,7 @@ def _furnish() -> None:
 
 
 def _reap_until(wanted: int) -> int:
-    """Collect every process that ends, orphans too; return the exit code of one of them."""
+    """Reap all processes, orphans too, until ``wanted`` ends; return its exit code."""
     while True:
         pid, status = os.wait()
         if pid == wanted:
@@ -92,13 +95,13 @@ def _checked(result: int, what: str) -> None:
 
 
 def _lock(run: Path) -> None:
-    """Let the run's file be locked until we end, which process 1 does after all others."""
+    """Lock the run's file until this process ends. Process 1 ends after all others."""
     run.parent.mkdir(parents=True, exist_ok=True)
     fcntl.lockf(os.open(run, os.O_CREAT | os.O_WRONLY | os.O_CLOEXEC), fcntl.LOCK_EX)
 
 
 def _holder(run: Path) -> int:
-    """Return the pid that holds the lock of a run's file; 0: nobody, or the file is gone."""
+    """Return the pid that has locked a run's file; 0 if it is unlocked or missing."""
     layout = "hhqqi4x"  # struct flock of fcntl(2)
     asked = struct.pack(layout, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
     try:
@@ -110,7 +113,7 @@ def _holder(run: Path) -> int:
 
 
 def end_all(runs: Path = RUNS) -> int:
-    """Kill the active runs, wait until nothing of them is left, and return how many."""
+    """Kill all active runs, wait until they are gone, and return their number."""
     left = {run: pid for run in sorted(runs.glob("*")) if (pid := _holder(run))}
     for run, pid in left.items():
         os.kill(pid, signal.SIGKILL)

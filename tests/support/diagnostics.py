@@ -1,11 +1,11 @@
-"""What a failed test prints of the hosts that it used: their state, and their last log messages.
+"""Add the state and the last log messages of a test's hosts to its failure report.
 
-A test bed says which hosts it has::
+A test bed registers its hosts::
 
     with observed([agent, server]):
         yield bed
 
-Where an exception leaves the block, the hosts are asked before they are taken down. ``conftest.py``
+If an exception leaves the block, the hosts are queried before they are taken down. ``conftest.py``
 adds the report to the failure.
 """
 
@@ -22,35 +22,35 @@ import pytest
 
 from wgmap_agent.host.control_client import request
 
-ANSWER_S = 3.0  # a host may be what hangs
-MOST_LINES = 40
-LONGEST = 180  # characters of a line
+ANSWER_S = 3.0  # A hung host must not hang the report.
+MAX_LINES = 40
+MAX_LINE_LENGTH = 180  # characters of a line
 TAIL_BYTES = 8192
 TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+ ")
 
 
 class Host(Protocol):
-    """Anything with processes of ours."""
+    """A host that runs wgmap's processes."""
 
     @property
     def name(self) -> str:
-        """What its lines begin with."""
+        """The prefix of the host's lines in a report."""
 
     @property
     def logs(self) -> Iterable[Path]:
-        """The files that its processes write to."""
+        """The host's log files."""
 
     def state(self) -> str:
-        """Say in a line how it is now; may raise where it does not answer."""
+        """Return the host's state in one line; may raise if the host does not answer."""
 
 
 _present: list[Sequence[Host]] = []
-_left: list[str] = []  # reports of beds that are gone already
+_left: list[str] = []  # reports of beds that were taken down
 
 
 @contextmanager
 def observed(hosts: Sequence[Host]) -> Iterator[None]:
-    """Have these hosts, and those that join them, described where a test fails meanwhile."""
+    """Report these hosts if a test fails inside the block. The sequence may grow meanwhile."""
     _present.append(hosts)
     try:
         yield
@@ -58,28 +58,28 @@ def observed(hosts: Sequence[Host]) -> Iterator[None]:
         _left.append(_report(hosts))
         raise
     finally:
-        _present[:] = [one for one in _present if one is not hosts]
+        _present[:] = [bed for bed in _present if bed is not hosts]
 
 
 def report() -> str:
-    """Describe the hosts of the failed test, its own bed before one that several tests share."""
+    """Describe the hosts of the failed test; its own bed is preferred to a shared one."""
     if _left:
         return _left[0]
     return _report(_present[-1]) if _present else ""
 
 
 def forget() -> None:
-    """Begin a test: what was reported belongs to another one."""
+    """Discard the reports of the previous test."""
     _left.clear()
 
 
 def suspended(error: pytest.ExceptionInfo[BaseException]) -> str:
-    """Say where a coroutine waits that a timeout ended: the traceback has the event loop alone."""
+    """Return the stack of a coroutine that timed out; the traceback shows only the event loop."""
     for entry in error.traceback:
         task = entry.locals.get("task")  # of asyncio.Runner.run
         if isinstance(task, asyncio.Task) and not task.done():
             frames = list(_awaiting(task.get_coro()))
-            summary = traceback.StackSummary.extract((one, one.f_lineno) for one in frames)
+            summary = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in frames)
             return "".join(summary.format()).rstrip()
     return ""
 
@@ -91,38 +91,42 @@ def _awaiting(coroutine: object) -> Iterator[FrameType]:
 
 
 def _report(hosts: Sequence[Host]) -> str:
-    states = [f"{host.name}: {_state(host)}" for host in hosts][: MOST_LINES // 2]
+    states = [f"{host.name}: {_state(host)}" for host in hosts][: MAX_LINES // 2]
     messages = sorted(
         (message for host in hosts for path in host.logs for message in _messages(host.name, path)),
-        key=lambda one: one[0],
+        key=lambda entry: entry[0],
     )
     lines = [line for _, text in messages for line in text.splitlines()]
-    chosen = states + lines[len(states) - MOST_LINES :]
-    return "\n".join(line[:LONGEST] for line in chosen)
+    chosen = states + lines[len(states) - MAX_LINES :]
+    return "\n".join(line[:MAX_LINE_LENGTH] for line in chosen)
 
 
 def _state(host: Host) -> str:
     try:
         return host.state()
-    except Exception as error:  # noqa: BLE001  # whatever it is, the test's own failure matters more
+    except Exception as error:  # noqa: BLE001  # The test's own failure matters more.
         return f"no answer ({error!r})"
 
 
 def _messages(name: str, path: Path) -> Iterator[tuple[str, str]]:
-    """Yield the last messages of a log with their times; a traceback belongs to its message."""
+    """Yield the last lines of a log with their times. A traceback gets its message's time."""
     with suppress(OSError):
         text = path.read_bytes()[-TAIL_BYTES:].decode(errors="replace")
         time = ""
         for line in text.splitlines():
-            if found := TIME.match(line):
-                time = found[0]
+            if match := TIME.match(line):
+                time = match[0]
             yield time, f"{name} | {line}"
 
 
 def agent_state(socket: Path) -> str:
-    """Ask an agent for its status and shorten it; raises WgmapError."""
+    """Return an agent's status in one line; raises WgmapError."""
     status = request(socket, {"op": "status"}, ANSWER_S)
-    servers = [f"{one['name']}{'*' if one['preferred'] else ''}" for one in status["servers"]]
-    peers = [f"{one['eids'][:1]} {one['state']} at {one['endpoint']}" for one in status["peers"]]
+    servers = [
+        f"{server['name']}{'*' if server['preferred'] else ''}" for server in status["servers"]
+    ]
+    peers = [
+        f"{peer['eids'][:1]} {peer['state']} at {peer['endpoint']}" for peer in status["peers"]
+    ]
     registered = "registered" if status["registered"] else "NOT registered"
     return f"{registered}; servers {' '.join(servers)}; peers {', '.join(peers) or 'none'}"

@@ -22,10 +22,9 @@ async def flow(
     interval_s: float = 0.01,
     late_s: float = 8.0,
 ) -> AsyncIterator[FlowRecord]:
-    """Send to ``address``, an address of ``target``, while the block runs.
+    """Send datagrams to ``address``, which belongs to ``target``, while the block runs.
 
-    The end waits for echoes that are still on their way: an echo may come ``late_s`` after its
-    datagram. The sender is not bound: the kernel chooses the source.
+    On exit, each outstanding echo is awaited until its datagram is ``late_s`` old.
     """
     destination = ip_address(address)
     rate = 1 / interval_s

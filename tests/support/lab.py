@@ -34,7 +34,7 @@ COMMAND_S = 120.0
 def execute(
     *argv: str, timeout_s: float = COMMAND_S, env: dict[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run a program to its end, whatever its exit code."""
+    """Run a program and capture its output, without checking its exit code."""
     return subprocess.run(
         argv,
         capture_output=True,
@@ -54,18 +54,18 @@ def chaos(
 
 
 def leftovers(directory: Path) -> list[str]:
-    """Whatever of a lab exists: namespaces, interfaces, sockets, processes, files."""
+    """List the namespaces, interfaces, sockets, processes and files of a lab that still exist."""
     lab = topology.lab_id(directory)
     paths = topology.paths(directory)
-    found = [f"namespace {name}" for name in removal.namespaces(lab)]
-    found += [f"interface {name}" for name in removal.links(lab)]
-    found += [f"socket {path}" for path in removal.sockets(lab)]
-    found += [f"file {path}" for path in (paths.inventory, *paths.perishable) if path.exists()]
-    return found + [f"process {line}" for line in _processes_of(lab, paths.directory)]
+    lines = [f"namespace {name}" for name in removal.namespaces(lab)]
+    lines += [f"interface {name}" for name in removal.links(lab)]
+    lines += [f"socket {path}" for path in removal.sockets(lab)]
+    lines += [f"file {path}" for path in (paths.inventory, *paths.perishable) if path.exists()]
+    return lines + [f"process {line}" for line in _processes_of(lab, paths.directory)]
 
 
 def _processes_of(lab: str, directory: Path) -> list[str]:
-    """Living processes whose command line names the lab: its interfaces or its files."""
+    """List the live processes whose command line names the lab's interfaces or files."""
     marks = (topology.interface_prefix(lab), topology.netns_prefix(lab), f"{directory}/")
     lines = []
     for process in psutil.process_iter(["cmdline"]):
@@ -77,34 +77,35 @@ def _processes_of(lab: str, directory: Path) -> list[str]:
 
 @dataclass(frozen=True)
 class LabHost:
-    """A host of a lab as the report of a failed test shows it."""
+    """A lab's host in the report of a failed test."""
 
     entry: HostEntry
     logs: tuple[Path, ...]
 
     @property
     def name(self) -> str:
-        """As in ``lab.json``."""
+        """The name in ``lab.json``."""
         return self.entry.name
 
     def state(self) -> str:
-        """Return its status in a line; raises WgmapError."""
+        """Return the host's status in one line; raises WgmapError."""
         if isinstance(self.entry, AgentEntry):
             return agent_state(self.entry.socket)
         assert isinstance(self.entry, ServerEntry)
         status = observation.admin_get(self.entry.admin_socket, "/v1/status") or {}
-        states = [f"{one['name']} {one['state']}" for one in status["servers"]]
+        states = [f"{server['name']} {server['state']}" for server in status["servers"]]
         return f"leader {status['leader']}, term {status['term']}; {', '.join(states)}"
 
 
 @contextmanager
 def running_lab(directory: Path, *options: str) -> Iterator[Lab]:
-    """Bring a lab up, and down again in any case; nothing may be left."""
-    lab, paths = Lab(directory), topology.paths(directory)
+    """Start a lab with these ``wgmap-chaos lab up`` options; assert that it ends completely."""
+    lab = Lab(directory)
+    paths = topology.paths(directory)
     try:
         done = chaos(directory, "up", *options)
         assert done.returncode == 0, done.stderr
-        with observed([LabHost(one, (paths.log(one.name),)) for one in lab.file.members]):
+        with observed([LabHost(member, (paths.log(member.name),)) for member in lab.file.members]):
             yield lab
     finally:
         ended = chaos(directory, "down")
@@ -114,7 +115,7 @@ def running_lab(directory: Path, *options: str) -> Iterator[Lab]:
 
 @contextmanager
 def bare_underlay(plan: Topology) -> Iterator[Underlay]:
-    """Make the underlay of a lab without daemons; nothing may be left."""
+    """Create a lab's underlay without daemons; assert that it is removed completely."""
     with locked(plan.paths.directory) as lock:
         try:
             plan.paths.run.mkdir()

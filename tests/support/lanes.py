@@ -1,6 +1,6 @@
-"""Which tests `make test` leaves to `make test-all`: those that carry the marker ``slow``.
+"""Mark single cases as ``slow``, which moves them from `make test` to `make test-all`.
 
-A test that is marked stays out with all of its cases; to leave out some of them::
+The marker on a test applies to all of its cases. This marks only two::
 
     @pytest.mark.parametrize("delay_ms", [20, *slow(0, 80)])
 """
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
 
 def slow(*values: Any) -> "list[ParameterSet]":
-    """Make cases that only ``make test-all`` runs; a tuple has a value for each argument."""
+    """Return slow cases for ``parametrize``. A tuple has one value for each argument."""
     return [
-        pytest.param(*(one if isinstance(one, tuple) else (one,)), marks=pytest.mark.slow)
-        for one in values
+        pytest.param(*(value if isinstance(value, tuple) else (value,)), marks=pytest.mark.slow)
+        for value in values
     ]

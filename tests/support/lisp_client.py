@@ -1,9 +1,9 @@
-"""Speaks LISP next to an agent, through its control tunnel: what servers answer, to the byte.
+"""A LISP client on an agent's control tunnel, for testing the servers' exact answers.
 
     with Voice(agent) as voice:
-        notify = voice.register(server, nonce=7, address=agent.underlay[0])
+        notify = voice.register(server, voice.register_bytes(nonce))
 
-The agent itself must be dead (``silenced``), or its own registers come in between.
+Kill the agent first (``silenced``), or its own registrations interfere.
 """
 
 import contextlib
@@ -40,9 +40,9 @@ _nonces = itertools.count(NOTIFIES)
 
 @contextmanager
 def silenced(lab: Lab, name: str) -> Iterator[AgentEntry]:
-    """Kill an agent's daemon (its tunnels stay), and start it again at the end.
+    """Kill an agent's daemon for the block; its tunnels stay. Restart it afterwards.
 
-    It then has to continue from whatever nonce was used meanwhile.
+    The restarted agent must recover from any nonces that the test has used.
     """
     agent = lab.file.agent(name)
     pid = agent.pids["agent"]
@@ -57,7 +57,7 @@ def silenced(lab: Lab, name: str) -> Iterator[AgentEntry]:
 
 
 def fresh_nonces() -> int:
-    """Return a number above all nonces of registrations so far; 16,384 can be used from there."""
+    """Return a nonce above all used so far. The next 16,384 are free as well."""
     return int(now()) << 14
 
 
@@ -99,20 +99,20 @@ class Voice:
         port: int = 51820,
         instance: int = 0,
     ) -> bytes:
-        """Make a registration; without locators at the agent's own underlay address."""
+        """Encode a Map-Register. The default locator is the agent's underlay address."""
         at = locators or (Locator(self._agent.underlay[0], port, self.key),)
         where = tuple(prefixes) or own(self._agent)
         return self._lisp.register(nonce, where, at, instance)
 
     def send(self, server: ServerEntry, datagram: bytes) -> None:
-        """Send once, whatever becomes of it."""
+        """Send a datagram once, ignoring errors."""
         with contextlib.suppress(OSError):
             self._socket.sendto(datagram, (str(server.control), LISP_PORT))
 
     def register(
         self, server: ServerEntry, datagram: bytes, wait_s: float = TIMEOUT_S
     ) -> MapNotify | None:
-        """Send a registration until this server answers it, or reports a newer one."""
+        """Repeat a Map-Register until it or a newer one is acknowledged; None on timeout."""
         nonce = int.from_bytes(datagram[NONCE])
         end = now() + wait_s
         while now() < end:
@@ -133,7 +133,7 @@ class Voice:
         wait_s: float = 1.0,
         instance: int = 0,
     ) -> MapReply | None:
-        """Ask one server once; None where it does not answer in time."""
+        """Send one Map-Request and return the reply; None on timeout."""
         nonce, request = self._lisp.lookup(eid, refresh=refresh, instance=instance)
         self.send(server, request)
         for _, message in self.heard(now() + wait_s, server):
@@ -144,7 +144,7 @@ class Voice:
     def heard(
         self, end: float, server: ServerEntry | None = None
     ) -> Iterator[tuple[str, MapReply | MapNotify]]:
-        """Yield what comes (from one server) until a time; pushes are acknowledged."""
+        """Yield replies until the time ``end``, from one server or all. Notifications are acked."""
         while (left := end - now()) > 0:
             if not select.select([self._socket], [], [], left)[0]:
                 return
@@ -160,7 +160,7 @@ class Voice:
 
 
 def ports(message: MapReply | MapNotify | None) -> set[int]:
-    """Return the ports of all locators: tests tell registers apart by them."""
+    """Return the ports of all locators. Tests use them to tell registrations apart."""
     if message is None:
         return set()
-    return {one.port for record in message.records for one in record.locators}
+    return {locator.port for record in message.records for locator in record.locators}

@@ -5,8 +5,8 @@
         bed.veth(left, right, ["192.0.2.1/24"], ["192.0.2.2/24"])
         left.run("ping", "-c1", "192.0.2.2")
 
-A test bed has a random id, and every name that it hands out carries it. Its end, also after a
-failure, kills what still runs inside (by pid), removes namespaces and WireGuard sockets, and fails
+A test bed has a random id, which is part of every name that it creates. On exit, also after a
+failure, it kills the processes inside, removes namespaces and WireGuard sockets, and fails
 if anything with its id is left. Sockets under /var/run/wireguard are shared by all namespaces of a
 machine: name WireGuard interfaces with ``bed.name``.
 """
@@ -34,13 +34,13 @@ T = TypeVar("T")
 
 
 class Netbed:
-    """Makes namespaces and names, and removes them; see ``netbed``."""
+    """Creates namespaces and links, and removes them; see ``netbed``."""
 
     def __init__(self, prefix: str, stack: ExitStack) -> None:
         self.id = f"{prefix}{secrets.token_hex(3)}"
         self._stack = stack
         self._namespaces: list[Namespace] = []
-        self.hosts: list[Host] = []  # described where a test fails
+        self.hosts: list[Host] = []  # They are reported if a test fails.
 
     def name(self, label: str) -> str:
         """Return a machine-wide unique name of at most 15 characters (a label of 7 fits)."""
@@ -75,8 +75,19 @@ class Netbed:
         """
         ends = self.name(f"{label}0"), self.name(f"{label}1")
         command(
-            *("ip", "link", "add", ends[0], "netns", left.name, "type", "veth"),
-            *("peer", "name", ends[1], "netns", right.name),
+            "ip",
+            "link",
+            "add",
+            ends[0],
+            "netns",
+            left.name,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            ends[1],
+            "netns",
+            right.name,
         )
         for namespace, end, addresses in (
             (left, ends[0], left_addresses),
@@ -87,12 +98,12 @@ class Netbed:
                 namespace.ip("addr", "add", address, "dev", end, *_nodad(address))
             namespace.ip("link", "set", end, "up")
         for namespace, end in ((left, ends[0]), (right, ends[1])):
-            # The kernel looks at carriers once a second; before that IPv6 hears nothing.
+            # The kernel checks carriers once a second, and IPv6 receives nothing before that.
             wait_until(lambda n=namespace, e=end: _ready(n, e), f"{end} ready")  # type: ignore[misc]
         return ends
 
     def popen(self, namespace: Namespace, *argv: str, **options: Any) -> subprocess.Popen[str]:
-        """Start a command inside; it is killed at the end where it still runs."""
+        """Start a command in a namespace. It is killed when the bed ends."""
         process = subprocess.Popen(
             ["ip", "netns", "exec", namespace.name, *argv], text=True, **options
         )
@@ -100,9 +111,9 @@ class Netbed:
         return process
 
     def leaks(self) -> list[str]:
-        """Name everything with this bed's id that exists."""
-        found = [str(path) for path in _glob(NAMESPACES, f"*{self.id}*")]
-        return found + [str(path) for path in _glob(WIREGUARD_SOCKETS, f"*{self.id}*")]
+        """List the namespaces and sockets with this bed's id that still exist."""
+        paths = [str(path) for path in _glob(NAMESPACES, f"*{self.id}*")]
+        return paths + [str(path) for path in _glob(WIREGUARD_SOCKETS, f"*{self.id}*")]
 
     def remove_sockets(self) -> None:
         """Remove the WireGuard sockets of this bed (killing wireguard-go leaves them behind)."""
@@ -123,7 +134,7 @@ def netbed(prefix: str) -> Iterator[Netbed]:
 
 @contextmanager
 def room_for_devices(count: int) -> Iterator[None]:
-    """Have the machine carry so many more wireguard-go: each takes one of its inotify instances."""
+    """Allow ``count`` more wireguard-go processes; each needs an inotify instance."""
     limit = Path("/proc/sys/fs/inotify/max_user_instances")
     before = int(limit.read_text())
     limit.write_text(str(before + count))
@@ -145,7 +156,7 @@ def taken(take: Callable[[], T | None], what: str) -> T:
 
 
 def alive(pid: int) -> bool:
-    """Tell whether a process runs; a zombie does not (orphans stay zombies for seconds here)."""
+    """Return whether a process runs. A zombie does not, and orphans can stay zombies for long."""
     try:
         process = psutil.Process(pid)
         # A killed process is a zombie already while its other threads still hold its sockets.
@@ -157,14 +168,14 @@ def alive(pid: int) -> bool:
 
 @contextlib.contextmanager
 def paused(*pids: int) -> Iterator[None]:
-    """Have processes stand still, seen to do so.
+    """Pause processes with SIGSTOP while the block runs.
 
-    The signal alone lets each continue for a while.
+    The block starts once all their threads have stopped, which can be well after the signal.
     """
     try:
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
-        wait_until(lambda: all(map(_stands_still, pids)), "SIGSTOP holds them")
+        wait_until(lambda: all(map(_stands_still, pids)), "the processes are stopped")
         yield
     finally:
         for pid in pids:
@@ -173,7 +184,7 @@ def paused(*pids: int) -> Iterator[None]:
 
 
 def command(*argv: str) -> str:
-    """Run a command on this machine and return its output; AssertionError where it fails."""
+    """Run a command outside the bed and return its output; raises AssertionError if it fails."""
     done = subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert done.returncode == 0, f"{' '.join(argv)}: {done.stderr.strip()}"
     return done.stdout
@@ -181,7 +192,7 @@ def command(*argv: str) -> str:
 
 def _stands_still(pid: int) -> bool:
     threads = Path(f"/proc/{pid}/task").glob("*/stat")
-    return all(one.read_text().rpartition(")")[2].split()[0] == "T" for one in threads)
+    return all(thread.read_text().rpartition(")")[2].split()[0] == "T" for thread in threads)
 
 
 def _remove_namespace(namespace: Namespace) -> None:

@@ -26,7 +26,7 @@ def test_hosts_that_are_gone_are_described_all_the_same(tmp_path: Path) -> None:
     hosts = [Gone("a1", (log,)), Gone("a2", (tmp_path / "none",))]
     with diagnostics.observed(hosts):
         lines = diagnostics.report().splitlines()
-    assert len(lines) == diagnostics.MOST_LINES
+    assert len(lines) == diagnostics.MAX_LINES
     assert lines[:2] == [f"{name}: no answer (ConnectionRefusedError())" for name in ("a1", "a2")]
     assert lines[-1].endswith("message 59")
 

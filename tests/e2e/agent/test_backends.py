@@ -1,4 +1,4 @@
-"""First contact with either WireGuard; agents take the kernel's where there is one."""
+"""First contact with each WireGuard backend. Agents prefer the kernel's if it exists."""
 
 from pathlib import Path
 
@@ -18,11 +18,9 @@ async def test_first_contact_in_both_families(backend: Backend, tmp_path: Path) 
     if chosen.name != backend.name:
         pytest.skip(f"agents of this machine take WireGuard from: {chosen.name}")
     async with fleet(tmp_path, 0) as bed:
-        link = bed.one.namespace.ip("-d", "link", "show", bed.one.data)
+        link = bed.a1.namespace.ip("-d", "link", "show", bed.a1.data)
         assert ("wireguard" in link) is (backend.name == "kernel"), link
         for family in (0, 1):
-            flow = await exchange(
-                bed.one.namespace, bed.two.namespace, bed.two.eids[family], 10, 0.1
-            )
-            assert flow.lost == [], (bed.one.status()["counters"], bed.two.status()["counters"])
-        assert bed.one.counter("handshake_completed") >= 1
+            flow = await exchange(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[family], 10, 0.1)
+            assert flow.lost == [], (bed.a1.status()["counters"], bed.a2.status()["counters"])
+        assert bed.a1.counter("handshake_completed") >= 1

@@ -1,4 +1,4 @@
-"""Who behind a host reaches the overlay, and with which address."""
+"""Source NAT for containers: which senders behind a host reach the overlay, and as whom."""
 
 import asyncio
 import socket
@@ -22,15 +22,15 @@ MORE_ADDRESSES = (
 
 
 async def first_seen(bed: Fleet, target: str, *sources: str) -> tuple[str, str]:
-    """Send from each source in turn; return who arrived first, and with which address."""
+    """Send from each source in turn; return the first sender to arrive and its apparent address."""
     family = socket.AF_INET6 if ":" in target else socket.AF_INET
-    with bed.two.namespace.entered():
+    with bed.a2.namespace.entered():
         receiver = socket.socket(family, socket.SOCK_DGRAM)
     with receiver:
         receiver.bind((target, PORT))
         receiver.settimeout(TIMEOUT_S)
         for source in sources:
-            with bed.one.lan.entered(), socket.socket(family, socket.SOCK_DGRAM) as sender:
+            with bed.a1.lan.entered(), socket.socket(family, socket.SOCK_DGRAM) as sender:
                 sender.bind((source, 0))
                 sender.sendto(source.encode(), (target, PORT))
         data, (seen, *_) = await asyncio.to_thread(receiver.recvfrom, 64)
@@ -39,24 +39,24 @@ async def first_seen(bed: Fleet, target: str, *sources: str) -> tuple[str, str]:
 
 async def test_only_foreign_addresses_of_containers_are_translated(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
-        host = bed.one.namespace
-        host.run("sh", "-ec", MORE_ADDRESSES, bed.one.lan.name)
-        families = list(zip(bed.two.eids, bed.one.eids, FOREIGN, ROUTED, strict=True))
+        host = bed.a1.namespace
+        host.run("sh", "-ec", MORE_ADDRESSES, bed.a1.lan.name)
+        families = list(zip(bed.a2.eids, bed.a1.eids, FOREIGN, ROUTED, strict=True))
         assert "type nat" not in host.run("nft", "list", "chains"), (
             "no container, no connection tracking"
         )
         host.ip("link", "add", "docker0", "type", "bridge")
         await eventually(lambda: "type nat" in host.run("nft", "list", "chains"), "a chain")
-        for target, _, foreign, routed in families:  # the LAN is not that bridge
+        for target, _, foreign, routed in families:  # The LAN is not on that bridge.
             assert await first_seen(bed, target, foreign, routed) == (routed, routed)
 
         lan = host.ip("-o", "addr", "show", "to", "10.77.1.1").split()[1]
-        await asyncio.to_thread(bed.one.terminate)
-        bed.one.write_config([bed.server], {"tun": {"masquerade": lan}})
-        await asyncio.to_thread(bed.one.start)
+        await asyncio.to_thread(bed.a1.terminate)
+        bed.a1.write_config([bed.server], {"tun": {"masquerade": lan}})
+        await asyncio.to_thread(bed.a1.start)
         for target, own, foreign, routed in families:
             assert await first_seen(bed, target, foreign) == (foreign, own)
             assert await first_seen(bed, target, routed) == (routed, routed)
 
-        await asyncio.to_thread(bed.one.ask, "down", "--config", str(bed.one.config))
+        await asyncio.to_thread(bed.a1.ask, "down", "--config", str(bed.a1.config))
         assert host.run("nft", "list", "tables") == ""

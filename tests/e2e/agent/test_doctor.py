@@ -1,4 +1,4 @@
-"""``wgmap-agent doctor`` names what is wrong: each fault is made in a lab, and undone."""
+"""``wgmap-agent doctor`` names each fault that a test injects into a lab."""
 
 import shutil
 import socket
@@ -42,8 +42,8 @@ def is_connected(agent: AgentEntry) -> bool:
 
 @contextmanager
 def filtered(lab: Lab, host: str, hook: str, rule: str) -> Iterator[None]:
-    """Have the firewall of a host drop what a rule says."""
-    netns = next(one.netns for one in lab.file.members if one.name == host)
+    """Drop the packets that match a rule in a host's firewall."""
+    netns = next(member.netns for member in lab.file.members if member.name == host)
     chain = f"table inet t {{ chain c {{ type filter hook {hook} priority 0; {rule} drop; }}; }}"
     lab.run(netns, "nft", chain)
     try:
@@ -55,7 +55,7 @@ def filtered(lab: Lab, host: str, hook: str, rule: str) -> Iterator[None]:
 
 @contextmanager
 def other_vpn(lab: Lab, prefix: str = "10.66.0.0/16") -> Iterator[None]:
-    """Have another program route the overlay or a part of it, by a rule of its own."""
+    """Route the overlay, or a part of it, elsewhere by another program's policy rule."""
     netns = lab.file.agents[0].netns
     rule = "to", "10.66.0.0/16", "lookup", "52", "priority", "5270"
     lab.run(netns, "ip", "link", "add", "other0", "type", "veth", "peer", "name", "other1")
@@ -72,7 +72,7 @@ def other_vpn(lab: Lab, prefix: str = "10.66.0.0/16") -> Iterator[None]:
 
 @contextmanager
 def narrow(lab: Lab) -> Iterator[None]:
-    """Have the network lose large packets and tell nobody."""
+    """Drop large packets on the path, without an ICMP error."""
     server = lab.file.servers[0]
     set_mtu = partial(lab.run, server.netns, "ip", "link", "set", server.underlay_port, "mtu")
     set_mtu("1300")
@@ -84,7 +84,7 @@ def narrow(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def taken_port(lab: Lab) -> Iterator[None]:
-    """Have another program take the data port."""
+    """Bind the data port, as another program might."""
     agent = lab.file.agents[0]
     with Namespace(agent.netns).entered():
         other = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -101,14 +101,14 @@ def taken_port(lab: Lab) -> Iterator[None]:
 
 
 def found(lab: Lab, number: int = 0, verdict: str = "fail") -> list[Finding]:
-    """Return what is wrong, as seen from an agent's host."""
+    """Return the doctor's findings with this verdict on an agent's host."""
     agent = lab.file.agents[number]
     with Namespace(agent.netns).entered():
-        return [one for one in doctor.check(agent.config) if one.verdict == verdict]
+        return [finding for finding in doctor.check(agent.config) if finding.verdict == verdict]
 
 
 def test_nothing_is_wrong_with_a_host_that_works(lab: Lab) -> None:
-    """Names too, where the host's resolver asks the agent."""
+    """This includes names, because the host's resolver asks the agent."""
     agent = lab.file.agents[0]
     resolver = Path("/etc/netns", agent.netns, "resolv.conf")
     resolver.parent.mkdir(parents=True)
@@ -139,14 +139,14 @@ def test_nothing_is_wrong_with_a_host_that_works(lab: Lab) -> None:
 )
 def test_what_is_wrong_is_named(lab: Lab, fault: Fault, check: str, detail: str) -> None:
     with fault(lab):
-        [one] = found(lab)
-    assert (one.check, detail in one.detail) == (check, True), one
+        [finding] = found(lab)
+    assert (finding.check, detail in finding.detail) == (check, True), finding
 
 
 def test_what_may_be_intended_is_a_warning(lab: Lab) -> None:
-    """A resolver that does not ask the agent, and a local network inside the overlay."""
+    """The resolver does not ask the agent, and a local network lies inside the overlay."""
     with other_vpn(lab, "10.66.200.0/24"):
-        warnings = {one.check: one.detail for one in found(lab, verdict="warn")}
+        warnings = {finding.check: finding.detail for finding in found(lab, verdict="warn")}
     assert warnings == {
         "routes": "packets to 10.66.200.0/24 leave by other0, not by ours",
         "names": "a1.wgmap is not found: programs need addresses",
@@ -157,7 +157,8 @@ def test_what_may_be_intended_is_a_warning(lab: Lab) -> None:
 @pytest.mark.parametrize(("off_s", "which"), [(3600, "ahead of"), (-3600, "behind")])
 def test_a_clock_that_is_wrong_is_named(lab: Lab, tmp_path: Path, off_s: int, which: str) -> None:
     """Namespaces share one wall clock, so the C library shifts it for this program."""
-    agent, clock = lab.file.agents[0], wallclock.WallClock(tmp_path / "clock")
+    agent = lab.file.agents[0]
+    clock = wallclock.WallClock(tmp_path / "clock")
     clock.make()
     clock.jump(off_s)
     shifted = {"LD_PRELOAD": str(wallclock.build(tmp_path)), "WGMAP_WALL_CLOCK": str(clock.path)}
@@ -178,8 +179,10 @@ def test_a_clock_that_is_wrong_is_named(lab: Lab, tmp_path: Path, off_s: int, wh
 )
 def test_where_udp_is_blocked_is_said(lab: Lab, host: str, hook: str, rule: str, why: str) -> None:
     with filtered(lab, host, hook, rule):
-        [one] = found(lab)
-    assert (one.check, one.detail.endswith(f"(UDP): {why}")) == ("map servers", True), one
+        [finding] = found(lab)
+    assert (finding.check, finding.detail.endswith(f"(UDP): {why}")) == ("map servers", True), (
+        finding
+    )
 
 
 @pytest.mark.slow
@@ -198,10 +201,10 @@ def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
         wait_until(is_taken, "another program has the port")
         lab.start_agents(agent.name)
         wait_until(partial(is_connected, agent), "the agent has its tunnels")
-        [one] = found(lab)
+        [finding] = found(lab)
     lab.run(agent.netns, "kill", "-HUP", str(lab.file.agents[0].pids["agent"]))
     wait_until(lambda: not (lab.agent_status(agent) or {})["problems"], "it has the port")
-    assert "this host finds no peers by their names" in one.detail
+    assert "this host finds no peers by their names" in finding.detail
 
 
 @pytest.mark.slow
@@ -210,10 +213,10 @@ def test_an_agent_that_does_not_run_and_ipv6_that_is_off(lab: Lab) -> None:
     lab.run(agent.netns, "kill", "-9", str(agent.pids["agent"]))
     setting = f"net.ipv6.conf.{agent.control_interface}.disable_ipv6"
     lab.run(agent.netns, "sysctl", "-qw", f"{setting}=1")
-    checks = {one.check: one.advice for one in found(lab)}
+    checks = {finding.check: finding.advice for finding in found(lab)}
     assert checks["IPv6"] == f"sysctl -w {setting}=0"
     assert "systemctl start wgmap-agent" in (checks["agent"] or "")
-    assert "identity" not in checks, "nobody knows that"
+    assert "identity" not in checks, "without an agent the identity cannot be checked"
     lab.start_agents(agent.name)
     wait_until(lambda: (lab.agent_status(agent) or {}).get("registered"), "it is back")
 
@@ -221,23 +224,23 @@ def test_an_agent_that_does_not_run_and_ipv6_that_is_off(lab: Lab) -> None:
 def test_a_revoked_host_learns_that(lab: Lab) -> None:
     agent = lab.file.agents[1]
     lab.wgmap("peer", "revoke", agent.name)
-    [one] = found(lab, 1)
-    assert (one.check, "revoked" in one.detail) == ("identity", True), one
+    [finding] = found(lab, 1)
+    assert (finding.check, "revoked" in finding.detail) == ("identity", True), finding
 
 
 @pytest.mark.slow
 def test_a_cloned_host_learns_that(lab: Lab) -> None:
-    """The second host becomes a copy of the first, but for what a host can have only once."""
-    one, two = lab.file.agents
-    lab.run(two.netns, "kill", "-9", str(two.pids["agent"]))
-    config, own = (tomllib.loads(agent.config.read_text()) for agent in (one, two))
+    """The second host gets the first one's keys and settings, but keeps its own paths."""
+    original, clone = lab.file.agents
+    lab.run(clone.netns, "kill", "-9", str(clone.pids["agent"]))
+    config, own = (tomllib.loads(agent.config.read_text()) for agent in (original, clone))
     config |= {section: own[section] for section in ("tun", "control", "data")}
     config["agent"] |= {name: own["agent"][name] for name in ("state_dir", "socket")}
-    two.config.write_text(tomli_w.dumps(config))
-    shutil.copytree(one.state_dir, two.state_dir, dirs_exist_ok=True)
-    lab.start_agents(two.name)
-    wait_until(lambda: (lab.agent_status(two) or {}).get("registered"), "the clone registers")
-    # The first one registers again, and hears of a number that it never used.
-    lab.run(one.netns, "ip", "address", "add", "192.0.2.99/24", "dev", one.underlay_port)
-    wait_until(lambda: lab.agent_status(one)["problems"], "it knows")
+    clone.config.write_text(tomli_w.dumps(config))
+    shutil.copytree(original.state_dir, clone.state_dir, dirs_exist_ok=True)
+    lab.start_agents(clone.name)
+    wait_until(lambda: (lab.agent_status(clone) or {}).get("registered"), "the clone registers")
+    # The first host registers again, and is told of a nonce that it never used.
+    lab.run(original.netns, "ip", "address", "add", "192.0.2.99/24", "dev", original.underlay_port)
+    wait_until(lambda: lab.agent_status(original)["problems"], "it knows")
     assert CLONE in {each.detail for each in found(lab)}

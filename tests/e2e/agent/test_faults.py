@@ -1,4 +1,4 @@
-"""What an agent meets: unknown EIDs, forged pushes, interfaces that vanish."""
+"""An agent's reaction to unknown EIDs, forged notifications and deleted interfaces."""
 
 import asyncio
 import ipaddress
@@ -26,17 +26,17 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 async def test_senders_to_unknown_eids_get_an_icmp_error_at_once(tmp_path: Path) -> None:
     async with fleet(tmp_path, 1) as bed:
         for source, target in (
-            (bed.one.namespace, "10.66.9.9"),
-            (bed.one.namespace, "fd66::99"),
-            (bed.one.lan, "10.77.9.9"),
-            (bed.one.lan, "fd88:9::9"),
+            (bed.a1.namespace, "10.66.9.9"),
+            (bed.a1.namespace, "fd66::99"),
+            (bed.a1.lan, "10.77.9.9"),
+            (bed.a1.lan, "fd88:9::9"),
         ):
             text = await asyncio.to_thread(
                 source.run, "ping", "-n", "-c1", "-W30", target, timeout_s=TIMEOUT_S, check=False
             )
             assert "nreachable" in text, (target, text)  # ICMP: Host, ICMPv6: Address
             assert "+1 errors" in text
-        assert bed.one.counter("lookup_timed_out") == 0, "the errors come from negative answers"
+        assert bed.a1.counter("lookup_timed_out") == 0, "the errors come from negative answers"
 
 
 CONTACT = 3 << 62
@@ -46,7 +46,7 @@ RESTARTED = "restarting the agent's interfaces"
 def forged_push(target: str) -> bytes:
     network = ipaddress.ip_network(target)
     locator = Locator(ipaddress.ip_address("192.0.2.66"), 51820, bytes(31) + b"\x09")
-    # Its nonce says that somebody wants to reach us: other ones are about known peers only.
+    # The nonce announces a contact. Other notifications are accepted only for known peers.
     return codec.encode(MapNotify(CONTACT | 7, (Record(Eid(network), (locator,), version=9),)))
 
 
@@ -57,48 +57,49 @@ def receiver_in(agent: AgentHost, address: ipaddress.IPv6Address, port: int) -> 
 
 async def test_a_notification_from_the_underlay_is_not_accepted(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0, count=1) as bed:
-        one, server = bed.one, bed.server
+        a1 = bed.a1
+        server = bed.server
         [peer] = server.peers.values()
-        before = one.status()["counters"]
+        before = a1.status()["counters"]
         evil = bed.net.bed.namespace("e")
         near, far = bed.net.bed.veth(
-            evil, one.namespace, ["2001:db8:e::2/64"], ["2001:db8:e::1/64"], label="e"
+            evil, a1.namespace, ["2001:db8:e::2/64"], ["2001:db8:e::1/64"], label="e"
         )
         evil.ip("addr", "add", f"{server.address}/128", "dev", "lo", "nodad")
         evil.ip("route", "add", f"{peer.address}/128", "via", "2001:db8:e::1", "dev", near)
         with evil.entered():
             sender = udp.open_socket(server.address, LISP_PORT)
-        # Any other socket on that address hears it: the way of the datagram is no obstacle.
-        witness = receiver_in(one, peer.address, LISP_PORT + 1)
+        # Another socket on the same address shows that the datagram does reach the host.
+        witness = receiver_in(a1, peer.address, LISP_PORT + 1)
         with sender, witness:
             for port in (LISP_PORT, LISP_PORT + 1):
                 sender.sendto(forged_push("10.66.9.9/32"), (str(peer.address), port))
             loop = asyncio.get_running_loop()
             async with asyncio.timeout(TIMEOUT_S):
                 assert await loop.sock_recv(witness, 2000) == forged_push("10.66.9.9/32")
-        status = one.status()
+        status = a1.status()
         assert status["peers"] == []
         for name in ("notification_received", "datagram_unknown_source"):
             assert status["counters"].get(name) == before.get(name)
-        assert far in one.namespace.ip("-o", "link")
+        assert far in a1.namespace.ip("-o", "link")
 
 
 async def test_a_real_notification_is_accepted(tmp_path: Path) -> None:
-    """Shows that what the test above forges would be taken from a server."""
+    """The control for the previous test: the same message is accepted from a server."""
     async with fleet(tmp_path, 0, count=1) as bed:
         [peer] = bed.server.peers.values()
         push = codec.decode(forged_push("10.66.9.9/32"))
         assert isinstance(push, MapNotify)
-        before = bed.one.status()["counters"].get("notification_received", 0)
+        before = bed.a1.status()["counters"].get("notification_received", 0)
         bed.server.push(peer, push.records, push.nonce)
         await eventually(
-            lambda: bed.one.status()["counters"].get("notification_received", 0) > before
+            lambda: bed.a1.status()["counters"].get("notification_received", 0) > before
         )
 
 
 async def contact(bed: Fleet) -> None:
-    for target in bed.two.eids:
-        assert (await exchange(bed.one.namespace, bed.two.namespace, target, 5)).lost == []
+    for target in bed.a2.eids:
+        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []
 
 
 def session_age_s(agent: AgentHost) -> float:
@@ -119,15 +120,15 @@ def carrier_of(agent: AgentHost, interface: str) -> int:
 async def test_an_interface_that_vanishes_is_recreated(tmp_path: Path, fault: str) -> None:
     how, which = fault.split()
     async with fleet(tmp_path, 0) as bed:
-        one = bed.one
+        a1 = bed.a1
         await contact(bed)
-        # A contact right after a handshake is taken for the one that caused it. The peer would
-        # answer into the lost session until the next handshake, a tenth of a second later.
-        await eventually(lambda: session_age_s(bed.two) > Settings().staleness_s)
+        # A contact right after a handshake is mistaken for the contact that caused it. The peer
+        # would then answer into the lost session until the next handshake.
+        await eventually(lambda: session_age_s(bed.a2) > Settings().staleness_s)
         if how == "kill":
-            os.kill(carrier_of(one, getattr(one, which)), signal.SIGKILL)
+            os.kill(carrier_of(a1, getattr(a1, which)), signal.SIGKILL)
         else:
-            one.namespace.ip("link", "del", getattr(one, which))
-        await eventually(lambda: bool(re.search(RESTARTED, one.log())))
-        await eventually(one.registered)
+            a1.namespace.ip("link", "del", getattr(a1, which))
+        await eventually(lambda: bool(re.search(RESTARTED, a1.log())))
+        await eventually(a1.registered)
         await contact(bed)

@@ -1,4 +1,7 @@
-"""Agents, a map server that behaves, real tunnels: first contact."""
+"""First contacts between real agents lose no packet. The map server is a fake.
+
+Their latency is asserted in tests/sim/agent/test_first_contact.py.
+"""
 
 import asyncio
 from pathlib import Path
@@ -22,16 +25,16 @@ DROP_INITIATIONS = """table inet test {
 }"""
 
 
-async def first_contact(one: AgentHost, other: AgentHost, kind: int) -> FlowRecord:
-    """Send the first packets: own IPv4, own IPv6, forwarded IPv4 or forwarded IPv6."""
+async def first_contact(sender: AgentHost, other: AgentHost, kind: int) -> FlowRecord:
+    """Send packets of one ``kind``: local IPv4, local IPv6, forwarded IPv4, forwarded IPv6."""
     family = kind % 2
     if kind >= 2:
-        return await exchange(one.lan, other.lan, other.lan_hosts[family], COUNT)
-    return await exchange(one.namespace, other.namespace, other.eids[family], COUNT)
+        return await exchange(sender.lan, other.lan, other.lan_hosts[family], COUNT)
+    return await exchange(sender.namespace, other.namespace, other.eids[family], COUNT)
 
 
 def told(*agents: AgentHost) -> str:
-    """Say what agents counted, for a failing test."""
+    """Return the agents' counters, for a failure message."""
     return "; ".join(f"{agent.number}: {agent.status()['counters']}" for agent in agents)
 
 
@@ -40,59 +43,69 @@ async def test_nothing_of_a_first_contact_is_lost(
     tmp_path: Path, delay_ms: float, rp_filter: int
 ) -> None:
     async with fleet(tmp_path, delay_ms, count=5, rp_filter=rp_filter) as bed:
-        one, *others = bed.agents
+        sender, *others = bed.agents
         for kind, other in enumerate(others):
-            first = await first_contact(one, other, kind)
-            assert first.lost == [], (kind, told(one, other))
+            first = await first_contact(sender, other, kind)
+            assert first.lost == [], (kind, told(sender, other))
         for kind, other in enumerate(others):
-            back = await first_contact(other, one, kind)
-            assert back.lost == [], (kind, told(one, other))
+            back = await first_contact(other, sender, kind)
+            assert back.lost == [], (kind, told(sender, other))
 
 
 async def test_first_packets_do_not_wait_for_the_handshake(tmp_path: Path) -> None:
     async with fleet(tmp_path, 20) as bed:
         for agent in bed.agents:
             agent.namespace.run("nft", DROP_INITIATIONS)
-        first = await first_contact(bed.one, bed.two, 0)
-        assert first.lost == [], told(bed.one, bed.two)
-        assert bed.one.counter("handshake_completed") == 0
+        first = await first_contact(bed.a1, bed.a2, 0)
+        assert first.lost == [], told(bed.a1, bed.a2)
+        assert bed.a1.counter("handshake_completed") == 0
 
         for agent in bed.agents:
             agent.namespace.run("nft", "delete table inet test")
-        await eventually(lambda: bed.one.counter("handshake_completed"), "the tunnel is up")
+        await eventually(lambda: bed.a1.counter("handshake_completed"), "the tunnel is up")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("late_s", [0.05, 0.4])
 async def test_a_late_push_costs_nothing(tmp_path: Path, late_s: float) -> None:
-    """Also where the peer is reset: until its tunnel is up all that is sent comes to us."""
+    """Even if the peer is reset: until the tunnel is up, all packets pass through the agent."""
     async with fleet(tmp_path, 5) as bed:
         bed.server.push_delay_s = late_s
-        first = await first_contact(bed.one, bed.two, 0)
-        assert first.lost == [], told(bed.one, bed.two)
-        assert (await first_contact(bed.one, bed.two, 1)).lost == []
+        first = await first_contact(bed.a1, bed.a2, 0)
+        assert first.lost == [], told(bed.a1, bed.a2)
+        assert (await first_contact(bed.a1, bed.a2, 1)).lost == []
 
 
 @pytest.mark.slow
 async def test_both_pulling_at_once_costs_nothing(tmp_path: Path) -> None:
     async with fleet(tmp_path, 20) as bed:
-        one, two = bed.one, bed.two
-        flows = await asyncio.gather(first_contact(one, two, 0), first_contact(two, one, 1))
-        assert [flow.lost for flow in flows] == [[], []], told(one, two)
-        assert (await first_contact(one, two, 0)).lost == []
+        sender = bed.a1
+        receiver = bed.a2
+        flows = await asyncio.gather(
+            first_contact(sender, receiver, 0), first_contact(receiver, sender, 1)
+        )
+        assert [flow.lost for flow in flows] == [[], []], told(sender, receiver)
+        assert (await first_contact(sender, receiver, 0)).lost == []
 
 
 @pytest.mark.slow
 async def test_so_many_packets_are_queued_and_more_are_dropped(tmp_path: Path) -> None:
     async with fleet(tmp_path, 5) as bed:
-        one, two = bed.one, bed.two
+        sender = bed.a1
+        receiver = bed.a2
         bed.server.silent = True
         held = asyncio.create_task(
-            exchange(one.namespace, two.namespace, two.eids[0], QUEUED + 50, interval_s=0.001)
+            exchange(
+                sender.namespace,
+                receiver.namespace,
+                receiver.eids[0],
+                QUEUED + 50,
+                interval_s=0.001,
+            )
         )
-        await eventually(lambda: one.counter("queue_dropped") == 50, "the queue overflows")
+        await eventually(lambda: sender.counter("queue_dropped") == 50, "the queue overflows")
         bed.server.silent = False
         flow = await held
-        assert set(flow.lost) >= set(range(QUEUED, QUEUED + 50)), told(one, two)
-        # The other end's TUN holds 500 echoes; others it drops where its agent has no processor.
-        assert len(flow.lost) <= 50 + QUEUED - 500, told(one, two)
+        assert set(flow.lost) >= set(range(QUEUED, QUEUED + 50)), told(sender, receiver)
+        # The other end's TUN queues 500 echoes, and drops more if its agent is not scheduled.
+        assert len(flow.lost) <= 50 + QUEUED - 500, told(sender, receiver)

@@ -1,4 +1,4 @@
-"""What a peer with a program of its own can send to an agent's host, and what the kernel stops."""
+"""The kernel's rules protect an agent's host from a peer that runs its own program."""
 
 import asyncio
 import json
@@ -25,7 +25,8 @@ from wgmap_agent.host.packets import Tun
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
-DATA_PORT, CONTROL_PORT = 51820, 51822
+DATA_PORT = 51820
+CONTROL_PORT = 51822
 MARKED: Sections = {"underlay": {"fwmark": 4242}}
 IP_TRANSPARENT = 19  # lets a socket send from an address that its host does not have
 FLOOD = 30_000  # messages: several times what the agent's socket holds
@@ -46,7 +47,7 @@ def udp_socket(namespace: Namespace, address: str, port: int = 0) -> socket.sock
 
 
 async def connect(bed: Fleet) -> None:
-    await exchange(bed.two.namespace, bed.one.namespace, bed.one.eids[0], 3)
+    await exchange(bed.a2.namespace, bed.a1.namespace, bed.a1.eids[0], 3)
 
     def is_up() -> bool:
         routes = [
@@ -116,8 +117,8 @@ def counting(agent: AgentHost, endpoint: str) -> Iterator[Callable[[str], int]]:
 
 async def attack(bed: Fleet, source: str, send: Callable[[str, bytes], None]) -> None:
     """Make the victim answer to an overlay address; assert that the answer enters no tunnel."""
-    victim = bed.one
-    attacker = bed.two
+    victim = bed.a1
+    attacker = bed.a2
     caught = catch_wireguard_packet(attacker, victim)
     with (
         counting(victim, source) as count,
@@ -132,8 +133,8 @@ async def attack(bed: Fleet, source: str, send: Callable[[str, bytes], None]) ->
 @pytest.mark.parametrize("sections", [{}, *slow(MARKED)], ids=["no mark", "mark"])
 async def test_a_tunnel_is_never_routed_into_itself(tmp_path: Path, sections: Sections) -> None:
     async with fleet(tmp_path, 0, sections=sections) as bed:
-        victim = bed.one
-        attacker = bed.two
+        victim = bed.a1
+        attacker = bed.a2
         await connect(bed)
         for agent in bed.agents:  # the rule holds without them
             await asyncio.to_thread(agent.terminate)
@@ -159,13 +160,13 @@ async def test_a_tunnel_is_never_routed_into_itself(tmp_path: Path, sections: Se
 async def test_the_control_tunnel_enters_no_tunnel(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
         await connect(bed)
-        with bed.one.namespace.entered():
+        with bed.a1.namespace.entered():
             control = DataPort(socket.AF_INET6, CONTROL_PORT, mark=0)  # sends as the device does
         with closing(control):
-            for address in (bed.two.eids[1], "fd66::99", bed.server.address):
+            for address in (bed.a2.eids[1], "fd66::99", bed.server.address):
                 with pytest.raises(PermissionError):
                     control.send(Endpoint(ip_address(address), 9), b"x")
-            control.send(Endpoint(ip_address(bed.two.underlay[1]), 9), b"x")
+            control.send(Endpoint(ip_address(bed.a2.underlay[1]), 9), b"x")
 
 
 def read_all(port: DataPort) -> list[bytes]:
@@ -185,7 +186,7 @@ async def test_a_flood_leaves_room_for_the_messages_of_others(tmp_path: Path, ve
         6: ("::1", "2001:db8:1::1", [f"2001:db8:2::{number}" for number in range(1, 101)]),
     }[version]
     async with fleet(tmp_path, 0, count=1) as bed:
-        host = bed.one.namespace
+        host = bed.a1.namespace
         with host.entered():  # a socket like the agent's, which nobody reads meanwhile
             port = DataPort(socket.AF_INET6 if version == 6 else socket.AF_INET, DATA_PORT, mark=0)
         with closing(port):

@@ -1,4 +1,4 @@
-"""The life of an agent on a real machine: killed, restarted, moved, taken down."""
+"""A real agent is killed, restarted, moved and taken down while traffic flows."""
 
 import asyncio
 import json
@@ -21,14 +21,14 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 
 async def contact(bed: Fleet) -> None:
-    """Let them meet in both families, and wait until both kernels carry it without the agents."""
-    for target in bed.two.eids:
-        assert (await exchange(bed.one.namespace, bed.two.namespace, target, 5)).lost == []
-    await eventually(lambda: leads_to(bed.one, bed.two) and leads_to(bed.two, bed.one))
+    """Set up the tunnel for both families, and wait until both kernels route into it."""
+    for target in bed.a2.eids:
+        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []
+    await eventually(lambda: leads_to(bed.a1, bed.a2) and leads_to(bed.a2, bed.a1))
 
 
 def leads_to(agent: AgentHost, other: AgentHost) -> bool:
-    """Tell whether the agent's kernel sends to both EIDs of the other through the tunnel."""
+    """Return whether an agent's kernel routes both EIDs of the other into the tunnel."""
     routes = [agent.namespace.ip("route", "get", eid) for eid in other.eids]
     return all(f"dev {agent.data} " in route for route in routes)
 
@@ -38,7 +38,7 @@ def states(agent: AgentHost) -> list[str]:
 
 
 def flow_to_two(bed: Fleet, family: int = 0) -> AbstractAsyncContextManager[FlowRecord]:
-    return flow(bed.one.namespace, bed.two.namespace, bed.two.eids[family])
+    return flow(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[family])
 
 
 @pytest.mark.parametrize("family", [0, *slow(1)], ids=["ipv4", "ipv6"])
@@ -47,29 +47,29 @@ async def test_a_killed_agent_takes_no_packet_with_it_and_a_new_one_adopts(
 ) -> None:
     async with fleet(tmp_path, 1) as bed:
         await contact(bed)
-        carriers = bed.one.carriers(), bed.two.carriers()
+        carriers = bed.a1.carriers(), bed.a2.carriers()
         async with flow_to_two(bed, family) as killed:
-            bed.one.kill()
-            bed.two.kill()
+            bed.a1.kill()
+            bed.a2.kill()
             await keeps_flowing(killed, 100)
         assert killed.lost == []
         async with flow_to_two(bed, family) as restarted:
-            await asyncio.gather(*(asyncio.to_thread(a.start) for a in (bed.one, bed.two)))
-            await eventually(lambda: states(bed.one) == ["up"])
+            await asyncio.gather(*(asyncio.to_thread(a.start) for a in (bed.a1, bed.a2)))
+            await eventually(lambda: states(bed.a1) == ["up"])
         assert restarted.lost == []
-        assert (bed.one.carriers(), bed.two.carriers()) == carriers
-        [peer] = bed.one.status()["peers"]
-        assert set(peer["eids"]) == {str(prefix) for prefix in bed.two.prefixes}
-        assert not bed.one.counter("handshake_resets_data")
+        assert (bed.a1.carriers(), bed.a2.carriers()) == carriers
+        [peer] = bed.a1.status()["peers"]
+        assert set(peer["eids"]) == {str(prefix) for prefix in bed.a2.prefixes}
+        assert not bed.a1.counter("handshake_resets_data")
 
 
 @pytest.mark.parametrize("family", [1, *slow(0)], ids=["ipv6", "ipv4"])
 async def test_an_upgrade_loses_no_packet(tmp_path: Path, family: int) -> None:
-    """Stopped as a service manager does, and started again, with 100 packets per second."""
+    """Each agent is stopped with SIGTERM and started again, under 100 packets per second."""
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)
         async with flow_to_two(bed, family) as upgraded:
-            for agent in (bed.one, bed.two):
+            for agent in (bed.a1, bed.a2):
                 assert await asyncio.to_thread(agent.terminate) == 0
                 assert not agent.socket.exists()
                 await asyncio.to_thread(agent.start)
@@ -82,55 +82,55 @@ async def test_an_upgrade_loses_no_packet(tmp_path: Path, family: int) -> None:
 async def test_down_removes_everything_and_nothing_else(tmp_path: Path, running: bool) -> None:
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)
-        one = bed.one
+        a1 = bed.a1
         if not running:
-            one.kill()
+            a1.kill()
         for _ in range(2):
-            await asyncio.to_thread(one.ask, "down", "--config", str(one.config))
-            links = one.namespace.ip("-o", "link")
-            assert not [name for name in one.interfaces if name in links]
-            assert not [n for n in one.interfaces if (WIREGUARD_SOCKETS / f"{n}.sock").exists()]
-            assert one.carriers() == set()
-            routes = one.namespace.ip("route") + one.namespace.ip("-6", "route")
+            await asyncio.to_thread(a1.ask, "down", "--config", str(a1.config))
+            links = a1.namespace.ip("-o", "link")
+            assert not [name for name in a1.interfaces if name in links]
+            assert not [n for n in a1.interfaces if (WIREGUARD_SOCKETS / f"{n}.sock").exists()]
+            assert a1.carriers() == set()
+            routes = a1.namespace.ip("route") + a1.namespace.ip("-6", "route")
             assert "proto 87" not in routes
-            assert not one.socket.exists()
-        assert one.port in one.namespace.ip("-o", "link")
-        assert "10.77.1.0/24" in one.namespace.ip("route")
-        await asyncio.to_thread(one.start)  # its keys are still there
+            assert not a1.socket.exists()
+        assert a1.port in a1.namespace.ip("-o", "link")
+        assert "10.77.1.0/24" in a1.namespace.ip("route")
+        await asyncio.to_thread(a1.start)  # its keys are still there
         await contact(bed)
 
 
 @pytest.mark.slow
 async def test_a_second_agent_is_refused(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
-        first = bed.one.process
-        second = bed.one.spawn()
+        first = bed.a1.process
+        second = bed.a1.spawn()
         assert await asyncio.to_thread(second.wait, TIMEOUT_S) == 1
         assert first is not None
-        text = bed.one.logs[-1].read_text().strip()
+        text = bed.a1.logs[-1].read_text().strip()
         assert text.count("\n") == 0
         assert "in use by another wgmap-agent" in text
-        bed.one.process = first
-        assert bed.one.registered()
+        bed.a1.process = first
+        assert bed.a1.registered()
 
 
 @pytest.mark.slow
 async def test_a_change_of_address_is_registered_and_the_flow_continues(tmp_path: Path) -> None:
     async with fleet(tmp_path, 10) as bed:
         await contact(bed)
-        one = bed.one
-        peer = next(p for p in bed.server.peers.values() if p.prefixes == one.prefixes)
-        assert bed.server.locators(peer) == set(one.underlay)
-        async with flow(one.namespace, bed.two.namespace, bed.two.eids[0], late_s=0) as moved:
-            one.namespace.ip("addr", "del", f"{one.underlay[0]}/24", "dev", one.port)
-            one.namespace.ip("addr", "add", "192.0.2.99/24", "dev", one.port)
+        a1 = bed.a1
+        peer = next(p for p in bed.server.peers.values() if p.prefixes == a1.prefixes)
+        assert bed.server.locators(peer) == set(a1.underlay)
+        async with flow(a1.namespace, bed.a2.namespace, bed.a2.eids[0], late_s=0) as moved:
+            a1.namespace.ip("addr", "del", f"{a1.underlay[0]}/24", "dev", a1.port)
+            a1.namespace.ip("addr", "add", "192.0.2.99/24", "dev", a1.port)
             await eventually(lambda: "192.0.2.99" in bed.server.locators(peer), "registered")
             await keeps_flowing(moved)
-        assert bed.server.locators(peer) == {"192.0.2.99", one.underlay[1]}
+        assert bed.server.locators(peer) == {"192.0.2.99", a1.underlay[1]}
         # The agent reacted to the change itself, before either end gave the session up.
-        assert one.counter("tunnel_event_moved") >= 1
+        assert a1.counter("tunnel_event_moved") >= 1
         assert [agent.counter("tunnel_event_lost") for agent in bed.agents] == [0, 0]
-        back = await exchange(bed.two.namespace, one.namespace, one.eids[0], 10)
+        back = await exchange(bed.a2.namespace, a1.namespace, a1.eids[0], 10)
         assert back.lost == []
 
 
@@ -139,32 +139,46 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
     began = now()
     async with fleet(tmp_path, 0) as bed:
         await contact(bed)
-        one, two = bed.one, bed.two
-        await eventually(lambda: states(one) == ["up"])  # a reading has shown it
-        status = json.loads(one.ask("status", "--json"))
+        a1 = bed.a1
+        a2 = bed.a2
+        await eventually(lambda: states(a1) == ["up"])  # It needs a device dump.
+        status = json.loads(a1.ask("status", "--json"))
         assert set(status) == {
-            *("version", "registered", "servers", "peers", "counters", "problems", "histograms"),
+            "version",
+            "registered",
+            "servers",
+            "peers",
+            "counters",
+            "problems",
+            "histograms",
         }
         assert [set(server) for server in status["servers"]] == [
             {"name", "control", "rtt_ms", "last_response_s", "preferred"}
         ]
         [peer] = status["peers"]
         assert set(peer) == {
-            *("key", "eids", "endpoint", "path", "last_handshake_s", "rx", "tx", "state"),
+            "key",
+            "eids",
+            "endpoint",
+            "path",
+            "last_handshake_s",
+            "rx",
+            "tx",
+            "state",
         }
         assert 0 <= peer["last_handshake_s"] <= now() - began
-        text = await asyncio.to_thread(one.ask, "status", "--all")
+        text = await asyncio.to_thread(a1.ask, "status", "--all")
         assert "peer: " in text
-        assert f"allowed ips: {two.eids[0]}/32" in text
-        answer = json.loads(await asyncio.to_thread(one.ask, "resolve", two.eids[1], "--json"))
+        assert f"allowed ips: {a2.eids[0]}/32" in text
+        answer = json.loads(await asyncio.to_thread(a1.ask, "resolve", a2.eids[1], "--json"))
         assert answer["found"]
         assert answer["authoritative"]
         assert answer["key"] == peer["key"]
-        assert answer["eid"] == f"{two.eids[1]}/128"
-        assert {one["address"] for one in answer["endpoints"]} == set(two.underlay)
-        missing = await asyncio.to_thread(one.ask, "resolve", "10.66.9.9", "--json", check=False)
+        assert answer["eid"] == f"{a2.eids[1]}/128"
+        assert {endpoint["address"] for endpoint in answer["endpoints"]} == set(a2.underlay)
+        missing = await asyncio.to_thread(a1.ask, "resolve", "10.66.9.9", "--json", check=False)
         assert not json.loads(missing)["found"]
-        trace = await asyncio.to_thread(one.ask, "trace", two.eids[0])
+        trace = await asyncio.to_thread(a1.ask, "trace", a2.eids[0])
         assert "STOP" not in trace
         assert "ok   tunnel: up" in trace
 

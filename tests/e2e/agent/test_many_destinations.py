@@ -16,20 +16,21 @@ from wgmap_chaos.lab.lab import forget
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
 
-DESTINATIONS, EACH = 50, 2
+DESTINATIONS = 50
+EACH = 2
 PORT = 7878
 _NUMBER = struct.Struct("!I")
 _SO_RCVBUFFORCE = 33
 
 
 def behind(agent: AgentHost, family: int, number: int) -> str:
-    """Name one of the addresses in the agent's prefix."""
+    """Return one of the addresses in the agent's LAN prefix."""
     base = (f"10.77.{agent.number}.100", f"fd88:{agent.number}::100")[family]
     return str(ipaddress.ip_address(base) + number)
 
 
 def populate(agent: AgentHost) -> None:
-    """Let the host behind an agent have all these addresses."""
+    """Give the host behind an agent all destination addresses."""
     for family in (0, 1):
         first, last = (ipaddress.ip_address(behind(agent, family, n)) for n in (0, DESTINATIONS))
         for prefix in ipaddress.summarize_address_range(first, last):
@@ -46,13 +47,13 @@ def opened(agent: AgentHost, kind: socket.AddressFamily, stack: ExitStack) -> so
     return receiver
 
 
-def burst(one: AgentHost, targets: list[AgentHost], family: int) -> None:
+def burst(a1: AgentHost, targets: list[AgentHost], family: int) -> None:
     """Send to every destination, and wait until all packets have arrived."""
     kind = (socket.AF_INET, socket.AF_INET6)[family]
     missing = set(range(DESTINATIONS * EACH))
     with ExitStack() as stack:
         receivers = [opened(target, kind, stack) for target in targets]
-        with one.namespace.entered():
+        with a1.namespace.entered():
             sender = stack.enter_context(socket.socket(kind, socket.SOCK_DGRAM))
         for number in sorted(missing):
             index = number % DESTINATIONS
@@ -65,23 +66,23 @@ def burst(one: AgentHost, targets: list[AgentHost], family: int) -> None:
             return not missing
 
         def describe() -> str:
-            hosts = [f"{host.status()['counters']}, {dropped(host)}" for host in (one, *targets)]
+            hosts = [f"{host.status()['counters']}, {dropped(host)}" for host in (a1, *targets)]
             return f"{kind.name}: packets {sorted(missing)} arrive; {hosts}"
 
         wait_until(all_arrived, describe)
 
 
 def _arrived(receiver: socket.socket) -> list[int]:
-    found: list[int] = []
+    numbers: list[int] = []
     while True:
         try:
-            found.append(*_NUMBER.unpack(receiver.recv(2000)[: _NUMBER.size]))
+            numbers.append(*_NUMBER.unpack(receiver.recv(2000)[: _NUMBER.size]))
         except BlockingIOError:
-            return found
+            return numbers
 
 
 def dropped(agent: AgentHost) -> str:
-    """Say what the sockets of its namespace had no room for."""
+    """Report how many datagrams the namespace dropped because of full socket buffers."""
     lines = agent.namespace.run("cat", "/proc/net/snmp").splitlines()
     names, values = (line.split() for line in lines if line.startswith("Udp:"))
     return f"{values[names.index('RcvbufErrors')]} datagrams dropped"
@@ -90,12 +91,12 @@ def dropped(agent: AgentHost) -> str:
 @pytest.mark.parametrize("delay_ms", [0, 20])
 async def test_fifty_destinations_at_once_lose_nothing(tmp_path: Path, delay_ms: float) -> None:
     async with fleet(tmp_path, delay_ms, count=5) as bed:
-        one, *others = bed.agents
+        a1, *others = bed.agents
         for other in others:
             populate(other)
         for family in (0, 1):
             for targets in (others[:1], others):
                 for other in others:
-                    forget(one, other)
-                await asyncio.to_thread(burst, one, targets, family)
-        assert one.counter("queue_dropped") == 0
+                    forget(a1, other)
+                await asyncio.to_thread(burst, a1, targets, family)
+        assert a1.counter("queue_dropped") == 0

@@ -1,7 +1,7 @@
-"""What does not fit is reported to its sender, before a tunnel is up and after; what fits passes.
+"""Packets above the MTU cause an ICMP error, with or without a tunnel; smaller ones pass.
 
-The underlay is used over IPv6 or IPv4, whichever a peer registered first: the MTU has to fit the
-larger headers (80 bytes: IPv6 40, UDP 8, WireGuard 32).
+A tunnel can use an IPv4 or an IPv6 underlay, so the MTU must leave room for the larger headers: 80
+bytes (IPv6 40, UDP 8, WireGuard 32).
 """
 
 import asyncio
@@ -35,9 +35,9 @@ DROP_REPEATED_SYNS = """table inet test {
 def two_agents(
     directory: Path, mtu: int, underlay_mtu: int, version: int = 4
 ) -> Iterator[tuple[World, MapServer, AgentHost, AgentHost]]:
-    """Make two agents that have not spoken yet and do not run yet.
+    """Create two agents without starting them.
 
-    They take the addresses of the version by which they reach the map server before others.
+    They reach the map server over this IP version, and so prefer it for their tunnel.
     """
     with world("fc") as net:
         server = make_server(net, 1, version)
@@ -46,7 +46,7 @@ def two_agents(
             for end in (source, target):
                 net.underlay.ip("link", "set", end, "mtu", str(underlay_mtu))
             net.underlay.ip("link", "set", target, "nomaster")
-            net.underlay.ip("link", "set", source, "master", net.bridge)  # no delay: no wire
+            net.underlay.ip("link", "set", source, "master", net.bridge)  # Bypass the delay relay.
         for agent in agents:
             agent.namespace.ip("link", "set", agent.port, "mtu", str(underlay_mtu))
             text = agent.config.read_text().replace("[tun]\n", f"[tun]\nmtu = {mtu}\n")
@@ -75,7 +75,7 @@ async def ping(source: Namespace, target: str, size: int) -> str:
 
 
 async def too_big(source: Namespace, target: str, mtu: int) -> None:
-    """Check that the sender of one byte too much learns the MTU."""
+    """Check that a packet of one byte more than the MTU tells its sender the MTU."""
     text = await ping(source, target, mtu + 1)
     assert re.search(rf"(mtu ?[=:] ?|mtu=){mtu}\b", text), text
     assert " 0 received" in text
@@ -94,30 +94,28 @@ async def fits(source: Namespace, target: str, mtu: int) -> None:
 async def test_senders_get_an_icmp_error_and_what_fits_passes(
     tmp_path: Path, mtu: int, underlay_mtu: int, version: int
 ) -> None:
-    """Own and forwarded packets of both families: cold, then through the tunnel."""
-    with two_agents(tmp_path, mtu, underlay_mtu, version) as (_, server, one, two):
-        async with serving(server, one, two):
-            assert "too large" not in one.log()
-            for interface in one.interfaces:
-                assert f"mtu {mtu} " in one.namespace.ip("link", "show", interface)
-            ways = [(one.lan, two.lan_hosts[0]), (one.lan, two.lan_hosts[1])]
-            ways += [(one.namespace, two.eids[0]), (one.namespace, two.eids[1])]
+    """Local and forwarded packets of both families are sent, without a tunnel and with one."""
+    with two_agents(tmp_path, mtu, underlay_mtu, version) as (_, server, a1, a2):
+        async with serving(server, a1, a2):
+            assert "too large" not in a1.log()
+            for interface in a1.interfaces:
+                assert f"mtu {mtu} " in a1.namespace.ip("link", "show", interface)
+            ways = [(a1.lan, a2.lan_hosts[0]), (a1.lan, a2.lan_hosts[1])]
+            ways += [(a1.namespace, a2.eids[0]), (a1.namespace, a2.eids[1])]
             for source, target in ways:
                 await too_big(source, target, mtu)
-            assert one.status()["peers"] == []  # nothing was captured: the kernel told them
+            assert a1.status()["peers"] == []  # The errors came from the kernel, not the agent.
             for source, target in ways:
                 await fits(source, target, mtu)
                 await too_big(source, target, mtu)
-            check_underlay(one, version)
+            check_underlay(a1, version)
 
 
 @pytest.mark.parametrize(("mtu", "fits_mtu"), [(1420, 1412)])
 async def test_an_mtu_that_does_not_fit_is_reduced(tmp_path: Path, mtu: int, fits_mtu: int) -> None:
-    with two_agents(tmp_path, mtu, 1492) as (_, server, one, _two):
-        async with serving(server, one):
-            await eventually(
-                lambda: f"mtu {fits_mtu} " in one.namespace.ip("link", "show", one.tun)
-            )
+    with two_agents(tmp_path, mtu, 1492) as (_, server, a1, _two):
+        async with serving(server, a1):
+            await eventually(lambda: f"mtu {fits_mtu} " in a1.namespace.ip("link", "show", a1.tun))
 
 
 @pytest.mark.parametrize(
@@ -128,16 +126,16 @@ async def test_an_mtu_that_does_not_fit_is_reduced(tmp_path: Path, mtu: int, fit
 async def test_a_connection_works_from_its_first_segment(
     tmp_path: Path, mtu: int, underlay_mtu: int, version: int, family: int
 ) -> None:
-    """Its SYN is the first packet that is held; then a megabyte of full segments."""
-    with two_agents(tmp_path, mtu, underlay_mtu, version) as (_, server, one, two):
-        async with serving(server, one, two):
-            one.lan.run("nft", DROP_REPEATED_SYNS)
-            await transfer(one.lan, two.lan, two.lan_hosts[family])
-            assert one.counter("lookup_sent") >= 1
-            check_underlay(one, version)
+    """The SYN is the first packet, and a megabyte of full segments follows."""
+    with two_agents(tmp_path, mtu, underlay_mtu, version) as (_, server, a1, a2):
+        async with serving(server, a1, a2):
+            a1.lan.run("nft", DROP_REPEATED_SYNS)
+            await transfer(a1.lan, a2.lan, a2.lan_hosts[family])
+            assert a1.counter("lookup_sent") >= 1
+            check_underlay(a1, version)
 
 
 def check_underlay(agent: AgentHost, version: int) -> None:
-    """Check over which underlay its tunnel goes."""
+    """Check the IP version of the tunnel's endpoint."""
     [peer] = agent.status()["peers"]
     assert ("[" in peer["endpoint"]) is (version == 6), peer

@@ -1,4 +1,4 @@
-"""An agent with two ways to the underlay: which is taken, and what happens when it goes silent."""
+"""An agent with two uplinks: the choice between them, failover and failback."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -24,8 +24,8 @@ from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
-# Agent 1 has them on one link, agent 2 on a second one in addition to its 192.0.2.12 and
-# 2001:db8:6::c.
+# Agent 1 has these addresses on its only link. Agent 2 has them on a second link, in addition to
+# 192.0.2.12 and 2001:db8:6::c.
 NEAR = ("198.51.100.11/24", "2001:db8:7::b/64")
 FAR = ("198.51.100.12/24", "2001:db8:7::c/64")
 
@@ -35,16 +35,16 @@ class Homes:
     """Two agents, the second with two links."""
 
     net: World
-    one: AgentHost
-    two: AgentHost
+    a1: AgentHost
+    a2: AgentHost
 
     def first_link(self, state: str) -> None:
-        """Let the second agent's first link carry nothing, beyond its own end, or all again."""
+        """Set the far end of the second agent's first link "down" or "up"; its carrier stays."""
         self.net.underlay.ip("link", "set", self.net.bed.name("a2b1"), state)
 
     def endpoint(self) -> str:
-        """Where the first agent sends to the second."""
-        [peer] = self.one.status()["peers"]
+        """Return the address at which the first agent reaches the second."""
+        [peer] = self.a1.status()["peers"]
         address: str = peer["endpoint"].rpartition(":")[0]
         return address.strip("[]")
 
@@ -53,20 +53,20 @@ class Homes:
 async def homes(directory: Path, delay_ms: float, sections: Sections) -> AsyncIterator[Homes]:
     with world("mh") as net:
         server = make_server(net, 1)
-        one, two = (make_agent(net, n, directory, [server], sections=sections) for n in (1, 2))
+        a1, a2 = (make_agent(net, n, directory, [server], sections=sections) for n in (1, 2))
         # Otherwise the second link answers ARP for the address of the first one, and is its detour.
         for kind, value in (("arp_ignore", 1), ("arp_announce", 2)):
-            two.namespace.run("sysctl", "-qw", f"net.ipv4.conf.all.{kind}={value}")
-        second = net.attach(two.namespace, "x2", [])
-        for port, agent, addresses in ((one.port, one, NEAR), (second, two, FAR)):
+            a2.namespace.run("sysctl", "-qw", f"net.ipv4.conf.all.{kind}={value}")
+        second = net.attach(a2.namespace, "x2", [])
+        for port, agent, addresses in ((a1.port, a1, NEAR), (second, a2, FAR)):
             for address in addresses:
                 nodad = ("nodad",) if ":" in address else ()
                 agent.namespace.ip("addr", "add", address, "dev", port, *nodad)
         connect(net, directory, delay_ms)
         server.start()
         try:
-            await asyncio.gather(*(asyncio.to_thread(agent.start) for agent in (one, two)))
-            yield Homes(net, one, two)
+            await asyncio.gather(*(asyncio.to_thread(agent.start) for agent in (a1, a2)))
+            yield Homes(net, a1, a2)
         finally:
             await server.close()
 
@@ -86,8 +86,8 @@ async def test_the_lowest_priority_is_taken(
     tmp_path: Path, endpoints: list[dict[str, object]], expected: str
 ) -> None:
     async with homes(tmp_path, 0, {"underlay": {"locator": endpoints}}) as bed:
-        for eid in bed.two.eids:
-            await exchange(bed.one.namespace, bed.two.namespace, eid, 5)
+        for eid in bed.a2.eids:
+            await exchange(bed.a1.namespace, bed.a2.namespace, eid, 5)
             assert bed.endpoint() == expected
 
 
@@ -97,20 +97,21 @@ async def test_a_silent_link_is_left_and_taken_again_when_it_returns(
     tmp_path: Path, family: int
 ) -> None:
     async with homes(tmp_path, 20, {"underlay": {"failback_interval_s": 2.0}}) as bed:
-        one, two = bed.one, bed.two
-        await exchange(one.namespace, two.namespace, two.eids[family], 5)
+        a1 = bed.a1
+        a2 = bed.a2
+        await exchange(a1.namespace, a2.namespace, a2.eids[family], 5)
         assert bed.endpoint() == "192.0.2.12"
-        async with flow(one.namespace, two.namespace, two.eids[family], late_s=0) as traffic:
+        async with flow(a1.namespace, a2.namespace, a2.eids[family], late_s=0) as traffic:
             await keeps_flowing(traffic)
             bed.first_link("down")
             await keeps_flowing(traffic, 100)
             # The agent probes the first link periodically, and may be doing so right now.
             second_link = {"198.51.100.12", "2001:db8:7::c"}
-            await eventually(lambda: bed.endpoint() in second_link, one.log)
+            await eventually(lambda: bed.endpoint() in second_link, a1.log)
 
             bed.first_link("up")
-            await eventually(lambda: bed.endpoint() == "192.0.2.12", one.log)
+            await eventually(lambda: bed.endpoint() == "192.0.2.12", a1.log)
             await keeps_flowing(traffic)
-        assert (await exchange(one.namespace, two.namespace, two.eids[family], 50)).lost == []
-        # Each end has several ways to the other: the first of them to try takes both back.
-        assert sum(end.counter("peer_failover") for end in (one, two)) >= 1
+        assert (await exchange(a1.namespace, a2.namespace, a2.eids[family], 50)).lost == []
+        # Either end may be the first to switch, and the other follows it.
+        assert sum(end.counter("peer_failover") for end in (a1, a2)) >= 1

@@ -1,4 +1,4 @@
-"""An agent shares its host: first packets, a transfer and a restart with each other user.
+"""An agent shares its host with containers, other VPNs and local networks.
 
 Firewalls and Docker from their packages are in ``tests/rollout``.
 """
@@ -23,12 +23,12 @@ OTHER_LINK = (
 
 
 class Neighbour(NamedTuple):
-    """What is done to the first host before its agent starts; $0 is its uplink, $1 its LAN."""
+    """A script that prepares the first host; $0 is its uplink, and $1 its LAN's namespace."""
 
     script: str
     keeps: str = ""  # an address whose packets must still leave by other0
     is_behind: bool = False  # the sender is in the LAN, and has IPv4 only
-    hides: bool = False  # the peer's IPv4 address: it is the LAN's until there is a tunnel
+    hides: bool = False  # The LAN covers the peer's IPv4 address until a tunnel exists.
 
 
 NEIGHBOURS = {
@@ -76,28 +76,30 @@ def has_sent(datagrams: FlowRecord, count: int) -> bool:
 async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name: str) -> None:
     neighbour = NEIGHBOURS[name]
     async with fleet(tmp_path, 20) as bed:
-        one, two = bed.one, bed.two
-        await asyncio.to_thread(one.terminate)
-        one.namespace.run("sh", "-ec", neighbour.script, one.port, one.lan.name)
-        await asyncio.to_thread(one.start)
-        source = one.lan if neighbour.is_behind else one.namespace
-        targets = two.eids[:1] if neighbour.is_behind else two.eids
+        a1 = bed.a1
+        a2 = bed.a2
+        await asyncio.to_thread(a1.terminate)
+        a1.namespace.run("sh", "-ec", neighbour.script, a1.port, a1.lan.name)
+        await asyncio.to_thread(a1.start)
+        source = a1.lan if neighbour.is_behind else a1.namespace
+        targets = a2.eids[:1] if neighbour.is_behind else a2.eids
         if neighbour.hides:
-            assert "dev other0" in one.namespace.ip("route", "get", targets[0])
+            assert "dev other0" in a1.namespace.ip("route", "get", targets[0])
             targets = targets[::-1]
         for target in targets:
-            # One after the other: TCP finds its speed by filling queues until packets are lost.
-            async with flow(source, two.namespace, target) as first:
-                await eventually(partial(is_routed, one, target), "the tunnel is in use")
+            # The flow and the transfer run in turn, because TCP fills queues until packets are
+            # lost.
+            async with flow(source, a2.namespace, target) as first:
+                await eventually(partial(is_routed, a1, target), "the tunnel is in use")
                 await eventually(partial(has_sent, first, len(first.sent) + 10), "more are sent")
             assert first.lost == []
-            await transfer(source, two.namespace, target, megabytes=5)
-        for target in one.eids:
-            await transfer(two.namespace, one.namespace, target)
-        async with flow(source, two.namespace, targets[0]) as meanwhile:
-            await asyncio.to_thread(one.kill)
-            await asyncio.to_thread(one.start)
+            await transfer(source, a2.namespace, target, megabytes=5)
+        for target in a1.eids:
+            await transfer(a2.namespace, a1.namespace, target)
+        async with flow(source, a2.namespace, targets[0]) as meanwhile:
+            await asyncio.to_thread(a1.kill)
+            await asyncio.to_thread(a1.start)
         assert meanwhile.lost == []
-        assert one.status()["problems"] == []
+        assert a1.status()["problems"] == []
         if neighbour.keeps:
-            assert "dev other0" in one.namespace.ip("route", "get", neighbour.keeps)
+            assert "dev other0" in a1.namespace.ip("route", "get", neighbour.keeps)

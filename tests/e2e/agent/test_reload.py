@@ -1,4 +1,4 @@
-"""A configuration that changes under a running agent: SIGHUP, and nothing is dropped."""
+"""SIGHUP reloads a running agent's configuration without losing a packet."""
 
 import os
 import re
@@ -32,30 +32,30 @@ def reloads(agent: AgentHost) -> int:
 
 
 async def contact(bed: Fleet, family: int) -> None:
-    answers = await exchange(bed.one.namespace, bed.two.namespace, bed.two.eids[family], 5)
+    answers = await exchange(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[family], 5)
     assert answers.lost == []
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
 @pytest.mark.parametrize("family", [0, *slow(1)], ids=["ipv4", "ipv6"])
 async def test_a_reload_drops_nothing(tmp_path: Path, delay_ms: int, family: int) -> None:
-    """An established flow continues, and what is sent to a new destination meanwhile arrives."""
+    """An established flow continues, and first packets to a new destination arrive."""
     async with fleet(tmp_path, delay_ms, count=3) as bed:
         await contact(bed, family)
-        assert bed.one.process is not None
-        pid = bed.one.process.pid
-        edit(bed.one, "[agent]", "[agent]\nidle_timeout_s = 1234.0")
-        async with flow(bed.one.namespace, bed.two.namespace, bed.two.eids[family]) as going:
-            hang_up(bed.one)
+        assert bed.a1.process is not None
+        pid = bed.a1.process.pid
+        edit(bed.a1, "[agent]", "[agent]\nidle_timeout_s = 1234.0")
+        async with flow(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[family]) as going:
+            hang_up(bed.a1)
             unknown = bed.agents[2]
             target = unknown.eids[family]
-            answers = await exchange(bed.one.namespace, unknown.namespace, target, 20)
-            await eventually(lambda: reloads(bed.one) == 1)
-            await eventually(lambda: bed.one.status()["registered"])
+            answers = await exchange(bed.a1.namespace, unknown.namespace, target, 20)
+            await eventually(lambda: reloads(bed.a1) == 1)
+            await eventually(lambda: bed.a1.status()["registered"])
         assert going.lost == []
         assert answers.lost == []
-        assert bed.one.process.pid == pid
-        assert bed.one.process.poll() is None
+        assert bed.a1.process.pid == pid
+        assert bed.a1.process.poll() is None
 
 
 @pytest.mark.slow
@@ -70,24 +70,24 @@ async def test_what_cannot_be_taken_over_changes_nothing(
     tmp_path: Path, old: str, new: str, what: str
 ) -> None:
     async with fleet(tmp_path, 0) as bed:
-        edit(bed.one, old, new)
-        hang_up(bed.one)
-        await eventually(lambda: bool(re.search("reload failed", bed.one.log())))
-        assert what in bed.one.log()
-        assert reloads(bed.one) == 0
+        edit(bed.a1, old, new)
+        hang_up(bed.a1)
+        await eventually(lambda: bool(re.search("reload failed", bed.a1.log())))
+        assert what in bed.a1.log()
+        assert reloads(bed.a1) == 0
         await contact(bed, 0)
 
 
 @pytest.mark.slow
 async def test_other_prefixes_are_used_after_a_reload(tmp_path: Path) -> None:
-    """What the overlay no longer holds is left to the host's own routes."""
+    """A prefix that is removed from the overlay loses its route."""
     async with fleet(tmp_path, 0) as bed:
-        edit(bed.one, '"fd88::/16"', '"fd88::/16", "fd99::/16"')
+        edit(bed.a1, '"fd88::/16"', '"fd88::/16", "fd99::/16"')
         routes = ("-6", "route", "show", "fd99::/16")
-        assert bed.one.tun not in bed.one.namespace.ip(*routes)
-        hang_up(bed.one)
-        await eventually(lambda: bed.one.tun in bed.one.namespace.ip(*routes))
-        edit(bed.one, ', "fd99::/16"', "")
-        hang_up(bed.one)
-        await eventually(lambda: bed.one.tun not in bed.one.namespace.ip(*routes))
+        assert bed.a1.tun not in bed.a1.namespace.ip(*routes)
+        hang_up(bed.a1)
+        await eventually(lambda: bed.a1.tun in bed.a1.namespace.ip(*routes))
+        edit(bed.a1, ', "fd99::/16"', "")
+        hang_up(bed.a1)
+        await eventually(lambda: bed.a1.tun not in bed.a1.namespace.ip(*routes))
         await contact(bed, 1)

@@ -1,4 +1,4 @@
-"""Whatever the agent has set, another program removes: it is back at once, and tunnels work."""
+"""The agent restores every route, address, rule and peer that another program removes."""
 
 import itertools
 from collections.abc import Iterator
@@ -18,11 +18,12 @@ from wgmap_agent.host.kernel import Kernel
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 
-# Everything is compared once a minute: within this it must have been noticed.
+# The agent also compares everything once a minute. A shorter timeout shows that it noticed the
+# change itself.
 NOTICED_S = 20.0
 TABLE = 4342
 MARKED = {"underlay": {"fwmark": 4242, "table": TABLE}}  # without a mark there are no policy rules
-# What stays there, but with another value; $0 is the data interface.
+# These scripts change a value without removing its entry. $0 is the data interface.
 CHANGES = (
     "wg set $0 peer $(wg show $0 peers) allowed-ips 10.66.99.0/24",
     "wg set $0 peer $(wg show $0 peers) persistent-keepalive 7",
@@ -33,16 +34,17 @@ CHANGES = (
 
 
 class Host:
-    """What an agent has set on its host, as another program sees it."""
+    """The agent's state on its host, as another program sees it."""
 
     def __init__(self, agent: AgentHost) -> None:
         names = zip(("tun", "control", "data"), agent.interfaces, strict=True)
-        self.agent, self.names = agent, {Interface(kind): name for kind, name in names}
+        self.agent = agent
+        self.names = {Interface(kind): name for kind, name in names}
         with agent.namespace.entered():
             self.kernel = Kernel(self.names, TABLE)
 
     def state(self) -> State:
-        """Return all of it; of peers and devices what ``wg`` says, but for counters."""
+        """Return the kernel's state, and the devices and peers from ``wg`` without counters."""
         with self.agent.namespace.entered():  # /proc/sys is that of the reader
             state = self.kernel.read()
         for device in (Interface.CONTROL, Interface.DATA):
@@ -54,11 +56,11 @@ class Host:
         return state
 
     def times_set(self, kind: Kind) -> int:
-        """Count how often the agent has set a thing of a kind."""
+        """Count the agent's log messages about setting an entry of this kind."""
         return self.agent.log().count(f" set kind={kind} ")
 
     def remove(self, entry: Entry, value: object) -> None:
-        """Remove one thing, or change it where it can't be removed."""
+        """Remove an entry, or change it if it cannot be removed."""
         run = self.agent.namespace.run
         match entry:
             case Kind.LINK, Interface() as one:
@@ -75,25 +77,27 @@ class Host:
 
 
 def chosen(state: State, *, each: bool) -> Iterator[tuple[Entry, object]]:
-    """Yield what is removed: everything, or one thing of each kind."""
-    for _, some in itertools.groupby(sorted(state, key=lambda entry: entry[0]), lambda one: one[0]):
+    """Yield the entries to remove: all with ``each``, and otherwise one of each kind."""
+    for _, some in itertools.groupby(
+        sorted(state, key=lambda entry: entry[0]), lambda item: item[0]
+    ):
         for entry in itertools.islice(some, None if each else 1):
             yield entry, state[entry]
 
 
 async def contact(bed: Fleet) -> None:
-    for target in bed.two.eids:
-        assert (await exchange(bed.one.namespace, bed.two.namespace, target, 5)).lost == []
+    for target in bed.a2.eids:
+        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []
 
 
 @pytest.mark.parametrize("each", [False, *slow(True)])
 async def test_what_others_remove_is_set_again(tmp_path: Path, each: bool) -> None:
     async with fleet(tmp_path, 0, sections=MARKED) as bed:
-        bed.one.namespace.ip("link", "add", "docker0", "type", "bridge")  # for NAT rules
+        bed.a1.namespace.ip("link", "add", "docker0", "type", "bridge")  # for NAT rules
         await contact(bed)
-        host = Host(bed.one)
+        host = Host(bed.a1)
         with closing(host.kernel):
-            routes = {(Kind.ROUTE, prefix) for prefix in bed.two.prefixes}
+            routes = {(Kind.ROUTE, prefix) for prefix in bed.a2.prefixes}
             late = {*routes, (Kind.FIREWALL, host.kernel.firewall.name)}
             await eventually(lambda: late <= host.state().keys(), "the tunnel is in use")
             before = host.state()
@@ -109,6 +113,6 @@ async def test_what_others_remove_is_set_again(tmp_path: Path, each: bool) -> No
                 host.remove(entry, value)
                 await eventually(partial(is_repaired, kind, times_before), str(entry), NOTICED_S)
             for script in CHANGES:
-                bed.one.namespace.run("sh", "-ec", script, host.names[Interface.DATA])
+                bed.a1.namespace.run("sh", "-ec", script, host.names[Interface.DATA])
                 await eventually(lambda: host.state() == before, script, NOTICED_S)
         await contact(bed)

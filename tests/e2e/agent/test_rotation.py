@@ -1,4 +1,4 @@
-"""The data key rotates under traffic, over real tunnels; the agent is killed meanwhile."""
+"""An agent rotates its data key under traffic, and is killed during a rotation."""
 
 import asyncio
 import json
@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 
 async def contact(bed: Fleet) -> None:
-    for target in bed.two.eids:
-        assert (await exchange(bed.one.namespace, bed.two.namespace, target, 5)).lost == []
+    for target in bed.a2.eids:
+        assert (await exchange(bed.a1.namespace, bed.a2.namespace, target, 5)).lost == []
 
 
 async def rotate(agent: AgentHost) -> str:
@@ -55,8 +55,8 @@ def data_peer(agent: AgentHost) -> str:
 async def flows(bed: Fleet) -> AsyncIterator[tuple[FlowRecord, FlowRecord]]:
     """Run an IPv4 flow in one direction and an IPv6 flow in the other, around the block."""
     async with (
-        flow(bed.one.namespace, bed.two.namespace, bed.two.eids[0]) as there,
-        flow(bed.two.namespace, bed.one.namespace, bed.one.eids[1]) as back,
+        flow(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[0]) as there,
+        flow(bed.a2.namespace, bed.a1.namespace, bed.a1.eids[1]) as back,
     ):
         await asyncio.gather(keeps_flowing(there), keeps_flowing(back))
         yield there, back
@@ -69,10 +69,10 @@ async def test_an_established_flow_loses_nothing(tmp_path: Path, delay_ms: float
         await contact(bed)
         for _ in range(2):
             async with flows(bed) as (there, back):
-                key = await rotate(bed.one)
-                await rotated(bed.one, key)
+                key = await rotate(bed.a1)
+                await rotated(bed.a1, key)
             assert (there.lost, back.lost) == ([], [])
-            assert data_peer(bed.two) == key
+            assert data_peer(bed.a2) == key
 
 
 @pytest.mark.slow
@@ -83,9 +83,9 @@ async def test_both_ends_rotate_at_once(tmp_path: Path, delay_ms: float) -> None
         # Each end removes the other's old key, so packets in transit are lost. The simulator
         # counts them (tests/sim/agent/test_sessions.py).
         async with flows(bed):
-            new = await asyncio.gather(rotate(bed.one), rotate(bed.two))
-            await asyncio.gather(*map(rotated, (bed.one, bed.two), new))
-        assert (data_peer(bed.two), data_peer(bed.one)) == tuple(new)
+            new = await asyncio.gather(rotate(bed.a1), rotate(bed.a2))
+            await asyncio.gather(*map(rotated, (bed.a1, bed.a2), new))
+        assert (data_peer(bed.a2), data_peer(bed.a1)) == tuple(new)
         # Notifications brought the new keys: neither end had to notice a silent tunnel.
         assert [agent.counter("tunnel_event_quiet") for agent in bed.agents] == [0, 0]
 
@@ -98,37 +98,39 @@ STEPS_S = (0.0, 0.15)
 async def test_an_agent_killed_in_the_middle_ends_with_one_key_and_its_tunnels(
     tmp_path: Path, after_s: float
 ) -> None:
-    """Killed so long after it began: with the new key on disk alone, and registered."""
+    """The delays aim at two moments: the new key is only on disk, or it is registered."""
     async with fleet(tmp_path, 20) as bed:
-        one, two = bed.one, bed.two
+        a1 = bed.a1
+        a2 = bed.a2
         await contact(bed)
-        key = await rotate(one)
-        await asyncio.sleep(after_s)  # what is tested is any moment, not a condition
-        await asyncio.to_thread(one.kill)
-        await asyncio.to_thread(one.start)
-        await rotated(one, key)
-        for source, target in ((one, two), (two, one)):
+        key = await rotate(a1)
+        await asyncio.sleep(after_s)  # The agent must survive a kill at any moment.
+        await asyncio.to_thread(a1.kill)
+        await asyncio.to_thread(a1.start)
+        await rotated(a1, key)
+        for source, target in ((a1, a2), (a2, a1)):
             for eid in target.eids:
                 sent = await exchange(source.namespace, target.namespace, eid, 20)
-                assert sent.lost == [], one.log() + two.log()
-        assert data_peer(two) == key
+                assert sent.lost == [], a1.log() + a2.log()
+        assert data_peer(a2) == key
 
 
 @pytest.mark.slow
 async def test_a_key_that_changed_unannounced_is_found_by_silence(tmp_path: Path) -> None:
-    """The agent lost its state and its interfaces; nobody pushes, for no server knew the asker."""
+    """The peer loses its key and its interfaces, and the server has no subscriber to notify."""
     async with fleet(tmp_path, 20) as bed:
-        one, two = bed.one, bed.two
+        a1 = bed.a1
+        a2 = bed.a2
         await contact(bed)
-        before = data_peer(one)
-        peer = next(p for p in bed.server.peers.values() if p.prefixes == two.prefixes)
+        before = data_peer(a1)
+        peer = next(p for p in bed.server.peers.values() if p.prefixes == a2.prefixes)
         peer.subscribers.clear()
-        await asyncio.to_thread(two.kill)
-        await asyncio.to_thread(two.ask, "down", "--config", str(two.config))
-        (two.directory / "state" / DATA_KEY).unlink()
-        await asyncio.to_thread(two.start)
+        await asyncio.to_thread(a2.kill)
+        await asyncio.to_thread(a2.ask, "down", "--config", str(a2.config))
+        (a2.directory / "state" / DATA_KEY).unlink()
+        await asyncio.to_thread(a2.start)
         peer.subscribers.clear()
-        async with flow(one.namespace, two.namespace, two.eids[0], late_s=0) as traffic:
+        async with flow(a1.namespace, a2.namespace, a2.eids[0], late_s=0) as traffic:
             await keeps_flowing(traffic)
-        assert data_peer(one) != before
-        assert (await exchange(two.namespace, one.namespace, one.eids[1], 10)).lost == []
+        assert data_peer(a1) != before
+        assert (await exchange(a2.namespace, a1.namespace, a1.eids[1], 10)).lost == []

@@ -1,4 +1,4 @@
-"""An agent in front of a network, also where the overlay covers addresses of the underlay."""
+"""An agent routes for a network, also if the overlay covers addresses of the underlay."""
 
 import asyncio
 import subprocess
@@ -14,7 +14,7 @@ from support.processes.fleet import Fleet, fleet
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
-# The hosts' own underlay addresses lie in it, the map server's and the other agent's.
+# This overlay covers the underlay addresses of both agents and of the map server.
 WIDE = [*OVERLAY, "192.0.0.0/16", "2001:db8::/32"]
 COVERING: Sections = {
     "agent": {"overlay": WIDE},
@@ -33,18 +33,18 @@ def foreign_routes(agent: AgentHost) -> list[str]:
 
 
 async def all_ways(bed: Fleet) -> None:
-    """Send from host to host and from network to network, both families, both ways.
+    """Send between the hosts and between their LANs, in both families and directions.
 
-    Without any delay the push may lose its race, and then what went to WireGuard itself is lost:
-    the tunnel is up before it is counted.
+    The first exchange only sets the tunnel up. Without delay the notification can lose its race, so
+    that exchange is not counted.
     """
-    await exchange(bed.one.namespace, bed.two.namespace, bed.two.eids[0], 5)
-    for one, other in ((bed.one, bed.two), (bed.two, bed.one)):
+    await exchange(bed.a1.namespace, bed.a2.namespace, bed.a2.eids[0], 5)
+    for host, other in ((bed.a1, bed.a2), (bed.a2, bed.a1)):
         for family in (0, 1):
-            own = await exchange(one.namespace, other.namespace, other.eids[family], 20)
-            assert own.lost == [], one.log()
-            behind = await exchange(one.lan, other.lan, other.lan_hosts[family], 20)
-            assert behind.lost == [], one.log()
+            own = await exchange(host.namespace, other.namespace, other.eids[family], 20)
+            assert own.lost == [], host.log()
+            behind = await exchange(host.lan, other.lan, other.lan_hosts[family], 20)
+            assert behind.lost == [], host.log()
 
 
 @pytest.mark.parametrize("rp_filter", [1, *slow(0)], ids=["rp_filter strict", "rp_filter off"])
@@ -57,7 +57,7 @@ async def test_an_overlay_that_covers_the_underlay_does_not_swallow_the_tunnels(
         for agent in bed.agents:
             text = agent.namespace.run("wg", "show", agent.data, "fwmark")
             assert text.strip() == "0x77676d"
-            # What applications send there goes into the overlay: the fwmark makes the difference.
+            # Applications' packets to the underlay enter the overlay, but marked packets do not.
             agent.namespace.ip("route", "add", "192.0.3.0/24", "via", "192.0.2.1")
             plain, marked = (
                 agent.namespace.ip("route", "get", "192.0.3.99", *mark)
@@ -75,49 +75,49 @@ async def test_prefixes_outside_the_overlay_are_left_alone(tmp_path: Path) -> No
         directory = tmp_path / str(number)
         directory.mkdir()
         async with fleet(directory, 0, sections=sections) as bed:
-            one = bed.one
-            for prefix, via in zip(OUTSIDE, one.lan_hosts, strict=True):
-                one.namespace.ip("route", "add", prefix, "via", via)
-            before = foreign_routes(one)
-            await asyncio.to_thread(one.terminate)
-            await asyncio.to_thread(one.start)
+            host = bed.a1
+            for prefix, via in zip(OUTSIDE, host.lan_hosts, strict=True):
+                host.namespace.ip("route", "add", prefix, "via", via)
+            before = foreign_routes(host)
+            await asyncio.to_thread(host.terminate)
+            await asyncio.to_thread(host.start)
             await all_ways(bed)
-            assert foreign_routes(one) == before
-            for prefix, via in zip(OUTSIDE, one.lan_hosts, strict=True):
+            assert foreign_routes(host) == before
+            for prefix, via in zip(OUTSIDE, host.lan_hosts, strict=True):
                 target = prefix.replace("0/24", "9").replace("::/64", "::9")
-                assert f"via {via}" in one.namespace.ip("route", "get", target)
+                assert f"via {via}" in host.namespace.ip("route", "get", target)
 
 
 @pytest.mark.slow
 async def test_down_takes_the_rules_away_and_so_does_a_start_without_a_mark(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0, sections=COVERING) as bed:
-        one = bed.one
-        rules = command("ip", "-n", one.namespace.name, "rule")
+        host = bed.a1
+        rules = command("ip", "-n", host.namespace.name, "rule")
         assert "fwmark 0x77676d" in rules
-        await asyncio.to_thread(one.terminate)
-        await asyncio.to_thread(one.ask, "down", "--config", str(one.config))
-        assert "4342" not in command("ip", "-n", one.namespace.name, "rule")
-        assert "4342" not in command("ip", "-n", one.namespace.name, "-6", "rule")
-        await asyncio.to_thread(one.start)
-        again = command("ip", "-n", one.namespace.name, "rule")
+        await asyncio.to_thread(host.terminate)
+        await asyncio.to_thread(host.ask, "down", "--config", str(host.config))
+        assert "4342" not in command("ip", "-n", host.namespace.name, "rule")
+        assert "4342" not in command("ip", "-n", host.namespace.name, "-6", "rule")
+        await asyncio.to_thread(host.start)
+        again = command("ip", "-n", host.namespace.name, "rule")
         assert sorted(again.splitlines()) == sorted(rules.splitlines())
-        await asyncio.to_thread(one.terminate)
-        one.write_config([bed.server])
-        await asyncio.to_thread(one.start)
-        assert "4342" not in command("ip", "-n", one.namespace.name, "rule")
-        assert "10.66.0.0/16" in one.namespace.ip("route")
-        assert "10.66.0.0/16" not in one.namespace.ip("route", "show", "table", "4342")
+        await asyncio.to_thread(host.terminate)
+        host.write_config([bed.server])
+        await asyncio.to_thread(host.start)
+        assert "4342" not in command("ip", "-n", host.namespace.name, "rule")
+        assert "10.66.0.0/16" in host.namespace.ip("route")
+        assert "10.66.0.0/16" not in host.namespace.ip("route", "show", "table", "4342")
 
 
 @pytest.mark.slow
 async def test_without_a_mark_such_a_configuration_is_refused(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0, count=1) as bed:
-        one = bed.one
-        await asyncio.to_thread(one.terminate)
-        one.write_config([bed.server], {"agent": {"overlay": WIDE}})
+        host = bed.a1
+        await asyncio.to_thread(host.terminate)
+        host.write_config([bed.server], {"agent": {"overlay": WIDE}})
         done = await asyncio.to_thread(
             subprocess.run,
-            [str(PROGRAM), "run", "--config", str(one.config)],
+            [str(PROGRAM), "run", "--config", str(host.config)],
             capture_output=True,
             text=True,
             check=False,

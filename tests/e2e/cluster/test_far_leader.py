@@ -1,4 +1,4 @@
-"""A leader that is further away from the others than they are from each other."""
+"""The leader is further from the other servers than they are from each other."""
 
 import time
 from collections.abc import Iterator
@@ -40,21 +40,21 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 def _far(lab: Lab, name: str, one_way_ms: int) -> Iterator[None]:
     others = [server.name for server in lab.file.servers if server.name != name]
     pairs = [(name, other) for other in others] + [(other, name) for other in others]
-    for one, other in pairs:
-        lab.divert(one, other, one_way_ms)
+    for sender, other in pairs:
+        lab.divert(sender, other, one_way_ms)
     yield
-    for one, other in pairs:
-        lab.divert(one, other, 0)
+    for sender, other in pairs:
+        lab.divert(sender, other, 0)
 
 
 def _fresh_by_name(lab: Lab) -> dict[str, bool]:
-    """Return what each server says of itself."""
-    found = {}
+    """Return whether each server considers itself authoritative."""
+    is_authoritative = {}
     for server in lab.file.servers:
-        status = admin_get(server.admin_socket, "/v1/status")  # a program starts too slowly
+        status = admin_get(server.admin_socket, "/v1/status")
         states = {each["name"]: each for each in status["servers"]} if status else {}
-        found[server.name] = states[server.name]["authoritative"]
-    return found
+        is_authoritative[server.name] = states[server.name]["authoritative"]
+    return is_authoritative
 
 
 def _fresh(lab: Lab) -> bool:

@@ -1,4 +1,4 @@
-"""A server whose disk is full, really: it has a small file system of its own."""
+"""A server recovers from a full disk. Its state directory is a small tmpfs."""
 
 import os
 import subprocess
@@ -39,7 +39,8 @@ def test_it_tries_again_until_there_is_room(server: Server, tmp_path: Path) -> N
     client = Client(tmp_path / "admin.sock")
 
     def enrols(number: int) -> bool:
-        prefixes, address = [f"10.66.{number}.0/24"], f"127.0.1.{number}"
+        prefixes = [f"10.66.{number}.0/24"]
+        address = f"127.0.1.{number}"
         peer = {"name": f"a{number}", "prefixes": prefixes, "control_address": address}
         try:
             client.change("POST", "/v1/peers", peer)
@@ -50,7 +51,7 @@ def test_it_tries_again_until_there_is_room(server: Server, tmp_path: Path) -> N
     server.ready()
     with pytest.raises(OSError, match="No space left"):
         fill(server.state / "filler")
-    assert not all(enrols(number) for number in range(1, 200)), "the last page holds some"
+    assert not all(enrols(number) for number in range(1, 200)), "only the last page has room left"
     wait_until(lambda: server.output().count("replica exited") > 1, "it has tried again")
     assert not enrols(200)
     (server.state / "filler").unlink()

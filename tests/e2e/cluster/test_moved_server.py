@@ -1,4 +1,4 @@
-"""A map server gets another underlay address: a new provider, a new machine for the old disk."""
+"""A map server gets another underlay address, as after a change of provider."""
 
 import json
 
@@ -13,12 +13,13 @@ NEW = "192.0.2.99"
 
 @pytest.mark.slow
 def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
-    server, agent = lab.file.servers[2], lab.file.agents[0]
+    server = lab.file.servers[2]
+    agent = lab.file.agents[0]
     old = str(server.underlay)
     (port,) = (
-        one["ifname"]
-        for one in json.loads(lab.run(server.netns, "ip", "-j", "addr"))
-        if any(its["local"] == old for its in one["addr_info"])
+        link["ifname"]
+        for link in json.loads(lab.run(server.netns, "ip", "-j", "addr"))
+        if any(its["local"] == old for its in link["addr_info"])
     )
 
     def move(source: str, target: str) -> None:
@@ -27,7 +28,7 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
 
     def known() -> str:
         rows = json.loads(lab.wgmap("server", "list", "--json"))["servers"]
-        endpoint: str = next(one["endpoint"] for one in rows if one["name"] == server.name)
+        endpoint: str = next(row["endpoint"] for row in rows if row["name"] == server.name)
         return endpoint.rpartition(":")[0]
 
     def is_asked_there() -> bool:

@@ -13,13 +13,15 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.responder import reflector
 
 pytestmark = pytest.mark.netns
-RATE, PROBES = 20, 200
+RATE = 20
+PROBES = 200
 
 
 async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reflector, "now", lambda: 0.0)
     monkeypatch.setattr(reflector, "MAX_ANSWERS_PER_S", RATE)
-    key, counters = PrivateKey.generate().public, Counter[str]()
+    key = PrivateKey.generate().public
+    counters = Counter[str]()
     probe = nat_probe.probe(nat_probe.mac_key(key), bytes(nat_probe.NONCE_BYTES))
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.bind(("127.0.0.1", 0))

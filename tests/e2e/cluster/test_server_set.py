@@ -1,4 +1,7 @@
-"""The set of servers changes in a lab that works: added, removed, replaced, rebooted as a whole."""
+"""Servers are added, removed, replaced and restarted while agents send lookups.
+
+The tests run in order on one lab.
+"""
 
 import json
 import os
@@ -27,33 +30,34 @@ pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(300)]
 
 @contextmanager
 def lookups(lab: Lab) -> Iterator[None]:
-    """Send first packets between agents without a tunnel all the time; each must come back."""
+    """Make first contacts continuously during the block, and assert that each is answered."""
     source, target = lab.file.agents[:2]
-    stop, found = threading.Event(), list[float | None]()
+    stop = threading.Event()
+    replies = list[float | None]()
 
     def look() -> None:
         while not stop.is_set():
             lab.forget(source, target)
-            found.append(lab.ping(source, target))
+            replies.append(lab.ping(source, target))
 
     thread = threading.Thread(target=look)
     thread.start()
     try:
         yield
-        wait_until(lambda: len(found) > 2, "lookups")
+        wait_until(lambda: len(replies) > 2, "lookups")
     finally:
         stop.set()
         thread.join()
-    assert None not in found
+    assert None not in replies
 
 
 def pids(server: ServerEntry) -> list[int]:
-    found = observation.server_pids(server.netns, server.state_dir).values()
-    return [pid for pid in found if pid is not None]
+    running = observation.server_pids(server.netns, server.state_dir).values()
+    return [pid for pid in running if pid is not None]
 
 
 def end(*servers: ServerEntry) -> None:
-    """Kill all processes of these servers, all at once."""
+    """Kill all processes of these servers at once."""
     ended = [pid for server in servers for pid in pids(server)]
     for pid in ended:
         with suppress(ProcessLookupError):  # a server that was removed ends by itself
@@ -62,13 +66,13 @@ def end(*servers: ServerEntry) -> None:
 
 
 def wipe(server: ServerEntry) -> dict[str, str]:
-    """Give a server that does not run an empty disk and new keys; return these."""
+    """Give a stopped server an empty disk and new keys, and return the public keys."""
     shutil.rmtree(server.state_dir)
     server.state_dir.mkdir(mode=0o700)
     argv = [program("wgmap-server"), "keygen", "--dir", str(server.state_dir), "--json"]
-    made = execute(*argv)
-    assert made.returncode == 0, made.stderr
-    keys: dict[str, str] = json.loads(made.stdout)
+    keygen = execute(*argv)
+    assert keygen.returncode == 0, keygen.stderr
+    keys: dict[str, str] = json.loads(keygen.stdout)
     _configure(server.config, server.name, keys)
     return keys
 
@@ -97,9 +101,19 @@ def _answers(server: ServerEntry) -> bool:
 
 def add(lab: Lab, server: ServerEntry, keys: dict[str, str], on: ServerEntry) -> None:
     lab.wgmap(
-        *("server", "add", server.name, "--endpoint", str(server.underlay)),
-        *("--mesh-key", keys["mesh_key"], "--control-key", keys["control_key"]),
-        *("--mesh-address", str(server.mesh), "--control-address", str(server.control)),
+        "server",
+        "add",
+        server.name,
+        "--endpoint",
+        str(server.underlay),
+        "--mesh-key",
+        keys["mesh_key"],
+        "--control-key",
+        keys["control_key"],
+        "--mesh-address",
+        str(server.mesh),
+        "--control-address",
+        str(server.control),
         server=on,
     )
 
@@ -110,7 +124,7 @@ def shown(lab: Lab, on: ServerEntry) -> dict[str, Any]:
 
 
 def together(lab: Lab, servers: list[ServerEntry]) -> bool:
-    """Whether each of these servers votes, serves authoritatively, and sees all the others."""
+    """Return whether each server is a member, is authoritative, and sees all the others."""
     names = {server.name for server in servers}
     for server in servers:
         view = shown(lab, server)
@@ -140,33 +154,34 @@ def test_a_server_is_replaced_by_one_with_an_empty_disk_under_load(four: Lab) ->
         wait_until(lambda a=agent: len(control_peers(four, a)) == 3, "it follows")  # type: ignore[misc]
         assert control_peers(four, agent).keys() <= former.keys()
     keys = wipe(fourth)
-    start(four, fourth)  # it runs, and nobody lets it in yet
+    start(four, fourth)  # It runs, but is no member yet.
     with lookups(four):
         add(four, fourth, keys, on=others[2])
         wait_until(lambda: together(four, [*others, fourth]), "all four")
-        # Nobody touched the agents: the server set brought them the new key.
+        # The agents learn the new key from the server list.
         wait_until(lambda: reachable(four, fourth) == 2, "their tunnels to it are up")
     assert shown(four, fourth)["ms4"]["mesh_key"] == keys["mesh_key"]
     with Namespace(four.file.agents[0].netns).entered():
         findings = doctor.check(four.file.agents[0].config)
-    assert sum(one.detail.startswith("it answers at") for one in findings) == 4, findings
+    assert sum(finding.detail.startswith("it answers at") for finding in findings) == 4, findings
 
 
 def reachable(lab: Lab, server: ServerEntry) -> int | None:
     views = {view["name"]: view for view in lab.status()["servers"]}
-    found: int | None = views[server.name]["reachable_agents"]
-    return found
+    count: int | None = views[server.name]["reachable_agents"]
+    return count
 
 
 def control_peers(lab: Lab, agent: AgentEntry) -> dict[str, int]:
-    """Return what came from each peer of an agent's control interface, in bytes, by key."""
+    """Return the bytes received from each peer of an agent's control interface, by key."""
     out = lab.run(agent.netns, "wg", "show", agent.control_interface, "transfer")
     return {key: int(received) for key, received, _ in map(str.split, out.splitlines())}
 
 
 def test_an_agent_that_starts_again_keeps_the_tunnels_to_servers_that_it_learnt(four: Lab) -> None:
     """Its configuration names the key that the fourth server had before it was replaced."""
-    agent, fourth = four.file.agents[0], four.file.server("ms4")
+    agent = four.file.agents[0]
+    fourth = four.file.server("ms4")
     learnt = shown(four, four.file.servers[0])["ms4"]["control_key"]
     assert learnt not in agent.config.read_text()
     before = wait_until(lambda: control_peers(four, agent).get(learnt), "it heard the server")
@@ -175,9 +190,9 @@ def test_an_agent_that_starts_again_keeps_the_tunnels_to_servers_that_it_learnt(
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not removal.alive(pid), "it is dead")
     four.start_agents(agent.name)
-    # A peer that was taken away and added again would count from nothing.
+    # The counter of a peer that was removed and added again would restart at zero.
     assert control_peers(four, agent)[learnt] >= before
-    addresses = {one["control"] for one in four.agent_status(agent)["servers"]}
+    addresses = {server["control"] for server in four.agent_status(agent)["servers"]}
     assert str(fourth.control) in addresses
     assert len(addresses) == 4
     assert reachable(four, fourth) == 2
@@ -206,7 +221,11 @@ def test_the_leader_is_removed_under_load(four: Lab) -> None:
         four.wgmap("server", "remove", leader, server=rest[0])
         wait_until(lambda: together(four, rest), "the others")
     refused = execute(
-        *(program("wgmap"), "--socket", str(rest[0].admin_socket), "server", "remove"),
+        program("wgmap"),
+        "--socket",
+        str(rest[0].admin_socket),
+        "server",
+        "remove",
         rest[0].name,
     )
     assert refused.returncode != 0

@@ -37,10 +37,12 @@ class Site:
 
     def __init__(self, bed: Netbed, folder: Path) -> None:
         self.bed = bed
-        self.server_ns, self.agent_ns = bed.namespace("s"), bed.namespace("a")
+        self.server_ns = bed.namespace("s")
+        self.agent_ns = bed.namespace("a")
         ends = ["192.0.2.1/24", "2001:db8::1/64"], ["192.0.2.11/24", "2001:db8::2/64"]
         bed.veth(self.server_ns, self.agent_ns, *ends)
-        self.interface, self.agent_interface = bed.name("sc"), bed.name("ac")
+        self.interface = bed.name("sc")
+        self.agent_interface = bed.name("ac")
         state = folder / "state"
         make_keys(state)
         self.key = load_key(state, CONTROL_KEY)
@@ -54,11 +56,12 @@ class Site:
             f'interface = "{self.interface}"\n',
             ("ip", "netns", "exec", self.server_ns.name),
         )
-        self.name, self.logs = "ms1", [folder / "log"]
+        self.name = "ms1"
+        self.logs = [folder / "log"]
         bed.hosts.append(self)
 
     def state(self) -> str:
-        """Describe the server where a test fails."""
+        """Describe the server for a failure report."""
         return f"processes {self.server.pids()}"
 
     def _start_agent(self, folder: Path) -> None:
@@ -74,17 +77,34 @@ class Site:
         self.agent_ns.ip("link", "set", name, "up")
 
     def join(self) -> None:
-        """Make both ends know each other, as replica and agent do."""
+        """Add each end as the other's WireGuard peer, as the replica and the agent do."""
         self.agent_ns.run(
-            *("wg", "set", self.agent_interface, "peer", str(self.key.public), "remove"),
+            "wg",
+            "set",
+            self.agent_interface,
+            "peer",
+            str(self.key.public),
+            "remove",
         )
         self.server_ns.run(
-            *("wg", "set", self.interface, "peer", str(self.agent_key.public)),
-            *("allowed-ips", f"{self.agent_address}/128"),
+            "wg",
+            "set",
+            self.interface,
+            "peer",
+            str(self.agent_key.public),
+            "allowed-ips",
+            f"{self.agent_address}/128",
         )
         self.agent_ns.run(
-            *("wg", "set", self.agent_interface, "peer", str(self.key.public)),
-            *("allowed-ips", f"{self.address}/128", "endpoint", "192.0.2.1:51822"),
+            "wg",
+            "set",
+            self.agent_interface,
+            "peer",
+            str(self.key.public),
+            "allowed-ips",
+            f"{self.address}/128",
+            "endpoint",
+            "192.0.2.1:51822",
         )
 
     def asks(self) -> bool:
@@ -102,7 +122,7 @@ class Site:
         return reply.records[0].locators[0].key == key("a2")
 
     def wireguard(self, namespace: Namespace, interface: str) -> int:
-        """Return the process that carries an interface."""
+        """Return the pid of an interface's wireguard-go."""
         (pid,) = [
             pid
             for pid in namespace.pids()
@@ -111,20 +131,20 @@ class Site:
         return pid
 
     def probe(self, own: str, server: str, key: PublicKey) -> nat_probe.Reflection | None:
-        """Ask a server's address where it sees our data port, which is on an own address."""
+        """Send a NAT probe from the data port at ``own``, and return the server's answer."""
         with self.agent_ns.entered():
             sock = socket.socket(
                 socket.AF_INET6 if ":" in own else socket.AF_INET, socket.SOCK_DGRAM
             )
         with sock:
             sock.bind((own, 51820))
-            sock.connect((server, 51822))  # from there alone the answer is taken
+            sock.connect((server, 51822))  # Accept an answer only from that address.
             sock.settimeout(1)
             sock.send(nat_probe.probe(nat_probe.mac_key(key), b"twelve bytes"))
             return nat_probe.read(sock.recv(4096), b"twelve bytes")
 
     def forge(self, port: int) -> socket.socket:
-        """Ask from the underlay, past the tunnel, with the agent's own address as source."""
+        """Send a lookup over the underlay, outside the tunnel, from the agent's control address."""
         with self.agent_ns.entered():
             sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
         sock.bind((self.agent_address, 0))
@@ -181,7 +201,7 @@ def test_the_tunnel_outlives_the_server_and_does_not_hold_its_lock(site: Site) -
     assert site.server.process.wait(TIMEOUT_S) == 0
     assert alive(carrier)
     site.server.process = site.server.start()
-    site.server.told(b"STOPPING=1")  # of the former
+    site.server.told(b"STOPPING=1")  # from the previous process
     site.server.ready()
     wait_until(site.asks, "answers through the existing tunnel")
     assert site.wireguard(site.server_ns, site.interface) == carrier
@@ -196,7 +216,7 @@ def test_the_underlay_does_not_reach_the_map_service(site: Site) -> None:
     assert "2001:db8::1" in site.agent_ns.ip("-6", "route", "get", site.address)
     with site.server_ns.entered():
         unbound = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-    with unbound:  # the kernel does take such packets: only the binding keeps them out
+    with unbound:  # The kernel accepts such packets. Only binding to the interface keeps them out.
         unbound.bind((site.address, 4999))
         unbound.settimeout(TIMEOUT_S)
         site.forge(4999).close()

@@ -1,4 +1,4 @@
-"""What these tests share."""
+"""Fixtures for the tests of the cluster's guarantees."""
 
 import pytest
 
@@ -7,5 +7,5 @@ from support.lisp_client import fresh_nonces
 
 @pytest.fixture
 def base() -> int:
-    """A nonce above those that any test before, or an agent after it, has used."""
+    """A registration nonce above all that earlier tests or agents have used."""
     return fresh_nonces()

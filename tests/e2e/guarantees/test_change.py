@@ -1,4 +1,4 @@
-"""What changes reaches those who hold it: pushed by every server, over real WireGuard."""
+"""Servers notify the subscribers of a mapping when it changes, over real WireGuard."""
 
 import ipaddress
 import json
@@ -24,17 +24,17 @@ AS_THE_LAB = ("--allowed-endpoint", "192.0.2.0/24", "--allowed-endpoint", "2001:
 
 
 def owners(lab: Lab, agent: AgentEntry) -> dict[IPNetwork, str]:
-    """Return which key has which prefix on an agent's data device."""
+    """Return the peer's key for each allowed prefix on an agent's data device."""
     text = lab.run(agent.netns, "wg", "show", agent.data_interface, "allowed-ips")
-    found: dict[IPNetwork, str] = {}
+    keys: dict[IPNetwork, str] = {}
     for line in text.splitlines():
         key, _, prefixes = line.partition("\t")
-        found |= {ipaddress.ip_network(each): key for each in prefixes.split() if each != "(none)"}
-    return found
+        keys |= {ipaddress.ip_network(each): key for each in prefixes.split() if each != "(none)"}
+    return keys
 
 
 def owner(lab: Lab, agent: AgentEntry, address: str) -> str | None:
-    """Return who gets a packet to an address, as WireGuard decides it."""
+    """Return the key of the peer to which WireGuard would send a packet for this address."""
     eid = ipaddress.ip_address(address)
     matching = [(each.prefixlen, key) for each, key in owners(lab, agent).items() if eid in each]
     return max(matching)[1] if matching else None
@@ -42,26 +42,26 @@ def owner(lab: Lab, agent: AgentEntry, address: str) -> str | None:
 
 def counters(lab: Lab, agent: AgentEntry) -> dict[str, int]:
     status = wait_until(lambda: lab.agent_status(agent), f"{agent.name} answers")
-    found: dict[str, int] = status["counters"]
-    return found
+    values: dict[str, int] = status["counters"]
+    return values
 
 
 def has_two_subscriptions(lab: Lab, agent: AgentEntry) -> bool:
-    """Say whether each of an agent's peers is subscribed to at two servers or more."""
-    found = counters(lab, agent)
-    return not found["now.peers_subscriptions_0"] and not found["now.peers_subscriptions_1"]
+    """Return whether an agent has subscribed to each of its peers at two or more servers."""
+    values = counters(lab, agent)
+    return not values["now.peers_subscriptions_0"] and not values["now.peers_subscriptions_1"]
 
 
 def responders(lab: Lab) -> list[int]:
-    """Return the responders that run now (lab.json may be older)."""
-    found = []
+    """Return the pids of the running responders; those in lab.json may be stale."""
+    pids = []
     for server in lab.file.servers:
         children = lab.run(server.netns, "pgrep", "-P", str(server.pids["supervisor"])).split()
         for child in map(int, children):
             line = lab.run(server.netns, "cat", f"/proc/{child}/cmdline", check=False)
             if "wgmap_cluster.responder" in line:
-                found.append(child)
-    return found
+                pids.append(child)
+    return pids
 
 
 def key(number: int) -> bytes:
@@ -92,16 +92,17 @@ def test_a_paused_subscriber_does_not_hold_up_the_others(lab: Lab, base: int) ->
 
 
 def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> None:
-    holder, moved = lab.file.agents[0], lab.file.agent("a4")
+    holder = lab.file.agents[0]
+    moved = lab.file.agent("a4")
     eid = str(moved.eids[0])
     assert lab.ping(holder, moved) is not None
 
     def asked(what: str) -> int:
-        """Count something; there are no probes, so a trace sends each server a message."""
+        """Return a counter after a trace, which makes the idle agent contact every server."""
         request(holder.socket, {"op": "trace", "eid": eid})
         return counters(lab, holder).get(what, 0)
 
-    # Only a responder that the agent knew can be another one: each tells it who it is.
+    # The agent can notice a restart only if it knew the responder's former identity.
     wait_until(lambda: asked("notification_received") >= 3, "it knows all three")
     before = asked("server_restarted")
     former = responders(lab)
@@ -113,12 +114,13 @@ def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> 
         lambda: asked("server_restarted") >= before + 3,
         "the agent noticed three new responders",
     )
-    # It asks again, or hears of a peer by a lookup of that one.
+    # The agent subscribes again by its own lookup, or by a lookup of the peer.
     wait_until(
-        lambda: not counters(lab, holder)["now.peers_subscriptions_0"], "somebody tells of each"
+        lambda: not counters(lab, holder)["now.peers_subscriptions_0"],
+        "every peer has a subscription",
     )
     with silenced(lab, "a4"), Voice(moved) as voice:
-        # Its lookups are spread over 5 s.
+        # The agent spreads its new lookups over 5 s.
         for number in range(2, 14):
             datagram = voice.register_bytes(base + number, locator(moved, number))
             assert voice.register(lab.file.servers[number % 3], datagram) is not None
@@ -127,9 +129,9 @@ def test_a_new_responder_is_noticed_and_its_pushes_come(lab: Lab, base: int) -> 
 
 
 def kill_whole(lab: Lab, server: ServerEntry) -> None:
-    """Kill a server's processes, the supervisor first: nothing is started again."""
-    found = observation.server_pids(server.netns, server.state_dir)
-    pids = [pid for role in observation.SERVER_ROLES if (pid := found[role]) is not None]
+    """Kill a server's processes. The supervisor is first, so that it restarts none."""
+    by_role = observation.server_pids(server.netns, server.state_dir)
+    pids = [pid for role in observation.SERVER_ROLES if (pid := by_role[role]) is not None]
     assert len(pids) == len(observation.SERVER_ROLES)
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
@@ -141,7 +143,7 @@ def preferred(lab: Lab, agent: AgentEntry) -> ServerEntry:
 
     def name() -> str | None:
         servers = (lab.agent_status(agent) or {}).get("servers", [])
-        return next((one["name"] for one in servers if one["preferred"]), None)
+        return next((server["name"] for server in servers if server["preferred"]), None)
 
     return lab.file.server(wait_until(name, f"{agent.name} prefers a server"))
 
@@ -160,35 +162,40 @@ def subscribe(lab: Lab, holder: AgentEntry, other: AgentEntry) -> ServerEntry:
 def test_a_change_is_pushed_when_the_server_that_was_asked_has_just_died(
     lab: Lab, base: int
 ) -> None:
-    holder, moved = lab.file.agents[0], lab.file.agent("a4")
-    eid, new = str(moved.eids[0]), str(PublicKey(key(60)))
+    holder = lab.file.agents[0]
+    moved = lab.file.agent("a4")
+    eid = str(moved.eids[0])
+    new = str(PublicKey(key(60)))
     asked = subscribe(lab, holder, moved)
     with silenced(lab, "a4"), Voice(moved) as voice:
         asked_again = counters(lab, holder).get("mapping_refreshed", 0)
         try:
             kill_whole(lab, asked)
             datagram = voice.register_bytes(base + 60, locator(moved, 60))
-            others = [one for one in lab.file.servers if one != asked]
-            # Where it led the others must elect; the change is there when it is acknowledged.
+            others = [server for server in lab.file.servers if server != asked]
+            # If the dead server was the leader, the others must hold an election first.
             wait_until(
-                lambda: any(voice.register(one, datagram, wait_s=0.5) for one in others),
+                lambda: any(voice.register(server, datagram, wait_s=0.5) for server in others),
                 "the other two take the registration",
             )
             wait_until(lambda: owner(lab, holder, eid) == new, "a1 has the new key")
-            # It was notified: it has not asked again, as it does once the dead server is missed.
+            # The key came by a notification, not by the refresh that follows a server's timeout.
             assert counters(lab, holder).get("mapping_refreshed", 0) == asked_again
         finally:
             lab.start_servers(asked.name)
             wait_until(
-                lambda: all(one["authoritative"] for one in lab.status()["servers"]),
+                lambda: all(server["authoritative"] for server in lab.status()["servers"]),
                 "all are authoritative",
             )
 
 
 @pytest.mark.slow
 def test_a_prefix_enrolled_inside_a_mapping_moves_without_a_hole(lab: Lab, base: int) -> None:
-    asker, inner, outer = lab.file.agents[0], lab.file.agent("a3"), lab.file.agent("a4")
-    wide, narrow = ipaddress.ip_network("10.66.64.0/18"), ipaddress.ip_network("10.66.70.0/24")
+    asker = lab.file.agents[0]
+    inner = lab.file.agent("a3")
+    outer = lab.file.agent("a4")
+    wide = ipaddress.ip_network("10.66.64.0/18")
+    narrow = ipaddress.ip_network("10.66.70.0/24")
     add_prefix(lab, outer, wide)
     try:
         with silenced(lab, "a3"), silenced(lab, "a4"), Voice(inner) as a3, Voice(outer) as a4:
@@ -215,11 +222,11 @@ def test_a_prefix_enrolled_inside_a_mapping_moves_without_a_hole(lab: Lab, base:
                 return owner(lab, asker, "10.66.70.9") == str(PublicKey(key(51)))
 
             wait_until(is_found, "the narrow mapping is held")
-            # An answer for the rest leaves the part of the other out.
+            # An answer for the rest of the wide prefix omits the narrow prefix.
             reply = a3.ask(servers[2], ipaddress.ip_address("10.66.71.1"), wait_s=TIMEOUT_S)
             assert reply is not None
             parts = [record.eid.prefix for record in reply.records if record.locators]
-            assert ipaddress.ip_address("10.66.71.1") in max(parts, key=lambda one: one.prefixlen)
+            assert ipaddress.ip_address("10.66.71.1") in max(parts, key=lambda net: net.prefixlen)
             assert not any(narrow.overlaps(part) for part in parts)
             assert owner(lab, asker, "10.66.64.1") == str(PublicKey(key(50)))
     finally:
@@ -240,8 +247,13 @@ def set_prefixes(lab: Lab, agent: AgentEntry, *prefixes: str) -> None:
 def test_several_locators_come_back_whole_and_in_order(lab: Lab, base: int) -> None:
     agent = lab.file.agent("a4")
     lab.wgmap(
-        *("peer", "set", "a4", "--allowed-endpoint", "198.51.100.0/24"),
-        *("--allowed-endpoint", "2001:db8:9::/48"),
+        "peer",
+        "set",
+        "a4",
+        "--allowed-endpoint",
+        "198.51.100.0/24",
+        "--allowed-endpoint",
+        "2001:db8:9::/48",
     )
     wanted = [
         ("2001:db8:9::7", 51820, 1, 30),
@@ -271,7 +283,8 @@ def test_several_locators_come_back_whole_and_in_order(lab: Lab, base: int) -> N
 
 
 def test_nobody_aims_the_fleet_at_a_third_address(lab: Lab, base: int) -> None:
-    agent, victim = lab.file.agent("a4"), ipaddress.ip_address("192.0.2.200")
+    agent = lab.file.agent("a4")
+    victim = ipaddress.ip_address("192.0.2.200")
     server = lab.file.servers[0]
     lab.wgmap("peer", "set", "a4", "--no-allowed-endpoints")
     try:
@@ -283,25 +296,28 @@ def test_nobody_aims_the_fleet_at_a_third_address(lab: Lab, base: int) -> None:
 def aim(lab: Lab, agent: AgentEntry, victim: IPAddress, server: ServerEntry, base: int) -> None:
     with silenced(lab, "a4"), Voice(agent) as voice:
         there = Locator(agent.underlay[0], 51820, voice.key)
-        # The control: its own outer address is taken, in the same register with the victim's.
+        # The control: in a registration with both addresses, the agent's own is accepted.
         mixed = voice.register(
             server, voice.register_bytes(base + 90, Locator(victim, 51820, voice.key), there)
         )
         assert mixed is not None
-        addresses = {str(at.address) for one in mixed.records for at in one.locators}
+        addresses = {str(at.address) for record in mixed.records for at in record.locators}
         assert addresses == {str(agent.underlay[0])}
         alone = voice.register_bytes(base + 91, Locator(victim, 51820, voice.key))
         for each in lab.file.servers:
             assert voice.register(each, alone, wait_s=0.8) is None
             reply = wait_until(partial(voice.ask, each, agent.eids[0], refresh=True))
             assert ports(reply) == {51820}
-            assert {str(at.address) for one in reply.records for at in one.locators} == addresses
+            assert {
+                str(at.address) for record in reply.records for at in record.locators
+            } == addresses
 
 
 def test_after_a_move_the_new_outer_address_is_accepted(lab: Lab) -> None:
     agent = lab.file.agent("a4")
     lab.wgmap("peer", "set", "a4", "--no-allowed-endpoints")
-    old, new = f"{agent.underlay[0]}/24", "192.0.2.114/24"
+    old = f"{agent.underlay[0]}/24"
+    new = "192.0.2.114/24"
     port = agent.underlay_port
 
     def served(address: str) -> bool:

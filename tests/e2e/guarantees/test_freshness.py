@@ -1,8 +1,8 @@
-"""Freshness under pauses and cuts, in a cluster of five: judged on what was really heard.
+"""Answers stay within the staleness bound while five servers are paused and partitioned.
 
-Processes are stopped at any moment, so also between the check of a lease and the answer. The old
-leader is cut off together with a follower: both hear of a leader, and neither has a quorum.
-``WGMAP_LONG=1`` (``make test-guarantees``) runs for minutes.
+Processes are paused at random moments, so also between the check of a lease and the answer. The
+leader is cut off together with one follower, so both know a leader but have no quorum. With
+``WGMAP_LONG=1`` the test runs for minutes.
 """
 
 import logging
@@ -39,30 +39,30 @@ def five(tmp_path: Path) -> Iterator[Lab]:
 
 @contextmanager
 def stopped(server: ServerEntry, *roles: str) -> Iterator[None]:
-    """Stop processes of a server, and let them continue."""
+    """Pause some of a server's processes for the block."""
     pids = observation.server_pids(server.netns, server.state_dir)
-    found = [pid for role in roles if (pid := pids[role]) is not None]
-    assert len(found) == len(roles), pids
-    with paused(*found):
+    victims = [pid for role in roles if (pid := pids[role]) is not None]
+    assert len(victims) == len(roles), pids
+    with paused(*victims):
         yield
 
 
 def leader(watch: Watching) -> ServerEntry:
-    """Return who leads; asked of whichever server answers."""
+    """Wait until the first two servers agree on a leader, and return it."""
 
     def name() -> str | None:
-        found = [watch.lab.status(one)["leader"] for one in watch.servers[:2]]
-        return found[0] if len(set(found)) == 1 else None
+        leaders = [watch.lab.status(server)["leader"] for server in watch.servers[:2]]
+        return leaders[0] if len(set(leaders)) == 1 else None
 
     return watch.lab.file.server(wait_until(name, "there is a leader"))
 
 
 def pauses(watch: Watching, rng: random.Random) -> None:
-    """Stop processes for moments, and some for longer than any lease."""
+    """Pause processes briefly, and some for longer than a lease. The sleeps are the faults."""
     for roles in ROLES:
         victim = rng.choice(watch.servers)
         with stopped(victim, *roles):
-            time.sleep(STALENESS_S * 1.4)  # the fault itself, not a wait for anything
+            time.sleep(STALENESS_S * 1.4)
         for _ in range(6):
             with stopped(rng.choice(watch.servers), *rng.choice(ROLES)):
                 time.sleep(rng.uniform(0.01, 0.25))
@@ -71,9 +71,9 @@ def pauses(watch: Watching, rng: random.Random) -> None:
 
 
 def cut_off(watch: Watching, rng: random.Random) -> None:
-    """Cut the leader off together with a follower; on and off, one of them sleeps as well."""
+    """Partition the leader and a follower from the rest, and pause the leader meanwhile."""
     old = leader(watch)
-    other = rng.choice([one for one in watch.servers if one != old])
+    other = rng.choice([server for server in watch.servers if server != old])
     registered = watch.last[0]
     with watch.cut(old, other):
         cut_at = len(watch.history.answered)
@@ -86,7 +86,7 @@ def cut_off(watch: Watching, rng: random.Random) -> None:
             "the old leader answers lookups during the cut",
         )
     wait_until(
-        lambda: all(one["authoritative"] for one in watch.lab.status()["servers"]),
+        lambda: all(server["authoritative"] for server in watch.lab.status()["servers"]),
         "all are authoritative again",
     )
 
@@ -105,5 +105,5 @@ def test_an_authoritative_answer_is_never_older_than_the_bound(five: Lab, base: 
         assert counts["registers"] > 20 * TURNS
         assert counts["answers of servers that were cut off"] > 20 * TURNS
         assert counts["authoritative"] > 20 * TURNS
-        # The checker can tell: with a tenth of the bound the same history breaks the promise.
+        # The control: the same history violates a much smaller bound.
         assert watch.history.broken(STALENESS_S / 100)

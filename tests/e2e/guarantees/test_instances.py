@@ -1,4 +1,4 @@
-"""Two virtual networks with the same addresses, over real WireGuard: nothing of one in the other.
+"""Two instances with the same addresses are isolated from each other, over real WireGuard.
 
 a1 and a2 are in instance 0. The hosts of a3 and a4 are enrolled again, as b1 and b2 of instance 7
 with the very prefixes of a1 and a2.
@@ -61,16 +61,25 @@ def enrol_again(lab: Lab, agent: AgentEntry, name: str, twin: AgentEntry) -> Non
     for secret in (CONTROL_KEY, DATA_KEY, STATE):
         (agent.state_dir / secret).unlink()
     argv = [program("wgmap-agent"), "keygen", "--dir", str(agent.state_dir), "--json"]
-    made = execute(*argv)
-    assert made.returncode == 0, made.stderr
+    keygen = execute(*argv)
+    assert keygen.returncode == 0, keygen.stderr
     prefixes = [word for eid in twin.eids for word in ("--prefix", str(eid))]
     printed = lab.wgmap(
-        *("peer", "add", name, "--control-key", json.loads(made.stdout)["control_key"], *prefixes),
-        *("--instance", str(INSTANCE), "--allowed-endpoint", "192.0.2.0/24"),
-        *("--allowed-endpoint", "2001:db8:6::/64"),
+        "peer",
+        "add",
+        name,
+        "--control-key",
+        json.loads(keygen.stdout)["control_key"],
+        *prefixes,
+        "--instance",
+        str(INSTANCE),
+        "--allowed-endpoint",
+        "192.0.2.0/24",
+        "--allowed-endpoint",
+        "2001:db8:6::/64",
     )
     plan = topology.plan(lab.directory, 3, 4)
-    place = next(one for one in plan.agents if one.name == agent.name)
+    place = next(other_agent for other_agent in plan.agents if other_agent.name == agent.name)
     settings = agent_settings(plan, place, printed)
     settings["agent"]["control_port"] = CONTROL_PORT  # With this, it asks for a relay.
     agent.config.write_text(tomli_w.dumps(settings))
@@ -83,11 +92,11 @@ def data_key(lab: Lab, agent: AgentEntry) -> str:
 def peers(lab: Lab, agent: AgentEntry) -> dict[str, set[IPNetwork]]:
     """Return the data peers of a host with their prefixes."""
     text = lab.run(agent.netns, "wg", "show", agent.data_interface, "allowed-ips")
-    found: dict[str, set[IPNetwork]] = {}
+    allowed: dict[str, set[IPNetwork]] = {}
     for line in text.splitlines():
         key, _, prefixes = line.partition("\t")
-        found[key] = {ipaddress.ip_network(one) for one in prefixes.split() if one != "(none)"}
-    return found
+        allowed[key] = {ipaddress.ip_network(word) for word in prefixes.split() if word != "(none)"}
+    return allowed
 
 
 def control_of(lab: Lab, agent: AgentEntry) -> AgentEntry:
@@ -100,10 +109,11 @@ def control_of(lab: Lab, agent: AgentEntry) -> AgentEntry:
 def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> None:
     lab = twice
     a1, a2, b1, b2 = lab.file.agents
-    shared, prefix = a2.eids[0], host_prefix(a2.eids[0])
+    shared = a2.eids[0]
+    prefix = host_prefix(a2.eids[0])
     keys = {agent.name: data_key(lab, agent) for agent in lab.file.agents}
 
-    # Lookups and tunnels: the same lookup, in each network its own answer.
+    # The same lookup gets a different answer in each instance.
     for asker in (a1, b1):
         assert lab.ping(asker, a2, eid=shared) is not None
     for here, there in ((a1, a2), (b1, b2)):
@@ -113,7 +123,7 @@ def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> 
     table = {instance: resolve(lab, str(shared), instance)["key"] for instance in (0, INSTANCE)}
     assert table == {0: keys["a2"], INSTANCE: keys["a4"]}
 
-    # A change in one is pushed there and nowhere else; nobody reaches into the other.
+    # A change is notified only within its instance, and no peer can act in the other.
     pid = b2.pids["agent"]
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
@@ -125,7 +135,7 @@ def test_instances_with_the_same_addresses_never_meet(twice: Lab, base: int) -> 
     assert set(peers(lab, a1)) == {keys["a2"]}, "a1 is not"
     assert resolve(lab, str(shared), 0)["key"] == keys["a2"]
 
-    # A revocation takes the peer out of its own network alone.
+    # A revocation affects only the peer's own instance.
     lab.wgmap("peer", "revoke", "b2", check=False)
     wait_until(lambda: new not in peers(lab, b1), "b1 has dropped it")
     assert lab.ping(a1, a2, eid=shared) is not None
@@ -187,8 +197,8 @@ def next_message(receiver: socket.socket) -> bytes:
 
 def resolve(lab: Lab, eid: str, instance: int) -> dict[str, object]:
     arguments = ("resolve", eid, "--json", "--instance", str(instance))
-    found: dict[str, object] = json.loads(lab.wgmap(*arguments, check=False))
-    return found
+    mapping: dict[str, object] = json.loads(lab.wgmap(*arguments, check=False))
+    return mapping
 
 
 def change_and_trespass(

@@ -1,11 +1,9 @@
-"""A flood from one enrolled agent slows the others by no more than a small factor.
+"""A flood from one enrolled agent slows the others by only a small factor.
 
-The machine is the same for all: so what the others see at the flooded server is compared with what
-they see, in the same moments, at that server while another one is flooded. The flood costs the
-machine the same; only the server under test differs. A process that always has work waits for its
-turn where all processors are busy, which the control does not see: so this needs a quiet machine,
-and the usual run leaves it out (``tests/integration/test_overload.py`` has the order of what is
-served, whatever the machine does).
+Latency at a flooded server is compared with latency at the same server while another one is
+flooded, so the machine has the same load in both cases. This measurement needs a quiet machine, and
+runs only with ``WGMAP_LONG=1``. tests/integration/test_overload.py checks the order of service on
+any machine.
 """
 
 import logging
@@ -40,7 +38,7 @@ MISSED = 0.02  # of the lookups
 
 @dataclass
 class Seen:
-    """What an honest agent saw of a server."""
+    """An honest agent's measurements of one server."""
 
     lookups: list[float] = field(default_factory=list)  # seconds each took
     registers: list[float] = field(default_factory=list)
@@ -50,12 +48,12 @@ class Seen:
     )  # processor time of the server's programs
     waited_s: dict[str, float] = field(
         default_factory=lambda: defaultdict(float)
-    )  # what they waited for a processor
+    )  # time that they waited for a processor
 
 
 @contextmanager
 def working(server: ServerEntry, seen: Seen) -> Iterator[None]:
-    """Add up what a server's programs use meanwhile, and how long they waited for a processor."""
+    """Add the run and wait times of a server's processes during the block to ``seen``."""
     before = used(server)
     yield
     for role, (ran, waited) in used(server).items():
@@ -64,15 +62,15 @@ def working(server: ServerEntry, seen: Seen) -> Iterator[None]:
 
 
 def used(server: ServerEntry) -> dict[str, tuple[float, float]]:
-    """Return for how long a server's programs have run, and waited for a processor, in seconds."""
+    """Return the seconds that each of a server's processes has run, and waited for a processor."""
     pids = {role: server.pids[role] for role in ("responder", "replica")}
     pids["tunnel"] = server.wireguard[server.control_interface]
     return {role: _scheduled(pid) for role, pid in pids.items()}
 
 
 def _scheduled(pid: int | None) -> tuple[float, float]:
-    threads = [one.read_text().split() for one in Path(f"/proc/{pid}/task").glob("*/schedstat")]
-    ran, waited = (sum(int(one[n]) for one in threads) / 1e9 for n in (0, 1))
+    threads = [path.read_text().split() for path in Path(f"/proc/{pid}/task").glob("*/schedstat")]
+    ran, waited = (sum(int(thread[n]) for thread in threads) / 1e9 for n in (0, 1))
     return ran, waited
 
 
@@ -98,9 +96,10 @@ def flooding(lab: Lab, flooder: AgentEntry, server: ServerEntry, kind: str) -> I
 
 
 def honest(agent: AgentEntry, server: ServerEntry, seen: Seen, base: int) -> None:
-    """Look up and register for a while, one after the other."""
+    """Send lookups and registrations in turn for TURN_S, and record their latency."""
     with Voice(agent) as voice, working(server, seen):
-        end, number = now() + TURN_S, 0
+        end = now() + TURN_S
+        number = 0
         while now() < end:
             number += 1
             began = now()
@@ -120,7 +119,9 @@ def honest(agent: AgentEntry, server: ServerEntry, seen: Seen, base: int) -> Non
 @pytest.mark.skipif(not LONG, reason="measures: make test-guarantees")
 @pytest.mark.parametrize("kind", FLOODS)
 def test_a_flood_slows_the_others_by_a_small_factor(lab: Lab, kind: str) -> None:
-    target, elsewhere = (one for one in lab.file.servers if one.name != lab.status()["leader"])
+    target, elsewhere = (
+        server for server in lab.file.servers if server.name != lab.status()["leader"]
+    )
     three = flooded, control, quiet = Seen(), Seen(), Seen()
     with silenced(lab, "a3") as agent, silenced(lab, "a4") as flooder:
         for turn in range(TURNS):
@@ -130,17 +131,24 @@ def test_a_flood_slows_the_others_by_a_small_factor(lab: Lab, kind: str) -> None
             honest(agent, target, quiet, fresh_nonces() + 4000 * turn + 2000)
     factors = {}
     for what in ("lookups", "registers"):
-        middle = [1e3 * statistics.median(getattr(one, what)) for one in three]
+        middle = [1e3 * statistics.median(getattr(measurement, what)) for measurement in three]
         factors[what] = middle[0] / middle[1]
         _LOG.info(
             "flood of %s: %s took %.2f ms, %.2f ms with another server flooded, %.2f ms without"
             " any flood: factor %.2f; %d answered",
-            *(kind, what, *middle, factors[what], len(getattr(flooded, what))),
+            kind,
+            what,
+            *middle,
+            factors[what],
+            len(getattr(flooded, what)),
         )
     for role in flooded.ran_s:
         _LOG.info(
             "flood of %s: %s: ran %s, waited %s (%% of a processor; control; quiet)",
-            *(kind, role, shares(role, "ran_s", *three), shares(role, "waited_s", *three)),
+            kind,
+            role,
+            shares(role, "ran_s", *three),
+            shares(role, "waited_s", *three),
         )
     _LOG.info("missed: %d, %d without", flooded.missed, control.missed)
     assert flooded.missed <= control.missed + 1 + MISSED * len(flooded.lookups)
@@ -149,16 +157,18 @@ def test_a_flood_slows_the_others_by_a_small_factor(lab: Lab, kind: str) -> None
 
 
 def shares(role: str, what: str, *seen: Seen) -> str:
-    """Return how much of the time a program ran or waited, in per cent."""
-    return ", ".join(f"{100 * getattr(one, what)[role] / (TURNS * TURN_S):.0f}" for one in seen)
+    """Format the percentage of the time that a process ran or waited."""
+    return ", ".join(
+        f"{100 * getattr(measurement, what)[role] / (TURNS * TURN_S):.0f}" for measurement in seen
+    )
 
 
 def refused(server: ServerEntry, kind: str) -> int:
-    """Return how much of such a flood a server has refused."""
+    """Return how many datagrams of this kind of flood a server has rate-limited."""
     counted = observation.admin_get(server.admin_socket, "/v1/counters")
     assert counted is not None
     limited = {"registers": "registration_limited"}.get(kind, "limited")
-    return sum(one.get(f"rejected.{limited}", 0) for one in counted["responders"])
+    return sum(responder.get(f"rejected.{limited}", 0) for responder in counted["responders"])
 
 
 def test_the_flooder_itself_is_served_within_its_limit(lab: Lab) -> None:

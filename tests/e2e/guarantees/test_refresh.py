@@ -1,7 +1,6 @@
-"""A refresh is never older than the last acknowledged registration, also while leaders change.
+"""A refresh is never older than the last acknowledged registration, also during elections.
 
-``WGMAP_LONG=1`` (``make test-guarantees``) asks thousands of times and kills a leader every few
-seconds; the usual run asks a hundred times and kills two.
+The test checks 100 answers and kills two leaders; with ``WGMAP_LONG=1``, 10,000 and 40.
 """
 
 import itertools
@@ -26,7 +25,7 @@ KILL_EVERY = 250 if LONG else 50
 
 
 def kill_the_leader(lab: Lab) -> None:
-    """Kill the replica that leads; its supervisor starts it again."""
+    """Kill the leader's replica, which its supervisor restarts."""
     leader = lab.file.server(wait_until(lambda: leader_of(lab), "there is a leader"))
     children = lab.run(leader.netns, "pgrep", "-P", str(leader.pids["supervisor"])).split()
     for pid in map(int, children):
@@ -36,12 +35,14 @@ def kill_the_leader(lab: Lab) -> None:
 
 
 def leader_of(lab: Lab) -> str | None:
-    """Return who leads once all servers say the same."""
+    """Return the leader if all servers agree on one."""
     try:
-        views = [observation.admin_get(one.admin_socket, "/v1/status") for one in lab.file.servers]
+        views = [
+            observation.admin_get(server.admin_socket, "/v1/status") for server in lab.file.servers
+        ]
     except UnavailableError:
         return None  # one of them is down
-    names = {one["leader"] if one else None for one in views}
+    names = {view["leader"] if view else None for view in views}
     return names.pop() if len(names) == 1 else None
 
 
@@ -56,7 +57,7 @@ def test_a_refresh_against_a_registration_acknowledged_just_before_elsewhere(
             port = 20_000 + number
             datagram = voice.register_bytes(base + number, port=port)
             if not any(voice.register(server, datagram, wait_s=1.0) for server in servers):
-                continue  # nobody leads at this moment: it may or may not have been taken
+                continue  # Without a leader, the registration's outcome is unknown.
             reply = voice.ask(servers[1], agent.eids[0], refresh=True, wait_s=0.5)
             if reply is None:
                 continue  # During an election a refresh gets no answer.
@@ -74,8 +75,8 @@ def test_without_a_quorum_a_refresh_is_not_answered_and_the_next_server_is_asked
     lab: Lab, base: int
 ) -> None:
     leader = wait_until(lambda: leader_of(lab), "all servers are back and know who leads")
-    cut = next(one for one in lab.file.servers if one.name != leader)
-    others = [one for one in lab.file.servers if one != cut]
+    cut = next(server for server in lab.file.servers if server.name != leader)
+    others = [server for server in lab.file.servers if server != cut]
     with silenced(lab, "a4") as agent, Voice(agent) as voice:
         datagram = voice.register_bytes(base + ROUNDS + 7, port=19_001)
         assert voice.register(others[0], datagram)
@@ -85,10 +86,12 @@ def test_without_a_quorum_a_refresh_is_not_answered_and_the_next_server_is_asked
         try:
             assert voice.ask(cut, agent.eids[0], refresh=True, wait_s=2.5) is None
             plain = wait_until(lambda: voice.ask(cut, agent.eids[0]), "the cut one answers")
-            assert not any(one.authoritative for one in plain.records)
+            assert not any(record.authoritative for record in plain.records)
             changed = voice.register_bytes(base + ROUNDS + 8, port=19_002)
-            assert voice.register(cut, changed, wait_s=2.0) is None, "an acknowledgement alone"
-            assert voice.register(cut, datagram, wait_s=1.0) is None, "not even of the same again"
+            assert voice.register(cut, changed, wait_s=2.0) is None, (
+                "an acknowledgement needs a quorum"
+            )
+            assert voice.register(cut, datagram, wait_s=1.0) is None, "also for a repetition"
             assert ports(voice.register(others[0], changed)) == {19_002}
             reply = wait_until(lambda: voice.ask(others[1], agent.eids[0], refresh=True))
             assert ports(reply) == {19_002}

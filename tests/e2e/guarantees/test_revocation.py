@@ -1,4 +1,4 @@
-"""Revocation end to end: a server dead, a server cut off, an agent away."""
+"""A revocation takes effect although a server is dead or cut off, or an agent is down."""
 
 import json
 import os
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 
 @pytest.fixture(scope="module")
 def own_lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """A lab of its own, of which each test revokes one peer: that stays revoked."""
+    """A separate lab, because each test revokes a peer for good."""
     with running_lab(tmp_path_factory.mktemp("revocation")) as lab:
         yield lab
 
@@ -37,7 +37,7 @@ def data_key(lab: Lab, agent: AgentEntry) -> str:
 
 
 def kill_server(lab: Lab, server: ServerEntry) -> None:
-    """Kill the supervisor first, so that nothing is started again."""
+    """Kill a server's processes. The supervisor is first, so that it restarts none."""
     pids = [server.pids[role] for role in ("supervisor", "replica", "responder")]
     for pid in pids:
         assert pid is not None
@@ -47,7 +47,7 @@ def kill_server(lab: Lab, server: ServerEntry) -> None:
 
 
 def holds(agent: AgentEntry, key: PublicKey) -> bool:
-    """Read an agent's data device, without a program in between that takes time to start."""
+    """Return whether an agent's data device has a peer with this key."""
     path = WIREGUARD_SOCKETS / f"{agent.data_interface}.sock"
     with socket.socket(socket.AF_UNIX) as device:
         device.connect(str(path))
@@ -66,7 +66,8 @@ def is_revoked(lab: Lab, name: str) -> bool:
 @pytest.mark.slow
 def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(own_lab: Lab) -> None:
     lab = own_lab
-    holders, gone = lab.file.agents[:2], lab.file.agent("a3")
+    holders = lab.file.agents[:2]
+    gone = lab.file.agent("a3")
     away = lab.file.agent("a4")
     for agent in (*holders, away):
         assert lab.ping(agent, gone) is not None
@@ -90,12 +91,12 @@ def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(own_lab:
 
     assert_shut_out(lab, gone, holders)
 
-    # The one that was away never asks for it, and learns it all the same.
+    # The agent that was down learns of the revocation without a lookup of the peer.
     assert key in peers(lab, away.netns, away.data_interface)
     lab.start_agents("a4")
     wait_until(lambda: key not in peers(lab, away.netns, away.data_interface), "it has learnt it")
 
-    # With the dead server back, the same once more is confirmed by all.
+    # Once the dead server is back, all servers confirm a repeated revocation.
     lab.start_servers("ms3")
     wait_until(
         lambda: all(server["authoritative"] for server in lab.status()["servers"]),
@@ -106,7 +107,7 @@ def test_a_revoked_peer_is_cut_off_with_a_server_dead_and_an_agent_away(own_lab:
 
 
 def assert_confirmed_by_all(lab: Lab, name: str) -> None:
-    """Check that to revoke it once more is confirmed by every server."""
+    """Check that every server confirms a repeated revocation."""
     admin = str(lab.file.servers[0].admin_socket)
     again = execute(program("wgmap"), "--socket", admin, "peer", "revoke", name)
     assert again.returncode == 0, again.stderr
@@ -115,7 +116,7 @@ def assert_confirmed_by_all(lab: Lab, name: str) -> None:
 
 @contextmanager
 def cut_off(lab: Lab, server: ServerEntry) -> Iterator[None]:
-    """Let a server reach no other one, but all agents."""
+    """Partition a server from the other servers, but not from the agents."""
     table = "rvk"
     rules = f"add table inet {table}; "
     rules += f"add chain inet {table} x {{ type filter hook input priority 0; }}; "
@@ -128,11 +129,13 @@ def cut_off(lab: Lab, server: ServerEntry) -> Iterator[None]:
 
 
 def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(own_lab: Lab) -> None:
-    """It keeps answering agents, with A=0, until it hears; then it shuts the peer out too."""
+    """It answers with A=0 during the partition, and applies the revocation afterwards."""
     lab = own_lab
-    asker, holder, gone = lab.file.agent("a1"), lab.file.agent("a2"), lab.file.agent("a4")
-    cut = next(one for one in lab.file.servers if one.name != lab.status()["leader"])
-    via = next(one for one in lab.file.servers if one != cut)
+    asker = lab.file.agent("a1")
+    holder = lab.file.agent("a2")
+    gone = lab.file.agent("a4")
+    cut = next(server for server in lab.file.servers if server.name != lab.status()["leader"])
+    via = next(server for server in lab.file.servers if server != cut)
     assert lab.ping(holder, gone) is not None
     key = PublicKey.parse(data_key(lab, gone))
     control = lab.run(gone.netns, "wg", "show", gone.control_interface, "public-key").strip()
@@ -147,15 +150,15 @@ def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(own_lab: Lab
         wait_until(lambda: not holds(holder, key), "the holder has cut its tunnel")
         with Voice(asker) as voice:
             reply = voice.ask(cut, gone.eids[0], wait_s=TIMEOUT_S)
-        assert reply is not None, "it answers, but ..."
+        assert reply is not None, "the server still answers"
         assert any(record.locators for record in reply.records), "it has not learnt of it"
         assert not any(record.authoritative for record in reply.records)
-        # No agent takes that: neither the one that had the key, nor one that only heard of it.
+        # Neither the agent that had the key nor a new one accepts this stale answer.
         for agent in (asker, holder):
             assert lab.ping(agent, gone, wait_s=1.0) is None
             assert not holds(agent, key)
     wait_until(
-        lambda: all(one["authoritative"] for one in lab.status(via)["servers"]),
+        lambda: all(server["authoritative"] for server in lab.status(via)["servers"]),
         "all are authoritative",
     )
     assert_confirmed_by_all(lab, "a4")
@@ -171,7 +174,7 @@ def test_a_server_that_is_cut_off_is_named_and_is_not_authoritative(own_lab: Lab
 
 
 def assert_shut_out(lab: Lab, gone: AgentEntry, holders: tuple[AgentEntry, ...]) -> None:
-    """Check that no tunnel leads there, and that no server that lives hears or names it."""
+    """Check that the revoked peer has no tunnel, and that no live server serves or names it."""
     for agent in holders:
         assert lab.ping(agent, gone, wait_s=1.0) is None
     for server in lab.file.servers[:2]:

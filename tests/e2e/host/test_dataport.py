@@ -1,4 +1,4 @@
-"""Our messages share the data port with WireGuard, over both families."""
+"""Early messages share the data port with WireGuard, in both address families."""
 
 import socket
 from collections.abc import Iterator
@@ -22,15 +22,17 @@ ADDRESSES = {
 
 @pytest.fixture(params=ADDRESSES, ids=["ipv4", "ipv6"])
 def family(request: pytest.FixtureRequest) -> socket.AddressFamily:
-    found: socket.AddressFamily = request.param
-    return found
+    chosen: socket.AddressFamily = request.param
+    return chosen
 
 
 @pytest.fixture
 def hosts() -> Iterator[tuple[Namespace, Namespace]]:
     with netbed("wh") as bed:
-        left, right = bed.namespace("l"), bed.namespace("r")
-        near, far = (["192.0.2.1/24", "2001:db8::1/64"], ["192.0.2.2/24", "2001:db8::2/64"])
+        left = bed.namespace("l")
+        right = bed.namespace("r")
+        near = ["192.0.2.1/24", "2001:db8::1/64"]
+        far = ["192.0.2.2/24", "2001:db8::2/64"]
         bed.veth(left, right, near, far)
         yield left, right
 
@@ -38,7 +40,7 @@ def hosts() -> Iterator[tuple[Namespace, Namespace]]:
 def test_only_our_messages_arrive_and_wireguard_gets_all(
     hosts: tuple[Namespace, Namespace], family: socket.AddressFamily
 ) -> None:
-    here, there = (Endpoint(ip_address(one), PORT) for one in ADDRESSES[family])
+    here, there = (Endpoint(ip_address(address), PORT) for address in ADDRESSES[family])
     with hosts[0].entered():
         sender = DataPort(family, PORT, mark=7)
     with hosts[1].entered():
@@ -46,24 +48,25 @@ def test_only_our_messages_arrive_and_wireguard_gets_all(
         wireguard = socket.socket(family, socket.SOCK_DGRAM)
     wireguard.bind((str(there.address), PORT))
     wireguard.settimeout(TIMEOUT_S)
-    small, large = b"\xe1\0\0\0first", b"\xe2" + bytes(1600)  # in two fragments
+    small = b"\xe1\0\0\0first"
+    large = b"\xe2" + bytes(1600)  # in two fragments
     for message in (small, b"\x01\0\0\0handshake", large):
         sender.send(there, message)
-        assert wireguard.recv(2000) == message  # with a checksum that is right
+        assert wireguard.recv(2000) == message  # This verifies the checksum too.
     assert taken(receiver.receive, "a message") == (here, small)
     assert taken(receiver.receive, "a message") == (here, large)
     with pytest.raises(BlockingIOError):
         receiver.receive()
-    for one in (sender, receiver, wireguard):
-        one.close()
+    for sock in (sender, receiver, wireguard):
+        sock.close()
 
 
 def test_an_answer_leaves_from_the_address_that_was_written_to(
     hosts: tuple[Namespace, Namespace], family: socket.AddressFamily
 ) -> None:
-    here, there = (Endpoint(ip_address(one), PORT) for one in ADDRESSES[family])
+    here, there = (Endpoint(ip_address(address), PORT) for address in ADDRESSES[family])
     second = Endpoint(there.address + 7, PORT)
-    [port] = [one for one in hosts[1].run("ls", "/sys/class/net").split() if one != "lo"]
+    [port] = [word for word in hosts[1].run("ls", "/sys/class/net").split() if word != "lo"]
     added = f"{second.address}/{24 if family == socket.AF_INET else 64}", "dev", port
     hosts[1].ip("addr", "add", *added, *([] if family == socket.AF_INET else ["nodad"]))
     with hosts[0].entered():

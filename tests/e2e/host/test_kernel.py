@@ -1,4 +1,4 @@
-"""What the kernel has of ours is read and made as desired; what is not ours stays."""
+"""The agent reads and repairs its routes, addresses and rules, and leaves others' alone."""
 
 import ipaddress
 import json
@@ -23,10 +23,14 @@ from wgmap_agent.host.kernel import DUMMY, Changed, Kernel
 
 pytestmark = pytest.mark.netns
 
-TUN, DATA = Interface.TUN, Interface.DATA
-EID4, EID6 = ipaddress.ip_network("10.66.1.1/32"), ipaddress.ip_network("fd66::1/128")
-PEER4, PEER6 = ipaddress.ip_network("10.66.2.1/32"), ipaddress.ip_network("fd66::2/128")
-OVERLAY4, OVERLAY6 = ipaddress.ip_network("10.66.0.0/16"), ipaddress.ip_network("fd66::/64")
+TUN = Interface.TUN
+DATA = Interface.DATA
+EID4 = ipaddress.ip_network("10.66.1.1/32")
+EID6 = ipaddress.ip_network("fd66::1/128")
+PEER4 = ipaddress.ip_network("10.66.2.1/32")
+PEER6 = ipaddress.ip_network("fd66::2/128")
+OVERLAY4 = ipaddress.ip_network("10.66.0.0/16")
+OVERLAY6 = ipaddress.ip_network("fd66::/64")
 
 
 @pytest.fixture
@@ -52,8 +56,10 @@ def kernel(bed: Netbed, host: Namespace) -> Iterator[Kernel]:
 
 
 def desired() -> State:
-    state: State = {(Kind.LINK, one): 1400 for one in (TUN, DATA)}
-    state |= {(Kind.ADDRESS, (one, eid)): True for one in (TUN, DATA) for eid in (EID4, EID6)}
+    state: State = {(Kind.LINK, interface): 1400 for interface in (TUN, DATA)}
+    state |= {
+        (Kind.ADDRESS, (interface, eid)): True for interface in (TUN, DATA) for eid in (EID4, EID6)
+    }
     state[Kind.ADDRESS, (DATA, DUMMY)] = True
     state[Kind.RULE, Rule(family=4, priority=4342, table=MAIN_TABLE, fwmark=7)] = True
     state[Kind.RULE, Rule(family=6, priority=4342, table=254, udp_source_port=51820)] = True
@@ -64,14 +70,14 @@ def desired() -> State:
     return state
 
 
-def difference(found: State, state: State) -> list[StateChange]:
+def difference(actual: State, state: State) -> list[StateChange]:
     known = reconcile.Reconciler(Schedule(), Problems())
-    known.start(found, {})
+    known.start(actual, {})
     return known.changes(0.0, state, ())
 
 
 def repair(kernel: Kernel, state: State) -> int:
-    """Make the kernel as desired; return how many differences there were."""
+    """Apply the differences from the desired state, and return their number."""
     changes = difference(kernel.read(), state)
     for change in changes:
         kernel.apply(change)
@@ -118,9 +124,10 @@ def test_the_tun_holds_a_burst_of_first_packets(kernel: Kernel, host: Namespace)
 
 
 def test_routes_change_while_the_state_is_read(kernel: Kernel, host: Namespace) -> None:
-    """A comparison reads in a thread: neither may take the other's answers, and wait for ever."""
+    """A comparison reads in a thread. Neither thread may consume the other's netlink replies."""
     repair(kernel, desired())
-    entry, stop = (Kind.ROUTE, PEER4), threading.Event()
+    entry = (Kind.ROUTE, PEER4)
+    stop = threading.Event()
     route = desired()[entry]
 
     def read() -> int:
@@ -155,19 +162,19 @@ def test_what_is_left_over_goes_and_what_is_not_ours_stays(
     host.ip(*f"rule add table 99 pref 9 protocol {PROTOCOL}".split())
     assert repair(kernel, desired()) == 4
     foreign = f"10.66.4.1/32 dev {data}", "10.66.2.1/32 dev lo", "10.66.0.0/16 dev lo"
-    for one in foreign:
-        host.ip("route", "add", *one.split())
+    for route in foreign:
+        host.ip("route", "add", *route.split())
     host.ip("rule", "add", "table", "99", "pref", "9")
     assert repair(kernel, desired()) == 0
     del (state := desired())[Kind.ROUTE, PEER4], state[Kind.ROUTE, OVERLAY4]
     assert repair(kernel, state) == 2
     routes = host.ip("route", "show")
-    assert all(one.replace("/32", "") in routes for one in foreign)
+    assert all(route.replace("/32", "") in routes for route in foreign)
     assert "lookup 99" in host.ip("rule")
 
 
 def test_our_own_changes_are_not_reported(kernel: Kernel, host: Namespace) -> None:
-    routes = [one for one in difference(desired(), {}) if one.kind is Kind.ROUTE]
+    routes = [change for change in difference(desired(), {}) if change.kind is Kind.ROUTE]
 
     def ours() -> Changed:
         for change in routes:

@@ -1,4 +1,4 @@
-"""Packets go through the TUN, past it into a device, and back to their senders."""
+"""Packets are read from the TUN, injected into a device, and rejected with ICMP errors."""
 
 import ipaddress
 import socket
@@ -29,17 +29,18 @@ def host(bed: Netbed) -> Namespace:
 
 def opened(host: Namespace, name: str) -> Tun:
     with host.entered():
-        one = Tun(name)
+        tun = Tun(name)
     host.run("sysctl", "-qw", f"net.ipv6.conf.{name}.addr_gen_mode=1")
     host.ip("link", "set", name, "up")
-    return one
+    return tun
 
 
 @pytest.mark.parametrize(("own", "peer"), [("10.66.1.1", "10.66.2.1"), ("fd66::1", "fd66::2")])
 def test_a_senders_packet_comes_out_and_it_hears_why_it_is_rejected(
     bed: Netbed, host: Namespace, own: str, peer: str
 ) -> None:
-    name, version = bed.name("t"), ipaddress.ip_address(own).version
+    name = bed.name("t")
+    version = ipaddress.ip_address(own).version
     device = opened(host, name)
     host.ip("addr", "add", own, "dev", name, *(["nodad"] if version == 6 else []))
     host.ip("route", "add", peer, "dev", name, "src", own)
@@ -65,13 +66,14 @@ def test_a_senders_packet_comes_out_and_it_hears_why_it_is_rejected(
     first, second = (
         (slice(12, 16), slice(16, 20)) if version == 4 else (slice(8, 24), slice(24, 40))
     )
-    swapped[first], swapped[second] = packet[second], packet[first]
+    swapped[first] = packet[second]
+    swapped[second] = packet[first]
     ports = len(packet) - 5 - 8
     swapped[ports : ports + 4] = packet[ports + 2 : ports + 4] + packet[ports : ports + 2]
     device.write(bytes(swapped))
     assert client.recv(9) == b"first"
-    for one in (client, sender, device):
-        one.close()
+    for resource in (client, sender, device):
+        resource.close()
 
 
 def test_a_tun_stays_and_is_one_agents(bed: Netbed, host: Namespace) -> None:

@@ -1,4 +1,4 @@
-"""Devices follow differences.
+"""The agent applies changes to real WireGuard devices.
 
 [l: 10.5.0.1] 192.0.2.1 ---- veth ---- 192.0.2.2 [r: 10.5.0.2]
 """
@@ -24,7 +24,8 @@ from wgmap_agent.host.wireguard import WireGuard
 
 pytestmark = pytest.mark.netns
 
-DATA, PORT = Interface.DATA, 51820
+DATA = Interface.DATA
+PORT = 51820
 
 
 @dataclass
@@ -52,7 +53,7 @@ async def made(bed: Netbed, backend: Backend, stack: AsyncExitStack, number: int
     secret = PrivateKey.generate()
     devices = WireGuard((secret,))
     namespace = bed.namespace("lr"[number - 1])
-    names = {one: bed.name(f"{one[0]}{number}") for one in Interface}
+    names = {interface: bed.name(f"{interface[0]}{number}") for interface in Interface}
     with namespace.entered():
         await devices.open(stack, backend, names)
     await devices.apply(StateChange(Kind.DEVICE, DATA, None, DeviceEntry(secret.public, PORT)))
@@ -66,7 +67,8 @@ async def made(bed: Netbed, backend: Backend, stack: AsyncExitStack, number: int
 async def ends(backend: Backend) -> AsyncIterator[tuple[End, End]]:
     with netbed("wh") as bed:
         async with AsyncExitStack() as stack:
-            left, right = await made(bed, backend, stack, 1), await made(bed, backend, stack, 2)
+            left = await made(bed, backend, stack, 1)
+            right = await made(bed, backend, stack, 2)
             sides = left.namespace, right.namespace
             bed.veth(*sides, [f"{left.underlay}/24"], [f"{right.underlay}/24"])
             yield left, right
@@ -82,9 +84,9 @@ async def seen(end: End, other: End, condition: Callable[[PeerState], bool]) -> 
     return await eventually(matching_state)
 
 
-async def shaken(one: End, other: End, after: float = 0.0) -> float:
-    """Wait for a handshake that is newer; return its time."""
-    state = await seen(one, other, lambda peer: (peer.last_handshake or 0.0) > after)
+async def shaken(end: End, other: End, after: float = 0.0) -> float:
+    """Wait for a handshake later than ``after``, and return its time."""
+    state = await seen(end, other, lambda peer: (peer.last_handshake or 0.0) > after)
     assert state.last_handshake
     return state.last_handshake
 
@@ -96,7 +98,7 @@ async def test_a_keepalive_starts_a_handshake_and_a_reset_the_next_one(
     await right.set(left, None, left.peer())
     await left.set(right, None, right.peer(keepalive_s=25))
     first = await shaken(left, right)
-    await asyncio.sleep(0.1)  # of two initiations within 20 ms the second one is ignored
+    await asyncio.sleep(0.1)  # WireGuard ignores an initiation within 20 ms of the last one.
     await left.set(right, right.peer(25), right.peer(25, reset=1))
     await shaken(left, right, first)  # Without a reset, the session would last for two minutes.
     await left.set(right, right.peer(25, 1), right.peer(0, 1))
@@ -106,7 +108,7 @@ async def test_a_keepalive_starts_a_handshake_and_a_reset_the_next_one(
 
 
 async def test_the_endpoint_stays_the_devices_own(ends: tuple[End, End]) -> None:
-    """Other changes leave it alone, and whoever is woken learns where we are now."""
+    """A roamed endpoint survives other changes, and waking a peer tells it our new address."""
     left, right = ends
     await right.set(left, None, left.peer())
     # With so long an interval, only waking the peer sends a packet from the new address.
@@ -144,7 +146,7 @@ async def test_a_port_that_another_program_has_is_refused_until_it_is_free(
 
 
 async def test_another_key_leaves_the_socket_open(ends: tuple[End, End]) -> None:
-    """What arrives while a device opens its socket again is lost."""
+    """Packets would be lost while a device reopened its socket."""
     left, _ = ends
     new = PrivateKey.generate()
     left.devices.keys[new.public] = new

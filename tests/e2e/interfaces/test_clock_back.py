@@ -1,10 +1,10 @@
-"""An agent whose wall clock went back is accepted again: real WireGuard, its own timestamps.
+"""A server accepts an agent again whose wall clock went back, on real WireGuard.
 
 [s: server's control interface] ---- [a: an agent's device]
 
-The server first takes an initiation from tomorrow (``support.builders.initiation``), so that for it
+The server first accepts an initiation from tomorrow (``support.builders.initiation``), so for it
 the agent's clock has gone back by a day. ``WGMAP_LONG=1`` (``make test-guarantees``) waits for the
-real silence, 180 s and up to a minute until it is looked for; the usual run shortens both.
+real 180 s of silence and the next periodic check. The usual run shortens both.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ INITIATION_BYTES = 148
 
 
 def take_tomorrow(agent: Namespace, key: PrivateKey, server: PrivateKey) -> None:
-    """Have the server take an initiation of the agent's that is a day ahead."""
+    """Make the server accept an initiation from the agent with tomorrow's timestamp."""
     with socket_in(agent.name, socket.AF_INET) as sender:
         sender.setblocking(True)
         sender.settimeout(0.5 * TIME_SCALE)
@@ -83,9 +83,10 @@ async def has_handshake(device: Device) -> bool:
 async def server(
     bed: Netbed, backend: Backend, namespace: Namespace, key: PrivateKey, agent: PrivateKey
 ) -> AsyncIterator[None]:
-    """Run the server's part of it, with one agent in the table."""
+    """Run the server's control interface, with one enrolled agent."""
     spec = TunnelSpec(bed.name("c"), key, SERVER.port, OWN, CONTROL)
-    address, machine = control_address(CONTROL, agent.public).packed, Copy()
+    address = control_address(CONTROL, agent.public).packed
+    machine = Copy()
     machine.put(1, (Peer(1, "a1", bytes(agent.public), address, 0, PeerSpec()),))
     with namespace.entered():
         network = Network()
@@ -110,16 +111,17 @@ async def server(
 async def test_an_agent_whose_clock_went_back_is_accepted_again(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    silent_s, check_s = SESSION_TIMEOUT_S, control.FULL_SYNC_INTERVAL_S
+    silent_s = SESSION_TIMEOUT_S
+    check_s = control.FULL_SYNC_INTERVAL_S
     if not LONG:
         silent_s = check_s = 1.0
         monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", check_s)
-        monkeypatch.setattr(
-            control, "SESSION_TIMEOUT_S", NEVER_S
-        )  # the control: nobody is recreated
-    key, agent = PrivateKey.generate(), PrivateKey.generate()
+        monkeypatch.setattr(control, "SESSION_TIMEOUT_S", NEVER_S)  # The control: no peer is reset.
+    key = PrivateKey.generate()
+    agent = PrivateKey.generate()
     with netbed("cb") as bed:
-        servers, agents = bed.namespace("s"), bed.namespace("a")
+        servers = bed.namespace("s")
+        agents = bed.namespace("a")
         bed.veth(servers, agents, [f"{SERVER.address}/24"], ["192.0.2.11/24"])
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(server(bed, backend, servers, key, agent))

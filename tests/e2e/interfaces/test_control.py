@@ -1,4 +1,4 @@
-"""Where a control tunnel comes from, on real tunnels.
+"""A server learns the outer address of a control tunnel, on real WireGuard.
 
 [s: server] ---- 192.0.2.0/24 ---- [a: agent, which moves from .11 to .12]
 """
@@ -31,13 +31,15 @@ OWN = ipaddress.IPv6Address("fd77:676d:6170::1")
 HOME, AWAY = (ipaddress.ip_address(f"192.0.2.{number}") for number in (11, 12))
 
 
-async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(
+async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(  # noqa: PLR0915  # setup
     backend: Backend, tmp_path: Path
 ) -> None:
-    key, server_key = PrivateKey.generate(), PrivateKey.generate()
+    key = PrivateKey.generate()
+    server_key = PrivateKey.generate()
     own = control_address(CONTROL, key.public)
     with netbed("wg") as bed:
-        server, agent = bed.namespace("s"), bed.namespace("a")
+        server = bed.namespace("s")
+        agent = bed.namespace("a")
         _, port = bed.veth(server, agent, ["192.0.2.1/24"], [f"{HOME}/24"])
         spec = TunnelSpec(bed.name("c"), server_key, CONTROL_PORT, OWN, CONTROL)
         async with contextlib.AsyncExitStack() as stack:
@@ -50,7 +52,8 @@ async def test_an_agent_that_moves_is_known_at_its_new_address_at_once(
 
             with agent.entered():
                 tunnel = await backend.open(bed.name("t"))
-            machine, peer = Copy(), Peer(1, "a", bytes(key.public), own.packed, 0, PeerSpec())
+            machine = Copy()
+            peer = Peer(1, "a", bytes(key.public), own.packed, 0, PeerSpec())
             machine.put(1, (peer,))
             peers = ControlPeers(opened, machine, tmp_path / "endpoints")
             running = asyncio.create_task(peers.run())

@@ -1,4 +1,4 @@
-"""What comes out of control tunnels, and goes from one into another one.
+"""A server's firewall filters control tunnels, and relays between them.
 
 [a: agent] -- 192.0.2.0/24 -- [s: server, control interface] -- 198.51.100.0/24 -- [b: agent]
 """
@@ -36,7 +36,8 @@ from wgmap_cluster.supervisor import sockets as supervisor_sockets
 
 pytestmark = pytest.mark.netns
 CONTROL = ControlSection()
-DATA_PORT, LISP_PORT = 51820, 4342
+DATA_PORT = 51820
+LISP_PORT = 4342
 SILENCE_S = 0.3  # how long a test listens for a datagram that must not arrive
 MEGABYTE = 1 << 20
 
@@ -55,9 +56,9 @@ class Agent:
 
 def udp(namespace: Namespace, address: IPAddress, port: int = 0) -> socket.socket:
     with namespace.entered():
-        made = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-    made.bind((str(address), port))
-    return made
+        sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+    sock.bind((str(address), port))
+    return sock
 
 
 def passes(
@@ -78,15 +79,17 @@ class Site:
     """A server with its rules, and two agents with a tunnel each."""
 
     def __init__(self, bed: Netbed, backend: Backend) -> None:
-        self.bed, self.backend = bed, backend
+        self.bed = bed
+        self.backend = backend
         self.server = bed.namespace("s")
         key = PrivateKey.generate()
         own = control_address(CONTROL.prefix, key.public)
         self.spec = TunnelSpec(bed.name("c"), key, CONTROL_PORT, own, CONTROL.prefix)
 
     async def agent(self, name: str, network: str, instance: int = 0) -> Agent:
-        """Make an agent, whose tunnel works when this returns."""
-        namespace, key = self.bed.namespace(name), PrivateKey.generate()
+        """Create an agent, and wait until its tunnel works."""
+        namespace = self.bed.namespace(name)
+        key = PrivateKey.generate()
         ends = [f"{network}.1/24"], [f"{network}.2/24"]
         self.bed.veth(self.server, namespace, *ends, label=name)
         control = control_address(CONTROL.prefix, key.public)
@@ -113,8 +116,8 @@ class Site:
         return Agent(namespace, control, relay)
 
     async def firewall(self, control: ControlSection = CONTROL) -> Firewall:
-        """Put rules in force."""
-        with self.server.entered():  # programs that are started meanwhile stay there
+        """Apply the firewall's rules."""
+        with self.server.entered():  # nft inherits the namespace.
             firewall = Firewall(render_rules(control, self.spec))
             await firewall.apply()
         return firewall
@@ -122,8 +125,10 @@ class Site:
     def counted(self, name: str) -> tuple[int, int]:
         """Return packets and bytes that the rules have counted."""
         listed = json.loads(self.server.run("nft", "-j", "list", "counters"))["nftables"]
-        [found] = [one["counter"] for one in listed if one.get("counter", {}).get("name") == name]
-        return found["packets"], found["bytes"]
+        [counter] = [
+            entry["counter"] for entry in listed if entry.get("counter", {}).get("name") == name
+        ]
+        return counter["packets"], counter["bytes"]
 
 
 @pytest_asyncio.fixture
@@ -138,7 +143,8 @@ async def site(backend: Backend) -> AsyncIterator[Site]:
 
 async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> None:
     firewall = await site.firewall()
-    a, b = await site.agent("a", "192.0.2"), await site.agent("b", "198.51.100")
+    a = await site.agent("a", "192.0.2")
+    b = await site.agent("b", "198.51.100")
     with a.udp(a.relay, DATA_PORT) as sender, b.udp(b.relay, DATA_PORT) as receiver:
         assert passes(sender, receiver)
         assert site.counted("relayed")[0] == 1
@@ -148,7 +154,7 @@ async def test_the_relay_passes_data_tunnels_and_nothing_else(site: Site) -> Non
         with a.udp(a.control, DATA_PORT) as unnamed:
             assert not passes(unnamed, receiver, wait_s=SILENCE_S)
         a.namespace.ip("addr", "add", f"{a.relay + 1}/128", "dev", "lo", "nodad")
-        with a.udp(a.relay + 1, DATA_PORT) as forged:  # it would have a limit of its own
+        with a.udp(a.relay + 1, DATA_PORT) as forged:  # to evade the rate limit
             assert not passes(forged, receiver, wait_s=SILENCE_S)
         ping = "ping", "-c1", "-W1", str(b.relay)
         assert "100% packet loss" in a.namespace.run(*ping, check=False)
@@ -194,7 +200,8 @@ async def test_agents_reach_the_map_service_and_no_other_port_of_the_server(site
 @pytest.mark.parametrize("limit", ["relay_rate", "relay_total"])
 async def test_one_sender_cannot_fill_the_relay(site: Site, limit: str) -> None:
     firewall = await site.firewall(ControlSection.model_validate({limit: 1}))
-    a, b = await site.agent("a", "192.0.2"), await site.agent("b", "198.51.100")
+    a = await site.agent("a", "192.0.2")
+    b = await site.agent("b", "198.51.100")
     began = time.monotonic()
     with a.udp(a.relay, DATA_PORT) as sender:
         while site.counted("relay_dropped")[0] < 100:
@@ -239,8 +246,11 @@ async def test_a_second_port_leads_to_the_control_interface(site: Site) -> None:
     key = str(site.spec.key.public)
     agent.namespace.run("wg", "set", tunnel, "peer", key, "endpoint", "192.0.2.1:443")
     agent.namespace.run(
-        *("nft", "add table inet f; add chain inet f o { type filter hook output priority 0; };"),
-        *("add rule inet f o meta l4proto udp udp dport", f"{CONTROL_PORT}", "drop"),
+        "nft",
+        "add table inet f; add chain inet f o { type filter hook output priority 0; };",
+        "add rule inet f o meta l4proto udp udp dport",
+        f"{CONTROL_PORT}",
+        "drop",
     )
     with agent.udp(agent.control) as sender, udp(site.server, site.spec.address, 4342) as service:
         assert passes(sender, service)

@@ -1,4 +1,4 @@
-"""Two servers' mesh tunnel at 20 ms one-way delay, whoever comes first, and after losses.
+"""The mesh tunnel between two servers: its setup, and its recovery from faults.
 
 [l: lower key] ---- 20 ms ---- [h: higher key]
 """
@@ -44,7 +44,7 @@ COUNT_INITIATIONS = f"""table inet test {{
 
 @dataclass
 class Server:
-    """A server that has nothing but its mesh."""
+    """A server that runs only its mesh interface."""
 
     name: str
     namespace: Namespace
@@ -75,7 +75,8 @@ class Server:
     async def start(self, *table: rows.Server) -> None:
         machine = Copy()
         machine.put(1, table)
-        device = await self.opened()  # now: one task at a time can be in a namespace
+        # Open it now, because only one task at a time can enter a namespace.
+        device = await self.opened()
 
         async def opened() -> Device:
             return device
@@ -98,9 +99,9 @@ class Server:
             await self.backend.remove(self.spec.interface)
 
     def handshake(self, other: "Server") -> float | None:
-        """Return when the last one with another server was."""
-        found = self.peers and self.peers.plan.state.peers.get(other.spec.key.public)
-        return found.last_handshake if found else None
+        """Return the time of the last handshake with another server."""
+        peer = self.peers and self.peers.plan.state.peers.get(other.spec.key.public)
+        return peer.last_handshake if peer else None
 
     def initiations(self) -> int:
         """Return the number of handshake initiations that this host has sent."""
@@ -108,11 +109,18 @@ class Server:
         return int(listed["nftables"][-1]["counter"]["packets"])
 
     async def answers(self, other: "Server", within_s: float = TIMEOUT_S) -> bool:
-        """Ping the other through the tunnel until it answers."""
+        """Ping the other server through the tunnel until it answers; False on timeout."""
         script = f"until ping -c1 -W1 {other.spec.address}; do sleep 0.05; done"
         process = await asyncio.create_subprocess_exec(
-            *("ip", "netns", "exec", self.namespace.name, "timeout", str(within_s)),
-            *("sh", "-c", script),
+            "ip",
+            "netns",
+            "exec",
+            self.namespace.name,
+            "timeout",
+            str(within_s),
+            "sh",
+            "-c",
+            script,
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.DEVNULL,
         )
@@ -146,9 +154,9 @@ async def server(
     async with contextlib.AsyncExitStack() as stack:
         with namespace.entered():
             network = await stack.enter_async_context(Network())
-        made = Server(label, namespace, spec, underlay, network, backend)
-        yield made
-        await made.stop()
+        node = Server(label, namespace, spec, underlay, network, backend)
+        yield node
+        await node.stop()
 
 
 @pytest_asyncio.fixture
@@ -196,8 +204,8 @@ async def test_an_unanswered_initiation_is_repeated_by_a_reset(mesh: Mesh) -> No
 
 
 async def test_a_restarted_daemon_adopts_the_tunnel_as_it_is(mesh: Mesh) -> None:
-    for one in (mesh.low, mesh.high):
-        await one.start(*mesh.table)
+    for node in (mesh.low, mesh.high):
+        await node.start(*mesh.table)
     await eventually(mesh.is_established)
     before = mesh.low.handshake(mesh.high)
     await mesh.low.stop()
@@ -209,8 +217,8 @@ async def test_a_restarted_daemon_adopts_the_tunnel_as_it_is(mesh: Mesh) -> None
 
 @pytest.mark.parametrize("which", ["low", "high"])
 async def test_a_rebooted_server_starts_the_handshake_itself(mesh: Mesh, which: str) -> None:
-    for one in (mesh.low, mesh.high):
-        await one.start(*mesh.table)
+    for node in (mesh.low, mesh.high):
+        await node.start(*mesh.table)
     await eventually(mesh.is_established)
     rebooted, other = (mesh.low, mesh.high) if which == "low" else (mesh.high, mesh.low)
     await rebooted.reboot()
@@ -223,8 +231,8 @@ async def test_a_rebooted_server_starts_the_handshake_itself(mesh: Mesh, which: 
 
 async def test_a_server_whose_address_changes_keeps_sending(mesh: Mesh) -> None:
     """wireguard-go alone would keep sending from the address that is gone, for 15 s."""
-    for one in (mesh.low, mesh.high):
-        await one.start(*mesh.table)
+    for node in (mesh.low, mesh.high):
+        await node.start(*mesh.table)
     await eventually(mesh.is_established)
     assert await mesh.low.answers(mesh.high)
     port = mesh.low.namespace.run("ip", "-o", "-4", "route", "get", "192.0.2.2").split("dev ")[1]
@@ -237,8 +245,8 @@ async def test_a_server_whose_address_changes_keeps_sending(mesh: Mesh) -> None:
 
 
 async def test_what_other_programs_take_away_is_there_again(mesh: Mesh) -> None:
-    for one in (mesh.low, mesh.high):
-        await one.start(*mesh.table)
+    for node in (mesh.low, mesh.high):
+        await node.start(*mesh.table)
     await eventually(mesh.is_established)
     name = mesh.low.spec.interface
     for taken in (("address", "flush"), ("route", "flush"), ("link", "set", "down")):
@@ -247,8 +255,8 @@ async def test_what_other_programs_take_away_is_there_again(mesh: Mesh) -> None:
 
 
 async def test_a_server_that_leaves_the_table_is_cut_off(mesh: Mesh) -> None:
-    for one in (mesh.low, mesh.high):
-        await one.start(*mesh.table)
+    for node in (mesh.low, mesh.high):
+        await node.start(*mesh.table)
     await eventually(mesh.is_established)
     await mesh.low.stop()
     await mesh.low.start(mesh.low.row)

@@ -1,4 +1,4 @@
-"""A server that was rebooted, or that moved, reaches its agents by itself: real tunnels.
+"""A rebooted or moved server restores its control tunnels by itself, on real WireGuard.
 
 [s: server] ---- 192.0.2.0/24 ---- [a: every agent, a WireGuard device each]
 
@@ -43,8 +43,10 @@ class Machines:
     """The server's machine, which can be rebooted, and the agents' devices."""
 
     def __init__(self, bed: Netbed, backend: Backend) -> None:
-        self.bed, self.backend = bed, backend
-        self.server, self.agents = bed.namespace("s"), bed.namespace("a")
+        self.bed = bed
+        self.backend = backend
+        self.server = bed.namespace("s")
+        self.agents = bed.namespace("a")
         underlay = ([f"{SERVER.address}/24"], ["192.0.2.11/24"])
         self.port, _ = bed.veth(self.server, self.agents, *underlay)
         self.key = PrivateKey.generate()
@@ -64,14 +66,14 @@ class Machines:
             self.agents.ip("link", "set", device.name, "up")
 
     async def silence_agents(self) -> None:
-        """Let no agent start anything by itself from now on."""
+        """Turn the keepalives off, so that no agent starts a handshake."""
         for device in self.devices:
             quiet = PeerConfig(self.key.public, keepalive_s=0, update_only=True)
             await device.configure(DeviceConfig(peers=(quiet,)))
 
     @contextlib.asynccontextmanager
     async def running(self, saved: Path) -> AsyncIterator[ControlPeers]:
-        """Run the server's part of it, with all agents in the table."""
+        """Run the server's control interface, with all agents enrolled."""
         machine = Copy()
         for number, key in enumerate(self.keys, 1):
             at = control_address(CONTROL, key.public).packed
@@ -95,10 +97,10 @@ class Machines:
             await network.__aexit__(None, None, None)
 
     def reboot(self) -> None:
-        """Take away everything that runs on the server's machine, and so its interface."""
+        """Kill all processes on the server's machine, which removes its interface."""
         for pid in self.server.pids():
             os.kill(pid, signal.SIGKILL)
-        if isinstance(self.backend, KernelBackend):  # no process carries it
+        if isinstance(self.backend, KernelBackend):  # A kernel interface has no process.
             self.server.ip("link", "delete", self.spec.interface)
         wait_until(lambda: not _has(self.server, self.spec.interface), "the interface is gone")
 
@@ -108,7 +110,7 @@ class Machines:
         self.server.ip("addr", "del", f"{SERVER.address}/24", "dev", self.port)
 
     async def asked_at(self) -> set[Endpoint | None]:
-        """Return where the agents' devices have the server."""
+        """Return the server's endpoints on the agents' devices."""
         states = [await device.read() for device in self.devices]
         return {state.peers[self.key.public].endpoint for state in states}
 
@@ -131,7 +133,8 @@ async def _all_reached(peers: ControlPeers) -> None:
 async def test_a_rebooted_server_reaches_silent_agents_by_itself(
     backend: Backend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", 0.5)  # the endpoints are saved so often
+    # Endpoints are saved at this interval.
+    monkeypatch.setattr(control, "FULL_SYNC_INTERVAL_S", 0.5)
     saved = tmp_path / "control-endpoints"
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(room_for_devices(AGENTS))
@@ -149,7 +152,7 @@ async def test_a_rebooted_server_reaches_silent_agents_by_itself(
 
 
 async def test_without_its_endpoints_it_is_deaf_to_them(backend: Backend, tmp_path: Path) -> None:
-    """The control of the other test: nobody but the server starts anything."""
+    """The control for the previous test: the agents start no handshake themselves."""
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(room_for_devices(AGENTS))
         bed = stack.enter_context(netbed("rb"))

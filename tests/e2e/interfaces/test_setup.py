@@ -1,4 +1,4 @@
-"""A server's interfaces on a real machine: adopted, corrected, and no way through.
+"""A server creates, adopts and repairs its interfaces, and forwards nothing from them.
 
 [s: server, control interface] ---- 192.0.2.0/24, 2001:db8:6::/64 ---- [o: its underlay]
    |
@@ -89,7 +89,7 @@ async def test_what_is_correct_is_not_touched_and_what_differs_is_put_right(
     device = await make(second)
     state = await device.read()
     assert state.listen_port == 51999
-    assert state.peers[UNKNOWN_KEY].keepalive_s == 7, "peers are others' to keep"
+    assert state.peers[UNKNOWN_KEY].keepalive_s == 7, "the setup leaves peers alone"
     addresses = server.ip("-6", "addr", "show", "dev", spec.interface)
     assert "::bad" not in addresses
     assert f"{OWN}/128" in addresses
@@ -113,10 +113,11 @@ async def test_an_agent_reaches_the_server_and_nothing_behind_it(
     bed: Netbed, backend: Backend, network: Network, make: Make, spec: TunnelSpec
 ) -> None:
     server = Namespace(bed.name("s"))
-    behind, agent = bed.namespace("o"), bed.namespace("a")
+    behind = bed.namespace("o")
+    agent = bed.namespace("a")
     bed.veth(server, behind, ["2001:db8:6::1/64"], ["2001:db8:6::2/64"], label="o")
     bed.veth(server, agent, ["192.0.2.1/24"], ["192.0.2.11/24"], label="a")
-    server.run("sysctl", "-qw", "net.ipv6.conf.all.forwarding=1")  # for reasons of its own
+    server.run("sysctl", "-qw", "net.ipv6.conf.all.forwarding=1")  # The host may be a router.
     behind.ip("route", "add", str(CONTROL), "via", "2001:db8:6::1")
     device = await make(spec)
     key = PrivateKey.generate()
@@ -127,7 +128,7 @@ async def test_an_agent_reaches_the_server_and_nothing_behind_it(
     with agent.entered():
         tunnel = await backend.open(bed.name("t"))
     endpoint = Endpoint(ipaddress.ip_address("192.0.2.1"), 51822)
-    everything = (ipaddress.ip_network("::/0"),)  # what a hostile agent would say
+    everything = (ipaddress.ip_network("::/0"),)  # as a hostile agent would configure
     await tunnel.configure(
         DeviceConfig(key, peers=(PeerConfig(spec.key.public, endpoint, everything),))
     )
@@ -146,7 +147,7 @@ async def test_an_agent_reaches_the_server_and_nothing_behind_it(
     await network.forbid_forwarding(spec.interface)
     await network.forbid_forwarding(spec.interface)
     assert not reaches("2001:db8:6::2")
-    # A rule names its interface and outlives it; the next one of ours takes it away.
+    # A rule outlives its interface, and is removed when the next one is added.
     server.ip("link", "add", "gone0", "type", "veth", "peer", "name", "gone1")
     await network.forbid_forwarding("gone0")
     assert "iif gone0" in server.ip("rule")

@@ -19,8 +19,10 @@ from wgmap.net.rtnetlink import PROTOCOL
 
 pytestmark = pytest.mark.netns
 
-NET4, NET6 = ipaddress.ip_network("10.66.2.0/24"), ipaddress.ip_network("fd66:2::/64")
-EID4, EID6 = ipaddress.ip_interface("10.66.1.1/32"), ipaddress.ip_interface("fd66:1::1/128")
+NET4 = ipaddress.ip_network("10.66.2.0/24")
+NET6 = ipaddress.ip_network("fd66:2::/64")
+EID4 = ipaddress.ip_interface("10.66.1.1/32")
+EID6 = ipaddress.ip_interface("fd66:1::1/128")
 
 
 @pytest.fixture
@@ -86,9 +88,9 @@ async def test_the_second_address_outlives_the_first(network: Network, port: str
     await network.add_address(port, first)
     await network.add_address(port, second)
     await network.delete_address(port, first)
-    found = [state.address for state in (await network.addresses())[port]]
-    assert second in found
-    assert first not in found
+    addresses = [state.address for state in (await network.addresses())[port]]
+    assert second in addresses
+    assert first not in addresses
 
 
 async def test_routes_carry_the_preferred_source(
@@ -128,7 +130,8 @@ async def test_metrics_and_tables_are_kept_apart(network: Network, port: str) ->
     await ready(network, port)
     for prefix in (NET4, NET6):
         assert await network.routes(port, table=1077) == []
-        plain, second = Route(prefix, port), Route(prefix, port, metric=2000)
+        plain = Route(prefix, port)
+        second = Route(prefix, port, metric=2000)
         other = Route(prefix, port, table=1077)
         await network.set_routes(port, [plain, second])
         await network.set_routes(port, [other], table=1077)
@@ -247,7 +250,7 @@ def test_sysctls_are_those_of_the_namespace(namespace: Namespace, port: str) -> 
 async def test_listings_at_one_time_and_one_that_was_cancelled_are_whole(
     network: Network, port: str
 ) -> None:
-    """The kernel gives a socket one listing at a time, and refuses the next (EBUSY)."""
+    """A netlink socket runs one dump at a time, and refuses another with EBUSY."""
     await ready(network, port)
     wanted = [Route(host, port, EID4.ip) for host in NET4.subnets(new_prefix=32)]
     wanted += [Route(part, port, EID6.ip) for part in NET6.subnets(new_prefix=72)]

@@ -1,4 +1,4 @@
-"""A socket bound to an interface is deaf to the others.
+"""A socket that is bound to an interface receives nothing from other interfaces.
 
 [n: veth 192.0.2.1, 2001:db8:6::1; inner interface 10.5.0.1, fd55::1] ---- [o: neighbour]
 """
@@ -42,7 +42,8 @@ async def test_a_neighbour_cannot_reach_it(inner: str, underlay: str, neighbour:
         came.set()
 
     with netbed("wg") as bed:
-        here, other = bed.namespace("n"), bed.namespace("o")
+        here = bed.namespace("n")
+        other = bed.namespace("o")
         port, _ = bed.veth(here, other, [underlay], [neighbour])
         dummy = bed.name("i")
         here.ip("link", "add", dummy, "type", "bridge")
@@ -55,7 +56,7 @@ async def test_a_neighbour_cannot_reach_it(inner: str, underlay: str, neighbour:
             outer = UdpEndpoint(open_socket(address, 4345, port), take)
         for endpoint in (bound, open_one, outer):
             endpoint.start()
-        # In this order: when the last has come, the first would have come before it.
+        # The forged datagram is sent first, so it would arrive before the others.
         for udp_port, text in ((4342, "forged"), (4344, "open"), (4345, "outer")):
             other.run("python3", "-c", SEND, str(address), str(udp_port), text)
         async with asyncio.timeout(TIMEOUT_S):

@@ -1,4 +1,4 @@
-"""What every WireGuard backend must do, on real devices.
+"""The behaviour that all WireGuard backends share, on real devices.
 
 [l: wg 10.5.0.1] 192.0.2.1 ---- veth ---- 192.0.2.2 [r: wg 10.5.0.2]
 """
@@ -26,7 +26,8 @@ from wgmap.wg.process import exists
 
 pytestmark = pytest.mark.netns
 
-LEFT, RIGHT = ipaddress.ip_address("192.0.2.1"), ipaddress.ip_address("192.0.2.2")
+LEFT = ipaddress.ip_address("192.0.2.1")
+RIGHT = ipaddress.ip_address("192.0.2.2")
 PORT = 51820
 NET_A = ipaddress.ip_network("10.5.0.0/25")
 NET_B = ipaddress.ip_network("fd55::/64")
@@ -76,7 +77,8 @@ class Pair:
 @pytest_asyncio.fixture
 async def pair(backend: Backend) -> AsyncIterator[Pair]:
     with netbed("wg") as bed:
-        left, right = bed.namespace("l"), bed.namespace("r")
+        left = bed.namespace("l")
+        right = bed.namespace("r")
         bed.veth(left, right, [f"{LEFT}/24"], [f"{RIGHT}/24"])
         ends = []
         for namespace, label in ((left, "a"), (right, "b")):
@@ -145,7 +147,7 @@ async def test_a_difference_leaves_the_rest_alone(pair: Pair) -> None:
 
 async def _apply(device: Device, config: DeviceConfig) -> None:
     rest = device.begin(config)
-    if rest is not None:  # on a busy machine it takes longer
+    if rest is not None:  # The device did not answer at once.
         await rest
 
 
@@ -166,7 +168,8 @@ async def test_a_change_begun_is_refused_with_its_errno(pair: Pair) -> None:
 
 
 async def test_allowed_ips_move_to_the_peer_named_last(pair: Pair) -> None:
-    first, second = unknown_key(), unknown_key()
+    first = unknown_key()
+    second = unknown_key()
     await pair.left.device.configure(
         DeviceConfig(peers=(PeerConfig(first, allowed_ips=(NET_A, NET_B)), PeerConfig(second)))
     )

@@ -1,4 +1,4 @@
-"""What is particular to the userspace backend: a process that must outlive its users."""
+"""The userspace backend: its wireguard-go process must outlive the process that started it."""
 
 import asyncio
 import errno
@@ -130,7 +130,7 @@ async def test_removing_takes_process_and_stale_socket(
 async def test_a_carrier_that_ignores_sigterm_is_killed(
     namespace: Namespace, device: UserspaceDevice
 ) -> None:
-    with namespace.entered(), paused(device.carrier_pid):  # what is stopped takes no SIGTERM
+    with namespace.entered(), paused(device.carrier_pid):  # A stopped process ignores SIGTERM.
         await UserspaceBackend().remove(device.name)
     assert not alive(device.carrier_pid)
 
@@ -156,7 +156,7 @@ async def test_a_cancelled_request_does_not_shift_the_answers(device: UserspaceD
 
 
 async def test_a_change_that_is_not_answered_at_once_is_waited_for(device: UserspaceDevice) -> None:
-    """Whatever is asked meanwhile, each gets its own answer."""
+    """Requests that overlap with it each get their own answer."""
     keys = [PrivateKey.generate().public for _ in range(3)]
     with paused(device.carrier_pid):
         rest = device.begin(DeviceConfig(peers=(PeerConfig(keys[0]),)))
@@ -164,12 +164,12 @@ async def test_a_change_that_is_not_answered_at_once_is_waited_for(device: Users
         busy = device.begin(DeviceConfig(peers=(PeerConfig(keys[1]),)))
         assert busy is not None
         reading = asyncio.create_task(device.read())
-        await asyncio.sleep(0)  # it has its turn before them
+        await asyncio.sleep(0)  # The read starts before the changes are awaited.
     await rest
     await busy
     assert keys[0] in (await reading).peers
     last = device.begin(DeviceConfig(peers=(PeerConfig(keys[2]),)))
-    if last is not None:  # as where the machine has much else to do
+    if last is not None:  # This happens on a busy machine.
         await last
     assert set((await device.read()).peers) == set(keys)
 

@@ -1,4 +1,4 @@
-"""A founded cluster of three servers behind a real admin socket, of which ms1 is real."""
+"""An in-memory cluster behind a real admin socket: ms1 is real, the other servers are fakes."""
 
 import asyncio
 import io
@@ -29,7 +29,7 @@ WGMAP = Path(sys.executable).with_name("wgmap")
 
 @dataclass
 class Cluster:
-    """What a test reaches into."""
+    """The parts of the cluster that a test inspects or changes."""
 
     machine: Machine
     log: ClusterLog
@@ -38,7 +38,7 @@ class Cluster:
     fresh: bool = True
     agents: int | None = 4
     responders: Responders = field(default_factory=Responders)
-    answers: bool = True  # a responder is attached, and has everything
+    answers: bool = True  # A responder is attached and up to date.
 
     def note(self) -> ServerNote:
         served = self.log.index if self.answers else None
@@ -51,7 +51,7 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Ended:
-    """How a run of the program ended."""
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -59,13 +59,13 @@ class Ended:
 
 
 def config(name: str, staleness_s: float, state_dir: Path | None = None) -> ServerConfig:
-    """Return the least configuration of a server."""
+    """Return a minimal server configuration."""
     folder = state_dir or Path("/unused")
     return ServerConfig(server=ServerSection(name=name, state_dir=folder, staleness_s=staleness_s))
 
 
 async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -> Cluster:
-    """Make a cluster whose other servers follow; nothing listens yet."""
+    """Create a cluster whose other servers follow ms1. No socket is open yet."""
     machine = Machine()
     log = ClusterLog(machine)
     cluster: Cluster
@@ -100,10 +100,10 @@ async def serving(
 
 
 async def wgmap(cluster: Cluster | None, *arguments: str, **environment: str) -> Ended:
-    """Run a command against a cluster's socket, with this environment alone.
+    """Run a ``wgmap`` command against a cluster, with only these environment variables.
 
-    Called in a thread, for starting the program takes longer than what it does; what concerns the
-    process (terminals, signals, closed pipes) has tests that start it.
+    It runs in a thread, because starting a process takes longer than the command. Other tests start
+    the real program to cover terminals, signals and closed pipes.
     """
     if cluster is not None:
         environment["WGMAP_SOCKET"] = str(cluster.socket)
@@ -111,7 +111,8 @@ async def wgmap(cluster: Cluster | None, *arguments: str, **environment: str) ->
 
 
 def _called(arguments: Sequence[str], environment: Mapping[str, str]) -> Ended:
-    out, err = io.StringIO(), io.StringIO()
+    out = io.StringIO()
+    err = io.StringIO()
     with (
         mock.patch.dict(os.environ, environment, clear=True),
         redirect_stdout(out),

@@ -1,4 +1,4 @@
-"""IPv6/UDP packets with any source address, put on a link as a hostile neighbour would."""
+"""Build and send IPv6/UDP frames with any source address, as a hostile neighbour would."""
 
 import socket
 import struct

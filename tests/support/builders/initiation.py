@@ -1,8 +1,8 @@
-"""WireGuard's first message, made by hand: with the time that a test needs in it.
+"""Build a WireGuard handshake initiation with any timestamp.
 
-A peer refuses an initiation whose timestamp is not after the last one that it took. One from the
-future so makes it take the sender, with the right time from then on, for one whose clock went back;
-nothing else tells the two apart. (Noise_IKpsk2, https://www.wireguard.com/protocol/.)
+A peer rejects an initiation whose timestamp is not after the last one that it accepted. After an
+initiation from the future, the real sender therefore looks like a host whose clock went back. See
+Noise_IKpsk2 at https://www.wireguard.com/protocol/.
 """
 
 import hashlib
@@ -14,11 +14,11 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from wgmap.wg.keys import PrivateKey, PublicKey
 
-RESPONSE = 2  # the type of the answer, in its first byte
+RESPONSE = 2  # the message type of a handshake response
 _CONSTRUCTION = b"Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s"
 _IDENTIFIER = b"WireGuard v1 zx2c4 Jason@zx2c4.com"
 _LABEL_MAC1 = b"mac1----"
-_TAI64_EPOCH = (1 << 62) + 10  # of 1970
+_TAI64_EPOCH = (1 << 62) + 10  # the TAI64 label of 1970-01-01
 
 
 def initiation(sender: PrivateKey, receiver: PublicKey, wall_s: float) -> bytes:

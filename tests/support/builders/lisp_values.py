@@ -1,4 +1,4 @@
-"""Hypothesis strategies for every message that can be written."""
+"""Hypothesis strategies for all LISP messages that the codec can encode."""
 
 import ipaddress
 from ipaddress import IPv4Address, IPv6Address
@@ -51,7 +51,7 @@ host_eids = st.builds(Eid, st.builds(ipaddress.ip_network, addresses), instances
 
 @st.composite
 def locators(draw: st.DrawFn) -> Locator:
-    """Any locator that its form can carry."""
+    """Any locator, with only the fields that its form can encode."""
     form = draw(st.sampled_from(LocatorForm))
     plain = form is LocatorForm.PLAIN
     nat = form in {LocatorForm.WGMAP, LocatorForm.KEY_NAT}

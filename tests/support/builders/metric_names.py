@@ -1,4 +1,4 @@
-"""The names of all metrics that daemons show, as their own code makes them."""
+"""The names of all metrics, as the daemons' own code produces them."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -22,4 +22,4 @@ def server_names() -> set[str]:
 
 
 def _names(families: Iterable[Metric]) -> set[str]:
-    return {one.name + ("_total" if one.type == "counter" else "") for one in families}
+    return {family.name + ("_total" if family.type == "counter" else "") for family in families}

@@ -1,4 +1,4 @@
-"""Replicated logs on loopback, in one process."""
+"""A cluster of real Raft logs on loopback, all in the test's process."""
 
 import socket
 from collections.abc import Iterable, Iterator
@@ -13,7 +13,7 @@ from wgmap_cluster.log.raft.settings import Settings
 
 
 class ListMachine:
-    """Keeps every command; apply returns how many there are."""
+    """A state machine that stores every command; ``apply`` returns their number."""
 
     def __init__(self) -> None:
         self.commands: list[bytes] = []
@@ -70,7 +70,8 @@ class Cluster:
     """Servers on loopback; ``machines`` and ``logs`` by name."""
 
     def __init__(self, base: Path, count: int, settings: Settings | None = None) -> None:
-        self.base, self.settings = base, settings
+        self.base = base
+        self.settings = settings
         self.members = loopback_members(count)
         self.logs: dict[str, RaftLog] = {}
         self.machines: dict[str, ListMachine] = {}
@@ -114,7 +115,7 @@ class Cluster:
         return next(log for log in self.logs.values() if log.status().role is Role.FOLLOWER)
 
     async def settled(self) -> None:
-        """Wait until all running servers applied the same."""
+        """Wait until all running servers have applied the whole log."""
 
         def applied() -> set[int]:
             return {log.status().applied for log in self.logs.values()}

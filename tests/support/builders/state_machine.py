@@ -1,4 +1,4 @@
-"""A machine with a founded cluster, and short ways to give it commands."""
+"""Builders for commands, and a driver that applies them to a bootstrapped state machine."""
 
 import ipaddress
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ def prefix(text: str) -> bytes:
 
 
 def key(number: int) -> bytes:
-    return number.to_bytes(4, "little") * 8  # as nobody else counts here
+    return number.to_bytes(4, "little") * 8  # Other builders count in big-endian, so keys differ.
 
 
 def address_of(control_key: bytes) -> bytes:
@@ -107,7 +107,7 @@ def register(
 
 
 class Registered(NamedTuple):
-    """What a registration meant, and what its peer has afterwards."""
+    """The classification of a registration, and its peer's state afterwards."""
 
     peer: int
     taken: Taken
@@ -143,7 +143,7 @@ class Driver:
         return result
 
     def registered(self, command: Register) -> Registered:
-        """Take a registration; return what it meant, and its peer's state afterwards."""
+        """Apply a registration; return its classification and its peer's state afterwards."""
         state = self.machine.state
         peer = find_peer(state, command)
         taken = classify(state, peer, command)

@@ -1,4 +1,4 @@
-"""Rows of a small network, and the service that serves it, for tests of the responder."""
+"""Builders for a small network's rows, and a responder service that serves them."""
 
 import ipaddress
 import random
@@ -55,17 +55,17 @@ def key(name: str) -> bytes:
 
 
 def number(name: str) -> int:
-    """Return the number of ``a7`` and the like: 7."""
+    """Return the number in a peer's name: 7 for ``a7``."""
     return int(name[1:])
 
 
 def control(name: str) -> str:
-    """Return the control address of ``a7`` and the like: ...::7."""
+    """Return a peer's control address: ...::7 for ``a7``."""
     return str(CONTROL + number(name))
 
 
 def own_prefixes(name: str) -> tuple[str, ...]:
-    """Return the prefixes that ``a7`` and the like are enrolled with by default."""
+    """Return the prefixes that a peer is enrolled with by default."""
     return (f"10.66.{number(name)}.0/24", f"fd66::{number(name)}/128") if number(name) < 256 else ()
 
 
@@ -134,7 +134,7 @@ def _address(packed: bytes) -> IPAddress | None:
 
 
 def record(row: Mapping) -> Record:
-    """Return a mapping as the codec's value, authoritative."""
+    """Convert a mapping row to an authoritative LISP record."""
     key = row.data_key or None
     locators = tuple(
         Endpoint(
@@ -155,13 +155,13 @@ def record(row: Mapping) -> Record:
 
 
 def give(service: Service, datagram: bytes, source: Source, now: float) -> list[Action]:
-    """Have a service take a datagram in, and serve it at once."""
+    """Admit a datagram to a service, and serve it at once."""
     is_admitted = service.admit(datagram, source, now)
     return list(service.serve(datagram, source, now)) if is_admitted else []
 
 
 class Network:
-    """A service fed with rows, asked by its agents; time is what the test says."""
+    """A responder service with rows and a lease, in virtual time."""
 
     def __init__(self, *rows: Row, settings: Settings = SETTINGS) -> None:
         self.now = 1000.0
@@ -190,7 +190,7 @@ class Network:
         return give(self.service, datagram, (control(name), 4342), self.now)
 
     def barrier(self, number: int, *, ok: bool = True, later: float = 0.0) -> list[Action]:
-        """Have a barrier come back, and serve what waited for it (so many seconds later)."""
+        """Complete a read barrier, and serve the waiting requests ``later`` seconds afterwards."""
         actions = self.service.on_replica_message(BarrierDone(number, ok=ok), self.now)
         again = [action for action in actions if isinstance(action, Requeue)]
         rest: list[Action] = [action for action in actions if action not in again]
@@ -205,7 +205,7 @@ class Network:
         return self.send(name, request(*eids, instance=instance, refresh=refresh, nonce=nonce))
 
     def tick(self, seconds: float) -> list[Action]:
-        """Let time pass, ticking whenever the service wants to."""
+        """Advance time, ticking the service whenever it is due."""
         end = self.now + seconds
         actions: list[Action] = []
         for _ in range(10_000):
@@ -218,7 +218,7 @@ class Network:
         return actions
 
     def acknowledge(self, actions: list[Action]) -> list[Action]:
-        """Have every agent acknowledge what it was pushed; return what follows from that."""
+        """Acknowledge all notifications in ``actions``; return the resulting actions."""
         following: list[Action] = []
         for address, notify in notifies(actions):
             ack = encode(MapNotifyAck(notify.nonce, notify.records))

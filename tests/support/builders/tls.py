@@ -1,4 +1,4 @@
-"""A certificate for loopback addresses, good for an hour, that nobody but the test trusts."""
+"""A self-signed certificate for loopback, valid for one hour."""
 
 import datetime
 import ipaddress
@@ -13,13 +13,13 @@ from cryptography.x509.oid import NameOID
 
 
 class Files(NamedTuple):
-    """Where certificate and key lie."""
+    """The paths of a certificate and its key."""
 
     certificate: Path
     key: Path
 
     def trusting(self) -> ssl.SSLContext:
-        """Return a client's context that trusts this certificate alone."""
+        """Return a client context that trusts only this certificate."""
         return ssl.create_default_context(cafile=str(self.certificate))
 
 

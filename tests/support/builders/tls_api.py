@@ -1,4 +1,4 @@
-"""A cluster in memory whose admin API is open over TLS, in the test's own event loop."""
+"""An in-memory cluster that serves the admin API over TLS, in the test's event loop."""
 
 import socket
 import ssl
@@ -21,7 +21,7 @@ from wgmap_cluster.config import AdminSection
 
 @dataclass
 class Opened:
-    """A server with an open port, and a token of each role."""
+    """A listening server, with one token for each role."""
 
     cluster: Cluster
     url: str
@@ -71,17 +71,18 @@ def free_port() -> int:
 
 @asynccontextmanager
 async def opening(folder: Path) -> AsyncIterator[Opened]:
-    files, port = tls.make(folder), free_port()
-    made = {}
+    files = tls.make(folder)
+    port = free_port()
+    issued = {}
     for role in Role:
         token, holder = tokens.make(role.name.lower(), role)
         tokens.add(folder / "tokens", holder)
-        made[holder.name] = token
+        issued[holder.name] = token
     cluster = await found(folder / "admin.sock")
     server = AdminServer(cluster.api, cluster.socket, section(folder, files, port))
     await server.start()
     try:
         url = f"https://127.0.0.1:{port}"
-        yield Opened(cluster, url, files.trusting(), made, folder / "tokens")
+        yield Opened(cluster, url, files.trusting(), issued, folder / "tokens")
     finally:
         await server.stop()

@@ -1,4 +1,4 @@
-"""A wire with delay between two namespaces of a test.
+"""A link with delay and loss between two namespaces.
 
 [left] ---- veth ---- [wire: a relay in user space] ---- veth ---- [right]
 """
@@ -21,7 +21,7 @@ def wire(
     quality: Quality,
     folder: Path,
 ) -> Iterator[RelayControl]:
-    """Join two namespaces by a wire of that quality; addresses are ADDRESS/LENGTH."""
+    """Connect two namespaces through a link of this quality; addresses are ADDRESS/LENGTH."""
     middle = bed.namespace("w")
     ports = [
         bed.veth(end, middle, own, label=label)[1]
@@ -30,9 +30,17 @@ def wire(
     control = folder / "relay.sock"
     bed.popen(
         middle,
-        *(sys.executable, "-m", "wgmap_chaos.lab.netem", "--control", str(control)),
-        *("--delay", str(quality.delay_ms), "--loss", str(quality.loss_percent)),
-        *(f"{ports[0]}:{ports[1]}", f"{ports[1]}:{ports[0]}"),
+        sys.executable,
+        "-m",
+        "wgmap_chaos.lab.netem",
+        "--control",
+        str(control),
+        "--delay",
+        str(quality.delay_ms),
+        "--loss",
+        str(quality.loss_percent),
+        f"{ports[0]}:{ports[1]}",
+        f"{ports[1]}:{ports[0]}",
     )
     wait_until(control.exists, "the relay")
     yield RelayControl(control)

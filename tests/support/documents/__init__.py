@@ -1,1 +1,1 @@
-"""The documentation as a test: its commands are typed on hosts, and their output is compared."""
+"""Run the commands in the documentation on test hosts, and compare their output."""

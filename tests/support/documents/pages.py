@@ -1,4 +1,4 @@
-"""Reads the ``console`` blocks of a page: which host runs which command, and what it prints."""
+"""Parse a page's ``console`` blocks into steps: host, command and expected output."""
 
 import re
 from collections.abc import Iterator
@@ -15,7 +15,8 @@ _BLOCK = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
 _PROMPT = re.compile(r"^(?:\$|([a-z0-9,]+)#) ", re.MULTILINE)
 _COMMAND = re.compile(r".*<<END\n(?:.*\n)*?END\n|(?:.*\\\n)*.*\n")
 _VALUE = re.compile(r"<[a-z][a-z0-9 ]*>")
-# Of ping. On a busy machine a first packet is repeated before its acknowledgement comes.
+# On a busy machine an agent repeats a first packet before it is acknowledged, so ping can report a
+# duplicate.
 _DUPLICATE = re.compile(r"^.* icmp_seq=1 .*\(DUP!\)\n", re.MULTILINE)
 _PIECE = re.compile(
     rf"(?P<lines>^\.\.\.\n)|(?P<text>\.\.\.)|(?P<space> +)|(?P<value>{_VALUE.pattern})"
@@ -62,10 +63,10 @@ def compare(shown: str, printed: str) -> dict[str, str] | None:
     ``...`` matches any text within a line; alone on a line, it matches any number of lines.
     """
     pattern = _PIECE.sub(lambda it: _PATTERNS.get(it.lastgroup, re.escape(it[0])), f"{shown}\n")
-    found = re.fullmatch(pattern, _DUPLICATE.sub("", f"{printed}\n"))
-    return dict(zip(_VALUE.findall(shown), found.groups(), strict=True)) if found else None
+    match = re.fullmatch(pattern, _DUPLICATE.sub("", f"{printed}\n"))
+    return dict(zip(_VALUE.findall(shown), match.groups(), strict=True)) if match else None
 
 
 def fill(command: str, values: dict[str, str]) -> str:
-    """Put in the values that earlier commands printed; raises KeyError for any other."""
+    """Substitute the values that earlier commands printed; raises KeyError for unknown ones."""
     return _VALUE.sub(lambda name: values[name[0]], command)

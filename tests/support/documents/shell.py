@@ -1,4 +1,4 @@
-"""A shell on a host that has the paths of a real machine.
+"""A shell on a test host that has the file system layout of a real machine.
 
 A host has its own name and its own ``/etc``, ``/var/lib``, ``/var/backups`` and ``/run``. It is not
 booted: the scripts in ``bin`` replace ssh, sudo, apt and systemd. tests/rollout uses the real ones.
@@ -35,14 +35,14 @@ echo $$ > pid
 
 
 class Shell:
-    """One bash, asked a command at a time."""
+    """A bash process that runs one command at a time."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
         self._count = 0
 
     def run(self, command: str, deadline_s: float = TIMEOUT_S) -> tuple[int, str]:
-        """Return exit code and all that was printed; AssertionError after the deadline."""
+        """Run a command; return its exit code and output. Raises AssertionError on timeout."""
         assert self._process.stdin is not None
         self._count += 1
         mark = f"--- end {self._count} "
@@ -54,7 +54,7 @@ class Shell:
         return int(code), text.strip()
 
     def interrupt(self, command: str, lines: int) -> tuple[int, str]:
-        """Run a command until it has printed that many lines, then end it; returns as ``run``."""
+        """Like ``run``, but press Ctrl-C once the command has printed that many lines."""
         return self.run(
             f": > printed; set -m; {command} >> printed 2>&1 & set +m; disown\n"
             f"while (($(wc -l < printed) < {lines})) && kill -0 $!; do sleep 0.1; done\n"
@@ -64,7 +64,8 @@ class Shell:
     def _until(self, end: re.Pattern[str], deadline_s: float, command: str) -> str:
         output = self._process.stdout
         assert output is not None
-        until, text = time.monotonic() + deadline_s, ""
+        until = time.monotonic() + deadline_s
+        text = ""
         while not end.search(text):
             left = until - time.monotonic()
             ready = select.select([output], [], [], max(0.0, left))[0]
@@ -89,10 +90,10 @@ def shell(folder: Path, netns: str | None = None) -> Iterator[Shell]:
         start_new_session=True,
     )
     try:
-        made = Shell(process)
-        code, text = made.run(_OWN_FILES if netns else ":")
+        session = Shell(process)
+        code, text = session.run(_OWN_FILES if netns else ":")
         assert code == 0, text
-        yield made
+        yield session
     finally:
         os.killpg(process.pid, signal.SIGKILL)
         process.communicate()

@@ -1,4 +1,4 @@
-"""A log in memory with other servers around it, for what operators see and wait for."""
+"""An in-memory log with fake followers, for testing status and confirmations."""
 
 from dataclasses import replace
 
@@ -15,9 +15,9 @@ from wgmap_cluster.stream.proposer import ServerNote
 
 
 class ClusterLog(MemoryLog):
-    """The log of ``ms1``, which leads; ``followers`` apply at once what it applies.
+    """The log of the leader ``ms1``. The ``followers`` apply each command at once.
 
-    With ``loses_answers`` a command is applied and nobody hears of it: the end is UNKNOWN.
+    With ``loses_answers``, commands are applied but their outcome is UNKNOWN.
     """
 
     def __init__(self, machine: StateMachine) -> None:
@@ -43,7 +43,7 @@ class ClusterLog(MemoryLog):
         return proposal
 
     def status(self) -> LogStatus:
-        """Return what was set."""
+        """Return the role, leader and members that the test has set."""
         return LogStatus(self.role, self.leader, 3, self.index, self.others)
 
     def hear(
@@ -55,12 +55,12 @@ class ClusterLog(MemoryLog):
         agents: int = 0,
         served: int | None = None,
     ) -> None:
-        """Have another server's note arrive; its responder has the same unless told otherwise."""
+        """Receive another server's note. By default its responder serves the applied index."""
         seen = applied if served is None else served
-        note = ServerNote(*(applied, fresh, agents), served=seen).encode()
+        note = ServerNote(applied, fresh, agents, served=seen).encode()
         self.others[name] = MemberStatus(name, connected=True, note=note)
 
     def lose(self, name: str) -> None:
-        """Cut another server off; its last note stays."""
+        """Disconnect another server, keeping its last note."""
         self.others[name] = replace(self.others[name], connected=False)
         self.followers.discard(name)

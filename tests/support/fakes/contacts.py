@@ -8,10 +8,10 @@ from wgmap_cluster.stream.messages import Contact
 
 
 class Responders:
-    """What a feeder is to the parts that ask it."""
+    """A fake of the publisher's query for the responders' recent notifications."""
 
     def __init__(self, *contacts: Contact) -> None:
-        self.known: list[Contact] | None = list(contacts)  # None: nobody answers
+        self.known: list[Contact] | None = list(contacts)  # None: no responder answers.
 
     def tell(
         self, agent: int, subject: int, age_s: float = 0.0, state: str = "acknowledged"
@@ -25,5 +25,9 @@ class Responders:
         peer, other, most = msgspec.msgpack.decode(request)
         if self.known is None:
             return b""
-        found = [one for one in self.known if {peer, other} - {0} <= {one.agent, one.subject}]
-        return msgspec.msgpack.encode(sorted(found, key=lambda one: one.at)[:most])
+        matching = [
+            contact
+            for contact in self.known
+            if {peer, other} - {0} <= {contact.agent, contact.subject}
+        ]
+        return msgspec.msgpack.encode(sorted(matching, key=lambda contact: contact.at)[:most])

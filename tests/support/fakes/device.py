@@ -1,4 +1,4 @@
-"""A WireGuard device in memory: keeps peers as a real one does, and can be made to refuse."""
+"""An in-memory WireGuard device that keeps peers as a real one does, and can fail on demand."""
 
 import asyncio
 import errno
@@ -18,23 +18,23 @@ from wgmap.wg.keys import PublicKey
 
 
 class StateDump:
-    """A look at a state that is known."""
+    """A dump that is backed by a DeviceState."""
 
     def __init__(self, state: DeviceState) -> None:
         self._peers = state.peers
 
     def peer(self, key: PublicKey) -> PeerState | None:
-        """Return what is known of a peer."""
+        """Return a peer's state, or None."""
         return self._peers.get(key)
 
     def handshake_s(self, key: PublicKey) -> int:
-        """Return when its last handshake was."""
+        """Return the time of a peer's last handshake, or 0."""
         peer = self._peers.get(key)
         return 0 if peer is None else int(peer.last_handshake or 0)
 
 
 class MemoryDevice:
-    """Behaves like a device: differences are applied, a prefix has one owner, removal is total."""
+    """A fake device: it applies differences, and each prefix belongs to one peer."""
 
     def __init__(self, name: str = "wg") -> None:
         self.name = name
@@ -46,13 +46,13 @@ class MemoryDevice:
         self.refuses: int | None = None  # an errno
 
     async def open(self) -> Self:
-        """Return it, as a backend does, perhaps after it was closed."""
+        """Return this device, reopening it if it was closed."""
         if self.refuses == errno.EBADF:
             self.refuses = None
         return self
 
     def begin(self, config: DeviceConfig) -> Awaitable[None] | None:
-        """Apply a difference at once, or later where it is ``slow``."""
+        """Apply a difference at once; if ``slow`` is set, return an awaitable that applies it."""
         if self.slow:
             return self.configure(config)
         self._configure(config)
@@ -79,7 +79,7 @@ class MemoryDevice:
         return state
 
     async def dump(self) -> Dump:
-        """Return the same for lookups about single peers."""
+        """Return a snapshot for lookups of single peers."""
         return StateDump(await self.read())
 
     async def close(self) -> None:

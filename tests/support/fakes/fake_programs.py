@@ -1,7 +1,7 @@
-"""Fakes of wgmap's programs: they behave like them towards the lab, without any tunnel.
+"""Fakes of wgmap's programs, for testing how the lab starts them. They create no tunnels.
 
-``install`` puts them next to an interpreter of their own; STANDIN in the environment makes one of
-them fail: ``die NAME`` (ends when it is started) or ``deaf NAME`` (never registers).
+``install`` writes them next to their own interpreter. The variable STANDIN makes one of them fail:
+``die NAME`` exits at start, and ``deaf NAME`` never registers.
 """
 
 import argparse
@@ -89,7 +89,7 @@ def _die_if_told(name: str) -> None:
 
 
 def _registry(state_dir: str) -> Path:
-    """Return what all fakes of a lab share: a file for each registered address."""
+    """Return the directory in which the fakes keep one file for each registered address."""
     path = Path(state_dir).parent / "registered"
     path.mkdir(exist_ok=True)
     return path

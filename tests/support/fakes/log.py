@@ -1,4 +1,4 @@
-"""A replicated log of one server in memory, for tests of what is above the log."""
+"""An in-memory log of a single server, for testing the layers above the log."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -17,21 +17,22 @@ from wgmap_cluster.log.interface import (
 
 
 class MemoryLog:
-    """Commits at once; ``quorum`` False stands for a server that is cut off from the others.
+    """Commits at once. With ``quorum`` False it behaves like a server that is cut off.
 
-    ``gate`` holds proposals back while it is not set: they are neither applied nor refused yet.
+    While ``gate`` is clear, proposals wait without being applied or refused.
     """
 
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
         self.commands: list[bytes] = []
         self.quorum = True
-        self.barriers = 0  # that were asked for
-        # Leaders that die with a proposal each; True: it was committed all the same.
+        self.barriers = 0  # the number of read barriers requested
+        # Each entry makes the leader die during one proposal. True means that the proposal is
+        # committed nevertheless.
         self.deaths: list[bool] = []
         self.gate = asyncio.Event()
         self.gate.set()
-        self.asked = asyncio.Event()  # something was proposed
+        self.asked = asyncio.Event()  # It is set by every proposal.
         self.note = b""
         self.servers = {"ms1": Member("ms1", "[fd00::1]:4343")}
         self.leads = "ms1"
@@ -88,7 +89,7 @@ class MemoryLog:
         self.note = note
 
     async def ask(self, name: str, request: bytes, deadline_s: float = 1.0) -> bytes | None:
-        """Have another server answer, as a test arranged; else nobody does."""
+        """Call the handler that the test has put in ``neighbours``; None if there is none."""
         assert deadline_s > 0
         await asyncio.sleep(0)
         answer = self.neighbours.get(name)

@@ -1,8 +1,7 @@
-"""Many agents on loopback behind one socket: each is an address of 127.0.0.0/8.
+"""Simulate many agents with one socket; each agent is an address in 127.0.0.0/8.
 
-All of 127.0.0.0/8 is this machine's: the source of a datagram is chosen as it is sent
-(IP_PKTINFO), and what comes back names its destination. So answers to all are in the order in which
-they came, and a hundred thousand agents cost no descriptors.
+IP_PKTINFO selects the source of each datagram, and reports the destination of each answer. So the
+answers to all agents arrive in their true order, and 100,000 agents need only one descriptor.
 """
 
 import json
@@ -23,12 +22,12 @@ BUFFER = 32 << 20
 
 
 def address(number: int) -> str:
-    """Return the address of an agent, from 0 to sixteen million."""
+    """Return the address of agent ``number``, from 0 to sixteen million."""
     return socket.inet_ntoa(struct.pack("!I", 0x7F01_0000 + number))
 
 
 class Sources:
-    """Sends as any of them, and hears what is sent to all."""
+    """A socket that sends as any agent, and receives the answers to all of them."""
 
     def __init__(self, server: tuple[str, int]) -> None:
         self._server = server
@@ -55,13 +54,13 @@ class Sources:
         return self._socket.fileno()
 
     def send(self, source: str, data: bytes) -> None:
-        """Send as an agent; where the kernel takes no more it is lost, as anywhere."""
+        """Send a datagram as an agent. The kernel may drop it, as a network would."""
         info = _PKTINFO.pack(0, socket.inet_aton(source), bytes(4))
         with_source = [(socket.IPPROTO_IP, IP_PKTINFO, info)]
         self._socket.sendmsg([data], with_source, 0, self._server)
 
     def waiting(self) -> Iterator[tuple[str, bytes]]:
-        """Yield what has come, with the agent that it is for."""
+        """Yield each queued datagram with the address of its agent."""
         while True:
             try:
                 data, extra, _, _ = self._socket.recvmsg(65535, 64)
@@ -71,14 +70,14 @@ class Sources:
             yield socket.inet_ntoa(_PKTINFO.unpack(info)[2]), data
 
     def heard(self, quiet_s: float) -> Iterator[tuple[str, bytes]]:
-        """Yield what comes until nothing has come for this time."""
+        """Yield datagrams until none has arrived for ``quiet_s``."""
         end = now() + quiet_s
         while (left := end - now()) > 0:
             if not select.select([self], [], [], left)[0]:
                 return
-            for one in self.waiting():
+            for datagram in self.waiting():
                 end = now() + quiet_s
-                yield one
+                yield datagram
 
 
 def write_peers(path: Path, count: int) -> Path:

@@ -1,10 +1,9 @@
-"""A map server for tests of agents: one process-less server that behaves.
+"""A fake map server for testing agents. It runs in the test's event loop.
 
-It speaks LISP on port 4342 of a real WireGuard control interface in a namespace, from the test's
-own event loop. It keeps what is registered, answers with every prefix of a peer, notifies the
-destination of the requester (with the nonce of the Map-Request, where that begins with 1) and those
-who asked of changes, repeated until acknowledged. It refuses what a real one refuses: prefixes of
-others, old nonces.
+It speaks LISP on port 4342 of a real WireGuard control interface in a namespace. It stores
+registrations and answers lookups with all prefixes of a peer. It notifies the destination of a
+lookup if the nonce asks for that, and subscribers of changes, until they acknowledge. Like a real
+server it rejects foreign prefixes and old nonces.
 """
 
 import asyncio
@@ -98,10 +97,10 @@ class MapServer:
 
     def locators(self, peer: Enrolled) -> set[str]:
         """Return the underlay addresses that a peer registered."""
-        return {str(one.address) for record in peer.records for one in record.locators}
+        return {str(locator.address) for record in peer.records for locator in record.locators}
 
     def _make_tunnel(self, bed: Netbed) -> None:
-        quiet = "WG_PROCESS_FOREGROUND=1"  # else each failed test shows its advertisement
+        quiet = "WG_PROCESS_FOREGROUND=1"  # This keeps wireguard-go's banner out of test reports.
         bed.popen(self.namespace, "env", quiet, "wireguard-go", "-f", self.interface)
         path = WIREGUARD_SOCKETS / f"{self.interface}.sock"
         wait_until(path.exists, f"{self.interface} made")
@@ -140,7 +139,7 @@ class MapServer:
                 raise AssertionError(f"an agent never sends {message}")
 
     def _register(self, peer: Enrolled, message: MapRegister) -> None:
-        assert {one.eid.prefix for one in message.records} <= set(peer.prefixes)
+        assert {record.eid.prefix for record in message.records} <= set(peer.prefixes)
         self.registers += 1
         if message.nonce > peer.nonce:
             changed = peer.records != message.records
@@ -176,7 +175,7 @@ class MapServer:
     def _push(self, address: IPv6Address, records: tuple[Record, ...], nonce: int) -> None:
         push = MapNotify(nonce, records)
         if not self.push_delay_s:
-            self._send(address, push)  # before the answer: the destination knows first
+            self._send(address, push)  # The destination is notified before the answer is sent.
         task = asyncio.create_task(self._push_until_acknowledged(address, push))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -200,11 +199,11 @@ class MapServer:
         try:
             self._socket.sendto(codec.encode(message), (str(address), LISP_PORT))
         except OSError:
-            return  # as lost on the way
+            return  # This is like a loss in the network.
 
 
 def _covers(records: tuple[Record, ...], prefix: IPNetwork) -> bool:
     return any(
-        one.eid.prefix.version == prefix.version and prefix.subnet_of(one.eid.prefix)  # type: ignore[arg-type]
-        for one in records
+        record.eid.prefix.version == prefix.version and prefix.subnet_of(record.eid.prefix)  # type: ignore[arg-type]
+        for record in records
     )

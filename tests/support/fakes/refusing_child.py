@@ -1,4 +1,4 @@
-"""A child that is ready for a moment, and ends as one that refuses its configuration."""
+"""A child process that reports readiness, and then exits with a configuration error."""
 
 import sys
 import time
@@ -8,5 +8,5 @@ from wgmap_cluster import watchdog
 
 if __name__ == "__main__":
     watchdog.notify(watchdog.READY)
-    time.sleep(0.2)  # the supervisor reads that first
+    time.sleep(0.2)  # The supervisor must read the message before the exit.
     sys.exit(ExitCode.USAGE)

@@ -1,9 +1,8 @@
-"""A replica without a log: ``python -m support.fakes.replica --config FILE``.
+"""A fake replica without a log: ``python -m support.fakes.replica --config FILE``.
 
-Feeds a fixed network to responders with a lease that lasts.
-Agent a1 has the control address in STATE_DIR/a1, or one of loopback.
-Where STATE_DIR/fail holds a number it ends with that code instead; where STATE_DIR/deaf exists
-it does not listen to SIGTERM.
+It feeds fixed rows and a long lease to responders. Files in the state directory change its
+behaviour: ``a1`` holds agent a1's control address, ``fail`` holds a code to exit with at once, and
+``deaf`` makes it ignore SIGTERM.
 """
 
 import argparse
@@ -23,7 +22,7 @@ from wgmap_cluster.state.rows import Peer, Row
 
 
 def on_loopback(peer: Peer, address: str) -> Peer:
-    """Give a peer an address of loopback."""
+    """Return the peer with a loopback address as its control address."""
     return replace(peer, control_address=packed(address))
 
 

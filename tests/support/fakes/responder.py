@@ -1,4 +1,4 @@
-"""A responder's end of the link, as tests need it, and datagrams of an agent."""
+"""A fake responder for testing replicas, and builders for registrations."""
 
 import asyncio
 import ipaddress
@@ -34,7 +34,7 @@ M = TypeVar("M")
 
 
 class Client:
-    """Attaches as a responder does, keeps a copy of the state, remembers what else came."""
+    """Attaches to a replica as a responder does, mirrors the state, and records other messages."""
 
     def __init__(self, link: Link[ToReplica, ToFollower]) -> None:
         self.link = link
@@ -45,7 +45,7 @@ class Client:
         self.ended: dict[int, ProposeResult] = {}
         self.barriers: list[BarrierDone] = []
         self.lease = 0.0
-        self.known: tuple[Contact, ...] | None = None  # its notifications; None: no answer
+        self.known: tuple[Contact, ...] | None = None  # its notifications; None: it does not answer
         self._next: State | None = None
         self._something = asyncio.Event()
         self._task = asyncio.create_task(self._read())
@@ -63,7 +63,7 @@ class Client:
         await self.link.close()
 
     async def until(self, condition: Callable[[], M], deadline_s: float = TIMEOUT_S) -> M:
-        """Wait until the condition is true of what came; returns its value."""
+        """Check a condition after each received message, and return its first true result."""
         async with asyncio.timeout(deadline_s):
             while not (value := condition()):
                 if self._task.done():
@@ -73,7 +73,7 @@ class Client:
             return value
 
     async def propose(self, command: Register) -> ProposeResult:
-        """Have a command committed; wait for its end."""
+        """Propose a command and wait for its result."""
         self.proposed += 1
         number = self.proposed
         self.link.send(Propose(number, command))
@@ -81,7 +81,7 @@ class Client:
         return self.ended[number]
 
     async def barrier(self, number: int) -> bool:
-        """Ask for a read barrier; also tells that all before it was handled."""
+        """Request a read barrier. Its answer also shows that all earlier messages were handled."""
         self.link.send(Barrier(number))
         done = await self.until(lambda: [d for d in self.barriers if d.number == number])
         return done[0].ok
@@ -109,7 +109,7 @@ class Client:
                 if self.known is not None:
                     self.link.send(ContactsReply(number, self.known))
             case _:
-                raise AssertionError(message)  # it is for the admin process
+                raise AssertionError(message)  # Only the admin process gets other messages.
 
     def _follow(self, frame: Frame) -> None:
         if frame.begins:
@@ -118,13 +118,15 @@ class Client:
         for row in frame.rows:
             state.put(row)
         if frame.ends:
-            self.copies, self._next = self.copies + 1, None
+            self.copies = self.copies + 1
+            self._next = None
         if self._next is None:
-            self.state, self.index = state, frame.index
+            self.state = state
+            self.index = frame.index
 
 
 def register(address: str, nonce: int, *prefixes: str, ttl: int = 60) -> Register:
-    """Return what a peer at a control address registers, without a control tunnel."""
+    """Build the Register command of the peer at a control address."""
     at = ipaddress.ip_address(address).packed
     locators = (Row(at, 51820, 1, 100),) if ttl else ()
     offers = tuple(Offer(prefix(each), locators, ttl) for each in prefixes)

@@ -1,4 +1,4 @@
-"""A child that hangs: it sends the number of heartbeats that its argument gives, then none."""
+"""A child process that sends heartbeats for the seconds in its argument, and then hangs."""
 
 import asyncio
 import contextlib

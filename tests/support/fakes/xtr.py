@@ -1,7 +1,7 @@
 """A plain LISP client that behaves as an Open Overlay Router xTR does.
 
-What it insists on, and what it cannot bear, is read off that program (its ``lisp_xtr.c``,
-``lisp_tr.c`` and ``hmac.c``), not off the RFCs:
+Its requirements and limitations come from that program's source (``lisp_xtr.c``,
+``lisp_tr.c`` and ``hmac.c``), not from the RFCs:
 
 - a Map-Register carries one record, algorithm 1 with all 20 bytes of HMAC-SHA-1 over the whole
   message, M set, and a new random nonce with every attempt;
@@ -13,7 +13,7 @@ What it insists on, and what it cannot bear, is read off that program (its ``lis
   Map-Request with the s bit for the entry that holds the source EID, and gives the entry up
   after three of them without an answer.
 
-Times are shorter than there (3 s and 60 s): nothing of the above hangs on them.
+The timers are shorter than the original's 3 s and 60 s, which affects none of these rules.
 """
 
 import hashlib
@@ -45,18 +45,18 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 
-AGAIN_S = 0.5
+RETRY_S = 0.5
 SMR_ATTEMPTS = 3
-MOST_TTL_MINUTES = 68  # beyond that its timer wraps
+MAX_TTL_MINUTES = 68  # beyond that its timer wraps
 _DIGEST = slice(16, 36)
 
 
 class CrashError(Exception):
-    """The program would have died, or worked with nonsense."""
+    """The real program would have crashed or misbehaved."""
 
 
 def locator(address: IPAddress, priority: int = 1, weight: int = 100) -> Locator:
-    """A locator as it registers one."""
+    """Return a locator in the form that Open Overlay Router registers."""
     return Locator(address, priority=priority, weight=weight, local=True, form=LocatorForm.PLAIN)
 
 
@@ -66,7 +66,10 @@ class Xtr:
     def __init__(
         self, address: IPAddress, eid: IPNetwork, secret: bytes, server: tuple[str, int]
     ) -> None:
-        self.address, self.eid, self.secret, self.server = address, eid, secret, server
+        self.address = address
+        self.eid = eid
+        self.secret = secret
+        self.server = server
         self.cache: dict[IPNetwork, Record] = {}
         self.solicited = 0
         self._asked: dict[int, IPNetwork | None] = {}  # nonce -> the entry it renews
@@ -91,14 +94,14 @@ class Xtr:
     def register(
         self, *locators: Locator, ttl_minutes: int = 1440, wait_s: float = TIMEOUT_S
     ) -> bool:
-        """Register until notified; False where that does not come in time."""
+        """Repeat a registration until it is acknowledged; return False on timeout."""
         record = Record(Eid(self.eid), locators or (locator(self.address),), ttl_minutes)
         end = now() + wait_s
         while now() < end:
             nonce = self._random.getrandbits(64)
             self._registers.add(nonce)
             self._send(self._signed(MapRegister(nonce, (record,), _blank(), proxy_reply=True)))
-            if self._hear(min(now() + AGAIN_S, end), MapNotify):
+            if self._hear(min(now() + RETRY_S, end), MapNotify):
                 self._registers.clear()
                 return True
         return False
@@ -122,17 +125,18 @@ class Xtr:
     def look_up(self, eid: IPAddress, wait_s: float = TIMEOUT_S) -> Record | None:
         """Return the mapping of an EID from the cache, or ask for it."""
         end = now() + wait_s
-        while (found := self._cached(eid)) is None and now() < end:
+        while (record := self._cached(eid)) is None and now() < end:
             self._ask(Eid(host_prefix(eid)), None)
-            self._hear(min(now() + AGAIN_S, end), MapReply)
-        return found
+            self._hear(min(now() + RETRY_S, end), MapReply)
+        return record
 
     def _cached(self, eid: IPAddress) -> Record | None:
         holding = [prefix for prefix in self.cache if eid in prefix]
-        return self.cache[max(holding, key=lambda one: one.prefixlen)] if holding else None
+        return self.cache[max(holding, key=lambda entry: entry.prefixlen)] if holding else None
 
     def _ask(self, eid: Eid, entry: IPNetwork | None) -> None:
-        nonce = NOTIFIES | self._random.getrandbits(63)  # as half of its random ones
+        # Half of the real program's nonces have this bit.
+        nonce = NOTIFIES | self._random.getrandbits(63)
         self._asked[nonce] = entry
         own = self.eid.network_address
         request = MapRequest(
@@ -158,9 +162,12 @@ class Xtr:
 
     @staticmethod
     def _check(record: Record) -> None:
-        if any(one.key is not None or one.form is not LocatorForm.PLAIN for one in record.locators):
+        if any(
+            locator.key is not None or locator.form is not LocatorForm.PLAIN
+            for locator in record.locators
+        ):
             raise CrashError(f"a locator with a key: {record}")
-        if record.ttl_minutes > MOST_TTL_MINUTES:
+        if record.ttl_minutes > MAX_TTL_MINUTES:
             raise CrashError(f"a TTL of {record.ttl_minutes} minutes")
 
     # ------------------------------------------------------------------------ solicit-requests
@@ -172,28 +179,28 @@ class Xtr:
         own = message.records[0].eid.prefix == self.eid
         if not message.smr or not own or source is None:
             return False
-        held = [one for one in self.cache if source.prefix.network_address in one]
+        held = [prefix for prefix in self.cache if source.prefix.network_address in prefix]
         if not held:
             return False
         self.solicited += 1
-        self._renew(max(held, key=lambda one: one.prefixlen))
+        self._renew(max(held, key=lambda prefix: prefix.prefixlen))
         return True
 
     def _renew(self, entry: IPNetwork) -> None:
         for _ in range(SMR_ATTEMPTS):
             self._ask(Eid(entry), entry)
-            if self._hear(now() + AGAIN_S, MapReply):
+            if self._hear(now() + RETRY_S, MapReply):
                 return
         del self.cache[entry]
 
     # ----------------------------------------------------------------------------- the socket
 
     def until_solicited(self, wait_s: float = TIMEOUT_S) -> bool:
-        """Wait for an SMR, and for what follows from it."""
+        """Wait for an SMR and handle it; return False on timeout."""
         return self._hear(now() + wait_s, MapRequest)
 
     def _hear(self, end: float, wanted: type) -> bool:
-        """Take in what comes until the wanted message was of use; False: not by then."""
+        """Handle messages until a valid ``wanted`` arrives; return False at the time ``end``."""
         while (left := end - now()) > 0 and select.select([self._socket], [], [], left)[0]:
             data = self._socket.recv(65535)
             message = decode(data)

@@ -1,4 +1,4 @@
-"""Agents as real processes in namespaces, on one underlay with a wire of any delay.
+"""Real agent processes in namespaces, on one underlay with configurable delay.
 
 ::
 
@@ -40,7 +40,7 @@ Sections: TypeAlias = Mapping[str, Mapping[str, Any]]  # of a configuration file
 
 @dataclass
 class AgentHost:
-    """A namespace with one agent, whether it runs or not."""
+    """A namespace with one agent, which may be running or not."""
 
     number: int
     namespace: Namespace
@@ -57,11 +57,11 @@ class AgentHost:
 
     @property
     def name(self) -> str:
-        """As it is configured."""
+        """The agent's configured name."""
         return f"a{self.number}"
 
     def state(self) -> str:
-        """Return its status in a line, or how it ended; raises WgmapError."""
+        """Return the agent's status or exit code in one line; raises WgmapError."""
         code = self.process.poll() if self.process else None
         return agent_state(self.socket) if code is None else f"ended with exit code {code}"
 
@@ -82,7 +82,7 @@ class AgentHost:
 
     @property
     def prefixes(self) -> tuple[IPNetwork, ...]:
-        """What it registers."""
+        """The prefixes that the agent registers."""
         texts = (*self.eids, f"10.77.{self.number}.0/24", f"fd88:{self.number}::/64")
         return tuple(ipaddress.ip_network(text) for text in texts)
 
@@ -102,11 +102,11 @@ class AgentHost:
         return self.tun, self.control, self.data
 
     def write_config(self, servers: list[MapServer], sections: Sections | None = None) -> None:
-        """Write the configuration file; ``sections``: what is added to it or changed."""
+        """Write the configuration file, with ``sections`` merged into it."""
         document: dict[str, Any] = {
             "agent": {
                 "name": self.name,
-                "prefixes": [str(one) for one in self.prefixes],
+                "prefixes": [str(prefix) for prefix in self.prefixes],
                 "overlay": list(OVERLAY),
                 "state_dir": str(self.directory / "state"),
                 "socket": str(self.socket),
@@ -140,15 +140,19 @@ class AgentHost:
         with log.open("w") as output:
             self.process = self.bed.popen(
                 self.namespace,
-                *(str(PROGRAM), "run", "--config", str(self.config), "--verbose"),
+                str(PROGRAM),
+                "run",
+                "--config",
+                str(self.config),
+                "--verbose",
                 stdout=output,
                 stderr=output,
-                start_new_session=True,  # a service of its own, as on a real host
+                start_new_session=True,  # as under a service manager
             )
         return self.process
 
     def kill(self) -> None:
-        """End the agent as a crash does."""
+        """Kill the agent, as a crash would."""
         assert self.process is not None
         self.process.kill()
         self.process.wait(TIMEOUT_S)
@@ -160,7 +164,7 @@ class AgentHost:
         return self.process.wait(TIMEOUT_S)
 
     def registered(self) -> bool:
-        """Tell whether the agent says that it is registered."""
+        """Return whether the agent reports that it is registered."""
         assert self.process is not None
         assert self.process.poll() is None, f"agent {self.number} died"
         with contextlib.suppress(UnavailableError):
@@ -168,9 +172,9 @@ class AgentHost:
         return False
 
     def status(self) -> dict[str, Any]:
-        """Return what ``wgmap-agent status --json`` says; raises UnavailableError.
+        """Return ``wgmap-agent status --json``; raises UnavailableError.
 
-        Asked on the socket: starting the program would take half a second of processor time.
+        This uses the socket, because starting the program costs half a second.
         """
         return request(self.socket, {"op": "status"})
 
@@ -184,18 +188,18 @@ class AgentHost:
         return self.namespace.run(*program, timeout_s=TIMEOUT_S, check=check)
 
     def log(self) -> str:
-        """Return what the agent wrote."""
+        """Return the output of all runs of the agent."""
         return "\n".join(path.read_text() for path in self.logs)
 
     def carriers(self) -> set[int]:
-        """Return the processes in the namespace that are not the agent: wireguard-go."""
+        """Return the pids of the wireguard-go processes in the namespace."""
         own = {self.process.pid} if self.process is not None else set()
         return {pid for pid in self.namespace.pids() if pid not in own and alive(pid)}
 
 
 @dataclass
 class World:
-    """Everything on one underlay."""
+    """An underlay bridge with its test bed."""
 
     bed: Netbed
     underlay: Namespace
@@ -207,7 +211,7 @@ class World:
         port, outer = self.bed.veth(namespace, self.underlay, addresses, label=label)
         inner, bridged = self.bed.veth(self.underlay, self.underlay, label=f"{label}b")
         self.underlay.ip("link", "set", bridged, "master", self.bridge)
-        for end in (outer, inner):  # the underlay itself has no business on the wire
+        for end in (outer, inner):  # The underlay's namespace must send nothing itself.
             self.underlay.run("sysctl", "-qw", f"net.ipv6.conf.{end}.disable_ipv6=1")
         self.wires += [(outer, inner), (inner, outer)]
         return port
@@ -215,7 +219,7 @@ class World:
 
 @contextmanager
 def world(prefix: str) -> Iterator[World]:
-    """Make an underlay; its wires carry from ``connect`` on."""
+    """Create an underlay. It forwards no frames until ``connect`` is called."""
     with netbed(prefix) as bed:
         underlay = bed.namespace("u")
         bridge = bed.name("br")
@@ -225,12 +229,17 @@ def world(prefix: str) -> Iterator[World]:
 
 
 def connect(net: World, directory: Path, delay_ms: float) -> RelayControl:
-    """Carry frames; ``delay_ms``: one way between any two hosts (two wires)."""
+    """Start forwarding frames, with a one-way delay of ``delay_ms`` between any two hosts."""
     control = directory / "relay.sock"
     net.bed.popen(
         net.underlay,
-        *(sys.executable, "-m", "wgmap_chaos.lab.netem", "--control", str(control)),
-        *("--delay", str(delay_ms / 2)),
+        sys.executable,
+        "-m",
+        "wgmap_chaos.lab.netem",
+        "--control",
+        str(control),
+        "--delay",
+        str(delay_ms / 2),
         *(f"{source}:{target}" for source, target in net.wires),
     )
     wait_until(control.exists, "the relay listens")
@@ -256,7 +265,8 @@ def make_agent(
 ) -> AgentHost:
     """Make a host with an agent, enrolled and not started, and a LAN behind it."""
     bed = net.bed
-    namespace, lan = bed.namespace(f"a{number}"), bed.namespace(f"l{number}")
+    namespace = bed.namespace(f"a{number}")
+    lan = bed.namespace(f"l{number}")
     for kind in ("all", "default"):
         namespace.run("sysctl", "-qw", f"net.ipv4.conf.{kind}.rp_filter={rp_filter}")
     underlay = [f"192.0.2.{10 + number}/24", f"2001:db8:6::{10 + number:x}/64"]

@@ -1,4 +1,4 @@
-"""Runs Ansible of the environment that ``make`` gives it, with the collection of this tree."""
+"""Run Ansible from .venv-rollout with this checkout's collection."""
 
 import json
 import os
@@ -21,7 +21,7 @@ needs_ansible = pytest.mark.skipif(
 
 @dataclass(frozen=True)
 class Done:
-    """What a program ended with."""
+    """The exit code and output of a program."""
 
     code: int
     output: str
@@ -47,7 +47,7 @@ class ControlHost:
         return self.run("ansible-playbook", "-i", str(path), f"wgmap.rollout.{name}", *arguments)
 
     def run(self, program: str, *arguments: str) -> Done:
-        """Run one of its programs."""
+        """Run a program of the Ansible environment."""
         done = subprocess.run(
             [PROGRAMS / program, *arguments],
             env=os.environ

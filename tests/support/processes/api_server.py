@@ -1,4 +1,4 @@
-"""A whole server whose admin API is open over TLS, with a token for everything."""
+"""A complete server process that serves the admin API over TLS."""
 
 import socket
 import ssl
@@ -17,7 +17,7 @@ from wgmap_cluster.admin.http.tokens import Role
 
 @dataclass
 class Api:
-    """Where it listens, and a token that may do everything."""
+    """The server, its URL and a token for it."""
 
     server: Server
     url: str
@@ -47,8 +47,9 @@ def _listens(port: int) -> bool:
 
 @contextmanager
 def serving(folder: Path, role: Role = Role.ADMIN) -> Iterator[Api]:
-    """Start it, and end it in any case."""
-    files, port = tls.make(folder), _free_port()
+    """Run the server for the block, with a token of this role."""
+    files = tls.make(folder)
+    port = _free_port()
     token, holder = tokens.make("tester", role)
     tokens.add(folder / "tokens", holder)
     section = (
@@ -57,7 +58,7 @@ def serving(folder: Path, role: Role = Role.ADMIN) -> Iterator[Api]:
     )
     server = Server(folder, replica="wgmap_cluster.replica", sections=section)
     try:
-        server.ready()  # it answers agents; operators a moment earlier or later
+        server.ready()  # This covers only the responder, not the admin API.
         wait_until(lambda: _listens(port), "the admin API listens")
         yield Api(server, f"https://127.0.0.1:{port}", token, files)
     finally:

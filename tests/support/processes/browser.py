@@ -1,4 +1,4 @@
-"""A headless browser, and what a person sees of the web UI in it."""
+"""A headless Chromium for testing the web UI."""
 
 import shutil
 from collections.abc import Callable, Iterator
@@ -22,7 +22,7 @@ needs_browser = pytest.mark.skipif(
 
 
 class Browser:
-    """One window."""
+    """A browser window."""
 
     def __init__(self, driver: webdriver.Chrome) -> None:
         self.driver = driver
@@ -35,8 +35,8 @@ class Browser:
         return self.until(lambda: next(iter(self.all(selector)), None), selector)
 
     def all(self, selector: str) -> list[WebElement]:
-        found: list[WebElement] = self.driver.find_elements(By.CSS_SELECTOR, selector)
-        return found
+        elements: list[WebElement] = self.driver.find_elements(By.CSS_SELECTOR, selector)
+        return elements
 
     def text(self, selector: str) -> str:
         text: str = self.driver.execute_script(
@@ -45,7 +45,7 @@ class Browser:
         return text
 
     def says(self, selector: str, text: str) -> None:
-        """Wait until an element has this text in it."""
+        """Wait until an element contains this text."""
         self.until(lambda: text in self.text(selector), f"{selector}: {text}")
 
     def until(self, condition: Callable[[], T | None], what: str) -> T:
@@ -57,25 +57,30 @@ class Browser:
         return wait_until(condition, describe)
 
     def keys(self, text: str) -> None:
-        """Press keys where the focus is."""
+        """Type into the element that has the focus."""
         ActionChains(self.driver).send_keys(text).perform()
 
     def shot(self, path: Path) -> None:
         self.driver.save_screenshot(str(path))
 
     def troubles(self) -> list[str]:
-        """Return what the browser complained of since it was asked last."""
+        """Return the console messages since the last call."""
         return [entry["message"] for entry in self.driver.get_log("browser")]  # type: ignore[no-untyped-call]
 
 
 @contextmanager
 def browser(width: int = 1280, height: int = 900, *arguments: str) -> Iterator[Browser]:
-    """Start a browser, and end it in any case."""
+    """Run a browser for the block."""
     options = webdriver.ChromeOptions()
     for argument in (
-        *("--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"),
-        "--disable-component-update",  # a new list of certificates ends TLS handshakes
-        *(f"--window-size={width},{height}", "--force-device-scale-factor=1", *arguments),
+        "--headless=new",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--disable-dev-shm-usage",
+        "--disable-component-update",  # An update of certificates aborts TLS handshakes.
+        f"--window-size={width},{height}",
+        "--force-device-scale-factor=1",
+        *arguments,
     ):
         options.add_argument(argument)
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})

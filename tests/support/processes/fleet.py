@@ -1,4 +1,4 @@
-"""Registered agents and a map server that behaves."""
+"""Real agents that are registered at one fake map server."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -23,7 +23,7 @@ from wgmap_chaos.workloads.flow import FlowRecord
 
 @dataclass
 class Fleet:
-    """Agents which have not spoken yet."""
+    """Registered agents that have no tunnels to each other yet."""
 
     net: World
     server: MapServer
@@ -31,12 +31,12 @@ class Fleet:
     relay: RelayControl
 
     @property
-    def one(self) -> AgentHost:
+    def a1(self) -> AgentHost:
         """The first agent."""
         return self.agents[0]
 
     @property
-    def two(self) -> AgentHost:
+    def a2(self) -> AgentHost:
         """The second agent."""
         return self.agents[1]
 
@@ -49,9 +49,9 @@ async def fleet(
     rp_filter: int = 0,
     sections: Sections | None = None,
 ) -> AsyncIterator[Fleet]:
-    """Make and start them; ``delay_ms``: one way between any two hosts.
+    """Start a server and ``count`` agents, with a one-way delay of ``delay_ms`` between hosts.
 
-    ``sections``: what is added to the agents' configurations or changed.
+    ``sections`` are merged into each agent's configuration.
     """
     with world("rn") as net:
         server = make_server(net, 1)

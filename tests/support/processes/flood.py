@@ -1,7 +1,7 @@
 """Flood a server from an enrolled agent. The arguments are LAB.JSON AGENT SERVER KIND.
 
-A process of its own, so that what it costs is not taken from whoever measures. It says ``runs``
-once the flood runs, and ends with how many it has sent when its standard input ends.
+It is a separate process, so that it takes no time from the measuring one. It prints ``runs`` once
+the flood has started. When its standard input ends, it prints the number of datagrams sent.
 """
 
 import os
@@ -18,35 +18,35 @@ from wgmap.lisp.messages import Eid, Locator, MapRequest, Record, RequestRecord
 from wgmap_chaos.lab import inventory
 from wgmap_chaos.lab.inventory import AgentEntry
 
-# Twice what a peer may ask, a hundred times what it may register.
-A_SECOND = 6000
+# This is twice a peer's limit for lookups, and a hundred times its limit for registrations.
+RATE = 6000
 BURST = 60
-DISTINCT = 4096  # datagrams, again and again
+DISTINCT = 4096  # datagrams, which are sent in a cycle
 Flood = Callable[[Voice, AgentEntry, int], bytes]
 
 
 def lookup(_: Voice, agent: AgentEntry, number: int) -> bytes:
-    """Ask for its own mapping: nobody is pushed anything by that."""
+    """Look up the agent's own mapping, which causes no notifications."""
     return _request(agent, number, Eid(own(agent)[0]))
 
 
 def refresh(_: Voice, agent: AgentEntry, number: int) -> bytes:
-    """Ask for what needs a barrier."""
+    """Send a refresh, which needs a read barrier."""
     return _request(agent, number, Eid(own(agent)[0]), refresh=True)
 
 
 def unknown_eid(_: Voice, agent: AgentEntry, number: int) -> bytes:
-    """Ask for another address each time: nothing is known of any."""
+    """Look up a different unknown address each time."""
     return _request(agent, number, _unknown(agent, number))
 
 
 def several(_: Voice, agent: AgentEntry, number: int) -> bytes:
-    """Ask for as many as one request may."""
+    """Look up as many unknown addresses as one request may contain."""
     return _request(agent, number, *(_unknown(agent, number + n) for n in range(32)))
 
 
 def long(_: Voice, agent: AgentEntry, number: int) -> bytes:
-    """Ask with a mapping of its own (the M bit) that takes long to read."""
+    """Send a lookup that carries a large mapping (the M bit), which is slow to decode."""
     locator = Locator(agent.underlay[0], 51820, bytes(32))
     record = Record(Eid(own(agent)[0]), 12 * (locator,))
     return _request(agent, number, _unknown(agent, number), record=record)
@@ -72,12 +72,12 @@ def _request(
 
 
 def register(voice: Voice, _: AgentEntry, number: int) -> bytes:
-    """Register something new each time."""
+    """Register a new port each time."""
     return voice.register_bytes(fresh_nonces() + number % 16_000, port=30_000 + number % 1000)
 
 
 def garbage(_: Voice, __: AgentEntry, number: int) -> bytes:
-    """Send what is no message."""
+    """Send a malformed message."""
     return bytes((0x10 if number % 2 else 0x30, 0xFF)) + os.urandom(400)
 
 
@@ -95,15 +95,17 @@ FLOODS: dict[str, Flood] = {
 def main(lab_json: str, agent_name: str, server_name: str, kind: str) -> None:
     """Flood until the standard input ends."""
     lab = inventory.read(Path(lab_json))
-    agent, server = lab.agent(agent_name), lab.server(server_name)
+    agent = lab.agent(agent_name)
+    server = lab.server(server_name)
     with Voice(agent) as voice:
         datagrams = [FLOODS[kind](voice, agent, number) for number in range(DISTINCT)]
-        began, sent = now(), 0
-        while not _ended(max(0.0, began + sent / A_SECOND - now())):
+        began = now()
+        sent = 0
+        while not _ended(max(0.0, began + sent / RATE - now())):
             for _ in range(BURST):
                 voice.send(server, datagrams[sent % DISTINCT])
                 sent += 1
-            if sent == A_SECOND // 2:
+            if sent == RATE // 2:
                 _say("runs")
     _say(str(sent))
 

@@ -1,4 +1,4 @@
-"""Keeps registering and asking, and writes down what servers say (for ``checkers.freshness``)."""
+"""A workload that registers and looks up continuously, for ``checkers.freshness``."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -16,44 +16,48 @@ from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 FIRST = 52_000  # above the port that the agent itself registers; up to 65535
 REGISTER_EVERY_S = 0.03  # a peer may register 50 times per second
 ASK_EVERY_S = 0.005
-TIMEOUT_S = 3.0  # for an answer: longer than any pause, so that what was paused still answers
-REFRESH_S = 0.6  # without a quorum none comes
-REFRESH_EACH = 4  # of so many lookups one is a refresh
+TIMEOUT_S = 3.0  # longer than any pause, so that a paused server still answers
+REFRESH_S = 0.6  # A server without a quorum never answers a refresh.
+REFRESH_EACH = 4  # Every fourth lookup is a refresh.
 
 
 @dataclass
 class Watching:
-    """What runs, and what it heard."""
+    """The workload's threads and their recorded history."""
 
     lab: Lab
     agent: AgentEntry
     base: int
     history: History = field(default_factory=History)
     stop: threading.Event = field(default_factory=threading.Event)
-    last: tuple[int, bytes] = (0, b"")  # acknowledged last, and its datagram
-    current: tuple[int, bytes] = (0, b"")  # what is being registered
-    avoided: frozenset[str] = frozenset()  # servers that the registrar leaves alone
+    last: tuple[int, bytes] = (0, b"")  # the last acknowledged number and its datagram
+    current: tuple[int, bytes] = (0, b"")  # the registration in progress
+    avoided: frozenset[str] = frozenset()  # servers that ``register`` skips
 
     @property
     def servers(self) -> tuple[ServerEntry, ...]:
         return self.lab.file.servers
 
     def register(self, voice: Voice) -> None:
-        """Register one number after the other, each at the next server that may have a quorum."""
+        """Register increasing port numbers, rotating among the servers that may have a quorum."""
         servers = self.servers
         for number in range(FIRST + 1, 1 << 16):
             if self.stop.is_set():
                 return
             self.current = number, voice.register_bytes(self.base + number, port=number)
             turn = number % len(servers)
-            order = [one for one in servers[turn:] + servers[:turn] if one.name not in self.avoided]
+            order = [
+                server
+                for server in servers[turn:] + servers[:turn]
+                if server.name not in self.avoided
+            ]
             if any(self.give(voice, server, *self.current) for server in order):
                 self.last = self.current
             _pause(voice, REGISTER_EVERY_S)
         raise AssertionError("the test has run out of ports")
 
     def give(self, voice: Voice, server: ServerEntry, number: int, datagram: bytes) -> bool:
-        """Register at one server, and note its answer."""
+        """Send a registration to one server, and record its acknowledgement."""
         sent = now()
         if voice.register(server, datagram, wait_s=REFRESH_S) is None:
             return False
@@ -61,7 +65,7 @@ class Watching:
         return True
 
     def ask(self, voice: Voice, server: ServerEntry) -> None:
-        """Ask one server again and again."""
+        """Send lookups to one server until stopped, and record the answers."""
         turn = 0
         while not self.stop.is_set():
             turn += 1
@@ -79,15 +83,18 @@ class Watching:
 
     @contextmanager
     def cut(self, *servers: ServerEntry) -> Iterator[None]:
-        """Cut servers off from the others (not from each other, nor from agents)."""
+        """Partition these servers from the others. They still reach each other and the agents."""
         names = frozenset(server.name for server in servers)
-        others = ",".join(str(one.underlay) for one in self.servers if one.name not in names)
+        others = ",".join(
+            str(server.underlay) for server in self.servers if server.name not in names
+        )
         rules = "add table inet fr; "
         for hook, side in (("input", "saddr"), ("output", "daddr")):
             rules += f"add chain inet fr {hook} {{ type filter hook {hook} priority 0; }}; "
             rules += f"add rule inet fr {hook} ip {side} {{ {others} }} udp dport 51821 drop; "
         self.avoided = names
-        before, began = self.last, 0.0
+        before = self.last
+        began = 0.0
         try:
             for server in servers:
                 self.lab.run(server.netns, "nft", rules)
@@ -105,7 +112,7 @@ class Watching:
     def _tempting(
         self, servers: tuple[ServerEntry, ...], before: tuple[int, bytes]
     ) -> Iterator[None]:
-        """Register at servers without a quorum what they know already, and what they cannot."""
+        """Send old and new registrations to cut-off servers, which must acknowledge none."""
         over = threading.Event()
 
         def tempt(voice: Voice) -> None:
@@ -122,9 +129,9 @@ class Watching:
 
     @contextmanager
     def running(self, *works: Callable[[Voice], None]) -> Iterator[None]:
-        """Run these in threads, each with a voice; raises what they raised, at the end.
+        """Run each function in a thread with its own client, and re-raise exceptions on exit.
 
-        They must have been asked to stop by then.
+        The caller must stop the functions before the block ends.
         """
         with ExitStack() as open_until_the_end:
             voices = [open_until_the_end.enter_context(Voice(self.agent)) for _ in works]
@@ -137,14 +144,14 @@ class Watching:
 
 
 def _pause(voice: Voice, for_s: float) -> None:
-    """Wait while pushes are acknowledged."""
+    """Sleep, while acknowledging notifications."""
     for _ in voice.heard(now() + for_s):
         pass
 
 
 @contextmanager
 def watching(lab: Lab, agent: AgentEntry, base: int) -> Iterator[Watching]:
-    """Register and ask until the end; the agent itself must be silenced."""
+    """Run the workload for the block. The agent must be ``silenced``."""
     watch = Watching(lab, agent, base)
 
     def asker(server: ServerEntry) -> Callable[[Voice], None]:

@@ -1,4 +1,4 @@
-"""The role ``monitoring``, played on this machine into a directory."""
+"""Run the Ansible role ``monitoring`` locally, writing its files into a directory."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""What a daemon tells Prometheus and probes on a unix socket."""
+"""Read a daemon's metrics and health checks from its unix socket."""
 
 import http.client
 import json
@@ -15,7 +15,7 @@ from support.waiting import TIMEOUT_S
 
 
 class Probe:
-    """Asks one unix socket."""
+    """An HTTP client for one metrics socket."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -30,7 +30,7 @@ class Probe:
             return answer.status, answer.read()
 
     def ready(self) -> dict[str, Any]:
-        """Return what it checked; empty where nobody answers."""
+        """Return the readiness checks by name; empty if the daemon does not answer."""
         try:
             status, body = self.get("/health/ready")
         except (OSError, http.client.HTTPException):
@@ -45,7 +45,7 @@ class Probe:
         return bool(checks) and all(checks.values())
 
     def metrics(self) -> dict[str, Metric]:
-        """Return the families by their names, which a gauge may share with a counter."""
+        """Return the metric families by name. A gauge and a counter may share a name."""
         return {family.name: family for family in self._families()}
 
     def samples(self) -> list[Sample]:
@@ -53,7 +53,9 @@ class Probe:
 
     def value(self, name: str, **labels: str) -> float:
         samples = self.samples()
-        [value] = [one.value for one in samples if (one.name, one.labels) == (name, labels)]
+        [value] = [
+            sample.value for sample in samples if (sample.name, sample.labels) == (name, labels)
+        ]
         return value
 
     def _families(self) -> Iterator[Metric]:

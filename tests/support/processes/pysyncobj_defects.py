@@ -1,11 +1,11 @@
 """Demonstrate a defect of the unmodified PySyncObj. The argument is its number, such as P1.
 
-Exit code 0: the defect was shown; 1: it did not appear, so the layer's reason for it is to be
-looked at again. In a process of its own: our layer replaces some of the library's globals.
+Exit code 0 means that the defect appeared. After exit code 1, review our workaround for it. This
+needs its own process, because our Raft layer replaces some of the library's globals.
 """
 
 import os
-import pickle  # noqa: TID251  # it is what the library speaks
+import pickle  # noqa: TID251  # The library's messages are pickles.
 import signal
 import sys
 import tempfile
@@ -24,7 +24,7 @@ BASE = Path(tempfile.mkdtemp(prefix="wgmap-stock-"))
 
 
 class Net:
-    """Messages wait until the proof delivers them."""
+    """A network in which messages wait until they are delivered explicitly."""
 
     def __init__(self) -> None:
         self.queues: dict[tuple[str, str], list[bytes]] = defaultdict(list)
@@ -32,7 +32,8 @@ class Net:
 
     def pump(self, sender: str, receiver: str, count: int | None = None) -> None:
         queue = self.queues[sender, receiver]
-        taken, self.queues[sender, receiver] = queue[:count], queue[len(queue[:count]) :]
+        taken = queue[:count]
+        self.queues[sender, receiver] = queue[len(queue[:count]) :]
         for data in taken:
             self.servers[receiver].wire._onMessageReceived(Node(sender), pickle.loads(data))
 
@@ -55,7 +56,8 @@ class Net:
 class Wire(Transport):  # type: ignore[misc]
     def __init__(self, net: Net, name: str) -> None:
         super().__init__(None, None, None)
-        self._net, self._name = net, name
+        self._net = net
+        self._name = name
 
     def send(self, node: Any, message: Any) -> bool:
         self._net.queues[self._name, node.id].append(pickle.dumps(message))
@@ -63,16 +65,22 @@ class Wire(Transport):  # type: ignore[misc]
 
 
 class Server(SyncObj):  # type: ignore[misc]
-    """The library with its periods set so that nothing happens by itself."""
+    """A PySyncObj node whose timers are so long that it acts only when it is stepped."""
 
     def __init__(self, net: Net, name: str, names: str, **changes: Any) -> None:
         path = str(BASE / name)
         settings: dict[str, Any] = {
-            "autoTick": False, "journalFile": path + ".journal", "fullDumpFile": path + ".dump",
-            "useFork": False, "raftMinTimeout": 1000, "raftMaxTimeout": 2000,
-            "connectionTimeout": 3000, "leaderFallbackTimeout": 5000,
-            "appendEntriesPeriod": 0.2, **changes,
-        }  # fmt: skip
+            "autoTick": False,
+            "journalFile": path + ".journal",
+            "fullDumpFile": path + ".dump",
+            "useFork": False,
+            "raftMinTimeout": 1000,
+            "raftMaxTimeout": 2000,
+            "connectionTimeout": 3000,
+            "leaderFallbackTimeout": 5000,
+            "appendEntriesPeriod": 0.2,
+            **changes,
+        }
         self.wire = Wire(net, name)
         others = [Node(other) for other in names if other != name]
         super().__init__(Node(name), others, SyncObjConf(**settings), transport=self.wire)
@@ -127,7 +135,8 @@ def separate(net: Net, servers: dict[str, Any], name: str) -> None:
 def p1() -> bool:
     """Entries sent again truncate acknowledged ones."""
     net, servers = three()
-    a, b = servers["A"], servers["B"]
+    a = servers["A"]
+    b = servers["B"]
     for number in range(400):
         a.put(number, "x" * 300)
     a.step()
@@ -143,7 +152,8 @@ def p1() -> bool:
 def p2() -> bool:
     """A rejoining leader commits its own entries by a message without log matching."""
     net, servers = three(logCompactionMinEntries=10)
-    a, b = servers["A"], servers["B"]
+    a = servers["A"]
+    b = servers["B"]
     separate(net, servers, "A")
     results: list[int] = []
     for number in range(5):
@@ -158,8 +168,8 @@ def p2() -> bool:
     for _ in range(15):
         net.run("BC", 2)
         time.sleep(0.01)
-    for one, two in (("A", "B"), ("B", "A")):
-        servers[one].join(two)
+    for first, second in (("A", "B"), ("B", "A")):
+        servers[first].join(second)
     seen = False
     for _ in range(5):
         a.step()
@@ -173,9 +183,10 @@ def p2() -> bool:
 
 
 def p3() -> bool:
-    """A snapshot newer than the journal's head clears the journal."""
+    """A snapshot that is newer than the journal's head clears the journal."""
     net, servers = three()
-    a, b = servers["A"], servers["B"]
+    a = servers["A"]
+    b = servers["B"]
     for number in range(50):
         a.put(number, 1)
     net.run("ABC", 5)
@@ -193,7 +204,8 @@ def p3() -> bool:
 def p4() -> bool:
     """A kill during compaction loses the log."""
     for milliseconds in (5, 10, 20, 30, 50):
-        path, ready = BASE / f"j{milliseconds}", BASE / f"r{milliseconds}"
+        path = BASE / f"j{milliseconds}"
+        ready = BASE / f"r{milliseconds}"
         child = os.fork()
         if child == 0:
             journal = FileJournal(str(path))
@@ -279,9 +291,10 @@ def p8() -> bool:
 
 
 def p9() -> bool:
-    """A callback never fires where a snapshot skips its index."""
+    """A callback never fires if a snapshot skips its index."""
     net, servers = three(logCompactionMinEntries=10)
-    a, b = servers["A"], servers["B"]
+    a = servers["A"]
+    b = servers["B"]
     results: list[int] = []
     b.put("x", 1, callback=lambda _, error: results.append(error))
     b.step()
@@ -327,7 +340,7 @@ def p11() -> bool:
         servers["A"].put("k", os.urandom(size))
         try:
             net.run("ABC", 20)
-        except Exception:  # noqa: BLE001  # whatever it raises is the proof
+        except Exception:  # noqa: BLE001  # Any exception shows the defect.
             return True
         if "k" not in servers["C"].values:
             return True
@@ -335,7 +348,7 @@ def p11() -> bool:
 
 
 def p12() -> bool:
-    """An old leader comes back one entry per heartbeat."""
+    """An old leader catches up by only one entry for each heartbeat."""
     net, servers = three()
     a, b, c = (servers[name] for name in "ABC")
     separate(net, servers, "A")
@@ -363,7 +376,8 @@ def p12() -> bool:
 def p13() -> bool:
     """A snapshot that comes a second time rolls the log back."""
     net, servers = three(logCompactionMinEntries=30)
-    a, b = servers["A"], servers["B"]
+    a = servers["A"]
+    b = servers["B"]
     separate(net, servers, "B")
     for number in range(60):
         a.put(number, 1)

@@ -1,4 +1,4 @@
-"""Servers of the log as processes that can be killed, stopped and given a bad disk."""
+"""Raft servers as real processes, which tests can kill, pause or give a failing disk."""
 
 import asyncio
 import contextlib
@@ -16,10 +16,11 @@ TESTS = Path(__file__).resolve().parents[2]
 
 
 class ServerProcess:
-    """One process; ``prefix`` is put before its command (strace)."""
+    """One server process. ``start`` takes a command prefix, such as strace."""
 
     def __init__(self, name: str, base: Path, members: str, settings: str) -> None:
-        self.name, self.state_dir = name, base / name
+        self.name = name
+        self.state_dir = base / name
         self.state_dir.mkdir(exist_ok=True)
         self._arguments = (name, str(self.state_dir), members, settings)
         self._process: asyncio.subprocess.Process | None = None
@@ -57,7 +58,7 @@ class ServerProcess:
         return self._process is not None
 
     async def call(self, op: str, timeout_s: float = TIMEOUT_S, **fields: Any) -> dict[str, Any]:
-        """Ask the process; raises ConnectionError when it ends, TimeoutError."""
+        """Send a request and return the reply; raises ConnectionError or TimeoutError."""
         process = self._process
         if process is None or process.stdin is None or self._reading is None:
             raise ConnectionError(self.name)
@@ -70,7 +71,7 @@ class ServerProcess:
         return await asyncio.wait_for(future, timeout_s)
 
     async def tell(self) -> dict[str, Any]:
-        """Return its status and figures, or why there are none and its exit code."""
+        """Return the server's status and statistics, or the error and its exit code."""
         try:
             return {**await self.call("status", 1.0), **await self.call("stats", 1.0)}
         except (ConnectionError, TimeoutError) as error:
@@ -88,7 +89,7 @@ class ServerProcess:
             await self.wait()
 
     async def wait(self, timeout_s: float = TIMEOUT_S) -> tuple[int, str]:
-        """Wait for its end; return the exit code and what it printed."""
+        """Wait for the process to exit; return its exit code and standard error."""
         process = self._process
         if process is None or process.stderr is None or self._reading is None:
             raise AssertionError("not started")
@@ -102,7 +103,7 @@ class ServerProcess:
 
 
 class ProcessCluster:
-    """``count`` processes on loopback, and what they acknowledged."""
+    """``count`` server processes on loopback, and the commands that they acknowledged."""
 
     def __init__(self, base: Path, count: int, **settings: object) -> None:
         members = loopback_members(count)
@@ -128,7 +129,7 @@ class ProcessCluster:
         await self.end()
 
     async def end(self) -> None:
-        """Kill whoever runs."""
+        """Kill all running servers."""
         for server in self.servers:
             if server.running:
                 await server.kill()
@@ -149,7 +150,7 @@ class ProcessCluster:
         await self.leader()
 
     async def write(self, server: ServerProcess) -> str:
-        """Propose one command; remembers it if it was acknowledged."""
+        """Propose a new command, record it if it is acknowledged, and return the outcome."""
         self.sequence += 1
         command = f"{self.sequence}:{server.name}"
         try:
@@ -166,7 +167,7 @@ class ProcessCluster:
                 await asyncio.sleep(0.02)
 
     async def require_nothing_lost(self) -> None:
-        """Every running server has the same commands, all that was acknowledged among them."""
+        """Assert that all running servers have the same commands, and every acknowledged one."""
         leader = await self.leader()
         await self.write(leader)
         states: list[list[str]] = []

@@ -1,4 +1,4 @@
-"""A server of the log in a process of its own: JSON lines on stdin, JSON lines on stdout.
+"""A Raft server process that is controlled by JSON lines on its standard input and output.
 
 Arguments: name, state directory, members as JSON [[name, address], ...], settings as JSON.
 Exit code 70 and one line on stderr when the log cannot continue.
@@ -18,7 +18,7 @@ from wgmap_cluster.log.raft.settings import Settings
 
 
 def end(error: LogError) -> None:
-    """End at once, as the replica does."""
+    """Exit at once, as the replica does after a fatal error."""
     sys.stderr.write(f"fatal: {error}\n")
     sys.stderr.flush()
     os._exit(70)
@@ -58,10 +58,14 @@ async def main() -> None:
     machine = ListMachine()
     servers = [Member(*member) for member in json.loads(members)]
     log = RaftLog(
-        name, servers, Path(state_dir), machine, on_fatal=end,
+        name,
+        servers,
+        Path(state_dir),
+        machine,
+        on_fatal=end,
         bind_device=os.environ.get("RAFT_DEVICE"),
         settings=Settings(**json.loads(settings)),
-    )  # fmt: skip
+    )
     try:
         await log.start()
     except LogError as error:

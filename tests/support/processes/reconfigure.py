@@ -1,4 +1,4 @@
-"""Other settings for some agents of a lab, for a while."""
+"""Change the settings of a lab's agents temporarily."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 
 @contextmanager
 def reconfigured(lab: Lab, agents: Sequence[AgentEntry], **sections: Any) -> Iterator[None]:
-    """Restart agents with these keys of their sections changed; and as they were afterwards."""
+    """Restart agents with ``sections`` merged into their settings, and restore them on exit."""
     names = [agent.name for agent in agents]
     old = {agent.name: agent.config.read_text() for agent in agents}
     try:
@@ -35,7 +35,7 @@ def reconfigured(lab: Lab, agents: Sequence[AgentEntry], **sections: Any) -> Ite
 
 
 def restart(lab: Lab, names: Sequence[str]) -> None:
-    """End agents as a service manager does, start them, and wait until they are registered."""
+    """Stop agents with SIGTERM, start them, and wait until they are registered."""
     for name in names:
         pid = lab.file.agent(name).pids["agent"]
         if pid is not None and removal.alive(pid):

@@ -1,4 +1,4 @@
-"""A replica and its admin process, with an unprotected listener in their configuration."""
+"""A real replica process and its admin process, configured without tunnels."""
 
 import asyncio
 import signal
@@ -24,7 +24,7 @@ prefixes = ["10.66.0.0/16"]
 
 
 class ReplicaProcess:
-    """Start, stop and kill; its output goes to a file."""
+    """Controls both processes. Their output goes to one file."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -48,7 +48,7 @@ class ReplicaProcess:
         self.process, self._admin = map(self._start, ("replica", "admin"))
 
     def start_again(self) -> None:
-        """Start the replica alone, which has ended."""
+        """Start only the replica, after it has exited."""
         self.process = self._start("replica")
 
     def _start(self, name: str) -> subprocess.Popen[bytes]:
@@ -57,7 +57,7 @@ class ReplicaProcess:
             return subprocess.Popen(argv, stdout=output, stderr=output)
 
     async def attach(self, index: int = 0, cluster: bytes = b"") -> Client:
-        """Attach, and wait until answers are authoritative, and operators can ask."""
+        """Attach as a responder; wait until there is a lease and the admin socket listens."""
         client = await Client.attach(self.socket, index, cluster)
         await client.until(lambda: client.lease)
         await eventually(self._admin_listens)

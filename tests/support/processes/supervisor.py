@@ -1,4 +1,4 @@
-"""A real supervisor with real children, and ``support.fakes.replica`` in the replica's place."""
+"""A real supervisor with its child processes. By default the replica is a fake."""
 
 import json
 import os
@@ -39,7 +39,7 @@ class Server:
         replica: str = "support.fakes.replica",
         sections: str = "",
     ) -> None:
-        """Start it: with ``control`` as that section, or unprotected on loopback."""
+        """Start the server. Without a ``control`` section it listens on loopback, unprotected."""
         self.state = folder / "state"
         self.state.mkdir(mode=0o700, exist_ok=True)
         self.address = _free_address()
@@ -59,7 +59,7 @@ class Server:
         self.process = self.start()
 
     def start(self) -> subprocess.Popen[bytes]:
-        """Start it; a ``replica`` of somebody else's is found by PYTHONPATH."""
+        """Start the supervisor, with a PYTHONPATH on which it finds the fake replicas."""
         root = Path(__file__).parents[3]
         folders = (str(root / "tests"), str(root), os.environ.get("PYTHONPATH", ""))
         path = os.pathsep.join(filter(None, folders))
@@ -71,13 +71,13 @@ class Server:
         self.told(b"READY=1")
 
     def told(self, what: bytes) -> None:
-        """Wait until it tells its manager so, in addition to its signs of life."""
+        """Wait for a systemd notification that starts with ``what``, skipping heartbeats."""
         while not (text := self.notify.recv(100)).startswith(what):
             assert text == b"WATCHDOG=1"
 
     def pids(self) -> dict[str, int]:
-        found: dict[str, int] = json.loads((self.state / "pids.json").read_text())
-        return found
+        by_role: dict[str, int] = json.loads((self.state / "pids.json").read_text())
+        return by_role
 
     def answers(self) -> bool:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as agent:

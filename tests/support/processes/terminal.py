@@ -1,4 +1,4 @@
-"""A program whose standard error is a terminal (a pty), and its standard output a pipe."""
+"""Run a program with a pseudo-terminal as standard error, and a pipe as standard output."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ PROGRAMS = Path(sys.executable).parent
 
 
 class Terminal:
-    """What the program drew there so far, and how it ends."""
+    """A running program and its terminal output so far."""
 
     def __init__(self, process: asyncio.subprocess.Process, master: int) -> None:
         self._process = process
@@ -27,10 +27,10 @@ class Terminal:
         self.text = ""
 
     def read(self) -> None:
-        """Take in what was drawn; called when there is something."""
+        """Read the available output."""
         try:
             data = os.read(self._master, 65536)
-        except OSError:  # EIO: nobody has the other end any more
+        except OSError:  # EIO: the other end is closed.
             data = b""
         if not data:
             asyncio.get_running_loop().remove_reader(self._master)
@@ -38,18 +38,18 @@ class Terminal:
         self._changed.set()
 
     async def shows(self, text: str) -> None:
-        """Wait until something was drawn; TimeoutError after the deadline."""
+        """Wait until the output contains this text; raises TimeoutError."""
         async with asyncio.timeout(TIMEOUT_S):
             while text not in self.text:
                 self._changed.clear()
                 await self._changed.wait()
 
     def interrupt(self) -> None:
-        """Do what Ctrl-C does."""
+        """Send SIGINT, as Ctrl-C does."""
         self._process.send_signal(signal.SIGINT)
 
     async def ends(self) -> tuple[int, str]:
-        """Wait for the end; returns the exit code and the standard output."""
+        """Wait for the program to exit; return its exit code and standard output."""
         async with asyncio.timeout(TIMEOUT_S):
             out, _ = await self._process.communicate()
         self.read_rest()
@@ -57,7 +57,7 @@ class Terminal:
         return self._process.returncode, out.decode()
 
     def read_rest(self) -> None:
-        """Take in what was drawn last."""
+        """Read all remaining output."""
         os.set_blocking(self._master, False)
         while True:
             before = self.text
@@ -80,13 +80,15 @@ class Terminal:
 async def terminal(
     program: str, *arguments: str, columns: int = 80, environment: Mapping[str, str] | None = None
 ) -> AsyncIterator[Terminal]:
-    """Run a program of the product; it is ended in any case."""
+    """Run one of wgmap's programs for the block."""
     master, slave = os.openpty()
     termios.tcsetwinsize(slave, (24, columns))
     try:
-        # Whoever runs the tests in the background may have them ignore Ctrl-C, which is inherited.
+        # Tests that run in the background ignore SIGINT, and the program would inherit that.
         process = await asyncio.create_subprocess_exec(
-            *("env", "--default-signal=INT", PROGRAMS / program),
+            "env",
+            "--default-signal=INT",
+            PROGRAMS / program,
             *arguments,
             env={**os.environ, "TERM": "xterm", **(environment or {})},
             stdin=asyncio.subprocess.DEVNULL,

@@ -1,4 +1,4 @@
-"""``wgmap ui`` as a process, before a cluster's admin socket in a process of its own."""
+"""Run ``wgmap ui`` as a process, in front of an admin socket."""
 
 import http.client
 import json
@@ -27,7 +27,7 @@ asyncio.run(run())
 
 @dataclass
 class UiProxy:
-    """Where it listens, and what it printed."""
+    """A running ``wgmap ui``, known by the link that it printed."""
 
     address: str
 
@@ -63,7 +63,7 @@ class UiProxy:
 
 @contextmanager
 def proxied(socket: Path, *options: str) -> Iterator[UiProxy]:
-    """Run ``wgmap ui`` before an admin socket."""
+    """Run ``wgmap ui`` in front of an admin socket."""
     command = [str(WGMAP), "--socket", str(socket), "ui", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -77,7 +77,7 @@ def proxied(socket: Path, *options: str) -> Iterator[UiProxy]:
 
 @contextmanager
 def opened(folder: Path, *options: str) -> Iterator[UiProxy]:
-    """Run a cluster in memory, and ``wgmap ui`` before it."""
+    """Run an in-memory cluster in another process, and ``wgmap ui`` in front of it."""
     socket = folder / "served.sock"
     tests = str(Path(__file__).parents[2])
     command = [sys.executable, "-c", SERVER, str(socket)]

@@ -1,9 +1,8 @@
-"""A cluster in memory behind a real admin socket. Its arguments are SOCKET and PEERS.
+"""An in-memory cluster behind a real admin socket. Its arguments are SOCKET and PEERS.
 
-Lines on its standard input are commands: ``lose NAME`` and ``hear NAME`` cut a server off and bring
-it back, ``enrol NAME NUMBER`` enrols a peer, ``tag NAME TAG`` tags it, and
-``tell AGENT SUBJECT STATE`` has a server tell one of
-another.
+It reads commands from its standard input. ``lose NAME`` and ``hear NAME`` disconnect and reconnect
+a server, ``enrol NAME NUMBER`` enrols a peer, ``tag NAME TAG`` tags it, and
+``tell AGENT SUBJECT STATE`` records a notification.
 """
 
 import asyncio
@@ -31,7 +30,7 @@ MANY = len(BY_HAND) + 1  # the number of the first peer that is not one of these
 
 
 def fill(state: State, count: int) -> None:
-    """Put peers into the tables, of which nine in ten are registered."""
+    """Insert ``count`` peers into the tables; nine in ten are registered."""
     state.put(replace(state.cluster, last_peer=MANY + count - 1))
     for number, peer in enumerate(range(MANY, MANY + count)):
         prefix = bytes((32,)) + (FIRST + number).to_bytes(4)
@@ -46,9 +45,10 @@ def fill(state: State, count: int) -> None:
 
 
 def past(minutes: int = 60) -> list[Sample]:
-    """Return an hour of a server as it might have been, the same one each time."""
+    """Return an hour of plausible, reproducible metric samples."""
     rng = random.Random(7)
-    now, count = datetime.now(UTC), int(minutes * 60 / SAMPLE_S)
+    now = datetime.now(UTC)
+    count = int(minutes * 60 / SAMPLE_S)
     samples: list[Sample] = []
     for number in range(count):
         load = 900 + 250 * math.sin(number / 40) + rng.uniform(-60, 60)
@@ -91,13 +91,14 @@ async def _obey(cluster: Cluster, line: str) -> None:
 
 
 def talk(responders: Responders) -> None:
-    """Have some peers have talked with others, the same ones each time; the office with many."""
+    """Record reproducible notifications between peers, many of them for the office router."""
     rng = random.Random(5)
     for number in range(26):
-        one, other = MANY + rng.randrange(40), rng.choice((1, 2, 3, 4, MANY + 21))
+        peer = MANY + rng.randrange(40)
+        other = rng.choice((1, 2, 3, 4, MANY + 21))
         age_s = rng.uniform(1, 60 * number + 5)
-        responders.tell(one, other, age_s)
-        responders.tell(other, one, age_s, "timed_out" if number == 20 else "acknowledged")
+        responders.tell(peer, other, age_s)
+        responders.tell(other, peer, age_s, "timed_out" if number == 20 else "acknowledged")
 
 
 async def run(socket: Path, count: int) -> None:

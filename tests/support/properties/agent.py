@@ -1,8 +1,8 @@
-"""What holds for any events in any order: for the tests and for the fuzzer.
+"""Invariants of the agent's core under arbitrary events, for tests and the fuzzer.
 
-Bytes are read as the life of one agent: its state file, what comes from outside (packets, messages
-of map servers and of other agents), what its devices and the kernel say, what fails, what an
-operator asks, and time. Nothing may raise, limits hold, and after a timer nothing is due.
+The input bytes select a state file and a sequence of events: packets, messages from servers and
+agents, device dumps, kernel state, failures, operator requests and time. The core must not raise,
+must keep its limits, and must have nothing due after its timer has run.
 """
 
 import ipaddress
@@ -36,7 +36,7 @@ from wgmap_agent.core.types import (
 from wgmap_agent.host import control_client, store
 
 SECRETS = tuple(PrivateKey(bytes([number]) * 32) for number in range(1, 8))
-KEYS = (*(one.public for one in SECRETS), *(one.control_key for one in SERVERS))
+KEYS = (*(secret.public for secret in SECRETS), *(server.control_key for server in SERVERS))
 EIDS = tuple(map(ipaddress.ip_address, ("10.66.2.1", "10.66.2.7", "10.66.3.1", "fd66::2")))
 PREFIXES = tuple(
     map(net, ("10.66.2.1/32", "10.66.2.0/24", "10.66.3.1/32", "10.66.1.0/24", "fd66::2/128"))
@@ -46,45 +46,58 @@ STEPS_S = (0.0, 0.0, 0.001, 0.02, 0.3, 3.0, 20.0, 200.0)
 SETTINGS = Settings(max_lookups=4, max_tunnels=3, known_peers=2, queued=50, early=20)
 IN_THE_KERNEL = frozenset(Kind) - {Kind.DEVICE, Kind.PEER}
 ODD: tuple[Any, ...] = (
-    *(None, True, -1, 1 << 32, 1 << 70, float("nan"), float("inf"), 1e300),
-    *("", "::", "0.0.0.0/0", [], {}, {"0.0.0.0/0": 1}),
+    None,
+    True,
+    -1,
+    1 << 32,
+    1 << 70,
+    float("nan"),
+    float("inf"),
+    1e300,
+    "",
+    "::",
+    "0.0.0.0/0",
+    [],
+    {},
+    {"0.0.0.0/0": 1},
 )
 MAX_EVENTS = 300
 T = TypeVar("T")
 
 
 class Choices:
-    """Numbers below a limit, read from bytes; 0 behind their end."""
+    """Reads choices from the input bytes. After their end every number is 0."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     def __bool__(self) -> bool:
         return self._at < len(self._data)
 
     def number(self, below: int) -> int:
-        found = self.some(1)
-        return found[0] % below if found else 0
+        chunk = self.some(1)
+        return chunk[0] % below if chunk else 0
 
     def one(self, of: tuple[T, ...]) -> T:
         return of[self.number(len(of))]
 
     def some(self, count: int) -> bytes:
-        found = self._data[self._at : self._at + count]
+        chunk = self._data[self._at : self._at + count]
         self._at += count
-        return found
+        return chunk
 
 
 def state_file(choices: Choices) -> Saved:
-    """Return what an agent makes of its state file, in which some values were replaced."""
+    """Corrupt some values of a state file, and return the state that the agent loads from it."""
     peer = Mapping(KEYS[1], (Endpoint(HOSTS[0], 51820),), {PREFIXES[0]: 0}, EPOCH + 1e6, None)
     servers = SERVERS[: choices.number(3)]
-    found = store._plain(Saved(choices.number(4), 0, (6,), servers, (peer,), early=True))
+    document = store._plain(Saved(choices.number(4), 0, (6,), servers, (peer,), early=True))
     for _ in range(choices.number(3)):
-        within, name = choices.one(tuple(_places(found)))
+        within, name = choices.one(tuple(_places(document)))
         within[name] = deepcopy(choices.one(ODD))
     try:
-        return store.READER.validate_python(found)
+        return store.READER.validate_python(document)
     except (ValueError, TypeError):  # then the file is moved aside
         return Saved()
 
@@ -98,10 +111,11 @@ def _places(value: Any) -> Iterator[tuple[Any, Any]]:
 
 
 class Life:
-    """One agent, and what its kernel and devices have."""
+    """One agent core, with the simulated state of its kernel and devices."""
 
     def __init__(self, data: bytes) -> None:
-        self.choices, self.now = Choices(data), 100.0
+        self.choices = Choices(data)
+        self.now = 100.0
         self.state = State()
         self.nonces = [1]
         own = SECRETS[0]
@@ -111,15 +125,30 @@ class Life:
         common = Common(identity, SETTINGS, rng, EPOCH, saved, UNDERLAY)
         self.agent = Agent(common, own, State())
         self.state[Kind.DEVICE, Interface.DATA] = DeviceEntry(own.public, identity.data_port)
-        devices = {one: self.device(one) for one in (Interface.DATA, Interface.CONTROL)}
+        devices = {
+            interface: self.device(interface) for interface in (Interface.DATA, Interface.CONTROL)
+        }
         self.agent.start(self.now, {}, devices)
 
     def live(self) -> None:
-        """Live through all events, and check the limits after each."""
+        """Run all events, and check the limits after each."""
         events = (
-            *(self.packet, self.packet, self.told, self.told, self.told, self.server, self.server),
-            *(self.polled, self.polled, self.polled, self.other_agent, self.found, self.moved),
-            *(self.rotated, self.operator, self.raw),
+            self.packet,
+            self.packet,
+            self.told,
+            self.told,
+            self.told,
+            self.server,
+            self.server,
+            self.polled,
+            self.polled,
+            self.polled,
+            self.other_agent,
+            self.found,
+            self.moved,
+            self.rotated,
+            self.operator,
+            self.raw,
         )
         for _ in range(MAX_EVENTS):
             if not self.choices:
@@ -135,7 +164,7 @@ class Life:
         self.agent.packet(self.now, ip_packet(destination, self.choices.some(4)))
 
     def raw(self) -> None:
-        """Anything at all, on every way in."""
+        """Feed arbitrary bytes to every input."""
         data = self.choices.some(self.choices.number(80))
         with suppress(ConfigError):
             control_client.parse(data)  # an operator's request
@@ -144,10 +173,12 @@ class Life:
         self.agent.early(self.now, Endpoint(self.choices.one(HOSTS), 51820), data)
 
     def told(self) -> None:
-        """A server names a peer: it answers, or notifies us of who wants to talk or doubts."""
-        choices, peer = self.choices, self.choices.number(3)
+        """Send a lookup reply or a notification about a peer."""
+        choices = self.choices
+        peer = self.choices.number(3)
         locator = Locator(HOSTS[0], 51820, KEYS[1 + peer])
-        eid, version = Eid(PREFIXES[2 * choices.number(3)], 7), 1 + choices.number(2)
+        eid = Eid(PREFIXES[2 * choices.number(3)], 7)
+        version = 1 + choices.number(2)
         records = (
             Record(eid, (locator,), 60, authoritative=True, version=version, peer_id=1 + peer),
         )
@@ -159,13 +190,14 @@ class Life:
         self.agent.datagram(self.now, SERVERS[0].control_address, codec.encode(message))
 
     def server(self) -> None:
-        """A valid message of a map server, of whatever content."""
+        """Send a well-formed server message with arbitrary content."""
         choices = self.choices
         records = tuple(self.record() for _ in range(choices.number(3)))
         nonce = choices.one(tuple(self.nonces[-8:]))
         message: MapReply | MapNotify = MapReply(nonce, records)
         if choices.number(2):
-            since, number = choices.one((0, 1, OF_REGISTRATION, TRACED)), choices.number(4)
+            since = choices.one((0, 1, OF_REGISTRATION, TRACED))
+            number = choices.number(4)
             xtr = SyncToken(bytes([choices.number(2)]) * 16, number, since).xtr()
             message = MapNotify(nonce, records, xtr=xtr if choices.number(4) else None)
         source = info(1 + choices.number(4)).control_address
@@ -175,20 +207,25 @@ class Life:
         choices = self.choices
         locators = tuple(
             Locator(
-                *(choices.one(HOSTS), 51820, choices.one(KEYS)),
+                choices.one(HOSTS),
+                51820,
+                choices.one(KEYS),
                 priority=choices.one((1, 2, 255)),
             )
             for _ in range(choices.number(3))
         )
-        prefix, instance = choices.one(PREFIXES), choices.one((7, 7, 7, 0))
-        ttl_minutes, action = choices.one((60, 1, 0)), choices.one(tuple(Action))
-        fresh, version = choices.number(3) > 0, choices.one((0, 1, 4095))
+        prefix = choices.one(PREFIXES)
+        instance = choices.one((7, 7, 7, 0))
+        ttl_minutes = choices.one((60, 1, 0))
+        action = choices.one(tuple(Action))
+        fresh = choices.number(3) > 0
+        version = choices.one((0, 1, 4095))
         eid = Eid(prefix, instance)
         record = Record(eid, locators, ttl_minutes, action, authoritative=fresh, version=version)
         return replace(record, peer_id=choices.number(4), partial=choices.number(4) == 1)
 
     def other_agent(self) -> None:
-        """A message between agents that nobody sealed."""
+        """Send an early message that is not correctly sealed."""
         choices = self.choices
         head = bytes([0xE1 + choices.number(2), 0, 0, 0]) + choices.some(4)
         data = head + choices.one(tuple(self.nonces[-8:])).to_bytes(8) + choices.some(24)
@@ -200,7 +237,7 @@ class Life:
         self.agent.on_device_dump(self.now, asked, interface, self.device(interface))
 
     def device(self, interface: Interface) -> DeviceState:
-        """Tell what a device has: peers that were set, some with sessions, some removed."""
+        """Return a dump of the configured peers; some have sessions, and some are missing."""
         peers = {}
         for kind, name in self.state:
             peer = self.state[kind, name]
@@ -216,7 +253,7 @@ class Life:
         return DeviceState(interface, key, port, peers)
 
     def found(self) -> None:
-        """Another program has removed something, or put something there."""
+        """Report the kernel's state, from which another program may have removed an entry."""
         kernel = {entry: its for entry, its in self.state.items() if entry[0] in IN_THE_KERNEL}
         if kernel and self.choices.number(2):
             kernel.pop(self.choices.one(tuple(kernel)))
@@ -238,7 +275,7 @@ class Life:
     # ----------------------------------------------------------------------------- what follows
 
     def follow(self) -> None:
-        """Do what the agent asks for, but for what fails; then nothing is due."""
+        """Apply the agent's effects, failing some, and check that nothing stays due."""
         for _ in range(200):
             self.take()
             if self.agent.deadline() > self.now:
@@ -248,7 +285,7 @@ class Life:
         sizes = self.agent.status(self.now).counters
         assert sizes["now.queued_packets"] <= SETTINGS.queued
         assert sizes["now.lookups_pending"] <= SETTINGS.max_lookups + 4
-        peers = [one for one in self.state if one[0] is Kind.PEER]
+        peers = [entry for entry in self.state if entry[0] is Kind.PEER]
         assert len(peers) <= SETTINGS.max_tunnels + 8, "and those of map servers"
 
     def take(self) -> None:
@@ -269,7 +306,7 @@ class Life:
 
 def ip_packet(destination: IPAddress, payload: bytes) -> bytes:
     """Make a packet of protocol 253 (RFC 3692) from the agent's own address."""
-    source = next(one for one in IDENTITY.prefixes if one.version == destination.version)
+    source = next(prefix for prefix in IDENTITY.prefixes if prefix.version == destination.version)
     addresses = source.network_address.packed + destination.packed
     if destination.version == 4:
         return (
@@ -283,5 +320,5 @@ def ip_packet(destination: IPAddress, payload: bytes) -> bytes:
 
 
 def check_life(data: bytes) -> None:
-    """Have an agent live through what the bytes say."""
+    """Run an agent through the events that the bytes select."""
     Life(data).live()

@@ -1,4 +1,4 @@
-"""What holds whatever a hostile peer sends: for the tests and for the fuzzer.
+"""Invariants under the messages of a hostile peer, for tests and the fuzzer.
 
 Bytes are read as a sequence of valid, authenticated messages of one enrolled peer. They go to a
 real responder with a real state machine, and to the core of a real agent, the victim. Another real
@@ -140,7 +140,7 @@ class MapServer(Registering):
 
 
 class Host:
-    """The core of an agent, and a kernel that does what it is told."""
+    """An agent core with a kernel that applies every change."""
 
     def __init__(self, number: int, now: float) -> None:
         self.number = number
@@ -179,7 +179,7 @@ class Host:
         return DeviceState(interface, device.key, device.port, peers)
 
     def run(self, now: float) -> tuple[list[bytes], list[tuple[Endpoint, bytes]]]:
-        """Do all that is due; return the datagrams for the server, and those for data ports."""
+        """Run everything that is due; return the datagrams for the server and for data ports."""
         datagrams: list[bytes] = []
         early: list[tuple[Endpoint, bytes]] = []
         for _ in range(100):
@@ -238,7 +238,9 @@ class Siege:
             *[self.early] * 6,
             *[self.introduce, self.wait, self.packet] * 3,
             *[self.handshake] * 2,
-            *(self.join, self.rotate, self.revoke),
+            self.join,
+            self.rotate,
+            self.revoke,
         )
         for _ in range(MAX_EVENTS):
             if not self.choices:
@@ -436,7 +438,7 @@ class Siege:
 
 
 def check_siege(data: bytes) -> Counter[str]:
-    """Let a hostile peer do what the bytes say; return counts of how far it got."""
+    """Run the attacks that the bytes select; return counts of the stages that they reached."""
     with socket.socket(type=socket.SOCK_DGRAM) as dns_socket:  # nothing is sent through it
         siege = Siege(data, dns_socket)
         siege.run()

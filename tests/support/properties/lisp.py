@@ -1,4 +1,4 @@
-"""What holds for any bytes at all: for hypothesis and for the fuzzer."""
+"""Invariants of the LISP codec for arbitrary bytes, for Hypothesis and the fuzzer."""
 
 from wgmap.lisp import fastpath
 from wgmap.lisp.auth import verify
@@ -9,7 +9,7 @@ from wgmap.lisp.wire import Reader
 
 
 def accept(data: bytes) -> Message | None:
-    """Decode; None where the bytes are refused. Any other error is a finding."""
+    """Decode a message; None if it is rejected. Any other exception is a bug."""
     try:
         return decode(data)
     except CodecError as error:
@@ -19,8 +19,8 @@ def accept(data: bytes) -> Message | None:
 
 
 def check_bytes(data: bytes) -> None:
-    """What is accepted can be written, means the same when read again, and can be verified."""
-    for start in (0, 12, 16):  # where records of messages are without authentication
+    """Check that an accepted message survives a round trip, and fails a wrong secret."""
+    for start in (0, 12, 16):  # the offsets of records in messages without authentication
         check_record(data[start:])
     message = accept(data)
     if message is None:
@@ -31,7 +31,7 @@ def check_bytes(data: bytes) -> None:
 
 
 def check_record(data: bytes) -> None:
-    """A record that is read the quick way is the one that the reader of all forms reads."""
+    """Check that the fast path decodes a record exactly as the general decoder does."""
     quick = Reader(data)
     record = fastpath.read(quick)
     if record is None:

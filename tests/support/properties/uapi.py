@@ -1,4 +1,4 @@
-"""What holds for any answer of a WireGuard process at all: for the tests and for the fuzzer."""
+"""Invariants of the UAPI parser for arbitrary answers, for tests and the fuzzer."""
 
 from dataclasses import replace
 
@@ -7,7 +7,7 @@ from wgmap.wg.device import DeviceConfig, DeviceError, DeviceState, PeerConfig, 
 
 
 def accept(answer: bytes) -> DeviceState | None:
-    """Read; None where it is refused or tells of an error. Any other error is a finding."""
+    """Parse an answer; None if it is rejected or reports an error. Other exceptions are bugs."""
     try:
         return uapi.parse_state("wg0", answer, {})
     except (uapi.UapiError, DeviceError):
@@ -15,10 +15,7 @@ def accept(answer: bytes) -> DeviceState | None:
 
 
 def check_answer(answer: bytes) -> None:
-    """Peers that are accepted can be set, and are the same when that is read as an answer.
-
-    A look at the same answer finds the same peers.
-    """
+    """Check that parsed peers survive a round trip, and that a dump finds the same peers."""
     state = accept(answer)
     if state is None:
         return
@@ -27,8 +24,8 @@ def check_answer(answer: bytes) -> None:
         if f"\npublic_key={key.hex()}\n".encode() in b"\n" + answer:  # as they are written
             assert look.peer(key) == peer
     changes = tuple(
-        PeerConfig(one.key, one.endpoint, one.allowed_ips, one.keepalive_s)
-        for one in state.peers.values()
+        PeerConfig(value.key, value.endpoint, value.allowed_ips, value.keepalive_s)
+        for value in state.peers.values()
     )
     try:
         written = uapi.encode(DeviceConfig(peers=changes))
@@ -36,7 +33,7 @@ def check_answer(answer: bytes) -> None:
         return  # an endpoint whose zone cannot be written
     again = accept(written.removesuffix(b"\n") + b"errno=0\n\n")
     assert again is not None
-    assert list(again.peers.values()) == [_settable(one) for one in state.peers.values()]
+    assert list(again.peers.values()) == [_settable(value) for value in state.peers.values()]
 
 
 def _settable(peer: PeerState) -> PeerState:

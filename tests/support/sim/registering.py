@@ -1,4 +1,4 @@
-"""A responder's service with a log behind it, and datagrams that register: no loop, no time."""
+"""A responder service with a state machine behind it, in virtual time and without I/O."""
 
 import ipaddress
 import random
@@ -30,12 +30,12 @@ A1 = agent()
 
 
 class Tunnels(ControlTunnels):
-    """All control tunnels come from one address."""
+    """Control tunnels that all come from one address."""
 
     def __init__(self) -> None:
         super().__init__(None)
         self.at: IPAddress = OUTER
-        self.seen_at: IPAddress | None = None  # by the last look, where that is older
+        self.seen_at: IPAddress | None = None  # the address in a stale device dump
 
     def underlay_address(self, peer: Peer, max_age_s: float) -> IPAddress | None:
         assert peer.number
@@ -45,7 +45,7 @@ class Tunnels(ControlTunnels):
 
 
 class Registering:
-    """Commands are applied at once, or when the test says so (``held``)."""
+    """Applies proposals at once, or collects them in ``held`` if that is a list."""
 
     def __init__(self, driver: Driver | None = None, tunnels: Tunnels | None = None) -> None:
         self.driver = driver or Driver()
@@ -62,7 +62,7 @@ class Registering:
         self.lease(1e6)
 
     def copy(self) -> None:
-        """Give it all rows as they are now."""
+        """Feed a snapshot of all rows to the service."""
         machine = self.driver.machine
         rows = tuple(row for piece in machine.state.walk(RESPONDER_TABLES, 1000) for row in piece)
         self.index = machine.index
@@ -76,8 +76,9 @@ class Registering:
         return self.service.counters[name]
 
     def follow(self) -> list[Send]:
-        """Give it what changed."""
-        changes, sent = self.driver.machine.changes, list[Send]()
+        """Feed the new changes to the service."""
+        changes = self.driver.machine.changes
+        sent = list[Send]()
         while self.index < changes.index:
             change = changes.since(self.index)
             assert change is not None
@@ -87,7 +88,7 @@ class Registering:
         return sent
 
     def apply(self, command: Command) -> None:
-        """Apply what somebody else proposed."""
+        """Apply a command that another server proposed."""
         self.driver.apply(command)
         self.follow()
 
@@ -100,7 +101,7 @@ class Registering:
         return sent + self.do(self.service.on_replica_message(ended, self.now))
 
     def do(self, actions: Iterable[Action]) -> list[Send]:
-        """Do what the service asks for; return what it sends."""
+        """Execute the service's actions, and return the datagrams that it sends."""
         sent: list[Send] = []
         for action in actions:
             if isinstance(action, Send):
@@ -121,12 +122,12 @@ class Registering:
         return sent
 
     def send(self, datagram: bytes, source: Source = A1) -> list[bytes]:
-        """Send a registration; return the answers to who sent it."""
+        """Send a registration, and return the answers to its sender."""
         sent = self.do(give(self.service, datagram, source, self.now))
         return [each.datagram for each in sent if each.destination == source]
 
     def register(self, datagram: bytes, source: Source = A1) -> MapNotify:
-        """Send a registration that is answered."""
+        """Send a registration, and return its only answer."""
         (answer,) = self.send(datagram, source)
         notify = decode(answer)
         assert isinstance(notify, MapNotify)

@@ -1,1 +1,1 @@
-"""A whole cluster of the replicated log in virtual time, from one seed."""
+"""A deterministic simulation of a Raft cluster in virtual time, driven by one seed."""

@@ -1,4 +1,4 @@
-"""Registers of a peer take effect in the order of their nonces, whichever way they come."""
+"""A peer's registrations take effect in the order of their nonces, not of their arrival."""
 
 import random
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ def silent(lab: Lab) -> Iterator[AgentEntry]:
 
 
 def served(lab: Lab, voice: Voice, agent: AgentEntry) -> list[set[int]]:
-    """Return the ports that each server answers with, as of now (a refresh)."""
+    """Return the ports in each server's answer to a refresh."""
     answers = []
     for server in lab.file.servers:
         reply = wait_until(
@@ -82,7 +82,7 @@ def test_registers_in_any_order_over_all_servers_end_with_the_greatest(
 
 @contextmanager
 def unlike_ways(lab: Lab, agent: AgentEntry) -> Iterator[None]:
-    """Put the servers at unlike distances from an agent: 10, 50 and 130 ms one-way delay."""
+    """Put the servers 10, 50 and 130 ms (one way) from an agent."""
     ways = dict(zip((server.name for server in lab.file.servers), (0, 40, 120), strict=True))
     with lab.underlay(delay_ms=10):
         for name, extra_ms in ways.items():
@@ -98,12 +98,13 @@ def unlike_ways(lab: Lab, agent: AgentEntry) -> Iterator[None]:
 def test_registers_that_race_over_ways_of_unlike_length(
     lab: Lab, silent: AgentEntry, base: int
 ) -> None:
-    """The last ones are there first: each is acknowledged as itself, or told what is newer."""
-    count, told = 90, dict[int, set[int]]()
+    """The newest registrations arrive first. Each answer names the current one."""
+    count = 90
+    told = dict[int, set[int]]()
     with unlike_ways(lab, silent), Voice(silent) as voice:
         for number in range(count):
             datagram = voice.register_bytes(base + number, port=40_000 + number)
-            # The newer, the nearer: so the order of their coming is nearly the reverse.
+            # Newer registrations go to nearer servers, which almost reverses their order.
             voice.send(lab.file.servers[2 - number * 3 // count], datagram)
 
         def newest_is_acknowledged() -> bool:
@@ -118,7 +119,7 @@ def test_registers_that_race_over_ways_of_unlike_length(
         for server in reversed(lab.file.servers):
             assert ports(voice.register(server, last)) == {40_000 + count - 1}
         assert served(lab, voice, silent) == 3 * [{40_000 + count - 1}]
-    assert all(found == {40_000 + number} for number, found in told.items()), told
+    assert all(answered == {40_000 + number} for number, answered in told.items()), told
 
 
 def test_a_version_that_one_server_served_never_goes_back(
@@ -136,7 +137,7 @@ def test_a_version_that_one_server_served_never_goes_back(
             for server in lab.file.servers:
                 reply = asker.ask(server, silent.eids[0], wait_s=TIMEOUT_S)
                 seen = max((port for port in ports(reply) if port >= 30_000), default=0)
-                if seen < 40_000:  # one of the test before, until the first of these came
+                if seen < 40_000:  # Higher ports belong to an earlier test.
                     assert seen >= newest[server.name], f"{server.name} went back"
                     newest[server.name] = seen
     assert min(newest.values()) > 30_000
@@ -147,7 +148,7 @@ def test_an_agent_that_lost_its_counter_recovers_by_itself(lab: Lab, base: int) 
     with silenced(lab, "a3"), Voice(agent) as voice:
         assert voice.register(lab.file.servers[0], voice.register_bytes(base + 1, port=30_001))
         (agent.state_dir / STATE).unlink()
-    # It is registered again, with its own endpoint: ``silenced`` has waited for the first.
+    # ``silenced`` has waited for the new registration, which has the agent's own port.
     endpoints = {at["port"] for at in lab.resolve(agent.eids[0])["endpoints"]}
     assert endpoints == {51820}
     counters = lab.agent_status(lab.file.agent("a3"))["counters"]
