@@ -1,8 +1,9 @@
-"""The latency of a lookup by LISP, gRPC and HTTP in one control tunnel (figure 7 of the paper).
+"""The latency of a lookup by LISP, gRPC and HTTP through WireGuard (figure 7 of the paper).
 
-An agent's host asks a map server's host for the mapping of another agent. The real responder
-answers LISP; a program next to it answers the others. They are measured over a connection that
-stays open, and over a new connection for each lookup.
+An agent's host asks for the mapping of a second agent. The real responder answers LISP. A map
+server's firewall admits nothing else, so gRPC and HTTP are served on the second agent's host,
+through a data tunnel with the same delay. They are measured over a connection that stays open,
+and over a new connection for each lookup.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from typing import Any
 from bench.runner import Run
 from bench.samples import Sample
 from bench.support.processes import forked
+from bench.throughput import establish
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, MapReply
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
@@ -41,13 +43,13 @@ def measure(run: Run) -> Iterator[Sample]:
     from bench.lookups import alternatives  # noqa: PLC0415  # it imports grpc
 
     with run.lab(agents=2) as lab:
-        server = lab.file.servers[0]
         source, target = lab.file.agents
-        address = str(server.control)
+        address = str(target.eids[1])
+        asyncio.run(establish(source, target))
         mappings = {str(target.eids[0]): json.dumps(lab.resolve(target.eids[0])).encode()}
-        with forked(alternatives.serve, server.netns, address, mappings):
+        with forked(alternatives.serve, target.netns, address, mappings):
             Deadline(30.0).wait(
-                lambda: lab.run(server.netns, "ss", "-Hlt", f"sport = {alternatives.HTTP_PORT}"),
+                lambda: lab.run(target.netns, "ss", "-Hlt", f"sport = {alternatives.HTTP_PORT}"),
                 lambda: "the HTTP server listens",
             )
             clients: dict[str, Callable[[str], Any]] = {
@@ -81,7 +83,7 @@ async def compare(
         assert reply.records[0].locators, reply
 
     async def by_new_connection(client_class: Callable[[str], Any]) -> None:
-        async with aclosing(client_class(server)) as client:
+        async with aclosing(client_class(str(target.eids[1]))) as client:
             await client.look_up(str(eid))
 
     async with AsyncExitStack() as stack:
@@ -91,7 +93,7 @@ async def compare(
         udp.connect((server, LISP_PORT))
         lookups: dict[str, Lookup] = {"LISP": by_lisp}
         for name, client_class in client_classes.items():
-            client = await stack.enter_async_context(aclosing(client_class(server)))
+            client = await stack.enter_async_context(aclosing(client_class(str(target.eids[1]))))
             lookups[name] = partial(client.look_up, str(eid))
             lookups[f"{name}, new connection"] = partial(by_new_connection, client_class)
         await time_lookups(lookups, WARM_UP_ROUNDS)
