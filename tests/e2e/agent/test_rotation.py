@@ -132,5 +132,6 @@ async def test_a_key_that_changed_unannounced_is_found_by_silence(tmp_path: Path
         peer.subscribers.clear()
         async with flow(a1.namespace, a2.namespace, a2.eids[0], late_s=0) as traffic:
             await keeps_flowing(traffic)
-        assert data_peer(a1) != before
+        # Early packets flow before the tunnel has the new key.
+        await eventually(lambda: data_peer(a1) != before, a1.log)
         assert (await exchange(a2.namespace, a1.namespace, a1.eids[1], 10)).lost == []

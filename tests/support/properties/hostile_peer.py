@@ -101,7 +101,7 @@ def ip_packet(source: IPAddress, destination: IPAddress, payload: bytes) -> byte
 class OuterAddresses(Tunnels):
     """Each control tunnel comes from its own host; a peer's number is that of its key."""
 
-    def outer(self, peer: rows.Peer, max_age_s: float) -> IPAddress | None:  # noqa: ARG002
+    def underlay_address(self, peer: rows.Peer, max_age_s: float) -> IPAddress | None:  # noqa: ARG002
         return endpoint(peer.number).address
 
 
