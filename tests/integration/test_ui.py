@@ -23,7 +23,6 @@ return performance.getEntriesByType("resource")
   .filter((entry) => entry.name.includes("/v1/peers"))
   .map((entry) => entry.decodedBodySize);
 """
-SHOTS = Path(os.environ.get("WGMAP_SCREENSHOTS", ""))
 ESCAPE = "\ue00c"
 INSECURE = "--ignore-certificate-errors"  # The certificate is self-signed.
 SHUT_MEANWHILE = """
@@ -98,11 +97,6 @@ def opened(window: Browser, folder: Path, peers: int, *options: str) -> Iterator
             window.open("about:blank")  # Its polling would log errors in the next test.
 
 
-def shot(window: Browser, name: str) -> None:
-    if SHOTS.name:
-        window.shot(SHOTS / f"{name}.png")
-
-
 def go(window: Browser, view: str) -> None:
     window.driver.execute_script("location.hash = arguments[0]", view)
     window.one(f'nav a[data-view="{view}"][aria-current]')
@@ -118,7 +112,6 @@ def search(window: Browser, text: str) -> None:
 def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, MANY) as server:
         window.says('[data-chart="peer_notification_p99_s"] h3', "Peer notification, p99 and p50")
-        shot(window, "cluster")
         go(window, "peers")
         window.says("#count", "100,005 peers")
         assert len(window.all("tbody tr")) <= 200
@@ -206,7 +199,6 @@ def test_a_server_is_lost_and_found(window: Browser, tmp_path: Path) -> None:
         window.one(".server.unreachable[data-server=ms3]")
         window.says("h1", "ms3 is unreachable; cluster tolerates no further failure.")
         window.one('.timeline [data-event="unreachable"]')
-        shot(window, "degraded")
         server.do("hear ms3")
         window.says("#health", "healthy")
         window.one('.timeline [data-event="reachable"]')
@@ -234,7 +226,6 @@ def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
         window.says("#count", "1 peer")
         window.keys("\ue015\ue007")  # down to the row, and open it
         window.says("#panel h1", "cpe-berlin-01")
-        shot(window, "peer")
         window.one("#revoke").click()
         button = window.one("dialog button.sure")
         assert not button.is_enabled()
@@ -242,7 +233,6 @@ def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
         assert not button.is_enabled()
         window.keys("-01")
         assert button.is_enabled()
-        shot(window, "revoke")
         button.click()
         window.says("dialog .outcome", "confirmed by ms1, ms2, ms3")
         window.one("dialog .actions button:last-child").click()
@@ -260,7 +250,6 @@ def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
         window.one('.timeline [data-event="revoked"]')
         window.keys("t")
         window.one('html[data-theme="dark"]')
-        shot(window, "activity-dark")
         window.keys("t")
 
 
@@ -275,7 +264,6 @@ def test_contacts_are_a_live_map(window: Browser, tmp_path: Path) -> None:
         server.do("tell cpe-000044 cpe-berlin-01 pending")
         window.one(f"{pair}.new.pending")
         window.says('tr[data-key="cpe-000044 cpe-berlin-01"]', "not acknowledged yet")
-        shot(window, "contacts")
         search(window, "cpe-berlin-01")
         window.until(lambda: not window.all('[data-peer="router-office"]') or None, "its own alone")
         window.one(pair)
@@ -360,7 +348,6 @@ def test_on_a_phone(tmp_path: Path) -> None:
                 window.one("h1")
                 wide = "return document.documentElement.scrollWidth"
                 assert window.driver.execute_script(wide) <= 390, view
-                shot(window, f"phone-{view}")
 
 
 def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
