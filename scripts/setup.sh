@@ -1,33 +1,85 @@
 #!/usr/bin/env bash
-# Installs what wgmap needs on Debian 12 or Ubuntu 24.04: apt packages (through sudo where we are
-# not root) and the virtual environment .venv. Does nothing where everything is there already.
+# Installs what a task needs on Debian 12 or Ubuntu 24.04, and does nothing if it is there already.
+# Debian packages are installed through sudo; Python packages come from the locks in requirements/.
+#
+#   scripts/setup.sh PROFILE...     demo, dev, browser, rollout, machines, fuzz or bench
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-packages=(wireguard-go wireguard-tools iproute2 iputils-ping nftables strace procps ethtool jq
-          python3-venv python3-dev gcc libc6-dev zsh fish groff-base)
-missing=()
-for package in "${packages[@]}"; do
-    dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'install ok installed' ||
-        missing+=("$package")
-done
-if ((${#missing[@]})); then
-    echo "installing: ${missing[*]}"
-    as_root=()
-    if ((EUID != 0)); then as_root=(sudo); fi
-    "${as_root[@]}" apt-get update -qq
-    "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive \
-        apt-get -o DPkg::Lock::Timeout=300 install -y -qq --no-install-recommends \
-        "${missing[@]}" >/dev/null
-fi
+# The Debian packages run on the distribution's interpreter. One that was built without
+# optimisations takes up to 1.5 times as long.
+python=${PYTHON:-/usr/bin/python3}
 
-stamp=.venv/.wgmap-stamp
-wanted="$(cat pyproject.toml scripts/setup.sh | sha256sum) $(pwd)"
-if [[ ! -f $stamp || "$(cat "$stamp")" != "$wanted" ]]; then
-    # The distribution's interpreter, unless PYTHON names another: the packages run on it, and
-    # one that was built without optimisations takes up to 1.5 times as long.
-    "${PYTHON:-/usr/bin/python3}" -m venv --clear .venv
-    .venv/bin/python -m pip install --quiet --upgrade 'pip>=25.1'
-    .venv/bin/python -m pip install --quiet -e '.[chaos]' --group dev --group docs
-    echo "$wanted" >"$stamp"
-fi
+apt_install() {
+    local package missing=()
+    for package in "$@"; do
+        if ! dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'install ok installed'; then
+            missing+=("$package")
+        fi
+    done
+    ((${#missing[@]})) || return 0
+    echo "installing: ${missing[*]}"
+    scripts/as-root apt-get update -qq
+    scripts/as-root env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 \
+        install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+pip_install() { # ENVIRONMENT OPTION...
+    "$1/bin/python" -m pip install --quiet --disable-pip-version-check --no-deps \
+        --no-build-isolation "${@:2}"
+}
+
+# An environment keeps a copy of each lock that was installed into it, to see when one changes.
+install_lock() { # ENVIRONMENT LOCK
+    local copy=$1/${2##*/}
+    cmp -s "$2" "$copy" && return 0
+    echo "installing: $2"
+    [[ -x $1/bin/pip ]] || "$python" -m venv "$1"
+    pip_install "$1" --require-hashes --requirement "$2"
+    cp "$2" "$copy"
+}
+
+install_wgmap() { # LOCK
+    # Two dependencies have no wheels and are compiled here.
+    apt_install wireguard-go wireguard-tools iproute2 iputils-ping nftables procps ethtool \
+        python3-venv python3-dev gcc libc6-dev
+    install_lock .venv deploy/requirements-build.lock
+    install_lock .venv "$1"
+    cmp -s pyproject.toml .venv/pyproject.toml && return 0
+    pip_install .venv --editable .
+    cp pyproject.toml .venv/pyproject.toml
+}
+
+for profile in "$@"; do
+    case $profile in
+    demo)
+        install_wgmap requirements/demo.lock
+        ;;
+    dev)
+        apt_install strace jq zsh fish groff-base
+        install_wgmap requirements/dev.lock
+        ;;
+    browser)
+        # Ubuntu's Chromium is a snap. There the tests of the web UI are skipped, and say so.
+        if grep -qx ID=debian /etc/os-release; then apt_install chromium chromium-driver; fi
+        ;;
+    rollout)
+        install_lock .venv-rollout requirements/rollout.lock
+        [[ -x .venv-rollout/bin/promtool ]] || scripts/prometheus.sh .venv-rollout/bin
+        ;;
+    machines)
+        apt_install mmdebstrap systemd-container openssh-client
+        ;;
+    fuzz)
+        install_lock .venv requirements/fuzz.lock
+        ;;
+    bench)
+        apt_install iperf3
+        install_lock .venv requirements/bench.lock
+        ;;
+    *)
+        echo "$0: there is no profile '$profile'; the top of this file lists them" >&2
+        exit 2
+        ;;
+    esac
+done

@@ -39,7 +39,7 @@ Lookup = Callable[[], Awaitable[object]]
 def measure(run: Run) -> Iterator[Sample]:
     """Time lookups at each delay."""
     if importlib.util.find_spec("grpc") is None:
-        raise LabError("this case needs gRPC; run .venv/bin/pip install grpcio")
+        raise LabError("this case needs gRPC; run scripts/setup.sh bench")
     from bench.lookups import alternatives  # noqa: PLC0415  # it imports grpc
 
     with run.lab(agents=2) as lab:

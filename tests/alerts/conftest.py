@@ -1,4 +1,4 @@
-"""A lab that the real Prometheus and Alertmanager watch; only ``make test-alerts`` runs this."""
+"""A lab watched by real Prometheus and Alertmanager, for ``make test-long SUITE=alerts``."""
 
 import os
 from collections.abc import Iterator

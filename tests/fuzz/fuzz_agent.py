@@ -1,4 +1,4 @@
-"""Coverage-guided fuzzing of the agent's whole core: ``make fuzz``.
+"""Coverage-guided fuzzing of the agent's whole core: ``make test-long SUITE=fuzz``.
 
 Finds are kept under .fuzz/; a crash gets a test in tests/unit/agent/core/test_any_event.py with its
 fix.

@@ -1,4 +1,4 @@
-"""Coverage-guided fuzzing of the LISP codec: ``make fuzz`` (libFuzzer's arguments apply).
+"""Coverage-guided fuzzing of the LISP codec: ``make test-long SUITE=fuzz``.
 
 Finds are kept under .fuzz/; a crash goes into corpus/ with its fix, where the tests replay it.
 """

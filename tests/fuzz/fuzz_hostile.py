@@ -1,6 +1,6 @@
 """Coverage-guided fuzzing of a responder and an agent with a hostile peer's valid messages.
 
-``make fuzz`` keeps its finds under .fuzz/. Once a crash is fixed, its input goes to
+``make test-long SUITE=fuzz`` keeps its finds under .fuzz/. Once a crash is fixed, its input goes to
 tests/fuzz/hostile under a name that says what it does.
 """
 

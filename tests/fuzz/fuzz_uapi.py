@@ -1,4 +1,4 @@
-"""Coverage-guided fuzzing of what is read from WireGuard processes: ``make fuzz``.
+"""Coverage-guided fuzzing of what is read from WireGuard processes: ``make test-long SUITE=fuzz``.
 
 Finds are kept under .fuzz/; a crash goes into uapi/ with its fix, where the tests replay it.
 """

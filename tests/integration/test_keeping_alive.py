@@ -121,7 +121,7 @@ def test_nobody_expires_because_the_cluster_was_down_for_hours(server: Server) -
     repeat(server, range(PEERS))
 
 
-@pytest.mark.skipif(not LONG, reason="waits for a real grace: make test-guarantees")
+@pytest.mark.skipif(not LONG, reason="waits for a real grace: make test-long SUITE=guarantees")
 def test_a_peer_that_does_not_come_back_expires_after_its_grace_and_nobody_else(
     server: Server,
 ) -> None:
@@ -133,7 +133,7 @@ def test_a_peer_that_does_not_come_back_expires_after_its_grace_and_nobody_else(
     assert present(server) == list(lives)
 
 
-@pytest.mark.skipif(not LONG, reason="stops a server for a real grace: make test-guarantees")
+@pytest.mark.skipif(not LONG, reason="waits for a real grace: make test-long SUITE=guarantees")
 def test_nobody_expires_because_the_leader_was_suspended(server: Server) -> None:
     """All processes pause together and then continue, as when their machine is suspended."""
     pids = server.pids()

@@ -1,7 +1,7 @@
 """One set of machines for all tests of the rollout, which go from empty machines to none.
 
 They take their turns on the same machines, in the order of their files: each begins with what the
-one before it left. ``make test-rollout`` runs them; `make test` does not.
+one before it left. ``make test-long SUITE=rollout`` runs them; `make test` does not.
 """
 
 import logging

@@ -10,7 +10,7 @@ The two lower processes have their own PID, mount and network namespaces, with n
 but loopback. So the kernel removes processes, namespaces and interfaces however a run ends,
 parallel runs do not interfere, and no packet of a test leaves the machine.
 
-``python -m support.contained`` (``make clean-lab``) ends every active run of this checkout.
+``python -m support.contained`` (``make clean``) ends every active run of this checkout.
 """
 
 import ctypes

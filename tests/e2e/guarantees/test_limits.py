@@ -116,7 +116,7 @@ def honest(agent: AgentEntry, server: ServerEntry, seen: Seen, base: int) -> Non
                 seen.registers.append(now() - began)
 
 
-@pytest.mark.skipif(not LONG, reason="measures: make test-guarantees")
+@pytest.mark.skipif(not LONG, reason="measures: make test-long SUITE=guarantees")
 @pytest.mark.parametrize("kind", FLOODS)
 def test_a_flood_slows_the_others_by_a_small_factor(lab: Lab, kind: str) -> None:
     target, elsewhere = (

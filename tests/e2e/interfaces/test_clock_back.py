@@ -3,7 +3,7 @@
 [s: server's control interface] ---- [a: an agent's device]
 
 The server first accepts an initiation from tomorrow (``support.builders.initiation``), so for it
-the agent's clock has gone back by a day. ``WGMAP_LONG=1`` (``make test-guarantees``) waits for the
+the agent's clock has gone back by a day. ``WGMAP_LONG=1`` waits for the
 real 180 s of silence and the next periodic check. The usual run shortens both.
 """
 

@@ -15,7 +15,7 @@ PROGRAMS = REPOSITORY / ".venv-rollout/bin"
 ANSIBLE_CONFIG = REPOSITORY / "deploy/ansible/ansible.example.cfg"
 
 needs_ansible = pytest.mark.skipif(
-    not (PROGRAMS / "promtool").exists(), reason="`make .venv-rollout/.stamp` makes its programs"
+    not (PROGRAMS / "promtool").exists(), reason="`scripts/setup.sh rollout` makes its programs"
 )
 
 

@@ -17,7 +17,8 @@ from support.waiting import wait_until
 T = TypeVar("T")
 NEEDED = ("chromium", "chromedriver")
 needs_browser = pytest.mark.skipif(
-    not all(map(shutil.which, NEEDED)), reason="needs chromium and its driver (scripts/browser.sh)"
+    not all(map(shutil.which, NEEDED)),
+    reason="needs chromium and its driver (scripts/setup.sh browser)",
 )
 
 

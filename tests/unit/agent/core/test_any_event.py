@@ -1,4 +1,4 @@
-"""The whole core, with any events in any order; ``make fuzz`` searches for worse ones."""
+"""The whole core, with any events in any order. The fuzzer searches for worse ones."""
 
 import random
 

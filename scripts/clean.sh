@@ -1,0 +1,13 @@
+#!/usr/bin/env bash
+# Ends what this checkout still runs, then removes what it has installed, built and cached.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+if [[ -x .venv/bin/pytest ]]; then
+    scripts/as-root env PYTHONPATH=tests .venv/bin/python -m support.contained
+fi
+if [[ -x .venv/bin/wgmap-chaos ]]; then
+    scripts/as-root .venv/bin/wgmap-chaos lab down
+fi
+rm -rf .venv .venv-rollout build dist .fuzz .hypothesis \
+    .import_linter_cache .mypy_cache .pytest_cache .ruff_cache

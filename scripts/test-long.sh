@@ -1,0 +1,105 @@
+#!/usr/bin/env bash
+# Runs one of the suites that are too long for CI: make test-long SUITE=NAME [ARGS=...]
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+usage() {
+    cat <<'END'
+usage: make test-long SUITE=NAME [ARGS=...]
+  guarantees     the invariants, thousands of times under faults (1 h)
+  first-contact  tunnel setup under every fault and delay (10 min)
+  simulation     random scenarios for simulated agents; ARGS is their number (1000)
+  fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
+  kernel         the kernel's WireGuard, in a virtual machine (10 min)
+  alerts         the fault of each alert, with Prometheus and Alertmanager
+  rollout        playbooks and packages on booted containers (50 min); ARGS selects files
+  ansible-lint   the style of the Ansible collection
+  audit          the pinned dependencies, against published advisories
+  mutants        that the tests catch planted bugs (1 h); ARGS selects by name
+  raft-mutants   the same for the tests of Raft
+  chaos-mutants  the same for the checkers of chaos (30 min)
+END
+}
+
+pytest_verbosely() {
+    .venv/bin/pytest --log-cli-level=INFO --durations=0 "$@"
+}
+
+fuzz() { # SECONDS TARGET SEED_CORPUS [OPTION...]; findings stay in .fuzz
+    mkdir -p ".fuzz/$2"
+    PYTHONPATH=tests .venv/bin/python "tests/fuzz/fuzz_$2.py" -max_total_time="$1" \
+        -artifact_prefix=.fuzz/ "${@:4}" ".fuzz/$2" ${3:+"tests/fuzz/$3"}
+}
+
+link_collection() {
+    mkdir -p build/ansible/ansible_collections/wgmap
+    ln -sfn ../../../../deploy/ansible build/ansible/ansible_collections/wgmap/rollout
+}
+
+if (($# == 0)); then
+    usage
+    exit 0
+fi
+suite=$1
+shift
+
+case $suite in
+guarantees)
+    WGMAP_LONG=1 pytest_verbosely tests/e2e/guarantees tests/e2e/interfaces/test_reboot.py \
+        tests/e2e/interfaces/test_clock_back.py tests/e2e/test_agent_status.py \
+        tests/e2e/test_documents.py tests/e2e/test_log_chaos.py tests/e2e/test_silence.py \
+        tests/integration/test_keeping_alive.py
+    ;;
+first-contact)
+    WGMAP_LONG=1 pytest_verbosely tests/e2e/test_fault_matrix.py
+    ;;
+simulation)
+    WGMAP_SIM_EXAMPLES=${1:-1000} .venv/bin/pytest --timeout=0 tests/sim/agent/test_random.py
+    ;;
+fuzz)
+    scripts/setup.sh fuzz
+    seconds=${1:-60}
+    fuzz "$seconds" codec corpus -max_len=2048
+    fuzz "$seconds" uapi uapi -max_len=2048
+    fuzz "$seconds" agent "" -max_len=2048 -len_control=0
+    fuzz "$seconds" hostile hostile -max_len=256 -len_control=0
+    WGMAP_API_SECONDS=$seconds WGMAP_API_SEED=$(date +%s) .venv/bin/pytest tests/integration/test_api.py
+    ;;
+kernel)
+    tests/kernel/test.sh
+    ;;
+alerts)
+    scripts/setup.sh rollout
+    WGMAP_ALERTS=1 pytest_verbosely tests/alerts
+    ;;
+rollout)
+    scripts/setup.sh rollout machines
+    link_collection
+    WGMAP_ROLLOUT=1 pytest_verbosely "${@:-tests/rollout}"
+    ;;
+ansible-lint)
+    scripts/setup.sh rollout
+    link_collection
+    export PATH=$PWD/.venv-rollout/bin:$PATH ANSIBLE_COLLECTIONS_PATH=$PWD/build/ansible
+    cd deploy/ansible
+    ansible-lint --nocolor --profile production --offline .
+    ;;
+audit)
+    scripts/setup.sh rollout
+    .venv-rollout/bin/pip-audit --strict --disable-pip --requirement deploy/requirements.lock
+    ;;
+mutants)
+    .venv/bin/python scripts/mutants.py tests "$@"
+    ;;
+raft-mutants)
+    .venv/bin/python scripts/mutants.py log "$@"
+    ;;
+chaos-mutants)
+    scripts/as-root .venv/bin/python scripts/mutants.py chaos "$@"
+    ;;
+*)
+    echo "there is no suite '$suite'" >&2
+    usage >&2
+    exit 2
+    ;;
+esac
