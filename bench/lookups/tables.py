@@ -9,7 +9,7 @@ from pathlib import Path
 from wgmap.addresses import prefix_to_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
-from wgmap_cluster.responder.answers import record_bytes
+from wgmap_cluster.responder.answers import encode_mapping
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Cluster, Locator, Mapping, Peer, Row
 
@@ -56,7 +56,7 @@ def write_records(path: Path, mappings: int, *, with_keys: bool) -> None:
     Encoding a million records is slow, so each is a copy of one record with other fields.
     """
     marker = 0x5A5A5A  # The fields made from this number occur only once in the record.
-    template = record_bytes(_mapping(marker, with_key=with_keys), peer_id=int(with_keys))
+    template = encode_mapping(_mapping(marker, with_key=with_keys), peer_id=int(with_keys))
     record = bytearray(template)
     eid_at = record.index((FIRST_EID + marker).packed)
     rloc_at = record.index((FIRST_RLOC + marker).packed)

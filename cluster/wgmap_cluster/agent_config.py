@@ -1,75 +1,72 @@
-"""Who an agent is, as its configuration says it (TOML): by ``wgmap peer add``, and to who joins."""
+"""Renders an agent's configuration (TOML) from the cluster's state.
 
-import json
+``wgmap peer add`` prints it with explanatory comments. A host that joins with an invitation
+receives the same settings, without the comments, as its identity file.
+"""
+
 from ipaddress import ip_address
+
+import tomli_w
 
 from wgmap.addresses import Endpoint
 from wgmap.wg.keys import PublicKey
-from wgmap_cluster.state.prefixes import Prefixes, covers, text
+from wgmap_cluster.state.prefixes import covers, text
 from wgmap_cluster.state.rows import Peer, Server
 from wgmap_cluster.state.state import State
 
-HEAD = """\
+# A TOML writer cannot produce comments, so these two are plain text.
+AGENT_COMMENT = """\
 # Configuration of the wgmap agent {name}, for its /etc/wgmap/agent.toml.
 # The private keys are the agent's own: `wgmap-agent keygen` makes them.
 # Behind a port forwarding, write the outer address as a server's endpoint.
 # docs/reference/configuration.md has all other keys, such as ports and the MTU.
 
 """
-AGENT = """\
-[agent]
-name = "{name}"
-instance = {instance}
-prefixes = {prefixes}
-overlay = {overlay}
-
-[control]
-prefix = {control_prefix}
-"""
-SERVER = """
-[[server]]
-name = "{name}"
-control_key = "{key}"
-endpoint = "{endpoint}"
-control_address = "{address}"
-"""
-LISP_CLIENT = """\
+LISP_CLIENT_COMMENT = """\
 # {name} is a plain LISP client: there is no wgmap agent to configure.
 # It must register from {address}, key id 0 or any other, with the map servers
 """
 
 
 def render(peer: Peer, state: State) -> str:
-    """Write the configuration of an agent, or a note for the owner of a plain LISP client."""
+    """Return an agent's configuration file, or instructions if the peer is a plain LISP client."""
     if peer.control_key:
-        return HEAD.format(name=peer.name) + identity(peer, state)
-    note = LISP_CLIENT.format(name=peer.name, address=ip_address(peer.control_address))
-    servers = (row for _, row in sorted(state.servers.items()))
-    return note + "".join(f"#   {row.name}: {ip_address(row.underlay)}\n" for row in servers)
+        return AGENT_COMMENT.format(name=peer.name) + render_identity(peer, state)
+    comment = LISP_CLIENT_COMMENT.format(name=peer.name, address=ip_address(peer.control_address))
+    for server in _sorted_servers(state):
+        comment += f"#   {server.name}: {ip_address(server.underlay)}\n"
+    return comment
 
 
-def identity(peer: Peer, state: State) -> str:
-    """Write what an agent has to know of itself and the map servers, and nothing else."""
+def render_identity(peer: Peer, state: State) -> str:
+    """Return the settings that the cluster decides: an agent's name, addresses and map servers."""
     overlay = state.overlay(peer.instance)
-    outside = [own for own in peer.spec.prefixes if not any(covers(wide, own) for wide in overlay)]
-    agent = AGENT.format(
-        name=peer.name,
-        instance=peer.instance,
-        prefixes=_texts(peer.spec.prefixes),
-        overlay=_texts((*overlay, *outside)),
-        control_prefix=json.dumps(text(state.cluster.control_prefix)),
+    # An agent accepts packets only for its overlay, which must therefore include its own prefixes.
+    outside_overlay = [
+        prefix for prefix in peer.spec.prefixes if not any(covers(wide, prefix) for wide in overlay)
+    ]
+    return tomli_w.dumps(
+        {
+            "agent": {
+                "name": peer.name,
+                "instance": peer.instance,
+                "prefixes": [text(prefix) for prefix in peer.spec.prefixes],
+                "overlay": [text(prefix) for prefix in (*overlay, *outside_overlay)],
+            },
+            "control": {"prefix": text(state.cluster.control_prefix)},
+            "server": [_server_table(server) for server in _sorted_servers(state)],
+        }
     )
-    return agent + "".join(_server(row) for _, row in sorted(state.servers.items()))
 
 
-def _texts(prefixes: Prefixes) -> str:
-    return json.dumps([*map(text, prefixes)])
+def _sorted_servers(state: State) -> list[Server]:
+    return [state.servers[name] for name in sorted(state.servers)]
 
 
-def _server(row: Server) -> str:
-    return SERVER.format(
-        name=row.name,
-        key=PublicKey(row.control_key),
-        endpoint=Endpoint(ip_address(row.underlay), row.control_port),
-        address=ip_address(row.control_address),
-    )
+def _server_table(server: Server) -> dict[str, str]:
+    return {
+        "name": server.name,
+        "control_key": str(PublicKey(server.control_key)),
+        "endpoint": str(Endpoint(ip_address(server.underlay), server.control_port)),
+        "control_address": str(ip_address(server.control_address)),
+    }

@@ -1,4 +1,4 @@
-"""What an empty cluster starts from: the bootstrap command, from the configuration."""
+"""Builds the first command of a new cluster from the ``[bootstrap]`` section."""
 
 from wgmap.addresses import Endpoint, prefix_to_bytes
 from wgmap_cluster.config import MESH_PORT, BootstrapServer, ServerConfig
@@ -7,18 +7,18 @@ from wgmap_cluster.state.rows import Server
 
 
 def bootstrap_command(config: ServerConfig, cluster_id: bytes, origin: Origin) -> Bootstrap:
-    """Build the command that every server of the first set may propose; one takes effect."""
+    """Return the Bootstrap command. Every initial server may propose it, and the first one wins."""
     return Bootstrap(
         cluster_id=cluster_id,
         control_prefix=prefix_to_bytes(config.control.prefix),
-        overlay=tuple(prefix_to_bytes(each) for each in config.overlay.prefixes),
-        servers=tuple(server_row(config, each) for each in config.bootstrap.server),
+        overlay=tuple(prefix_to_bytes(prefix) for prefix in config.overlay.prefixes),
+        servers=tuple(server_row(config, server) for server in config.bootstrap.server),
         origin=origin,
     )
 
 
 def server_row(config: ServerConfig, server: BootstrapServer) -> Server:
-    """Build a server's row; ports that its endpoint does not name are this server's own."""
+    """Return the row for a bootstrap entry. Missing ports default to this server's."""
     endpoint = server.endpoint
     return Server(
         name=server.name,

@@ -1,4 +1,7 @@
-"""The server's configuration file (TOML)."""
+"""The schema of the server's configuration file (TOML).
+
+The docstrings of the sections and their keys become docs/reference/configuration.md.
+"""
 
 import ipaddress
 import ssl
@@ -31,19 +34,19 @@ Megabytes = Annotated[int, Field(gt=0, le=4000)]  # nft counts bytes in 32 bits
 
 
 def check_unicast(*addresses: IPAddress) -> None:
-    """See to it that each can be the address of a host; raises ValueError."""
-    for one in addresses:
-        if one.is_multicast or one.is_unspecified:
-            raise ValueError(f"{one} is not a unicast address")
+    """Raise ValueError if an address is multicast or unspecified."""
+    for address in addresses:
+        if address.is_multicast or address.is_unspecified:
+            raise ValueError(f"{address} is not a unicast address")
 
 
 class ServerSection(DocumentedSection):
-    """``[server]``: who this server is and where its state lies."""
+    """``[server]``: this server's name, state directory and staleness bound."""
 
     name: NameField
     """Name of this server, as in the bootstrap section."""
     state_dir: Path
-    """Folder of the Raft log, its snapshots and the private keys."""
+    """Directory of the Raft log, its snapshots and the private keys."""
     admin_socket: Path = Path("/run/wgmap/admin.sock")
     """Unix socket on which the server answers `wgmap`; only its owner can open it."""
     staleness_s: float = Field(default=1.0, gt=0.1, le=60)
@@ -51,24 +54,24 @@ class ServerSection(DocumentedSection):
 
 
 class ControlSection(DocumentedSection):
-    """``[control]``: the WireGuard interface that agents reach, or an unprotected listener."""
+    """``[control]``: the WireGuard interface to the agents, or an unprotected listener."""
 
     interface: InterfaceField = "wgm-ctl"
     """Name of the interface."""
     port: Port = CONTROL_PORT
     """UDP port on the underlay."""
     prefix: Network6Field = ipaddress.IPv6Network("fd77:676d:6170::/64")
-    """Prefix of all control addresses, a /64. It can't be changed later: they derive from it."""
+    """Prefix of all control addresses, a /64. It can't be changed after the cluster is created."""
     also_port: Port | None = None
-    """A second UDP port, for networks that let only this one out; 443 is often open."""
+    """A second UDP port, for agents whose networks block the first; 443 is often open."""
     relay: bool = True
-    """Pass on WireGuard packets between agents whose NATs allow no direct path."""
+    """Relay WireGuard packets between agents whose NATs allow no direct path."""
     relay_ports: tuple[Port, ...] = Field(default=(51820,), min_length=1, max_length=64)
     """Data ports of agents. The relay passes only UDP from and to these ports."""
     relay_rate: Megabytes = 10
-    """Most that one agent can send through the relay, in megabytes per second."""
+    """Limit on the relayed traffic from one agent, in megabytes per second."""
     relay_total: Megabytes = 50
-    """Most that all agents together can send through the relay, in megabytes per second."""
+    """Limit on the relayed traffic from all agents together, in megabytes per second."""
     insecure_listen: EndpointField | None = None
     """ADDRESS:PORT to serve LISP on without WireGuard; for load tests and plain LISP clients."""
 
@@ -91,7 +94,7 @@ class MeshSection(DocumentedSection):
 
 
 class BootstrapServer(DocumentedSection):
-    """``[[bootstrap.server]]``: a server of the first set; read only while the state is empty."""
+    """``[[bootstrap.server]]``: one of the initial servers; read only while the state is empty."""
 
     name: NameField
     """Name of the server in the cluster."""
@@ -100,11 +103,11 @@ class BootstrapServer(DocumentedSection):
     control_key: KeyField
     """Public key of its control interface."""
     endpoint: EndpointField | AddressField
-    """Its underlay address, with the port of its control interface where that is another one."""
+    """Its underlay address, with its control interface's port if that is not `control.port`."""
     mesh_address: AddressField
     """Its address in the mesh."""
     control_address: Address6Field
-    """Its address for agents."""
+    """Its address on the control interface, which agents use."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -118,28 +121,28 @@ class BootstrapServer(DocumentedSection):
 
 
 class BootstrapSection(DocumentedSection):
-    """``[bootstrap]``: what an empty cluster starts from."""
+    """``[bootstrap]``: the initial members of a new cluster."""
 
     server: tuple[BootstrapServer, ...] = ()
-    """The first servers; the same on all of them."""
+    """The initial servers. The list must be the same on all of them."""
 
 
 class OverlaySection(DocumentedSection):
-    """``[overlay]``: the address space inside the tunnels; what agents route and accept."""
+    """``[overlay]``: the address space inside the tunnels, which agents route and accept."""
 
     prefixes: tuple[NetworkField, ...] = ()
     """Prefixes of the overlay. Read only while the state is empty; later see `wgmap instance`."""
 
 
 class MetricsSection(DocumentedSection):
-    """``[metrics]``: where Prometheus and health checks get their answers."""
+    """``[metrics]``: the listener for Prometheus and health checks."""
 
     listen: ListenField | None = None
     """Path of a unix socket, or ADDRESS:PORT. Without it there are no metrics."""
 
 
 class AdminSection(DocumentedSection):
-    """``[admin]``: the admin API over TCP, with TLS and tokens; absent: the unix socket alone."""
+    """``[admin]``: the admin API over TCP, with TLS and tokens; off by default."""
 
     listen: EndpointField | None = None
     """ADDRESS:PORT; requires the other three keys."""
@@ -148,17 +151,17 @@ class AdminSection(DocumentedSection):
     key: Path | None = None
     """File of its private key (PEM, mode 0600)."""
     tokens: Path | None = None
-    """File of `wgmap token create` (mode 0600). It is read again when it changes."""
+    """File that `wgmap token create` writes (mode 0600). It is read again when it changes."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        keys = self.listen, self.certificate, self.key, self.tokens
-        if any(keys) and not all(keys):
+        values = (self.listen, self.certificate, self.key, self.tokens)
+        if any(values) and not all(values):
             raise ValueError("listen, certificate, key and tokens go together")
         return self
 
     def tls(self) -> ssl.SSLContext:
-        """Load the certificate and its key; raises ConfigError."""
+        """Return a TLS context with the certificate and its key. Raises ConfigError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         assert self.certificate is not None, "the section was checked"
@@ -172,7 +175,7 @@ class AdminSection(DocumentedSection):
 
 
 class ServerConfig(Section):
-    """The whole file."""
+    """The whole configuration file."""
 
     server: ServerSection
     control: ControlSection = ControlSection()
@@ -183,9 +186,10 @@ class ServerConfig(Section):
     admin: AdminSection = AdminSection()
 
     @property
-    def own(self) -> BootstrapServer | None:
-        """What the bootstrap section says of this server."""
-        return next((one for one in self.bootstrap.server if one.name == self.server.name), None)
+    def own_entry(self) -> BootstrapServer | None:
+        """This server's entry in the bootstrap section, if it has one."""
+        entries = (entry for entry in self.bootstrap.server if entry.name == self.server.name)
+        return next(entries, None)
 
     @model_validator(mode="after")
     def _check(self) -> Self:

@@ -1,71 +1,74 @@
-"""A token bucket for each of many senders."""
+"""Rate limiting for many senders, with one token bucket each."""
 
 from collections.abc import Hashable
 from math import inf
 
-SWEEP_S = 1.0  # at least between two sweeps: one takes milliseconds, and may free nothing
-# Others wait with a debtor: the subscribers of a peer, and an operator who takes its prefixes away.
+MIN_SWEEP_INTERVAL_S = 1.0  # A sweep takes milliseconds, and may free nothing.
+# Debt is capped because others wait for it too: a peer's subscribers, and an operator who takes its
+# prefixes away.
 MAX_DEBT_S = 10.0
 
 
 class RateLimiter:
-    """``rate`` events a second for each name, ``burst`` at once.
+    """Allows ``rate`` events per second for each key, in bursts of up to ``burst``.
 
-    A name's number is the time at which its bucket is full again (the generic cell rate
-    algorithm). Names whose bucket is full need none: they are swept out when there are ``most`` of
-    them; where all are busy the limit holds for new ones together.
+    It uses the generic cell rate algorithm, and stores for each key the time at which its bucket
+    will be full again. When there are ``max_keys`` keys, those with a full bucket are removed. If
+    that frees nothing, all new keys share one bucket.
     """
 
-    def __init__(self, rate: float, burst: int, most: int = 1 << 17) -> None:
-        self.every = 1 / rate  # seconds
-        self._slack = burst / rate
-        self._most = most
+    def __init__(self, rate: float, burst: int, max_keys: int = 1 << 17) -> None:
+        self.interval_s = 1 / rate  # the time in which one token is refilled
+        self._burst_s = burst / rate
+        self._max_keys = max_keys
         self._full_at: dict[Hashable, float] = {}
-        self._sweep_at = 0.0
+        self._next_sweep_at = 0.0
 
-    def allows(self, name: Hashable, now: float, times: int = 1) -> bool:
-        """Say whether it may happen now (so many times at once), and count it if so."""
-        if len(self._full_at) >= self._most:
-            name = self._bucket(name, now)
-        full_at = max(self._full_at.get(name, now), now) + times * self.every
-        if full_at - now > self._slack:
+    def allows(self, key: Hashable, now: float, cost: int = 1) -> bool:
+        """Take ``cost`` tokens and return True, or return False if the bucket has too few."""
+        if len(self._full_at) >= self._max_keys:
+            key = self._choose_bucket(key, now)
+        full_at = max(self._full_at.get(key, now), now) + cost * self.interval_s
+        if full_at - now > self._burst_s:
             return False
-        self._full_at[name] = full_at
+        self._full_at[key] = full_at
         return True
 
-    def charge(self, name: Hashable, now: float, times: int) -> None:
-        """Count what has happened already. Nothing is allowed until a debt is paid off.
+    def charge(self, key: Hashable, now: float, cost: int) -> None:
+        """Take ``cost`` tokens for work that was already done, even if the bucket goes into debt.
 
-        Debt beyond MAX_DEBT_S is waived.
+        Nothing is allowed until the debt is paid off. Debt beyond MAX_DEBT_S is waived.
         """
-        if len(self._full_at) >= self._most:
-            name = self._bucket(name, now)
-        full_at = max(self._full_at.get(name, now), now) + times * self.every
-        self._full_at[name] = min(full_at, now + self._slack + MAX_DEBT_S)
+        if len(self._full_at) >= self._max_keys:
+            key = self._choose_bucket(key, now)
+        full_at = max(self._full_at.get(key, now), now) + cost * self.interval_s
+        self._full_at[key] = min(full_at, now + self._burst_s + MAX_DEBT_S)
 
-    def debt_s(self, name: Hashable, now: float) -> float:
-        """Return the seconds until a name's debt is paid off; 0 if it has none."""
-        return max(0.0, self._full_at.get(name, now) - self._slack - now)
+    def debt_s(self, key: Hashable, now: float) -> float:
+        """Return the seconds until a key's debt is paid off, or 0 if it has none."""
+        return max(0.0, self._full_at.get(key, now) - self._burst_s - now)
 
-    def _bucket(self, name: Hashable, now: float) -> Hashable:
-        """Return a name's key in a full table: itself, or None for the shared bucket."""
-        if name in self._full_at:
-            return name
-        if now >= self._sweep_at:
-            self._full_at = {key: at for key, at in self._full_at.items() if at > now}
-            self._sweep_at = now + SWEEP_S
-        return name if len(self._full_at) < self._most else None
+    def _choose_bucket(self, key: Hashable, now: float) -> Hashable:
+        """Return ``key`` if the full table has it or can make room, else None: the shared key."""
+        if key in self._full_at:
+            return key
+        if now >= self._next_sweep_at:
+            self._full_at = {
+                other: full_at for other, full_at in self._full_at.items() if full_at > now
+            }
+            self._next_sweep_at = now + MIN_SWEEP_INTERVAL_S
+        return key if len(self._full_at) < self._max_keys else None
 
 
 class Unlimited(RateLimiter):
-    """A limit that allows everything and stores nothing."""
+    """A rate limiter that allows everything and stores nothing."""
 
     def __init__(self) -> None:
         super().__init__(inf, 0)
 
-    def allows(self, name: Hashable, now: float, times: int = 1) -> bool:  # noqa: ARG002
+    def allows(self, key: Hashable, now: float, cost: int = 1) -> bool:  # noqa: ARG002
         """Return True."""
         return True
 
-    def charge(self, name: Hashable, now: float, times: int) -> None:
-        """Count nothing."""
+    def charge(self, key: Hashable, now: float, cost: int) -> None:
+        """Do nothing."""

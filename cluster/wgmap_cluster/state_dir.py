@@ -1,6 +1,6 @@
-"""The state directory of a server: one daemon at a time, files that are written whole, and keys.
+"""A server's state directory: its lock, atomic file writes, and the two private keys.
 
-Its two private keys are made here, kept here, and never shown.
+The private keys are generated in this directory and are never printed.
 """
 
 import fcntl
@@ -16,17 +16,19 @@ from wgmap.wg.keys import PrivateKey
 
 CONTROL_KEY = "control.key"
 MESH_KEY = "mesh.key"
+_LOCK = "lock"  # It contains the process ID of its holder.
 _LOG = Log("state_dir")
 
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Hold the lock of a state directory, which is made where there is none.
+    """Create a state directory if necessary, and lock it against a second server.
 
-    Raises ConflictError where another process holds it, ConfigError. No program that this process
-    starts inherits the lock: a WireGuard process that outlives it does not keep it.
+    Child processes do not inherit the lock, so a WireGuard process that outlives the server does
+    not keep it. Raises ConflictError if another process holds the lock, and ConfigError if the
+    lock file cannot be opened.
     """
-    path = directory / "lock"
+    path = directory / _LOCK
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -44,9 +46,9 @@ def locked(directory: Path) -> Iterator[None]:
         yield
 
 
-def holder(directory: Path) -> int:
-    """Return the process that holds the lock; FileNotFoundError where none does."""
-    with (directory / "lock").open(encoding="ascii") as file:
+def lock_holder(directory: Path) -> int:
+    """Return the ID of the process that holds the lock. Raises FileNotFoundError if none does."""
+    with (directory / _LOCK).open(encoding="ascii") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -55,20 +57,20 @@ def holder(directory: Path) -> int:
 
 
 def write(path: Path, text: str, *, durable: bool = True) -> bool:
-    """Write a file for its owner alone: a reader sees the old one or the new.
+    """Replace a file atomically, with mode 0600.
 
-    ``durable``: after a loss of power too, which takes as long as the disk does. False where the
-    disk refuses: the old one stays, and the server continues.
+    ``durable`` waits for the disk, so that the replacement is atomic across a power loss too. On
+    an error this logs a warning and returns False: the old file stays, and the server continues.
     """
-    new = path.with_name(f".{path.name}.new")
+    temporary = path.with_name(f".{path.name}.new")
     try:
-        descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with open(descriptor, "w", encoding="utf-8") as file:  # noqa: PTH123  # a descriptor
             file.write(text)
             file.flush()
             if durable:
                 os.fsync(file.fileno())
-        new.replace(path)
+        temporary.replace(path)
     except OSError as error:
         _LOG.warning("file not written", path=path, reason=error.strerror)
         return False
@@ -76,7 +78,10 @@ def write(path: Path, text: str, *, durable: bool = True) -> bool:
 
 
 def make_keys(directory: Path) -> dict[str, str]:
-    """Make the keys that are missing; return the public keys by name. Raises ConfigError."""
+    """Generate any missing key, and return the public ``control_key`` and ``mesh_key`` in base64.
+
+    Raises ConfigError.
+    """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
@@ -88,7 +93,10 @@ def make_keys(directory: Path) -> dict[str, str]:
 
 
 def load_key(directory: Path, name: str) -> PrivateKey:
-    """Return a key that must be there: others know its public half. Raises ConfigError."""
+    """Load CONTROL_KEY or MESH_KEY. Raises ConfigError.
+
+    A missing key is an error and is not generated, because other hosts know its public key.
+    """
     path = directory / name
     if not path.exists():
         raise ConfigError(f"{path}: no key; make one with: wgmap-server keygen --dir {directory}")

@@ -1,10 +1,15 @@
-"""What a process of a server tells its supervisor: that it lives, and that it is ready.
+"""The heartbeat and readiness pipe from a child process to the supervisor.
 
-A process that hangs is worse than one that died: it keeps its socket and answers nobody. So one
-that is silent for long is killed and started again, the others untouched.
+A process that hangs is worse than one that has died, because it keeps its sockets and answers
+nobody. The supervisor therefore kills and restarts a child whose heartbeats stop, and leaves the
+other children running (see ``supervisor.children``).
 
-``python -m wgmap_cluster.watchdog PID MODULE ARGUMENTS...`` runs a module that the kernel
-kills when its supervisor ``PID`` dies: none is left that answers or holds the log.
+This module is also the launcher of those children::
+
+    python -m wgmap_cluster.watchdog SUPERVISOR_PID MODULE ARGUMENTS...
+
+It asks the kernel to kill the process when the supervisor dies, and then runs the module. So no
+orphan keeps answering agents or holding the Raft log.
 """
 
 import asyncio
@@ -16,33 +21,34 @@ import signal
 import sys
 from typing import NoReturn
 
-PIPE_VARIABLE = "WGMAP_LIFE_FD"  # the pipe to the supervisor
-INTERVAL_S = 1.0
-ALIVE, READY = b"+", b"1"
+PIPE_VARIABLE = "WGMAP_LIFE_FD"  # the environment variable with the pipe's file descriptor
+HEARTBEAT_INTERVAL_S = 1.0
+HEARTBEAT = b"+"
+READY = b"1"
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
 
-def notify(sign: bytes) -> None:
-    """Write a sign into the pipe; nothing happens where there is no supervisor."""
+def notify(message: bytes) -> None:
+    """Send HEARTBEAT or READY to the supervisor. Does nothing if there is no supervisor."""
     if (pipe := os.environ.get(PIPE_VARIABLE)) is None:
         return
     try:
-        with contextlib.suppress(BlockingIOError):  # it is full: the supervisor hangs
-            os.write(int(pipe), sign)
+        with contextlib.suppress(BlockingIOError):  # The pipe is full if the supervisor hangs.
+            os.write(int(pipe), message)
     except BrokenPipeError:
-        # The supervisor died before the kernel was to kill this process with it.
+        # The supervisor died before the parent-death signal was set up.
         os._exit(1)
 
 
 async def heartbeat() -> NoReturn:
-    """Give a sign of life every second, from the event loop that is to be watched."""
+    """Send a heartbeat every second. Run this on the event loop that should be watched."""
     while True:
-        notify(ALIVE)
-        await asyncio.sleep(INTERVAL_S)
+        notify(HEARTBEAT)
+        await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
 
 if __name__ == "__main__":
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != int(sys.argv.pop(1)):
-        sys.exit("the supervisor died before this process was to end with it")
+        sys.exit("the supervisor died while this process was starting")
     runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)

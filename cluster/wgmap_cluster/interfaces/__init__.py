@@ -1,1 +1,13 @@
-"""A server's WireGuard interfaces: set up by differences, peers as the replicated tables say."""
+"""A server's two WireGuard interfaces: the control interface to agents, and the mesh of servers.
+
+Each module compares the desired state with the kernel's and applies only the difference, so the
+tunnels survive a restart of the server.
+
+- ``setup`` creates an interface, with its key, address and route.
+- ``control`` adds enrolled peers and invitations to the control interface. It also removes the
+  control tunnel of a revoked peer.
+- ``mesh`` maintains the tunnels and routes to the other servers.
+- ``firewall`` filters the traffic from control tunnels, and relays between them.
+- ``endpoints`` finds the underlay address of a control tunnel, to validate registrations.
+- ``activity`` detects silent peers, for ``control`` and ``mesh``.
+"""

@@ -1,29 +1,39 @@
-"""How long a WireGuard peer has been silent."""
+"""Detects WireGuard peers that have been silent for too long."""
 
 from dataclasses import dataclass
 
 from wgmap.wg.device import PeerState
 
-SESSION_TIMEOUT_S = 180.0  # REJECT_AFTER_TIME: whatever session there was has ended
+SESSION_TIMEOUT_S = 180.0  # WireGuard's REJECT_AFTER_TIME: no session outlives it
 
 
 @dataclass(slots=True)
 class Activity:
-    """When a peer was last seen to be active, by our clock alone: handshakes carry wall time."""
+    """The time of a peer's last activity, by our own monotonic clock.
 
-    since: float  # when it was active, or reset
-    resets: int = 0  # in a row: each starts a handshake
-    counters: tuple[int, float | None] = (0, None)
+    The device reports handshakes in wall-clock time, which may jump. So a handshake's timestamp is
+    only compared with its previous value.
+    """
+
+    last_active_at: float  # A reset counts as activity too.
+    resets: int = 0  # since the peer was last heard; each starts a handshake
+    counters: tuple[int, float | None] = (0, None)  # received bytes, and the last handshake
 
     def update(self, now: float, peer: PeerState) -> None:
-        """Take in what the device says of the peer."""
-        counters = peer.rx_bytes, peer.last_handshake
-        if peer.rx_bytes and counters != self.counters:  # 0: it was reset
-            self.since, self.resets, self.counters = now, 0, counters
+        """Record activity if the device's counters for the peer have changed."""
+        counters = (peer.rx_bytes, peer.last_handshake)
+        if peer.rx_bytes and counters != self.counters:  # A reset sets rx_bytes to 0.
+            self.last_active_at = now
+            self.resets = 0
+            self.counters = counters
 
-    def must_reset(self, now: float, timeout_s: float) -> bool:
-        """Say whether the peer was silent for too long; it counts as reset then."""
-        if now - self.since < timeout_s:
+    def reset_if_silent(self, now: float, timeout_s: float) -> bool:
+        """Count a reset and return True if the peer was silent for ``timeout_s``.
+
+        The caller must then reset the peer on the device.
+        """
+        if now - self.last_active_at < timeout_s:
             return False
-        self.since, self.resets = now, self.resets + 1
+        self.last_active_at = now
+        self.resets += 1
         return True

@@ -1,10 +1,16 @@
-"""Keeps the peers of the control interface equal to the tables: enrolled peers, and invitations.
+"""Synchronizes the control interface's WireGuard peers with the enrolled peers and invitations.
 
-Three things start handshakes with agents, each by a reset of the peer where it was last. After a
-reboot what agents send belongs to sessions that the server has lost; it knows their endpoints from
-a file. A server that has moved is where no agent sends to. And WireGuard refuses an agent whose
-wall clock went back until the peer is reset. An invitation is used by hosts with many clocks, so
-its tunnels are reset after each of them.
+This runs in the replica process. A revoked peer loses its control tunnel here.
+
+Agents normally start the handshakes. The server does so in three cases, by *resetting* a peer,
+which means removing it and adding it again with its last endpoint:
+
+- After a reboot, agents still use sessions that the server has lost. Their endpoints are in a file.
+- After the server has moved, agents still send to its old address.
+- WireGuard refuses an agent whose wall clock went back, until the peer is reset.
+
+For the last reason, the tunnels of an invitation are reset after each use as well: the next host
+has a different clock.
 """
 
 import asyncio
@@ -26,234 +32,255 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Invitation, Peer
 from wgmap_cluster.stream.watch import follow
 
-MAX_BATCH_PEERS = (
-    500  # peers in one request: what one netlink message of the kernel backend carries
-)
-RESETS, RESETS_PAUSE_S = 50, 0.05  # resets in one request, and then a pause: a thousand a second
-RESET_KEEPALIVE_S = 25  # from 0 to this sends at once; taken back at the next comparison
-JOINED_S = 2.0  # after a host has joined: by then it has its answer
-FULL_SYNC_INTERVAL_S = 60.0  # how often the device itself is compared with the table, ...
-CHECK_S = 1.0  # ... and how often only whether it is still the same one
-MAX_SAVED_BYTES = 64 << 20
+MAX_BATCH_PEERS = 500  # in one request; this fits into one netlink message
+MAX_BATCH_RESETS = 50  # in one request
+RESET_PAUSE_S = 0.05  # after each such request, which makes 1,000 resets a second
+# Enabling keepalives makes WireGuard send at once. The next full sync disables them again.
+RESET_KEEPALIVE_S = 25
+JOIN_GRACE_S = 2.0  # from a join to the reset of its invitation; the host has its answer by then
+FULL_SYNC_INTERVAL_S = 60.0  # between two comparisons of all peers on the device with the tables
+CHECK_INTERVAL_S = 1.0  # between two checks of whether the interface was recreated
+MAX_ENDPOINTS_FILE_BYTES = 64 << 20
 
 
 class ControlPlan:
-    """Decides what to change on the device; no I/O.
+    """Computes the changes that the device needs, without I/O.
 
-    The table may have a hundred thousand rows and change all the time, so only keys that may
-    differ are looked at.
+    The tables may have 100,000 rows and change constantly, so the plan tracks *dirty* keys, whose
+    configuration on the device may be wrong, and looks only at those.
     """
 
     def __init__(self, relay: PublicKey | None = None) -> None:
-        """``relay``: this server's control key where it relays (``relay_address``)."""
+        """``relay`` is this server's control key, or None if the server does not relay."""
         self._relay = relay
-        self._keys: dict[int | str, tuple[PublicKey, ...]] = {}  # by peer or invitation
-        self._allowed: dict[PublicKey, tuple[IPNetwork, ...]] = {}  # of these keys
-        self._invited: set[PublicKey] = set()  # those of invitations
-        self._used: dict[str, float] = {}  # invitations: when a host joined
-        self._differing: set[PublicKey] = set()
-        self._resets: dict[PublicKey, Endpoint | None] = {}  # None: nobody is called
+        # The keys of each row, by peer number or invitation ID.
+        self._keys_by_row: dict[int | str, tuple[PublicKey, ...]] = {}
+        self._allowed_ips: dict[PublicKey, tuple[IPNetwork, ...]] = {}  # of all desired peers
+        self._invitation_keys: set[PublicKey] = set()
+        self._joined_at: dict[str, float] = {}  # by invitation ID
+        self._dirty: set[PublicKey] = set()
+        self._resets: dict[PublicKey, Endpoint | None] = {}  # None starts no handshake
         self._activities: dict[PublicKey, Activity] = {}
 
-    def change(self, row: Peer | Invitation, now: float = 0.0) -> None:
-        """Take a row that was set."""
+    def put(self, row: Peer | Invitation, now: float = 0.0) -> None:
+        """Apply a new or changed row."""
         self.remove(row.key)
         tunnels: dict[PublicKey, tuple[IPNetwork, ...]] = {}
         if isinstance(row, Invitation):
             if row.joined:
-                self._used[row.id] = now
-            for data, address in zip(row.keys, row.addresses, strict=True):
-                tunnels[PublicKey(data)] = (host_prefix(IPv6Address(address)),)
-            self._invited.update(tunnels)
-        elif row.control_key and not row.revoked:  # plain LISP clients have no key
-            control = IPv6Address(row.control_address)
-            relayed = [relay_address(self._relay, control, row.instance)] if self._relay else []
-            tunnels[PublicKey(row.control_key)] = tuple(map(host_prefix, (control, *relayed)))
+                self._joined_at[row.id] = now
+            for key, address in zip(row.keys, row.addresses, strict=True):
+                tunnels[PublicKey(key)] = (host_prefix(IPv6Address(address)),)
+            self._invitation_keys.update(tunnels)
+        elif row.control_key and not row.revoked:  # Plain LISP clients have no control key.
+            addresses = [IPv6Address(row.control_address)]
+            if self._relay:
+                addresses.append(relay_address(self._relay, addresses[0], row.instance))
+            tunnels[PublicKey(row.control_key)] = tuple(map(host_prefix, addresses))
         if tunnels:
-            self._keys[row.key] = tuple(tunnels)
-            self._allowed |= tunnels
-            self._differing.update(tunnels)
+            self._keys_by_row[row.key] = tuple(tunnels)
+            self._allowed_ips |= tunnels
+            self._dirty.update(tunnels)
 
-    def remove(self, place: int | str) -> None:
-        """Take note that a row is gone."""
-        for key in self._keys.pop(place, ()):
-            del self._allowed[key]
-            self._invited.discard(key)
-            self._differing.add(key)
+    def remove(self, row_key: int | str) -> None:
+        """Apply the deletion of a row, given its peer number or invitation ID."""
+        for key in self._keys_by_row.pop(row_key, ()):
+            del self._allowed_ips[key]
+            self._invitation_keys.discard(key)
+            self._dirty.add(key)
 
     def replace(self, rows: Iterable[Peer | Invitation]) -> None:
-        """Take the whole tables."""
-        self._differing.update(self._allowed)
-        self._keys, self._allowed, self._invited = {}, {}, set()
+        """Replace all rows by those of a snapshot."""
+        self._dirty.update(self._allowed_ips)
+        self._keys_by_row = {}
+        self._allowed_ips = {}
+        self._invitation_keys = set()
         for row in rows:
-            self.change(row)
+            self.put(row)
 
     def compare(self, state: DeviceState, saved: Mapping[PublicKey, Endpoint]) -> None:
-        """Find what differs on the device itself; call peers that it lost, where they were last."""
-        self._differing = state.peers.keys() - self._allowed.keys()
-        for key, allowed in self._allowed.items():
+        """Compare all peers on the device with the desired ones.
+
+        A peer that the device has lost is reset to its ``saved`` endpoint, if there is one.
+        """
+        self._dirty = state.peers.keys() - self._allowed_ips.keys()
+        for key, allowed_ips in self._allowed_ips.items():
             peer = state.peers.get(key)
             if peer is None and key in saved:
                 self._resets[key] = saved[key]
-            elif peer is None or peer.keepalive_s or not _are_same(peer.allowed_ips, allowed):
-                self._differing.add(key)
-            else:  # the same objects, which the next reading has again: compared fast
-                self._allowed[key] = peer.allowed_ips
+            elif peer is None or peer.keepalive_s or not _are_equal(peer.allowed_ips, allowed_ips):
+                self._dirty.add(key)
+            else:
+                # The next read returns these same objects, which then compare fast by identity.
+                self._allowed_ips[key] = peer.allowed_ips
 
     def reset_silent(self, now: float, state: DeviceState) -> None:
-        """Call peers that have been silent for 180 s, and again after twice as long each time."""
-        activities, self._activities = self._activities, {}
+        """Schedule resets for peers that were silent for 180 s, with exponential backoff."""
+        previous = self._activities
+        self._activities = {}
         for key, peer in state.peers.items():
             if peer.endpoint is None:
-                continue  # it never was anywhere
-            if key in self._invited:
+                continue  # It has never connected.
+            if key in self._invitation_keys:
                 self._resets[key] = None
                 continue
-            activity = self._activities[key] = activities.get(key) or Activity(now)
+            activity = previous.get(key) or Activity(now)
+            self._activities[key] = activity
             activity.update(now, peer)
-            if activity.must_reset(now, SESSION_TIMEOUT_S * 2**activity.resets):
+            if activity.reset_if_silent(now, SESSION_TIMEOUT_S * 2**activity.resets):
                 self._resets[key] = peer.endpoint
 
-    def reset_used(self, now: float) -> None:
-        """Have the tunnels by which hosts have joined forget them; nobody is called."""
-        for name in [name for name, at in self._used.items() if now - at >= JOINED_S]:
-            del self._used[name]
-            self._resets.update(dict.fromkeys(self._keys.get(name, ())))
+    def reset_used_invitations(self, now: float) -> None:
+        """Schedule resets, without endpoints, for the invitations with which hosts have joined."""
+        for invitation, joined_at in list(self._joined_at.items()):
+            if now - joined_at >= JOIN_GRACE_S:
+                del self._joined_at[invitation]
+                self._resets.update(dict.fromkeys(self._keys_by_row.get(invitation, ())))
 
-    def changes(self) -> tuple[PeerConfig, ...]:
-        """Return the next changes, which count as made; ``compare`` finds those that were not.
+    def pop_changes(self) -> tuple[PeerConfig, ...]:
+        """Return the next batch of changes, and count them as applied.
 
-        What has to go is first: a device may be full.
+        If applying them fails, ``compare`` finds them again. Removals come first, because the
+        device may be full.
         """
-        keys = list(
-            islice(self._differing.difference(self._allowed) or self._differing, MAX_BATCH_PEERS)
-        )
-        self._differing.difference_update(keys)
+        removed = self._dirty.difference(self._allowed_ips)
+        keys = list(islice(removed or self._dirty, MAX_BATCH_PEERS))
+        self._dirty.difference_update(keys)
         return tuple(
-            PeerConfig(key, allowed_ips=self._allowed[key], keepalive_s=0)
-            if key in self._allowed
+            PeerConfig(key, allowed_ips=self._allowed_ips[key], keepalive_s=0)
+            if key in self._allowed_ips
             else PeerConfig(key, remove=True)
             for key in keys
         )
 
-    def resets(self) -> tuple[PeerConfig, ...]:
-        """Return changes that start the next handshakes, which count as made too."""
-        found = []
-        for key in list(islice(self._resets, RESETS)):
+    def pop_resets(self) -> tuple[PeerConfig, ...]:
+        """Return the changes for the next batch of resets, and count them as applied."""
+        changes = []
+        for key in list(islice(self._resets, MAX_BATCH_RESETS)):
             endpoint = self._resets.pop(key)
-            if allowed := self._allowed.get(key):  # it was not revoked meanwhile
-                found += [
-                    PeerConfig(key, remove=True),
-                    PeerConfig(key, endpoint, allowed, RESET_KEEPALIVE_S),
-                ]
-        return tuple(found)
+            if allowed_ips := self._allowed_ips.get(key):  # It may have been revoked meanwhile.
+                changes.append(PeerConfig(key, remove=True))
+                changes.append(PeerConfig(key, endpoint, allowed_ips, RESET_KEEPALIVE_S))
+        return tuple(changes)
 
     def endpoints(
         self, state: DeviceState, saved: Mapping[PublicKey, Endpoint]
     ) -> dict[PublicKey, Endpoint]:
-        """Return where the peers are, or were last: after a reboot the device knows few."""
-        present = {key: peer.endpoint for key, peer in state.peers.items() if peer.endpoint}
-        known = self._allowed.keys() - self._invited
-        return {key: at for key, at in {**saved, **present}.items() if key in known}
+        """Return the last known endpoint of each enrolled peer.
 
-    def count_reachable(self, dump: Dump, wall_now: float) -> int:
-        """Count the enrolled peers with a handshake younger than 180 s; raises DeviceError."""
-        keys = self._allowed.keys() - self._invited  # in one go: another thread may change them
-        return sum(wall_now - dump.handshake_s(key) < SESSION_TIMEOUT_S for key in keys)
+        Soon after a reboot the device knows few endpoints, and ``saved`` supplies the rest.
+        """
+        current = {key: peer.endpoint for key, peer in state.peers.items() if peer.endpoint}
+        enrolled = self._allowed_ips.keys() - self._invitation_keys
+        return {key: endpoint for key, endpoint in {**saved, **current}.items() if key in enrolled}
+
+    def count_reachable(self, dump: Dump, unix_time: float) -> int:
+        """Count the enrolled peers with a handshake in the last 180 s. Raises DeviceError."""
+        # This runs in a thread while the plan may change, so the keys are copied in one operation.
+        enrolled = self._allowed_ips.keys() - self._invitation_keys
+        return sum(unix_time - dump.handshake_s(key) < SESSION_TIMEOUT_S for key in enrolled)
 
 
-def _are_same(one: tuple[IPNetwork, ...], other: tuple[IPNetwork, ...]) -> bool:
-    """Compare prefixes, of which a device keeps no order."""
-    return one == other or set(one) == set(other)
+def _are_equal(left: tuple[IPNetwork, ...], right: tuple[IPNetwork, ...]) -> bool:
+    """Compare allowed IPs regardless of their order, which a device does not preserve."""
+    return left == right or set(left) == set(right)
 
 
 class ControlPeers:
-    """Follows the table; starts once that is to be trusted, for it removes what the table lacks."""
+    """Applies a ``ControlPlan`` to the control interface as the tables change.
+
+    It removes every peer that the tables lack, so run it only once the tables are up to date.
+    """
 
     def __init__(
         self,
         open_device: Callable[[], Awaitable[Device]],
         machine: Machine,
-        saved: Path,
+        endpoints_file: Path,
         relay: PublicKey | None = None,
     ) -> None:
-        """Keep the endpoints in ``saved`` for after a reboot; ``relay``: see ControlPlan."""
-        self._open, self._machine, self._path = open_device, machine, saved
-        self._device: Device | None = None  # the last that was opened
+        """``endpoints_file`` keeps endpoints across a reboot. For ``relay``, see ControlPlan."""
+        self._open_device = open_device
+        self._machine = machine
+        self._endpoints_file = endpoints_file
+        self._saved_endpoints = load_endpoints(endpoints_file)
+        self._device: Device | None = None  # the most recently opened one
         self._plan = ControlPlan(relay)
-        self._changed = asyncio.Event()
-        self._saved = load(saved)
+        self._tables_changed = asyncio.Event()
 
     async def run(self) -> None:
-        """Keep the device equal to the table until cancelled."""
+        """Keep the device synchronized with the tables until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._follow())
-            await self._changed.wait()
-            tasks.create_task(run_with_device(self._open, self._step))
+            tasks.create_task(self._follow_tables())
+            await self._tables_changed.wait()
+            tasks.create_task(run_with_device(self._open_device, self._synchronize))
 
     async def count_reachable(self) -> int | None:
-        """Count the agents with a handshake younger than 180 s; None where that is not known."""
+        """Count the agents with a handshake in the last 180 s. None if the device is unreadable."""
         if self._device is None:
             return None
         with suppress(DeviceError):
             dump = await self._device.dump()
-            wall = time.clock_gettime(time.CLOCK_REALTIME)
-            return await asyncio.to_thread(self._plan.count_reachable, dump, wall)
+            unix_time = time.clock_gettime(time.CLOCK_REALTIME)
+            return await asyncio.to_thread(self._plan.count_reachable, dump, unix_time)
         return None
 
-    async def _follow(self) -> None:
+    async def _follow_tables(self) -> None:
         async for change in follow(self._machine, Peer, Invitation):
-            if change is None:
+            if change is None:  # The tables must be read in full.
                 state = self._machine.state
                 self._plan.replace([*state.peers.values(), *state.invitations.values()])
-            for row in change.rows if change else ():  # a peer's row never goes
+            for row in change.rows if change else ():
                 if isinstance(row, Peer | Invitation):
-                    self._plan.change(row, clock.now())
-                else:
+                    self._plan.put(row, clock.now())
+                else:  # the tombstone of an invitation: the rows of peers are never deleted
                     self._plan.remove(row.key)
-            self._changed.set()
+            self._tables_changed.set()
 
-    async def _step(self, device: Device) -> None:
-        """Compare the device with the table, then follow the table for a minute."""
+    async def _synchronize(self, device: Device) -> None:
+        """Do a full sync, and then apply changes of the tables until the next one is due."""
         self._device = device
-        end, index = clock.now() + FULL_SYNC_INTERVAL_S, interface_index(device.name)
+        next_sync_at = clock.now() + FULL_SYNC_INTERVAL_S
+        index = interface_index(device.name)
         state = await device.read()
-        await asyncio.sleep(0)  # with 100,000 peers each of these takes a while
-        self._plan.compare(state, self._saved)
+        await asyncio.sleep(0)  # With 100,000 peers each step is slow, so others run in between.
+        self._plan.compare(state, self._saved_endpoints)
         await asyncio.sleep(0)
         self._plan.reset_silent(clock.now(), state)
-        await asyncio.to_thread(self._save, state)
-        while clock.now() < end and interface_index(device.name) == index:
-            self._changed.clear()
-            self._plan.reset_used(clock.now())
-            await self._apply(device)
+        await asyncio.to_thread(self._save_endpoints, state)
+        while clock.now() < next_sync_at and interface_index(device.name) == index:
+            self._tables_changed.clear()
+            self._plan.reset_used_invitations(clock.now())
+            await self._apply_plan(device)
             with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_S):
-                    await self._changed.wait()
+                async with asyncio.timeout(CHECK_INTERVAL_S):
+                    await self._tables_changed.wait()
 
-    async def _apply(self, device: Device) -> None:
+    async def _apply_plan(self, device: Device) -> None:
+        """Apply all changes and resets. Changes, such as revocations, never wait for resets."""
         while True:
-            while changes := self._plan.changes():
+            while changes := self._plan.pop_changes():
                 await device.configure(DeviceConfig(peers=changes))
-            if not (resets := self._plan.resets()):
+            if not (resets := self._plan.pop_resets()):
                 return
             await device.configure(DeviceConfig(peers=resets))
-            await asyncio.sleep(RESETS_PAUSE_S)
+            await asyncio.sleep(RESET_PAUSE_S)
 
-    def _save(self, state: DeviceState) -> None:
-        endpoints = self._plan.endpoints(state, self._saved)
-        if endpoints != self._saved:
+    def _save_endpoints(self, state: DeviceState) -> None:
+        endpoints = self._plan.endpoints(state, self._saved_endpoints)
+        if endpoints != self._saved_endpoints:
             text = "".join(f"{key} {endpoint}\n" for key, endpoint in endpoints.items())
-            if state_dir.write(self._path, text):
-                self._saved = endpoints
+            if state_dir.write(self._endpoints_file, text):
+                self._saved_endpoints = endpoints
 
 
-def load(path: Path) -> dict[PublicKey, Endpoint]:
-    """Read saved endpoints. They are hints: what is missing or damaged is passed over."""
-    found = {}
+def load_endpoints(path: Path) -> dict[PublicKey, Endpoint]:
+    """Read the saved endpoints. They are only hints, so a missing file or a bad line is ignored."""
+    endpoints = {}
     with suppress(OSError), path.open("rb") as file:
-        for line in file.read(MAX_SAVED_BYTES).decode("ascii", errors="replace").splitlines():
+        text = file.read(MAX_ENDPOINTS_FILE_BYTES).decode("ascii", errors="replace")
+        for line in text.splitlines():
             key, _, endpoint = line.partition(" ")
             with suppress(ValueError):
-                found[PublicKey.parse(key)] = Endpoint.parse(endpoint)
-    return found
+                endpoints[PublicKey.parse(key)] = Endpoint.parse(endpoint)
+    return endpoints

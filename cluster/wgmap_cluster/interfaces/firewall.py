@@ -1,9 +1,11 @@
-"""What may come out of control tunnels, and the relay between them: rules of nftables.
+"""The nftables rules of the control interface: a firewall, and the relay for hosts behind NAT.
 
-Whoever has a key for a control tunnel would reach every port of this machine otherwise, past the
-firewall that it has. The relay passes WireGuard's packets from one control tunnel into another one,
-within the kernel: AllowedIPs choose the tunnel, and the machine does not become a router.
-AllowedIPs also prove the source address, which contains the sender's instance (``relay_prefix``).
+The firewall admits only LISP, DNS and ICMPv6 from control tunnels. Without it, anybody with a
+control key could reach every port of this host, bypassing the host's own firewall.
+
+The relay forwards WireGuard packets from one control tunnel into another, inside the kernel and
+without making the host a router. WireGuard's allowed IPs choose the outgoing tunnel. They also
+authenticate the source address, which contains the sender's instance (see ``relay_prefix``).
 """
 
 import asyncio
@@ -23,9 +25,9 @@ from wgmap.protocol.dns import DNS_PORT
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.setup import RETRY_S, TunnelSpec
 
-TABLES = "netdev wgmap_control", "inet wgmap_ports"  # family and name
-MAX_SENDERS = 262_144  # that are limited one by one; of more nothing is relayed
-PAUSE_S = 0.05  # after a repair, so that a fight with another program cannot fill a processor
+TABLES = ("netdev wgmap_control", "inet wgmap_ports")  # family and name
+MAX_SENDERS = 262_144  # with a rate limit each; packets of further senders are not relayed
+REPAIR_PAUSE_S = 0.05  # A fight with another program over the rules must not saturate a processor.
 _SOURCE_BIT = 64  # offsets in the IPv6 header (RFC 8200, section 3)
 _DESTINATION_BIT = 192
 # Bytes 4 to 7 of the source address, each paired with the same byte of the destination.
@@ -40,37 +42,37 @@ class FirewallError(WgmapError):
 
 
 def render_rules(control: ControlSection, spec: TunnelSpec) -> str:
-    """Return the rules of a control interface, in the words of nft.
+    """Return the rules of a control interface in nft's syntax.
 
-    Of datagrams in fragments the first one decides: without it the others are nothing.
+    Only the first fragment of a datagram is filtered, because the others are useless without it.
     """
-    relay, rate, total = relay_range(spec.key.public), control.relay_rate, control.relay_total
+    relay = relay_range(spec.key.public)
     data_ports = ", ".join(map(str, control.relay_ports))
     # nft cannot compare two fields, but it can look them up in a set of all equal pairs.
     equal_bytes = ", ".join(f"{value} . {value}" for value in range(256))
     same_instance = " ".join(f"{pair} @equal_bytes" for pair in _INSTANCE_BYTES)
-    relayed = f"""
+    relay_rule = f"""
         ip6 saddr {relay} {same_instance} \
             udp sport {{ {data_ports} }} udp dport {{ {data_ports} }} \
-            add @senders {{ ip6 saddr limit rate {rate} mbytes/second }} \
-            limit rate {total} mbytes/second \
+            add @senders {{ ip6 saddr limit rate {control.relay_rate} mbytes/second }} \
+            limit rate {control.relay_total} mbytes/second \
             counter name relayed fwd to "{spec.interface}"
 """
-    also = f"""
+    redirect_chain = f"""
     chain in {{
         type nat hook prerouting priority dstnat
         fib daddr type local udp dport {control.also_port} redirect to :{control.port}
     }}
 """
-    tunnels, ports = TABLES
+    control_table, ports_table = TABLES
     return f"""
-table {tunnels} {{
+table {control_table} {{
     counter relayed {{ }}
     counter relay_dropped {{ }}
     set senders {{ type ipv6_addr; flags dynamic; timeout 60s; size {MAX_SENDERS}; }}
     set equal_bytes {{ typeof {_INSTANCE_BYTES[0]}; elements = {{ {equal_bytes} }} }}
     chain relay {{
-        {relayed if control.relay else ""}
+        {relay_rule if control.relay else ""}
         counter name relay_dropped drop
     }}
     chain in {{
@@ -81,45 +83,47 @@ table {tunnels} {{
         udp dport {{ {DNS_PORT}, {LISP_PORT} }} accept
     }}
 }}
-table {ports} {{
-    {also if control.also_port else ""}
+table {ports_table} {{
+    {redirect_chain if control.also_port else ""}
 }}
 """
 
 
 class Firewall:
-    """Keeps the rules: other programs remove all that there are (``nft flush ruleset``)."""
+    """Installs the rules, and restores them when another program changes or flushes them."""
 
-    def __init__(self, wanted: str) -> None:
-        """``wanted``: by ``rules``. Listens to changes from now on."""
-        self._wanted, self._applied = wanted, ""  # the latter as nft lists it
-        self._changes = listen(NETLINK_NETFILTER, NFTABLES_GROUP)
-        self._applying = asyncio.Lock()
-        self.close = self._changes.close
+    def __init__(self, rules: str) -> None:
+        """Subscribe to nftables changes. ``rules`` is the result of ``render_rules``."""
+        self._rules = rules
+        self._expected_listing = ""  # our tables as nft listed them after the last load
+        self._notifications = listen(NETLINK_NETFILTER, NFTABLES_GROUP)
+        self._lock = asyncio.Lock()
+        self.close = self._notifications.close
 
     async def apply(self) -> None:
-        """Have our rules in force, and no older ones of ours; raises FirewallError."""
-        async with self._applying:
-            with suppress(BlockingIOError):  # only later changes matter
+        """Install the rules unless they are already in force. Raises FirewallError."""
+        async with self._lock:
+            with suppress(BlockingIOError):  # Only changes after this check matter.
                 while True:
-                    _receive(self._changes)
-            if not self._applied or await _listed() != self._applied:
+                    _discard_notification(self._notifications)
+            if not self._expected_listing or await _list_tables() != self._expected_listing:
                 await self._load()
 
     async def _load(self) -> None:
-        """Replace our tables, until two loads in a row are listed alike.
+        """Replace our tables, and repeat that until two listings in a row are equal.
 
-        Otherwise a change between loading and listing would count as ours from then on.
+        Otherwise a foreign change between loading and listing would count as ours from then on.
         """
-        former = "".join(f"table {one}\ndelete table {one}\n" for one in TABLES)
-        previous = None
-        while self._applied != previous:
-            previous = self._applied
-            await _nft("-f", "-", text=former + self._wanted)
-            self._applied = await _listed()
+        # Declaring a table first makes its deletion succeed even if it does not exist.
+        delete_tables = "".join(f"table {table}\ndelete table {table}\n" for table in TABLES)
+        previous_listing = None
+        while self._expected_listing != previous_listing:
+            previous_listing = self._expected_listing
+            await _run_nft("-f", "-", stdin=delete_tables + self._rules)
+            self._expected_listing = await _list_tables()
 
     async def run(self) -> NoReturn:
-        """Repair the rules as soon as they change: without them, agents reach every port."""
+        """Repair the rules as soon as they change, since without them agents reach every port."""
         while True:
             try:
                 await self.apply()
@@ -127,60 +131,61 @@ class Firewall:
                 _LOG.warning("firewall rules cannot be set", reason=error, retry_in_s=RETRY_S)
                 await asyncio.sleep(RETRY_S)
             else:
-                await asyncio.sleep(PAUSE_S)
-                await self._changed()
+                await asyncio.sleep(REPAIR_PAUSE_S)
+                await self._wait_for_change()
 
-    async def _changed(self) -> None:
-        """Return when the kernel reports a change that names one of our tables, or loses some."""
+    async def _wait_for_change(self) -> None:
+        """Wait for a notification that names one of our tables, or until notifications are lost."""
         loop = asyncio.get_running_loop()
         names = [table.split()[1].encode() for table in TABLES]
         with suppress(OSError):
             while True:
-                report = await loop.sock_recv(self._changes, RECEIVE_BYTES)
-                if any(name in report for name in names):
+                notification = await loop.sock_recv(self._notifications, RECEIVE_BYTES)
+                if any(name in notification for name in names):
                     return
 
 
-def _receive(changes: socket.socket) -> None:
+def _discard_notification(notifications: socket.socket) -> None:
     try:
-        changes.recv(RECEIVE_BYTES)
+        notifications.recv(RECEIVE_BYTES)
     except OSError as error:
         if error.errno != errno.ENOBUFS:
             raise
 
 
 class RelayCounters(NamedTuple):
-    """What the relay has done since its rules were set."""
+    """The relay's traffic since its rules were last loaded."""
 
     packets: int
     bytes: int
-    dropped: int  # packets: over a limit, or not of a data tunnel within one instance
+    dropped: int  # packets that exceeded a limit, or were not data traffic within one instance
 
 
 async def read_relay_counters() -> RelayCounters:
-    """Read the relay's counters; raises FirewallError."""
-    listed = json.loads(await _nft("-j", "list", "counters", "table", *TABLES[0].split()))
-    found = {one["counter"]["name"]: one["counter"] for one in listed["nftables"][1:]}
-    passed, dropped = found["relayed"], found["relay_dropped"]
-    return RelayCounters(passed["packets"], passed["bytes"], dropped["packets"])
+    """Read the relay's counters from nftables. Raises FirewallError."""
+    listing = json.loads(await _run_nft("-j", "list", "counters", "table", *TABLES[0].split()))
+    counters = {item["counter"]["name"]: item["counter"] for item in listing["nftables"][1:]}
+    relayed = counters["relayed"]
+    return RelayCounters(relayed["packets"], relayed["bytes"], counters["relay_dropped"]["packets"])
 
 
-async def _listed() -> str:
-    """Return our tables without what packets change in them; "" where one is missing."""
+async def _list_tables() -> str:
+    """List our tables without counters and set elements. Returns "" if a table is missing."""
     try:
-        return "".join([await _nft("-s", "-t", "list", "table", *one.split()) for one in TABLES])
+        listings = [await _run_nft("-s", "-t", "list", "table", *name.split()) for name in TABLES]
     except FirewallError:
         return ""
+    return "".join(listings)
 
 
-async def _nft(*argv: str, text: str = "") -> str:
+async def _run_nft(*arguments: str, stdin: str = "") -> str:
     try:
         process = await asyncio.create_subprocess_exec(
-            "nft", *argv, stdin=PIPE, stdout=PIPE, stderr=PIPE
+            "nft", *arguments, stdin=PIPE, stdout=PIPE, stderr=PIPE
         )
     except OSError as error:
         raise FirewallError(f"nft: {error.strerror}; install nftables") from error
-    out, output = await process.communicate(text.encode())
+    stdout, stderr = await process.communicate(stdin.encode())
     if process.returncode:
-        raise FirewallError(f"nft refuses the rules of the control tunnels: {output.decode()}")
-    return out.decode()
+        raise FirewallError(f"nft refuses the rules of the control tunnels: {stderr.decode()}")
+    return stdout.decode()

@@ -1,15 +1,14 @@
-"""Keeps the tunnels between servers, and the routes over them.
+"""Maintains the mesh: the WireGuard tunnels and routes between servers, which carry Raft.
 
-Two initiations that cross destroy each other and cost 5 s, so of two servers the one with the
-lower key initiates and the other knows no endpoint at first: Raft's packets to a peer without an
-endpoint go nowhere, and start no handshake. Only when the lower one has not come within a second
-(it may be restarting, or believe in a session that died with us) does the higher one initiate as
-well.
+Two handshake initiations that cross cancel each other and cost 5 s. So only the server with the
+lower public key initiates. The other one configures no endpoint at first, and its Raft packets are
+dropped without starting a handshake. It initiates too if it has heard nothing for a second, since
+the lower server may be restarting or may still use a session that this server has lost.
 
-To initiate is to reset the peer: WireGuard then sends at once, where it otherwise waits 5 s. The
-lower key does so again while the handshake is not complete. After 180 s of silence, when no session
-can be left, both do, so that a server whose wall clock went back is not refused for the timestamps
-of its former handshakes.
+To initiate, a server *resets* the peer: it removes the peer and adds it again. WireGuard then sends
+at once instead of waiting up to 5 s. The lower server repeats this until a handshake completes.
+After 180 s of silence no session is left, and both servers reset. That lets in a server whose wall
+clock went back, which WireGuard would refuse because of its earlier handshakes' timestamps.
 """
 
 import asyncio
@@ -30,107 +29,119 @@ from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 from wgmap_cluster.stream.watch import follow
 
-KEEPALIVE_S = 10  # so that both sides hear of each other whether or not Raft has a word to say
-HANDSHAKE_S, MAX_HANDSHAKE_S = 1.0, 30.0  # for a handshake to complete; twice as long each time
-INTERVAL_S = 0.5  # between two comparisons
-SETTLE_S = 0.1  # one change of an address comes in several parts
+KEEPALIVE_S = 10  # Two followers exchange no Raft messages, but must still hear each other.
+HANDSHAKE_TIMEOUT_S = 1.0  # It doubles with each attempt.
+MAX_HANDSHAKE_TIMEOUT_S = 30.0
+SYNC_INTERVAL_S = 0.5
+DEBOUNCE_S = 0.1  # The kernel reports one change of an address in several messages.
 
 
 class MeshPlan:
-    """Decides what to change on the device; no I/O."""
+    """Computes the changes that the mesh device needs, without I/O."""
 
-    def __init__(self, own: PublicKey) -> None:
-        """``own``: the mesh key of this server."""
-        self._own = own
-        self.peers: dict[PublicKey, PeerConfig] = {}  # as one that initiates has them
+    def __init__(self, own_key: PublicKey) -> None:
+        """``own_key`` is this server's public mesh key."""
+        self._own_key = own_key
+        self.peers: dict[PublicKey, PeerConfig] = {}  # the desired peers, with their endpoints
+        self.state = DeviceState("", None, 0, {})  # of the device, at the last step
         self._names: dict[PublicKey, str] = {}
         self._activities: dict[PublicKey, Activity] = {}
-        self._moved = set[PublicKey]()  # by the table
-        self.state = DeviceState("", None, 0, {})  # when it was read last
+        self._readdressed = set[PublicKey]()  # Their endpoints in the table have just changed.
 
     def update(self, servers: Mapping[str, Server]) -> None:
-        """Take the whole table of servers, unless it is from before this server was added.
+        """Set the desired peers from the table of servers.
 
-        A new server replays the log from its beginning. The keys of that time could cut it off from
-        the leader, which has the rest of the log.
+        A table from before this server was added is ignored. A new server replays the log from the
+        start, and the keys of that time could cut it off from the leader, which has the rest.
         """
-        before = self.peers
-        if before and all(row.mesh_key != self._own for row in servers.values()):
+        previous = self.peers
+        if previous and all(server.mesh_key != self._own_key for server in servers.values()):
             return
-        self._names = {PublicKey(row.mesh_key): name for name, row in servers.items()}
-        self._names.pop(self._own, None)
+        self._names = {PublicKey(server.mesh_key): name for name, server in servers.items()}
+        self._names.pop(self._own_key, None)
         self.peers = {key: peer_config(servers[name]) for key, name in self._names.items()}
         for key, peer in self.peers.items():
-            if before.get(key, peer).endpoint != peer.endpoint:
-                self._moved.add(key)
+            if previous.get(key, peer).endpoint != peer.endpoint:
+                self._readdressed.add(key)
 
     def moved_servers(self) -> Iterator[tuple[str, IPAddress]]:
-        """Yield the servers that come from another address than the table has, and that address.
+        """Yield (name, address) for each server that sends from an address other than its row's.
 
-        A private one for a public one does not count: others reach the server by the latter.
+        A private address in place of a public one, or the reverse, is not a move: that is a NAT,
+        and others still reach the server at the address in the table.
         """
-        for key, peer in self.peers.items():
-            present = self.state.peers.get(key)
-            if present and present.last_handshake and present.endpoint and peer.endpoint:
-                seen, known = present.endpoint.address, peer.endpoint.address
-                if seen != known and seen.is_private == known.is_private:
-                    yield self._names[key], seen
+        for key, desired in self.peers.items():
+            actual = self.state.peers.get(key)
+            if actual and actual.last_handshake and actual.endpoint and desired.endpoint:
+                observed = actual.endpoint.address
+                configured = desired.endpoint.address
+                if observed != configured and observed.is_private == configured.is_private:
+                    yield self._names[key], observed
 
-    def step(self, now: float, state: DeviceState, *, restate: bool = False) -> list[PeerConfig]:
-        """Return the changes that the device needs.
+    def step(
+        self, now: float, state: DeviceState, *, refresh_endpoints: bool = False
+    ) -> list[PeerConfig]:
+        """Return the changes that a device in ``state`` needs.
 
-        ``restate``: set each endpoint again as it is, after a change of our own addresses or
-        routes. Else WireGuard keeps sending from an address that is gone, for about 15 s: long
-        enough for the others to elect another leader.
+        Set ``refresh_endpoints`` after a change of this host's addresses or routes. Each endpoint
+        is then set again, unchanged. Otherwise WireGuard would keep sending from the old source
+        address for about 15 s, which is long enough for the others to elect a new leader.
         """
         self.state = state
         self._activities = {key: self._activities.get(key) or Activity(now) for key in self.peers}
         changes = [PeerConfig(key, remove=True) for key in state.peers if key not in self.peers]
-        for key, peer in self.peers.items():
-            if present := state.peers.get(key):
-                changes += self._compare(now, peer, present, restate=restate)
+        for key, desired in self.peers.items():
+            if actual := state.peers.get(key):
+                changes += self._compare(now, desired, actual, refresh_endpoint=refresh_endpoints)
             else:
                 self._activities[key] = Activity(now)
-                initiates = self._own < key
-                changes.append(peer if initiates else PeerConfig(key, None, peer.allowed_ips))
-        self._moved.clear()
+                initiates = self._own_key < key
+                changes.append(desired if initiates else PeerConfig(key, None, desired.allowed_ips))
+        self._readdressed.clear()
         return changes
 
     def _compare(
-        self, now: float, peer: PeerConfig, present: PeerState, *, restate: bool
+        self, now: float, desired: PeerConfig, actual: PeerState, *, refresh_endpoint: bool
     ) -> list[PeerConfig]:
-        activity = self._activities[peer.key]
-        activity.update(now, present)
-        if activity.must_reset(now, self._timeout_s(activity, present)):
-            if present.endpoint is None:  # no reset: should the other come now, it goes first
-                return [peer]
-            endpoint = present.endpoint if present.last_handshake else peer.endpoint
-            again = PeerConfig(peer.key, endpoint, peer.allowed_ips, KEEPALIVE_S)
-            return [PeerConfig(peer.key, remove=True), again]
-        change = unchanged = PeerConfig(peer.key, update_only=True)
-        if present.allowed_ips != peer.allowed_ips:
-            change = replace(change, allowed_ips=peer.allowed_ips)
-        if present.last_handshake and present.keepalive_s != KEEPALIVE_S:
+        key = desired.key
+        activity = self._activities[key]
+        activity.update(now, actual)
+        if activity.reset_if_silent(now, self._silence_timeout_s(activity, actual)):
+            if actual.endpoint is None:
+                # Only add the endpoint. A reset could destroy a handshake that is arriving now.
+                return [desired]
+            endpoint = actual.endpoint if actual.last_handshake else desired.endpoint
+            return [
+                PeerConfig(key, remove=True),
+                PeerConfig(key, endpoint, desired.allowed_ips, KEEPALIVE_S),
+            ]
+        no_change = PeerConfig(key, update_only=True)
+        change = no_change
+        if actual.allowed_ips != desired.allowed_ips:
+            change = replace(change, allowed_ips=desired.allowed_ips)
+        if actual.last_handshake and actual.keepalive_s != KEEPALIVE_S:
             change = replace(change, keepalive_s=KEEPALIVE_S)
-        # The endpoint belongs to the data plane; without one it is the other that initiates.
-        if present.endpoint and peer.key in self._moved:
-            change = replace(change, endpoint=peer.endpoint)
-        elif restate:
-            change = replace(change, endpoint=present.endpoint)
-        return [change] if change != unchanged else []
+        # WireGuard's roaming owns the endpoint, so it is overwritten only when the table changes.
+        # A peer without an endpoint gets none here, because the other server initiates.
+        if actual.endpoint and key in self._readdressed:
+            change = replace(change, endpoint=desired.endpoint)
+        elif refresh_endpoint:
+            change = replace(change, endpoint=actual.endpoint)
+        return [change] if change != no_change else []
 
-    def _timeout_s(self, activity: Activity, present: PeerState) -> float:
-        if present.last_handshake is not None:
+    def _silence_timeout_s(self, activity: Activity, actual: PeerState) -> float:
+        """Return how long a peer may be silent before this server initiates a handshake."""
+        if actual.last_handshake is not None:
             return SESSION_TIMEOUT_S
-        if self._own < present.key:
-            return min(HANDSHAKE_S * 2.0 ** min(activity.resets, 10), MAX_HANDSHAKE_S)
-        return (
-            SESSION_TIMEOUT_S if present.endpoint else HANDSHAKE_S
-        )  # the other has come, or we initiated
+        if self._own_key < actual.key:
+            backoff = 2.0 ** min(activity.resets, 10)
+            return min(HANDSHAKE_TIMEOUT_S * backoff, MAX_HANDSHAKE_TIMEOUT_S)
+        # An endpoint means that the lower server has called, or that we have initiated once.
+        return SESSION_TIMEOUT_S if actual.endpoint else HANDSHAKE_TIMEOUT_S
 
 
 def peer_config(server: Server) -> PeerConfig:
-    """Return what another server is on the device."""
+    """Return the WireGuard peer for another server."""
     return PeerConfig(
         PublicKey(server.mesh_key),
         Endpoint(ip_address(server.underlay), server.mesh_port),
@@ -140,7 +151,7 @@ def peer_config(server: Server) -> PeerConfig:
 
 
 class MeshPeers:
-    """Follows the table of servers, and the addresses and routes of this machine."""
+    """Applies a ``MeshPlan`` as the table of servers and this host's network change."""
 
     def __init__(
         self,
@@ -149,45 +160,53 @@ class MeshPeers:
         open_device: Callable[[], Awaitable[Device]],
         machine: Machine,
     ) -> None:
-        """Listen to changes of the machine; ``run`` begins to follow them."""
-        self._spec, self._network, self._open, self._machine = spec, network, open_device, machine
-        self._changes = network.changes()
-        self._has_moved = False
-        self._wake = asyncio.Event()
+        """Subscribe to the kernel's network changes. ``run`` processes them."""
+        self._spec = spec
+        self._network = network
+        self._open_device = open_device
+        self._machine = machine
+        self._network_changes = network.changes()
+        self._network_changed = False
+        self._sync_now = asyncio.Event()
         self.plan = MeshPlan(spec.key.public)
 
     async def run(self) -> None:
-        """Keep the mesh until cancelled."""
-        with self._changes:
+        """Maintain the mesh until cancelled."""
+        with self._network_changes:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(run_with_device(self._open, self._step))
-                tasks.create_task(self._follow())
+                tasks.create_task(run_with_device(self._open_device, self._synchronize))
+                tasks.create_task(self._follow_servers())
                 while True:
-                    await self._changes.wait()
-                    self._has_moved = True
-                    self._wake.set()
+                    await self._network_changes.wait()
+                    self._network_changed = True
+                    self._sync_now.set()
 
-    async def _follow(self) -> None:
+    async def _follow_servers(self) -> None:
         async for _ in follow(self._machine, Server):
             if servers := self._machine.state.servers:
                 self.plan.update(servers)
-                self._wake.set()
+                self._sync_now.set()
 
-    async def _step(self, device: Device) -> None:
-        """Compare routes and peers once, and wait until that is to be done again."""
-        self._wake.clear()
-        has_moved, self._has_moved = self._has_moved, False
-        if has_moved:
-            await asyncio.sleep(SETTLE_S)
+    async def _synchronize(self, device: Device) -> None:
+        """Correct the routes and peers once, and then wait until the next sync is due."""
+        self._sync_now.clear()
+        network_changed = self._network_changed
+        self._network_changed = False
+        if network_changed:
+            await asyncio.sleep(DEBOUNCE_S)
             await configure_network(self._network, self._spec)
-        # Routes first: what is sent without a peer is dropped, what is sent without a route
-        # would leave by another interface.
-        name, own = self._spec.interface, self._spec.address
-        allowed = (prefix for peer in self.plan.peers.values() for prefix in peer.allowed_ips or ())
-        await self._network.set_routes(name, [Route(prefix, name, own) for prefix in allowed])
-        peers = self.plan.step(clock.now(), await device.read(), restate=has_moved)
-        if peers:
-            await device.configure(DeviceConfig(peers=tuple(peers)))
+        # Routes come first. A packet without a peer is dropped, but a packet without a route would
+        # leave through another interface.
+        routes = [
+            Route(prefix, self._spec.interface, self._spec.address)
+            for peer in self.plan.peers.values()
+            for prefix in peer.allowed_ips or ()
+        ]
+        await self._network.set_routes(self._spec.interface, routes)
+        now = clock.now()
+        changes = self.plan.step(now, await device.read(), refresh_endpoints=network_changed)
+        if changes:
+            await device.configure(DeviceConfig(peers=tuple(changes)))
         with suppress(TimeoutError):
-            async with asyncio.timeout(INTERVAL_S):
-                await self._wake.wait()
+            async with asyncio.timeout(SYNC_INTERVAL_S):
+                await self._sync_now.wait()

@@ -1,7 +1,7 @@
-"""A server's WireGuard interfaces: what they should be, compared with what the machine has.
+"""Creates and configures a server's WireGuard interfaces: key, port, address and route.
 
-The supervisor keeps the control interface, the replica that of the mesh. Interfaces survive
-restarts of the daemon: what is there and right is not touched, and peers never are.
+The supervisor maintains the control interface, and the replica the mesh interface. Both survive a
+restart of the server: correct settings are left alone, and this module never touches peers.
 """
 
 import asyncio
@@ -30,9 +30,9 @@ _LOG = Log("interfaces")
 
 @dataclass(frozen=True, slots=True)
 class TunnelSpec:
-    """What an interface has to be.
+    """The desired configuration of a WireGuard interface.
 
-    ``prefix`` is routed over it; None: there is a route for each peer, which is others' to set.
+    ``prefix`` is routed through the interface. If it is None, the caller routes each peer.
     """
 
     interface: str
@@ -43,14 +43,15 @@ class TunnelSpec:
 
 
 def control_tunnel(config: ServerConfig) -> TunnelSpec | None:
-    """Return the interface to the agents, if there is one: the whole /64 is behind it.
+    """Return the control interface's spec, or None with ``insecure_listen``.
 
-    Raises ConfigError.
+    The whole control prefix is routed through it. Raises ConfigError.
     """
     if config.control.insecure_listen:
         return None
-    own, control = config.own, config.control
-    key = _own_key(config, CONTROL_KEY, own.control_key if own else None)
+    own = config.own_entry
+    control = config.control
+    key = _load_own_key(config, CONTROL_KEY, own.control_key if own else None)
     address = own.control_address if own else control_address(control.prefix, key.public)
     if address not in control.prefix:
         raise ConfigError(f"control_address {address} is not in control.prefix")
@@ -58,44 +59,47 @@ def control_tunnel(config: ServerConfig) -> TunnelSpec | None:
 
 
 def relay_key(config: ServerConfig) -> PublicKey | None:
-    """Return the control key of this server, from which relay addresses derive; None: no relay.
+    """Return this server's public control key, or None if the server does not relay.
 
-    Raises ConfigError.
+    Relay addresses are derived from that key. Raises ConfigError.
     """
     control = control_tunnel(config)
     return control.key.public if control and config.control.relay else None
 
 
 def mesh_tunnel(config: ServerConfig) -> TunnelSpec | None:
-    """Return the interface to the other servers, if there is one; raises ConfigError."""
-    own, mesh = config.own, config.mesh
+    """Return the mesh interface's spec, or None on a single server. Raises ConfigError."""
+    own = config.own_entry
+    mesh = config.mesh
     if mesh is None:
         return None
     if own is None:
         raise ConfigError("[mesh] requires a [[bootstrap.server]] of this server: its addresses")
-    key = _own_key(config, MESH_KEY, own.mesh_key)
+    key = _load_own_key(config, MESH_KEY, own.mesh_key)
     return TunnelSpec(mesh.interface, key, mesh.port, own.mesh_address)
 
 
-def _own_key(config: ServerConfig, name: str, wanted: bytes | None) -> PrivateKey:
+def _load_own_key(config: ServerConfig, name: str, expected: bytes | None) -> PrivateKey:
+    """Load a private key, and check it against the public key in the bootstrap section."""
     key = load_key(config.server.state_dir, name)
-    if wanted is not None and key.public != wanted:
+    if expected is not None and key.public != expected:
         path = config.server.state_dir / name
         raise ConfigError(f"bootstrap.server {config.server.name}: its key is not that of {path}")
     return key
 
 
 async def open_interface(name: str) -> Device:
-    """Open an interface whose peers are kept or looked at; raises DeviceError, ConfigError."""
-    return await (await probe.choose()).open(name)
+    """Open an interface to read or configure its peers. Raises DeviceError and ConfigError."""
+    backend = await probe.choose()
+    return await backend.open(name)
 
 
 async def ensure_interface(backend: Backend, network: Network, spec: TunnelSpec) -> Device:
-    """Adopt or make the interface and apply what differs; raises DeviceError, NetworkError."""
+    """Open or create an interface and correct its settings. Raises DeviceError and NetworkError."""
     device = await backend.open(spec.interface)
     try:
         state = await device.read()
-        # Setting a private key ends all sessions of a device, even where it is the same one.
+        # Setting a private key ends all sessions of a device, even if the key is the same.
         change = DeviceConfig(
             private_key=None if state.public_key == spec.key.public else spec.key,
             listen_port=None if state.listen_port == spec.port else spec.port,
@@ -110,24 +114,24 @@ async def ensure_interface(backend: Backend, network: Network, spec: TunnelSpec)
 
 
 async def configure_network(network: Network, spec: TunnelSpec) -> None:
-    """Have the interface up, with its address and route; raises NetworkError.
+    """Bring an interface up, and set its address and route. Raises NetworkError.
 
-    Nothing that comes in by it is forwarded, whatever the machine forwards otherwise: an agent
-    must not reach the servers' underlay through its control tunnel.
+    Forwarding from the interface is disabled, even if the host is a router: an agent must not reach
+    the servers' underlay through its control tunnel.
     """
     await network.forbid_forwarding(spec.interface)
     await network.up(spec.interface, MTU)
     own = ip_interface(host_prefix(spec.address))
     await network.add_address(spec.interface, own)
-    for one in (await network.addresses()).get(spec.interface, ()):
-        if one.scope == SCOPE_UNIVERSE and one.address != own:
-            await network.delete_address(spec.interface, one.address)
+    for assigned in (await network.addresses()).get(spec.interface, ()):
+        if assigned.scope == SCOPE_UNIVERSE and assigned.address != own:
+            await network.delete_address(spec.interface, assigned.address)
     if spec.prefix is not None:
         await network.set_routes(spec.interface, [Route(spec.prefix, spec.interface, spec.address)])
 
 
 def interface_index(interface: str) -> int:
-    """Return an interface's number, which is another one once it was made again; 0: none."""
+    """Return an interface's index, which changes when it is recreated, or 0 if it is missing."""
     try:
         return socket.if_nametoindex(interface)
     except OSError:
@@ -137,9 +141,9 @@ def interface_index(interface: str) -> int:
 async def run_with_device(
     open_device: Callable[[], Awaitable[Device]], step: Callable[[Device], Awaitable[None]]
 ) -> NoReturn:
-    """Call ``step`` with a device for ever; after an error the device is opened again.
+    """Open a device, and call ``step`` with it repeatedly until cancelled.
 
-    For it may be gone, and another one in its place.
+    After an error the device is opened again, because it may have been deleted or replaced.
     """
     while True:
         try:

@@ -1,1 +1,30 @@
-"""The responder process: answers and notifies agents from its own copy of the state."""
+"""The responder: the process of a map server that talks to agents.
+
+It is a LISP Map-Server and Map-Resolver (RFC 9301) with publish/subscribe (RFC 9437). It answers
+from its own copy of the replicated state, which the replica process streams to it.
+
+``runner`` reads the sockets and passes each datagram to ``service.Service``, which dispatches it:
+
+- **Lookup** (Map-Request): ``lookups.Lookups.serve`` sends the Map-Reply.
+- **Registration** (Map-Register): ``registrations.Registrations.serve`` validates it, has the
+  replica commit it, and then acknowledges it.
+- **Notification** (Map-Notify): ``notifier.Notifier`` chooses the recipients, in ``on_lookup``
+  and ``on_changes``. ``outbox.Outboxes`` sends it and retransmits it until it is acknowledged.
+- **Revocation**: it arrives as a row of the change stream, in ``follower.Follower.apply``. From
+  then on ``tables.Tables.peer_at`` rejects the peer, and ``Notifier._queue_revocations`` informs
+  the agents. An agent that was offline catches up in ``Outboxes.on_agent_message``. The decision
+  itself is made by the state machine, in ``wgmap_cluster.state``.
+
+``joining`` serves hosts with an invitation, ``dns`` name queries, and ``reflector`` NAT probes.
+
+The other modules support these: ``tables`` (prefix matching), ``answers`` (record encoding),
+``subscriptions``, ``limits`` and ``backlog`` (overload), and ``actions`` (the service's outputs).
+
+Terms:
+
+- An *EID* is an overlay address, and an *RLOC* or *locator* is an underlay endpoint.
+- A *plain LISP client* is a third-party LISP router. It has no WireGuard keys and runs no agent.
+- A *subject* is the topic of a notification: a peer, the set of map servers, or the revocations.
+- Peers and agents are identified by their peer number.
+- A prefix is ``bytes``: the length, then the address. A ``Place`` is ``(instance, prefix)``.
+"""

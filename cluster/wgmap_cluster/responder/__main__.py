@@ -1,7 +1,9 @@
-"""``python -m wgmap_cluster.responder --config FILE --socket-fd N [N ...]``.
+"""Entry point of the responder process.
 
-Started by the supervisor, which owns the UDP sockets, for LISP and for DNS, and the raw ones for
-probes, and passes them down. It is ready as soon as answers are authoritative for the first time.
+    python -m wgmap_cluster.responder --config FILE --socket-fd N [N ...]
+
+The supervisor starts it and passes down the sockets: first the UDP socket for LISP, then a UDP
+socket for DNS and raw sockets for NAT probes, if there are any.
 """
 
 import argparse
@@ -28,64 +30,67 @@ from wgmap_cluster.responder.reflector import Reflector
 from wgmap_cluster.responder.runner import Responder
 from wgmap_cluster.responder.service import Service
 
-NICE = -5  # packets wait for it, so it does not wait for a processor
-REFRESH_S = 2.0  # the agent has asked another server by then
+NICE = -5  # First packets wait for the responder, so it should not wait for a processor.
+MAX_REFRESH_TIMEOUT_S = 2.0  # The agent has asked another server by then.
 
 
 def main() -> int:
-    """Run a responder until SIGTERM or SIGINT."""
+    """Run a responder until SIGTERM or SIGINT, and return the exit code."""
     parser = argparse.ArgumentParser(prog="wgmap-responder", description=__doc__)
     parser.add_argument("--config", type=Path, required=True)
     parser.add_argument("--socket-fd", type=int, nargs="+", required=True)
     options = parser.parse_args()
     log.setup("wgmap-responder")
-    with contextlib.suppress(PermissionError):  # it takes root, or LimitNICE as in the unit
+    # Raising the priority requires root, or LimitNICE as in the systemd unit.
+    with contextlib.suppress(PermissionError):
         os.nice(NICE)
     try:
         config = load(options.config, ServerConfig)
-        udp, *others = map(_inherited, options.socket_fd)
+        lisp_socket, *other_sockets = map(_inherit_socket, options.socket_fd)
     except WgmapError as error:
         sys.stderr.write(f"wgmap-responder: {error}\n")
         return error.exit_code
     with contextlib.suppress(asyncio.CancelledError):
-        asyncio.run(_run(config, udp, others))
+        asyncio.run(_run(config, lisp_socket, other_sockets))
     return ExitCode.OK
 
 
-def _inherited(number: int) -> socket.socket:
-    """Take over a socket of the supervisor; raises WgmapError."""
+def _inherit_socket(descriptor: int) -> socket.socket:
+    """Wrap a socket that the supervisor passed down. Raises WgmapError."""
     try:
-        udp = socket.socket(fileno=number)
-        if udp.type == socket.SOCK_STREAM or udp.family not in (socket.AF_INET, socket.AF_INET6):
-            raise WgmapError(f"--socket-fd {number} is no UDP socket")
+        sock = socket.socket(fileno=descriptor)
+        if sock.type == socket.SOCK_STREAM or sock.family not in (socket.AF_INET, socket.AF_INET6):
+            raise WgmapError(f"--socket-fd {descriptor} is not a UDP socket")
     except OSError as error:
-        raise WgmapError(f"--socket-fd {number}: {error.strerror}") from error
-    udp.setblocking(False)
-    return udp
+        raise WgmapError(f"--socket-fd {descriptor}: {error.strerror}") from error
+    sock.setblocking(False)
+    return sock
 
 
-def _settings(config: ServerConfig, udp: socket.socket) -> Settings:
-    address = ipaddress.ip_address(udp.getsockname()[0])
-    timeout_s = min(config.server.staleness_s, REFRESH_S)
-    # Without tunnels a source address proves nothing: an unknown host could use up the limit of a
-    # peer. The replica limits what it accepts, and load generators send as fast as they can.
+def _build_settings(config: ServerConfig, lisp_socket: socket.socket) -> Settings:
+    address = ipaddress.ip_address(lisp_socket.getsockname()[0])
+    refresh_timeout_s = min(config.server.staleness_s, MAX_REFRESH_TIMEOUT_S)
     if config.control.insecure_listen:
-        return Settings(address, timeout_s, requests=None, registers=None, fan_out=None)
-    return Settings(address, timeout_s, relay=relay_key(config))
+        # Without control tunnels a source address proves nothing, so any host could use up a
+        # peer's budget. The replica still limits its own work, and load generators need no limit.
+        return Settings(address, refresh_timeout_s, requests=None, registers=None, fan_out=None)
+    return Settings(address, refresh_timeout_s, relay=relay_key(config))
 
 
-async def _run(config: ServerConfig, udp: socket.socket, others: list[socket.socket]) -> None:
-    # Nonces must not be guessed, so they come from the operating system.
-    opening = partial(open_interface, config.control.interface)
-    tunnels = ControlTunnels(None if config.control.insecure_listen else opening)
-    service = Service(_settings(config, udp), random.SystemRandom(), tunnels)
-    responder = Responder(service, udp, config.server.state_dir)
-    probes = [one for one in others if one.type == socket.SOCK_RAW]
-    if probes and (control := control_tunnel(config)):
-        Reflector(probes, control.port, control.key.public, service.counters)
-    for one in others:
-        if one not in probes:
-            DnsServer(one, service.follower, service.counters, service.budget).start()
+async def _run(
+    config: ServerConfig, lisp_socket: socket.socket, other_sockets: list[socket.socket]
+) -> None:
+    open_device = partial(open_interface, config.control.interface)
+    tunnels = ControlTunnels(None if config.control.insecure_listen else open_device)
+    # Nonces must be unpredictable, so they come from the operating system.
+    service = Service(_build_settings(config, lisp_socket), random.SystemRandom(), tunnels)
+    responder = Responder(service, lisp_socket, config.server.state_dir)
+    probe_sockets = [sock for sock in other_sockets if sock.type == socket.SOCK_RAW]
+    if probe_sockets and (control := control_tunnel(config)):
+        Reflector(probe_sockets, control.port, control.key.public, service.counters)
+    for sock in other_sockets:
+        if sock not in probe_sockets:
+            DnsServer(sock, service.follower, service.counters, service.budget).start()
     task = asyncio.current_task()
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):

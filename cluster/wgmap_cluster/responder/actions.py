@@ -1,4 +1,4 @@
-"""What the service has its runner do, in order."""
+"""The outputs of ``service.Service``, which ``runner.Responder`` executes in order."""
 
 from collections.abc import Collection
 from typing import NamedTuple, TypeAlias
@@ -11,22 +11,26 @@ from wgmap_cluster.stream.messages import Source, ToReplica
 
 
 class RefusedError(Exception):
-    """A datagram is not served; ``reason`` is the counter's name."""
+    """A datagram is dropped, and counted as ``rejected.<reason>``."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
-        self.reason, self.detail = reason, detail
+        self.reason = reason
+        self.detail = detail
         super().__init__(f"{reason}: {detail}")
 
 
 class Send(Struct, frozen=True):
-    """Send a datagram from port 4342."""
+    """Send a datagram from the LISP control port (4342)."""
 
     destination: Source
     datagram: bytes
 
 
 class Requeue(NamedTuple):
-    """Serve a datagram in its turn: what it waited for came, and may be built upon until a time."""
+    """Put a datagram back into the backlog, because its read barrier or device dump has finished.
+
+    The result of that barrier or dump may be relied on until ``deadline``.
+    """
 
     data: bytes
     source: Source
@@ -34,13 +38,17 @@ class Requeue(NamedTuple):
 
 
 class AwaitDump(NamedTuple):
-    """See whether a peer's control tunnel comes from there; then serve this register again."""
+    """Dump the control interface, and then requeue a Map-Register.
+
+    The dump shows whether the peer's control tunnel comes from one of ``addresses``, the locators
+    that the peer wants to register.
+    """
 
     data: bytes
     source: Source
     peer: Peer
-    asked: Collection[IPAddress]
+    addresses: Collection[IPAddress]
 
 
-# A message goes to the replica, or is left out where that does not listen.
+# A ToReplica message is sent to the replica. It is dropped if the link is down or full.
 Action: TypeAlias = Send | Requeue | AwaitDump | ToReplica

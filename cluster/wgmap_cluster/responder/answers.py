@@ -1,7 +1,10 @@
-"""Which records answer for a peer, and for addresses without a mapping.
+"""Encodes the mapping records of Map-Replies and Map-Notifies (RFC 9301, section 5.4).
 
-Records are bytes, written from rows: the codec would take ten times as long. All have the A bit;
-``join`` takes it from them where an answer is not authoritative.
+Records are encoded directly from table rows, because the general codec takes ten times as long.
+They are encoded with the A (authoritative) bit, which ``join_records`` clears when necessary.
+
+A record never overlaps a more specific prefix that is enrolled for another peer. A mapping with
+such *holes* is split into *pieces*, and each piece gets its own record.
 """
 
 import struct
@@ -30,253 +33,302 @@ from wgmap.lisp.records import (
     encode_record,
 )
 from wgmap.wg.keys import KEY_BYTES, PublicKey
-from wgmap_cluster.responder.tables import Space, Tables
+from wgmap_cluster.responder.tables import AddressSpace, Tables
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.prefixes import covers, host, is_host
 from wgmap_cluster.state.rows import Mapping, Place, Revocation, Server
 
-MAX_RECORDS = 128  # of one peer in one answer
-MAX_PIECES = 64  # of one mapping, without those of other peers inside it
-MAX_STEPS = 384  # prefixes that are examined to find the pieces of all mappings of one peer
-MAX_FENCES = 4  # mappings of an address's owner that are compared to widen a negative answer
-# A peer's further records have only their first locator: agents take its endpoints from the first
-# record. So all records fit into 28 KB, whatever the peer has registered.
+MAX_RECORDS_PER_PEER = 128  # in one answer
+MAX_PIECES_PER_MAPPING = 64
+MAX_SPLIT_STEPS = 384  # prefixes that are examined to split all mappings of one peer
+MAX_OWNER_MAPPINGS = 4  # If an EID's owner has more, a negative answer covers only that EID.
+# Later records of a peer carry only their first locator, because agents take the endpoints from the
+# first record. All records therefore fit into 28 KB, whatever the peer has registered.
 FULL_RECORDS = 4
-MAX_KEPT = 1 << 14  # peers whose records are kept; 10 MB
-UNKNOWN_TTL_MINUTES = 1
-OUTSIDE_TTL_MINUTES = 15
+MAX_CACHED_PEERS = 1 << 14  # about 10 MB
+UNKNOWN_TTL_MINUTES = 1  # of a negative answer inside the overlay
+OUTSIDE_TTL_MINUTES = 15  # of a negative answer outside the overlay
 SERVERS_TTL_MINUTES = 60
-RELAY_PRIORITY = 254  # the last that is used (RFC 9301, section 5.4)
+RELAY_PRIORITY = 254  # the worst priority that is still usable (RFC 9301, section 5.4)
 
-# The layouts are drawn in ``wgmap.lisp.records``.
-_AFI = {0: b"\0\0", 4: b"\0\1", 16: b"\0\2"}  # by the size of an address
-_A_BYTE = 6  # of a record
-_P_BYTE = 7
-_head = struct.Struct("!IBBBBH").pack
-_lcaf = partial(struct.Struct("!H2xBxH").pack, AFI_LCAF)  # takes type and length
-_plain_locator = struct.Struct("!BBBBH").pack
-_KEY_HEAD = struct.pack("!BBBBH", 1, 0, WIREGUARD_KEY_ALGORITHM, 0, KEY_BYTES)
-_LCAF_BYTES = 8
+# ``wgmap.lisp.records`` has diagrams of these layouts.
+_AFI_BY_SIZE = {0: b"\0\0", 4: b"\0\1", 16: b"\0\2"}
+_A_BIT_OFFSET = 6  # the byte of a record that has the A bit
+_P_BIT_OFFSET = 7
+_NO_MULTICAST = 255  # as a locator's multicast priority
+_LCAF_HEADER_BYTES = 8
+_KEY_HEADER = struct.pack("!BBBBH", 1, 0, WIREGUARD_KEY_ALGORITHM, 0, KEY_BYTES)
+_pack_record_header = struct.Struct("!IBBBBH").pack
+_pack_lcaf_header = partial(struct.Struct("!H2xBxH").pack, AFI_LCAF)  # takes type and length
+_pack_locator_header = struct.Struct("!BBBBH").pack
 
 
 class PeerRecords(NamedTuple):
-    """The records of one peer."""
+    """The encoded records of one peer."""
 
     records: list[bytes]
-    left_out: list[Place]  # mappings of which only the largest pieces are among them
+    truncated: list[Place]  # mappings of which only the largest pieces fit into ``records``
 
 
 class Answers:
-    """Writes records from the tables, and keeps those of the peers that were looked up last."""
+    """Encodes records from the tables, and caches those of recently requested peers."""
 
     def __init__(self, tables: Tables, relay: PublicKey | None) -> None:
-        """``relay``: see ``limits.Settings``."""
-        self._tables, self._relay = tables, relay
-        self._peers: OrderedDict[int, PeerRecords] = OrderedDict()
+        """``relay`` is this server's control key, or None if the server does not relay."""
+        self._tables = tables
+        self._relay = relay
+        self._cache: OrderedDict[int, PeerRecords] = OrderedDict()
 
-    def forget(self, peer: int) -> None:
-        """Write the records of a peer again: it changed, or what lies inside its prefixes."""
-        self._peers.pop(peer, None)
+    def invalidate(self, peer: int) -> None:
+        """Drop a peer's cached records, after a change of its mappings or of their holes."""
+        self._cache.pop(peer, None)
 
-    def of_peer(self, peer: int) -> PeerRecords:
-        """Return all records of a peer, without the prefixes of others inside its own."""
-        if (known := self._peers.get(peer)) is not None:
-            return known
-        pieces, left_out = self._pieces(self._tables.mappings_of(peer))
-        records = [self.write(piece, position) for position, piece in enumerate(pieces)]
-        found = PeerRecords(records, left_out)
+    def peer_records(self, peer: int) -> PeerRecords:
+        """Return the records for all mappings of a peer."""
+        if (cached := self._cache.get(peer)) is not None:
+            return cached
+        pieces, truncated = self._split(self._tables.mappings_of(peer))
+        records = [self._encode(piece, position) for position, piece in enumerate(pieces)]
+        result = PeerRecords(records, truncated)
         if len(pieces) == 1 and is_host(pieces[0].prefix):
-            return found  # in a large network, keeping these costs more than it saves
-        if len(self._peers) >= MAX_KEPT:
-            self._peers.popitem(last=False)
-        self._peers[peer] = found
-        return found
+            return result  # In a large network, caching single hosts costs more than it saves.
+        if len(self._cache) >= MAX_CACHED_PEERS:
+            self._cache.popitem(last=False)
+        self._cache[peer] = result
+        return result
 
-    def _pieces(self, mappings: Collection[Mapping]) -> tuple[list[Mapping], list[Place]]:
-        """Cut other peers' prefixes out of mappings; also return those that did not fit whole."""
+    def _split(self, mappings: Collection[Mapping]) -> tuple[list[Mapping], list[Place]]:
+        """Split mappings around their holes. Returns the pieces and the truncated mappings."""
         pieces = []
         with_holes = []
         for mapping in mappings:
-            if is_host(mapping.prefix) or self._space(mapping).pieces(mapping, 1, 1)[0]:
+            # A single step yields a piece only if the mapping has no hole.
+            if is_host(mapping.prefix) or self._space(mapping).split(mapping, 1, 1)[0]:
                 pieces.append(mapping)
             else:
                 with_holes.append(mapping)
-        left_out = []
+        truncated = []
         for mapping in with_holes:
-            room = min(MAX_PIECES, MAX_RECORDS - len(pieces))
-            steps = MAX_STEPS // len(with_holes)
-            prefixes, are_all = self._space(mapping).pieces(mapping, room, steps)
+            max_pieces = min(MAX_PIECES_PER_MAPPING, MAX_RECORDS_PER_PEER - len(pieces))
+            max_steps = MAX_SPLIT_STEPS // len(with_holes)
+            prefixes, is_complete = self._space(mapping).split(mapping, max_pieces, max_steps)
             pieces += [replace(mapping, prefix=prefix) for prefix in prefixes]
-            if not are_all:
-                left_out.append(mapping.key)
-        return pieces, left_out
+            if not is_complete:
+                truncated.append(mapping.key)
+        return pieces, truncated
 
-    def _space(self, mapping: Mapping) -> Space:
+    def _space(self, mapping: Mapping) -> AddressSpace:
         return self._tables.space(mapping.instance, len(mapping.prefix) - 1)
 
-    def for_lookup(self, mapping: Mapping, place: Place) -> list[bytes]:
-        """Return the records of a mapping's peer, one of which holds the host at ``place``."""
-        records, left_out = self.of_peer(mapping.peer)
-        if not left_out:
+    def lookup_records(self, mapping: Mapping, eid: Place) -> list[bytes]:
+        """Return the records of a mapping's peer, including the piece that contains ``eid``."""
+        records, truncated = self.peer_records(mapping.peer)
+        if not truncated:
             return records
-        if mapping.key in left_out:
-            part = self.part(mapping, place)
-            if not any(self.write(part, position) in records for position in (0, FULL_RECORDS)):
-                records = [*records, self.write(part, len(records))]
-        return as_partial(records)
+        if mapping.key in truncated:
+            piece = self.piece_around(mapping, eid)
+            # The piece may already be there, with all its locators or with only the first.
+            if not any(self._encode(piece, position) in records for position in (0, FULL_RECORDS)):
+                records = [*records, self._encode(piece, len(records))]
+        return mark_partial(records)
 
-    def write(self, mapping: Mapping, position: int = 0) -> bytes:
-        """Write a mapping for agents, as the record at ``position`` among those of its peer.
-
-        The relay's address is added where a NAT may be in the way.
-        """
+    def _encode(self, mapping: Mapping, position: int) -> bytes:
+        """Encode a mapping for agents, as the record at ``position`` among those of its peer."""
         peer = self._tables.peers[mapping.peer]
         if self._relay and mapping.data_key:
-            mapping = relayed(mapping, peer.control_address, self._relay)
+            mapping = _with_relay_locator(mapping, peer.control_address, self._relay)
         if position >= FULL_RECORDS:
             mapping = replace(mapping, locators=mapping.locators[:1])
-        return record_bytes(mapping, peer_id=peer.id)
+        return encode_mapping(mapping, peer_id=peer.id)
 
-    def withdrawal(self, last: Mapping) -> bytes:
-        """Write the record for a peer that has no mapping left: its last one, with TTL 0."""
+    def encode_withdrawal(self, last: Mapping) -> bytes:
+        """Encode the record for a peer that has no mapping left: its last mapping, with TTL 0."""
         peer = self._tables.peers[last.peer]
-        return record_bytes(replace(last, locators=(), ttl_minutes=0), peer_id=peer.id)
+        return encode_mapping(replace(last, locators=(), ttl_minutes=0), peer_id=peer.id)
 
-    def part(self, mapping: Mapping, place: Place) -> Mapping:
-        """Return the largest part of a mapping around a host that holds no other peer's."""
-        prefix = self._space(mapping).free(place[1][1:], mapping.prefix[0], mapping.peer)
+    def piece_around(self, mapping: Mapping, eid: Place) -> Mapping:
+        """Return the largest piece of a mapping that contains ``eid``."""
+        address = eid[1][1:]
+        prefix = self._space(mapping).largest_free_prefix(address, mapping.prefix[0], mapping.peer)
         return replace(mapping, prefix=prefix)
 
-    def negative(self, place: Place) -> bytes:
-        """Return the record of a host without a mapping, as wide as it is true."""
-        instance, asked = place
-        address, tables = asked[1:], self._tables
+    def encode_negative(self, eid: Place) -> bytes:
+        """Encode the record of a Negative Map-Reply for an EID (RFC 9301, section 8.4).
+
+        The record covers the widest prefix around the EID for which the same answer is true. That
+        prefix must not cross a *boundary*: an overlay, the control prefix, or a prefix of the peer
+        for which the EID is enrolled.
+        """
+        instance, host_prefix = eid
+        address = host_prefix[1:]
+        tables = self._tables
         overlay = tables.overlay(instance)
-        inside = [wide[0] for wide in overlay if covers(wide, asked)]
-        fences = [] if inside else [*overlay, tables.cluster.control_prefix]
-        (_, enrolled), owner = tables.owner(place)
+        overlay_lengths = [prefix[0] for prefix in overlay if covers(prefix, host_prefix)]
+        boundaries = [] if overlay_lengths else [*overlay, tables.cluster.control_prefix]
+        (_, enrolled_prefix), owner = tables.owner(eid)
         mappings = tables.mappings_of(owner)
-        if len(mappings) > MAX_FENCES:
-            fences.append(asked)
+        if len(mappings) > MAX_OWNER_MAPPINGS:
+            boundaries.append(host_prefix)
         elif owner:
-            fences += [enrolled, *(mapping.prefix for mapping in mappings)]
-        length = max([*inside, *(_apart(fence, address) for fence in fences)])
-        prefix = tables.space(instance, len(address)).free(address, length)
-        # Without an overlay nothing is outside.
-        return negative(instance, prefix, may_come=bool(inside or not overlay))
+            boundaries += [enrolled_prefix, *(mapping.prefix for mapping in mappings)]
+        boundary_lengths = (_separating_length(boundary, address) for boundary in boundaries)
+        min_length = max([*overlay_lengths, *boundary_lengths])
+        prefix = tables.space(instance, len(address)).largest_free_prefix(address, min_length)
+        # If no overlay is configured, every address counts as inside.
+        return _encode_negative(instance, prefix, in_overlay=bool(overlay_lengths or not overlay))
 
-    def servers(self, instance: int) -> list[Mapping]:
-        """Return the server set: each control address with its key and underlay endpoint."""
-        return [_server(instance, row) for row in self._tables.servers.values()]
+    def server_mappings(self, instance: int) -> list[Mapping]:
+        """Return the map servers, each as a mapping of its control address to its endpoint."""
+        return [_server_mapping(instance, server) for server in self._tables.servers.values()]
 
 
-def _apart(fence: bytes, address: bytes) -> int:
-    """Return the length at which a prefix around an address is all inside a fence, or all outside.
+def _separating_length(boundary: bytes, address: bytes) -> int:
+    """Return the shortest length at which a prefix around an address does not cross a boundary.
 
-    0 where they are of different families.
+    Such a prefix is entirely inside the boundary or entirely outside it. Returns 0 if the address
+    families differ.
     """
-    if len(fence) != len(address) + 1:
+    if len(boundary) != len(address) + 1:
         return 0
-    differing = int.from_bytes(fence[1:]) ^ int.from_bytes(address)
-    return min(fence[0], 8 * len(address) + 1 - differing.bit_length())
+    differing_bits = int.from_bytes(boundary[1:]) ^ int.from_bytes(address)
+    common_length = 8 * len(address) - differing_bits.bit_length()
+    return min(boundary[0], common_length + 1)
 
 
-def record_bytes(mapping: Mapping, *, early: bool = True, peer_id: int = 0) -> bytes:
-    """Write a mapping; ``early`` and ``peer_id``: see ``Record``."""
-    prefix, locators = mapping.prefix, mapping.locators
-    eid = _AFI[len(prefix) - 1] + prefix[1:]
+def encode_mapping(mapping: Mapping, *, early: bool = True, peer_id: int = 0) -> bytes:
+    """Encode a mapping as an authoritative record.
+
+    ``early`` and ``peer_id`` have the same meaning as in ``wgmap.lisp.messages.Record``.
+    """
+    prefix = mapping.prefix
+    locators = mapping.locators
+    eid = _AFI_BY_SIZE[len(prefix) - 1] + prefix[1:]
     if mapping.instance:
         eid = mapping.instance.to_bytes(4) + eid
-        eid = _lcaf(TYPE_INSTANCE_ID, len(eid)) + eid
+        eid = _pack_lcaf_header(TYPE_INSTANCE_ID, len(eid)) + eid
     flags = 0 if early else NOT_EARLY
-    count = len(locators) + bool(peer_id)
-    data = _head(mapping.ttl_minutes, count, prefix[0], AUTHORITATIVE, flags, mapping.version)
-    data += eid
-    for at in locators:
-        data += _keyed(at, mapping.data_key) if mapping.data_key else _plain(at)
-    return data + encode_extension(peer_id) if peer_id else data
+    locator_count = len(locators) + bool(peer_id)  # The peer ID travels as a last locator.
+    record = _pack_record_header(
+        mapping.ttl_minutes, locator_count, prefix[0], AUTHORITATIVE, flags, mapping.version
+    )
+    record += eid
+    for locator in locators:
+        if mapping.data_key:
+            record += _encode_keyed_locator(locator, mapping.data_key)
+        else:
+            record += _encode_plain_locator(locator)
+    return record + encode_extension(peer_id) if peer_id else record
 
 
-def _plain(at: rows.Locator) -> bytes:
-    head = _plain_locator(at.priority, at.weight, 255, 0, REACHABLE)
-    return head + _AFI[len(at.address)] + at.address
+def _encode_plain_locator(locator: rows.Locator) -> bytes:
+    header = _pack_locator_header(locator.priority, locator.weight, _NO_MULTICAST, 0, REACHABLE)
+    return header + _AFI_BY_SIZE[len(locator.address)] + locator.address
 
 
-def _keyed(at: rows.Locator, key: bytes) -> bytes:
-    address, private = at.address, at.private_address
-    pack, lists, afi, inside, keyed = _layout(len(address), len(private))
-    nat = at.port, afi, address, inside, private
-    return pack(at.priority, at.weight, lists, *nat, keyed, key, afi, address)
+def _encode_keyed_locator(locator: rows.Locator, key: bytes) -> bytes:
+    address = locator.address
+    private_address = locator.private_address
+    pack, headers, afi, private_afi, key_header = _keyed_layout(len(address), len(private_address))
+    return pack(
+        locator.priority,
+        locator.weight,
+        headers,
+        locator.port,
+        afi,
+        address,
+        private_afi,
+        private_address,
+        key_header,
+        key,
+        afi,
+        address,
+    )
 
 
 @cache
-def _layout(size: int, private: int) -> tuple[Callable[..., bytes], bytes, bytes, bytes, bytes]:
-    """Lay out an AFI list of an LCAF 7, which has the port, and an LCAF 11, which has the key."""
-    nat, key = 10 + size + private, len(_KEY_HEAD) + KEY_BYTES + 2 + size
-    lists = bytes((255, 0, 0, REACHABLE)) + _lcaf(TYPE_AFI_LIST, 2 * _LCAF_BYTES + nat + key)
-    lists += _lcaf(TYPE_NAT_TRAVERSAL, nat)
-    layout = struct.Struct(f"!BB20s2xH2s{size}s2x2s{private}s14s{KEY_BYTES}s2s{size}s")
-    return layout.pack, lists, _AFI[size], _AFI[private], _lcaf(TYPE_SECURITY_KEY, key) + _KEY_HEAD
+def _keyed_layout(
+    size: int, private_size: int
+) -> tuple[Callable[..., bytes], bytes, bytes, bytes, bytes]:
+    """Precompute the constant parts of a locator with a key, for addresses of the given sizes.
+
+    The locator is an AFI list of a NAT-Traversal LCAF, which has the port, and a Security Key LCAF
+    (RFC 8060, sections 4.4 and 4.7). Returns the pack function, the bytes from the multicast
+    priority to the first LCAF's body, the AFIs of both addresses, and the bytes before the key.
+    """
+    nat_bytes = 10 + size + private_size  # two ports, three AFIs, two addresses
+    key_bytes = len(_KEY_HEADER) + KEY_BYTES + 2 + size
+    headers = bytes((_NO_MULTICAST, 0, 0, REACHABLE))
+    headers += _pack_lcaf_header(TYPE_AFI_LIST, 2 * _LCAF_HEADER_BYTES + nat_bytes + key_bytes)
+    headers += _pack_lcaf_header(TYPE_NAT_TRAVERSAL, nat_bytes)
+    key_header = _pack_lcaf_header(TYPE_SECURITY_KEY, key_bytes) + _KEY_HEADER
+    layout = struct.Struct(f"!BB20s2xH2s{size}s2x2s{private_size}s14s{KEY_BYTES}s2s{size}s")
+    return layout.pack, headers, _AFI_BY_SIZE[size], _AFI_BY_SIZE[private_size], key_header
 
 
-def join(records: Iterable[bytes], *, authoritative: bool) -> bytes:
-    """Join records, with the A bit or without it."""
+def join_records(records: Iterable[bytes], *, authoritative: bool) -> bytes:
+    """Concatenate records, and clear their A bits unless the answer is authoritative."""
     if not authoritative:
-        records = [
-            one[:_A_BYTE] + bytes((one[_A_BYTE] & ~AUTHORITATIVE,)) + one[_A_BYTE + 1 :]
-            for one in records
-        ]
+        records = map(_clear_a_bit, records)
     return b"".join(records)
 
 
-def as_partial(records: list[bytes]) -> list[bytes]:
-    """Return the records of a peer with the P bit: pieces that an agent got earlier stay valid."""
+def _clear_a_bit(record: bytes) -> bytes:
+    flags = record[_A_BIT_OFFSET] & ~AUTHORITATIVE
+    return record[:_A_BIT_OFFSET] + bytes((flags,)) + record[_A_BIT_OFFSET + 1 :]
+
+
+def mark_partial(records: list[bytes]) -> list[bytes]:
+    """Return a peer's records with the P bit, which makes an agent keep its earlier pieces."""
     first = bytearray(records[0])
-    first[_P_BYTE] |= PARTIAL
+    first[_P_BIT_OFFSET] |= PARTIAL
     return [bytes(first), *records[1:]]
 
 
-def plain(mapping: Mapping) -> Mapping:
-    """Return a mapping without its key, which a plain LISP client cannot read."""
+def without_key(mapping: Mapping) -> Mapping:
+    """Return a mapping without its data key, which a plain LISP client could not parse."""
     return replace(mapping, data_key=b"")
 
 
-def relayed(mapping: Mapping, control: bytes, server: PublicKey) -> Mapping:
-    """Add a peer's relay address at a server as the last locator, if the peer may need it.
+def _with_relay_locator(mapping: Mapping, control_address: bytes, server: PublicKey) -> Mapping:
+    """Append the peer's relay address at this server as its last locator, if it may need a relay.
 
-    It does behind a NAT, and if it registered its ``control`` address: with its data port.
-    Answers about other hosts stay as short as they are.
+    A peer may need one if it is behind a NAT or has no locator. It can also ask for one, by
+    registering its control address with its data port. Answers about other peers stay short.
     """
-    hidden = [at for at in mapping.locators if at.private_address or at.address == control]
-    if mapping.locators and not hidden:
+    indirect = [
+        locator
+        for locator in mapping.locators
+        if locator.private_address or locator.address == control_address
+    ]
+    if mapping.locators and not indirect:
         return mapping
-    ports = [at.port for at in hidden if at.address == control]
-    direct = [at for at in mapping.locators if at.address != control]
-    address = relay_address(server, IPv6Address(control), mapping.instance).packed
+    ports = [locator.port for locator in indirect if locator.address == control_address]
+    direct = [locator for locator in mapping.locators if locator.address != control_address]
+    address = relay_address(server, IPv6Address(control_address), mapping.instance).packed
     relay = rows.Locator(address, ports[0] if ports else DEFAULT_PORT, RELAY_PRIORITY, 100)
     return replace(mapping, locators=(*direct, relay))
 
 
-def _server(instance: int, row: Server) -> Mapping:
-    """Return a map server as a mapping of its control address."""
-    at = rows.Locator(row.underlay, row.control_port, 1, 100)
-    where = host(row.control_address)
-    return Mapping(instance, where, 0, row.control_key, (at,), SERVERS_TTL_MINUTES, 0)
+def _server_mapping(instance: int, server: Server) -> Mapping:
+    locator = rows.Locator(server.underlay, server.control_port, 1, 100)
+    prefix = host(server.control_address)
+    return Mapping(instance, prefix, 0, server.control_key, (locator,), SERVERS_TTL_MINUTES, 0)
 
 
 @lru_cache(maxsize=4096)
-def negative(instance: int, prefix: bytes, *, may_come: bool) -> bytes:
-    """Write that a prefix has no mapping; ``may_come``: it lies in an overlay."""
-    ttl_minutes = UNKNOWN_TTL_MINUTES if may_come else OUTSIDE_TTL_MINUTES
-    action = Action.SEND_MAP_REQUEST if may_come else Action.NATIVELY_FORWARD
+def _encode_negative(instance: int, prefix: bytes, *, in_overlay: bool) -> bytes:
+    """Encode a record without locators. Inside the overlay, a mapping may appear at any time."""
+    ttl_minutes = UNKNOWN_TTL_MINUTES if in_overlay else OUTSIDE_TTL_MINUTES
+    action = Action.SEND_MAP_REQUEST if in_overlay else Action.NATIVELY_FORWARD
     eid = Eid(prefix_from_bytes(prefix), instance)
     return encode_record(Record(eid, (), ttl_minutes, action, authoritative=True))
 
 
 @lru_cache(maxsize=1024)
-def revocation(row: Revocation) -> bytes:
-    """Write the record that makes agents drop a revoked peer, and never accept it again."""
-    prefix = row.prefixes[0] if row.prefixes else host(bytes(4))  # a record needs an EID
-    eid = Eid(prefix_from_bytes(prefix), row.instance)
+def encode_revocation(revocation: Revocation) -> bytes:
+    """Encode the record that makes agents drop a revoked peer and never accept it again."""
+    # Only the peer ID matters, but every record needs an EID.
+    prefix = revocation.prefixes[0] if revocation.prefixes else host(bytes(4))
+    eid = Eid(prefix_from_bytes(prefix), revocation.instance)
     action = Action.AUTHENTICATION_FAILURE
-    return encode_record(Record(eid, (), 0, action, authoritative=True, peer_id=row.peer_id))
+    return encode_record(Record(eid, (), 0, action, authoritative=True, peer_id=revocation.peer_id))

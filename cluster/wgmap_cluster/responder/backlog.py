@@ -1,15 +1,18 @@
-"""Datagrams that wait while more come in than can be served: lookups first.
+"""The bounded priority queue of datagrams that arrive faster than they can be served.
 
-Packets wait for lookups. Registrations and refreshes come after them: nearly all are renewals,
-which change nothing. Even in an endless flood of lookups they get a small share, so that no agent
-that is up expires. Acknowledgements alternate with them: one change of a popular peer brings one
-from each of its subscribers, and no lookup is to wait for thousands of those.
+There are three classes:
 
-Within a class the sources take turns: a source that sends a thousand datagrams waits for its own,
-and one that sends a single one waits for one of each other source at most.
+- Lookups come first, because application packets wait for them.
+- Registrations and refreshes can be deferred: nearly all are renewals, which change nothing. They
+  keep a small share even in an endless flood of lookups, so that no live agent's mapping expires.
+- Acknowledgements alternate with the second class. One change of a popular peer brings an
+  acknowledgement from each subscriber, and no lookup should wait for thousands of them.
 
-What waited for too long is shed when its turn comes: the agent has asked another server or sends it
-again, and a server that serves what is no longer of use serves nothing in time.
+Within a class, the sources are served round-robin. A source that sends a thousand datagrams waits
+for its own, and a source that sends one waits for at most one of each other source.
+
+A datagram that has waited too long is shed. Its sender has retried or asked another server by then,
+and a server that spends its time on stale requests answers none in time.
 """
 
 from collections import Counter, OrderedDict, deque
@@ -25,109 +28,128 @@ from wgmap.lisp.codec import (
 )
 from wgmap_cluster.stream.messages import Source
 
-MAX_WAITING = 4096  # datagrams of a class; when it is full the newest is shed and counted
-MAX_WAITING_EACH = 512  # of these from one source, so that the others have room
-LATE_S = 1.0  # a datagram that waited for longer is not served
-SHARE = 16  # of so many datagrams that are served one is no lookup, if any waits
-_REFRESH = 0x40  # the s bit, in the second byte of a Map-Request
+MAX_QUEUED = 4096  # datagrams in one class; further ones are shed and counted
+MAX_QUEUED_PER_SOURCE = 512  # in one class, so that other sources have room
+MAX_WAIT_S = 1.0
+RESERVED_TURN = 16  # One turn in this many goes to the other classes, if they have datagrams.
+_TYPE_SHIFT = 4  # The message type is the upper half of the first byte (RFC 9301, section 5.1).
+_REFRESH_BIT = 0x40  # the s bit, in the second byte of a Map-Request
 
 
-class Waiting(Struct, frozen=True):
-    """A datagram that was received."""
+class QueuedDatagram(Struct, frozen=True):
+    """A datagram in the backlog."""
 
     data: bytes
     source: Source
-    at: float  # when
-    until: float | None = None  # what it waited for came, and is good until then: see Again
+    received_at: float
+    deadline: float | None = None  # only if it was requeued: see ``actions.Requeue``
 
 
-class Turns:
-    """Datagrams of one class: each source has its own, and they take turns."""
+class FairQueue:
+    """The datagrams of one class: a FIFO queue for each source address, served round-robin."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._sources: OrderedDict[str, deque[Waiting]] = OrderedDict()
-        self.count = 0
+    def __init__(self, capacity: int) -> None:
+        self._capacity = capacity
+        self._queues: OrderedDict[str, deque[QueuedDatagram]] = OrderedDict()
+        self.size = 0
 
-    def add(self, waiting: Waiting) -> bool:
-        """Take a datagram in; False where it does not fit. One that comes again had its place."""
-        address = waiting.source[0]
-        full = self.count >= self._most or len(self._sources.get(address, ())) >= MAX_WAITING_EACH
-        if full and waiting.until is None:
+    def add(self, datagram: QueuedDatagram) -> bool:
+        """Append a datagram, and return False if there is no room.
+
+        A requeued datagram is always accepted, because it was admitted once already.
+        """
+        address = datagram.source[0]
+        is_full = (
+            self.size >= self._capacity
+            or len(self._queues.get(address, ())) >= MAX_QUEUED_PER_SOURCE
+        )
+        if is_full and datagram.deadline is None:
             return False
-        self._sources.setdefault(address, deque()).append(waiting)
-        self.count += 1
+        self._queues.setdefault(address, deque()).append(datagram)
+        self.size += 1
         return True
 
-    def take(self) -> Waiting:
-        """Take the first of the source whose turn it is; KeyError where there is none."""
-        address, own = self._sources.popitem(last=False)
-        taken = own.popleft()
-        if own:
-            self._sources[address] = own
-        self.count -= 1
-        return taken
+    def pop(self) -> QueuedDatagram:
+        """Remove and return the oldest datagram of the next source. Raises KeyError if empty."""
+        address, queue = self._queues.popitem(last=False)
+        datagram = queue.popleft()
+        if queue:
+            self._queues[address] = queue
+        self.size -= 1
+        return datagram
 
 
 class Backlog:
-    """Datagrams in the order in which they are to be served; bounded."""
+    """The queues of all three classes.
 
-    def __init__(self, counters: Counter[str], most: int = MAX_WAITING) -> None:
-        """Shed datagrams are counted: ``shed.lookup``, ``.later``, ``.ack``, ``.late``."""
+    Shed datagrams are counted as ``shed.lookup``, ``shed.later`` (the deferrable class) or
+    ``shed.ack`` if their queue was full, and as ``shed.late`` if they waited too long.
+    """
+
+    def __init__(self, counters: Counter[str], capacity: int = MAX_QUEUED) -> None:
+        """``capacity`` is the number of datagrams that each class can hold."""
         self._counters = counters
-        self._first, self._later = Turns(most), Turns(most)
-        self._acks = Turns(most)
+        self._lookups = FairQueue(capacity)
+        self._deferred = FairQueue(capacity)
+        self._acks = FairQueue(capacity)
         self._turn = 0
         self._is_turn_of_acks = False
 
     @property
-    def waiting(self) -> int:
-        """How many wait."""
-        return self._first.count + self._later.count + self._acks.count
+    def size(self) -> int:
+        """The number of queued datagrams."""
+        return self._lookups.size + self._deferred.size + self._acks.size
 
-    def add(self, data: bytes, source: Source, at: float, until: float | None = None) -> None:
-        """Take a datagram in, or shed it; ``at`` and ``until``: see Waiting."""
-        if is_later(data):
-            turns = self._later
+    def add(
+        self, data: bytes, source: Source, received_at: float, deadline: float | None = None
+    ) -> None:
+        """Queue a datagram in its class, or shed it if that class is full."""
+        if is_deferrable(data):
+            queue = self._deferred
             counter = "shed.later"
-        elif data and data[0] >> 4 == TYPE_MAP_NOTIFY_ACK:
-            turns = self._acks
+        elif data and data[0] >> _TYPE_SHIFT == TYPE_MAP_NOTIFY_ACK:
+            queue = self._acks
             counter = "shed.ack"
         else:
-            turns = self._first
+            queue = self._lookups
             counter = "shed.lookup"
-        if not turns.add(Waiting(data, source, at, until)):
+        if not queue.add(QueuedDatagram(data, source, received_at, deadline)):
             self._counters[counter] += 1
 
-    def take(self) -> Iterator[Waiting]:
-        """Take out one after the other, those first that cannot wait."""
-        while self.waiting:
-            self._turn = (self._turn + 1) % SHARE
-            others = self._later.count + self._acks.count
-            if self._first.count and (self._turn or not others):
-                yield self._first.take()
+    def drain(self) -> Iterator[QueuedDatagram]:
+        """Remove and yield datagrams in the order of service. The caller may stop at any point."""
+        while self.size:
+            self._turn = (self._turn + 1) % RESERVED_TURN
+            others = self._deferred.size + self._acks.size
+            if self._lookups.size and (self._turn or not others):
+                yield self._lookups.pop()
                 continue
             self._is_turn_of_acks = not self._is_turn_of_acks
-            is_ack = self._acks.count and (self._is_turn_of_acks or not self._later.count)
-            yield (self._acks if is_ack else self._later).take()
+            is_ack = self._acks.size and (self._is_turn_of_acks or not self._deferred.size)
+            yield (self._acks if is_ack else self._deferred).pop()
 
-    def is_late(self, waiting: Waiting, now: float) -> bool:
-        """Tell whether what was taken is not worth serving any more, and count it if so."""
-        late = waiting.until is None and now - waiting.at > LATE_S  # a refresh has its own end
-        if late:
+    def shed_if_late(self, datagram: QueuedDatagram, now: float) -> bool:
+        """Return True, and count the datagram, if it has waited too long to be worth serving.
+
+        A requeued datagram is never shed here, because it has a deadline of its own.
+        """
+        is_late = datagram.deadline is None and now - datagram.received_at > MAX_WAIT_S
+        if is_late:
             self._counters["shed.late"] += 1
-        return late
+        return is_late
 
 
-def is_later(data: bytes) -> bool:
-    """Tell whether a datagram is a registration or a refresh, by its first bytes."""
-    kind = data[0] >> 4 if data else 0
-    refresh = kind == TYPE_MAP_REQUEST and len(data) > 1 and data[1] & _REFRESH
-    return kind == TYPE_MAP_REGISTER or bool(refresh)
+def is_deferrable(data: bytes) -> bool:
+    """Return whether a datagram is a Map-Register or a refresh, judging by its first bytes."""
+    message_type = data[0] >> _TYPE_SHIFT if data else 0
+    is_refresh = message_type == TYPE_MAP_REQUEST and len(data) > 1 and data[1] & _REFRESH_BIT
+    return message_type == TYPE_MAP_REGISTER or bool(is_refresh)
 
 
 def is_lookup(data: bytes) -> bool:
-    """Tell whether packets wait for the answer: to a Map-Request without the s bit, or an ECM."""
+    """Return whether a datagram is a Map-Request, bare or encapsulated, and not a refresh."""
     return (
-        bool(data) and data[0] >> 4 in (TYPE_MAP_REQUEST, TYPE_ENCAPSULATED) and not is_later(data)
+        bool(data)
+        and data[0] >> _TYPE_SHIFT in (TYPE_MAP_REQUEST, TYPE_ENCAPSULATED)
+        and not is_deferrable(data)
     )

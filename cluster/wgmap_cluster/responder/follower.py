@@ -1,4 +1,8 @@
-"""The responder's tables as the replica feeds them, and what their changes mean for agents."""
+"""Applies the replica's change stream to the responder's tables.
+
+The stream carries either changed rows or a snapshot of all rows. Both yield ``Effects``, from which
+the notifier decides whom to inform. "Follower" means a follower of that stream, not a Raft role.
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -11,160 +15,170 @@ from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation, Row, Server, Tombstone
 from wgmap_cluster.stream.messages import Frame
 
-SERVER_SET = 0  # the subject that is no peer: the map servers themselves
-PIECE = 200  # subjects that are compared in one go, or rows that are let go of: about 2 ms
+SERVER_SET = 0  # the subject that stands for the map servers; no peer has this number
+CHUNK_SIZE = 200  # subjects that are compared, or rows that are freed, in one step of about 2 ms
 
 
 @dataclass(slots=True)
 class Effects:
-    """What a batch of changes means for the agents that know the former state."""
+    """The consequences of a batch of changes for agents that know the previous state.
 
-    touched: dict[int, None] = field(default_factory=dict)  # subjects that changed
-    withdrawn: list[Mapping] = field(default_factory=list)  # that their peer has no more
-    appeared: list[Mapping] = field(default_factory=list)
-    revoked: dict[int, Revocation] = field(default_factory=dict)  # by number
-    gone: dict[int, None] = field(default_factory=dict)  # agents no longer enrolled
+    Dictionaries with None values serve as ordered sets.
+    """
+
+    changed: dict[int, None] = field(default_factory=dict)  # subjects whose records changed
+    withdrawn: list[Mapping] = field(default_factory=list)  # mappings that their peers lost
+    added: list[Mapping] = field(default_factory=list)
+    revocations: dict[int, Revocation] = field(default_factory=dict)  # new ones, by number
+    removed_peers: dict[int, None] = field(default_factory=dict)  # revoked or deleted
 
 
-def observe(tables: Tables, row: Row, effects: Effects) -> None:
-    """Note what a change means before it is applied."""
-    old = tables.tables[row.table].get(row.place) if isinstance(row, Tombstone) else None
-    match old or row:
+def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
+    """Add the consequences of a row to ``effects``. The row must not have been applied yet."""
+    deleted = tables.tables[row.table].get(row.place) if isinstance(row, Tombstone) else None
+    match deleted or row:
         case Mapping() as mapping:
-            _mapping(tables, mapping.key, None if old else mapping, effects)
+            _collect_mapping_effects(tables, mapping.key, None if deleted else mapping, effects)
         case Server():
-            effects.touched[SERVER_SET] = None
+            effects.changed[SERVER_SET] = None
         case Revocation(number) as revocation if number not in tables.revocations:
-            effects.revoked[number] = revocation
+            effects.revocations[number] = revocation
         case Peer() as peer:
-            _peer(tables, peer.number, None if old else peer, effects)
+            _collect_peer_effects(tables, peer.number, None if deleted else peer, effects)
         case _:
             pass
 
 
-def _mapping(tables: Tables, place: Place, new: Mapping | None, effects: Effects) -> None:
+def _collect_mapping_effects(
+    tables: Tables, place: Place, new: Mapping | None, effects: Effects
+) -> None:
     old = tables.mappings.get(place)
     if old == new:
         return
-    effects.touched |= {mapping.peer: None for mapping in (old, new) if mapping is not None}
+    effects.changed |= {mapping.peer: None for mapping in (old, new) if mapping is not None}
     if old is not None and new is not None and old.peer == new.peer:
         return
     if old is not None:
         effects.withdrawn.append(old)
     if new is not None:
-        effects.appeared.append(new)
+        effects.added.append(new)
 
 
-def _peer(tables: Tables, number: int, new: Peer | None, effects: Effects) -> None:
+def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects: Effects) -> None:
     if new is None or new.revoked:
-        effects.gone[number] = None
-    # Enrolled prefixes are cut out of the mappings around them.
-    for place in _enrolled(tables.peers.get(number)) ^ _enrolled(new):
-        effects.touched |= {mapping.peer: None for mapping in tables.around(place)}
+        effects.removed_peers[number] = None
+    # An enrolled prefix is a hole in the mappings around it, so their records change with it.
+    for place in _enrolled_prefixes(tables.peers.get(number)) ^ _enrolled_prefixes(new):
+        effects.changed |= {mapping.peer: None for mapping in tables.covering_mappings(place)}
 
 
-def _enrolled(peer: Peer | None) -> set[Place]:
+def _enrolled_prefixes(peer: Peer | None) -> set[Place]:
     if peer is None or peer.revoked:
         return set()
     return {(peer.instance, prefix) for prefix in peer.spec.prefixes}
 
 
-def compare(former: Tables, present: Tables, subjects: list[int]) -> Effects:
-    """Say what a switch of tables means for the subjects that some agent was notified of."""
+def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
+    """Return the effects on ``subjects`` of replacing the tables by a snapshot."""
     effects = Effects()
     for subject in subjects:
         if subject == SERVER_SET:
-            if former.servers != present.servers:
-                effects.touched[subject] = None
+            if old.servers != new.servers:
+                effects.changed[subject] = None
             continue
-        before, after = former.held.get(subject, {}), present.held.get(subject, {})
+        before = old.held.get(subject, {})
+        after = new.held.get(subject, {})
         may_have_other_holes = not all(is_host(prefix) for _, prefix in after)
         if before != after or may_have_other_holes:
-            effects.touched[subject] = None
+            effects.changed[subject] = None
         effects.withdrawn += [before[place] for place in before.keys() - after.keys()]
-    if former.index:  # an empty table had no peers: what was revoked long ago is not new
-        new = sorted(present.revocations.keys() - former.revocations.keys())
-        effects.revoked |= {number: present.revocations[number] for number in new}
-        former.revocations |= effects.revoked  # the next subjects are compared without them
+    if old.index:  # In the first snapshot, all revocations are history rather than news.
+        numbers = sorted(new.revocations.keys() - old.revocations.keys())
+        effects.revocations |= {number: new.revocations[number] for number in numbers}
+        old.revocations |= effects.revocations  # The next chunk must not report them again.
     return effects
 
 
 class Follower:
-    """A copy of the state, never half of one and half of another.
+    """A consistent copy of the replicated state, and the lease that makes it authoritative.
 
-    While all rows come again the present tables stay in use, as they were then.
+    A snapshot is loaded into separate tables. The current tables stay in use, unchanged, until it
+    is complete. They are then *retired*: compared with the new tables and freed, in small steps.
     """
 
     def __init__(self, relay: PublicKey | None) -> None:
-        """``relay``: see ``limits.Settings``."""
+        """``relay`` is this server's control key, or None if the server does not relay."""
         self._relay = relay
         self.tables = Tables()
         self.answers = Answers(self.tables, relay)
         self.lease_until = 0.0
-        self.has_tables = False  # whether all rows ever came
-        self.is_attached = False  # to a replica
-        self._next: Tables | None = None  # that all rows are coming for
+        self.has_tables = False  # True after the first complete snapshot
+        self.is_attached = False  # True while the replica is connected
+        self._loading: Tables | None = None  # the snapshot that is being received
         self._retired: list[Iterator[Effects]] = []
 
     def is_authoritative(self, now: float) -> bool:
-        """Say whether answers are authoritative."""
+        """Return whether the lease is valid, so that answers may have the A bit."""
         return now < self.lease_until
 
     @property
-    def is_whole(self) -> bool:
-        """Whether the tables have all that the replica sent."""
-        return self._next is None
+    def is_up_to_date(self) -> bool:
+        """Whether ``tables`` has every row that the replica sent: no snapshot is being loaded."""
+        return self._loading is None
 
     @property
     def has_retired(self) -> bool:
-        """Whether dismantle() has something to do."""
+        """Whether ``step_retired`` has work to do."""
         return bool(self._retired)
 
-    def detached(self) -> None:
-        """Forget tables that did not come to their end: the replica is gone."""
+    def on_replica_detached(self) -> None:
+        """Discard an incomplete snapshot."""
         self.is_attached = False
-        if self._next is not None:
-            self.retire(self._next)
-            self._next = None
+        if self._loading is not None:
+            self.retire(self._loading)
+            self._loading = None
 
-    def take(self, frame: Frame) -> Effects:
-        """Put rows in; returns what they mean, as long as they change the present tables."""
+    def apply(self, frame: Frame) -> Effects:
+        """Apply the rows of a frame and return their effects, which are empty for a snapshot."""
         if frame.begins:
-            if self._next is not None:
-                self.retire(self._next)
-            self._next = Tables()
-        effects, tables = Effects(), self._next or self.tables
+            if self._loading is not None:
+                self.retire(self._loading)
+            self._loading = Tables()
+        effects = Effects()
+        tables = self._loading or self.tables
         for row in frame.rows:
-            if self._next is None:
-                observe(tables, row, effects)
+            if self._loading is None:
+                _collect_effects(tables, row, effects)
             tables.put(row)
         tables.index = frame.index
-        for peer in effects.touched:
-            self.answers.forget(peer)
+        for peer in effects.changed:
+            self.answers.invalidate(peer)
         if frame.ends:
-            self.tables, self._next, self.has_tables = tables, None, True
+            self.tables = tables
             self.answers = Answers(tables, self._relay)
+            self.has_tables = True
+            self._loading = None
         return effects
 
     def retire(self, tables: Tables, subjects: Iterable[int] = ()) -> None:
-        """Have tables dismantled; ``subjects``: what some agent was notified of from them."""
-        self._retired.append(self._dismantle(tables, iter(subjects)))
+        """Schedule unused tables to be freed, after a comparison of ``subjects`` with ours."""
+        self._retired.append(self._compare_and_free(tables, iter(subjects)))
 
-    def _dismantle(self, former: Tables, subjects: Iterator[int]) -> Iterator[Effects]:
-        """Compare former tables with the present ones, then let go of their rows.
+    def _compare_and_free(self, old: Tables, subjects: Iterator[int]) -> Iterator[Effects]:
+        """Compare retired tables with the current ones and free them, one chunk for each yield.
 
-        With a hundred thousand peers either takes longer at once than an answer may wait.
+        With 100,000 peers, doing either at once would delay lookups for too long.
         """
-        while piece := list(islice(subjects, PIECE)):
-            yield compare(former, self.tables, piece)
-        while former.dismantle(PIECE):
+        while chunk := list(islice(subjects, CHUNK_SIZE)):
+            yield _compare_tables(old, self.tables, chunk)
+        while old.free_rows(CHUNK_SIZE):
             yield Effects()
 
-    def dismantle(self) -> list[Effects]:
-        """Do a piece of each retired table: so they are removed as fast as they come.
+    def step_retired(self) -> list[Effects]:
+        """Process one chunk of each set of retired tables, so that they cannot pile up.
 
-        Returns what the switch to the present ones means. A change since then may be in it as well.
+        Returns the effects of the switch to the current tables. They may include later changes.
         """
-        pieces = [(one, next(one, None)) for one in self._retired]
-        self._retired = [one for one, effects in pieces if effects is not None]
-        return [effects for _, effects in pieces if effects is not None]
+        steps = [(task, next(task, None)) for task in self._retired]
+        self._retired = [task for task, effects in steps if effects is not None]
+        return [effects for _, effects in steps if effects is not None]

@@ -1,7 +1,8 @@
-"""Hosts that join: each hands over its own key, through a tunnel of an invitation.
+"""Serves join requests: a new host sends its control key through the tunnel of an invitation.
 
-The log decides. What it would refuse, or has done, is answered from the tables, so that nobody
-fills it with requests that change nothing.
+A ``Join`` command in the Raft log enrols the host. A request that the state machine would refuse,
+or has already applied, is answered from the tables instead, so that nobody can fill the log with
+commands that change nothing. ``wgmap.protocol.joining`` defines the messages.
 """
 
 import re
@@ -18,31 +19,32 @@ from wgmap_cluster.state import commands, invitations
 from wgmap_cluster.state.commands import Join, Origin
 from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
-MAX_IN_FLIGHT = 256  # hosts whose command is being committed; more: dropped and counted
-MAX_IN_FLIGHT_EACH = MAX_IN_FLIGHT // 4  # of one invitation
-TIMEOUT_S = 2.0  # for the end of a proposal: the replica gives up before
-MAX_NAME = 40  # a number may come behind it
-_BY_REPLICA = Origin("replica", "", "")  # it says who asked, and when
+MAX_IN_FLIGHT = 256  # joins that are being committed; further requests are dropped and counted
+MAX_IN_FLIGHT_PER_INVITATION = MAX_IN_FLIGHT // 4
+PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter.
+MAX_NAME_LENGTH = 40  # This leaves room for a number that makes the name unique.
+_PLACEHOLDER_ORIGIN = Origin("replica", "", "")  # The replica fills in the origin and the time.
 
 
-class Asked(NamedTuple):
-    """A host that waits for the log."""
+class PendingJoin(NamedTuple):
+    """A join that was proposed and has no result yet."""
 
     command: Join
-    source: Source  # where it asked last
-    at: float
+    source: Source  # of the host's latest request
+    proposed_at: float
 
 
 class Joining:
-    """Decides on the requests that come through tunnels of invitations."""
+    """Proposes joins and answers the hosts."""
 
     def __init__(self, follower: Follower, counters: Counter[str]) -> None:
-        self._follower, self._counters = follower, counters
-        self._asked: dict[int, Asked] = {}  # by the number of the proposal
-        self._number = 0  # counts down: registrations count up
+        self._follower = follower
+        self._counters = counters
+        self._pending: dict[int, PendingJoin] = {}  # by proposal number
+        self._last_number = 0  # It counts down, because registrations use the positive numbers.
 
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
-        """Serve a request; raises RefusedError."""
+        """Answer a join request, or propose it. Raises RefusedError."""
         self._counters["join.received"] += 1
         if len(data) > MAX_JOIN_BYTES:
             raise RefusedError("malformed")
@@ -50,33 +52,40 @@ class Joining:
             request = decode(data, Request)
         except ValueError as error:
             raise RefusedError("malformed") from error
-        command = Join(invitation, request.control_key, host_name(request.host), _BY_REPLICA)
-        if (answer := self._known(command)) is not None:
+        name = sanitize_host_name(request.host)
+        command = Join(invitation, request.control_key, name, _PLACEHOLDER_ORIGIN)
+        if (answer := self._answer_from_tables(command)) is not None:
             yield Send(source, encode(answer))
             return
         if not self._follower.is_attached:
             raise RefusedError("join_no_replica")
-        self._asked = {n: one for n, one in self._asked.items() if one.at + TIMEOUT_S > now}
-        for number, one in self._asked.items():
-            if one.command.control_key == command.control_key:
-                self._asked[number] = one._replace(source=source)
+        self._pending = {
+            number: pending
+            for number, pending in self._pending.items()
+            if pending.proposed_at + PROPOSAL_TIMEOUT_S > now
+        }
+        for number, pending in self._pending.items():
+            if pending.command.control_key == command.control_key:  # a retransmission
+                self._pending[number] = pending._replace(source=source)
                 return
-        own = sum(asked.command.invitation == invitation for asked in self._asked.values())
-        if len(self._asked) >= MAX_IN_FLIGHT or own >= MAX_IN_FLIGHT_EACH:
+        of_invitation = sum(
+            pending.command.invitation == invitation for pending in self._pending.values()
+        )
+        if len(self._pending) >= MAX_IN_FLIGHT or of_invitation >= MAX_IN_FLIGHT_PER_INVITATION:
             raise RefusedError("join_overload")
-        self._number -= 1
-        self._asked[self._number] = Asked(command, source, now)
-        yield Propose(self._number, command)
+        self._last_number -= 1
+        self._pending[self._last_number] = PendingJoin(command, source, now)
+        yield Propose(self._last_number, command)
 
-    def ended(self, end: ProposeResult) -> Iterator[Action]:
-        """Answer a host for which the log has decided, or could not."""
-        if (asked := self._asked.pop(end.number, None)) is None:
+    def on_propose_result(self, result: ProposeResult) -> Iterator[Action]:
+        """Answer the host whose join was committed or has failed. Other results are ignored."""
+        if (pending := self._pending.pop(result.number, None)) is None:
             return
-        answer = self._known(asked.command) or Answer(Status.UNAVAILABLE)
-        yield Send(asked.source, encode(answer))
+        answer = self._answer_from_tables(pending.command) or Answer(Status.UNAVAILABLE)
+        yield Send(pending.source, encode(answer))
 
-    def _known(self, command: Join) -> Answer | None:
-        """Return the answer that follows from the tables; None: the log has to decide."""
+    def _answer_from_tables(self, command: Join) -> Answer | None:
+        """Return the answer, or None if the command would change the state and needs a commit."""
         state = self._follower.tables
         try:
             if invitations.join(state, command).rows:
@@ -84,10 +93,10 @@ class Joining:
         except commands.RefusedError as error:
             return Answer(Status.REFUSED, str(error))
         peer = state.peers[state.keys[command.control_key]]
-        return Answer(Status.JOINED, agent_config.identity(peer, state))
+        return Answer(Status.JOINED, agent_config.render_identity(peer, state))
 
 
-def host_name(text: str) -> str:
-    """Return the first part of a host's name, without what a peer's name can't have."""
-    first = text.lower().partition(".")[0]
-    return re.sub(r"[^a-z0-9]+", "-", first)[:MAX_NAME].strip("-") or "host"
+def sanitize_host_name(host_name: str) -> str:
+    """Turn the first label of a host name into a valid peer name."""
+    label = host_name.lower().partition(".")[0]
+    return re.sub(r"[^a-z0-9]+", "-", label)[:MAX_NAME_LENGTH].strip("-") or "host"

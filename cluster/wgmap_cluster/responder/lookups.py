@@ -1,9 +1,17 @@
-"""Reads and answers Map-Requests, and has the destinations notified."""
+"""Serves lookups: parses a Map-Request and sends the Map-Reply (RFC 9301, sections 5.2 to 5.5).
+
+``Lookups.serve`` is the entry point. A lookup also subscribes the requester to the mapping, and may
+make the notifier tell the destination about the requester.
+
+A *refresh* is a Map-Request with the s bit. Its answer is linearizable: it waits in ``Refreshes``
+for a read barrier, and is then served like any other lookup.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from math import inf
+from typing import TypeAlias
 
 from msgspec import Struct
 
@@ -12,197 +20,218 @@ from wgmap.lisp.messages import Encapsulated, MapRequest
 from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
 from wgmap_cluster.responder.actions import Action, RefusedError, Requeue, Send
-from wgmap_cluster.responder.answers import join, plain, record_bytes
+from wgmap_cluster.responder.answers import encode_mapping, join_records, without_key
 from wgmap_cluster.responder.follower import Follower
-from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_price, packets
+from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_price, packet_count
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import Trace
 from wgmap_cluster.state.prefixes import covers, host
 from wgmap_cluster.state.rows import Peer, Place
 from wgmap_cluster.stream.messages import Barrier, Source
 
-MAX_RECORDS = 32  # of one request
-MAX_COUNT = 255  # records of one message
-MAX_REPLY = 32 * 1024  # bytes; a longer answer travels in several datagrams
-MAX_WAITING = 4096  # refreshes
-MAX_WAITING_EACH = MAX_WAITING // 4  # of one peer
-MAX_BARRIERS = 4  # asked of the replica at a time
+MAX_REQUEST_RECORDS = 32
+MAX_REPLY_RECORDS = 255  # The record count is one byte.
+MAX_REPLY_BYTES = 32 * 1024  # A longer answer is split into several Map-Replies.
+MAX_REFRESHES = 4096  # that wait for a read barrier
+MAX_REFRESHES_PER_PEER = MAX_REFRESHES // 4
+MAX_BARRIERS = 4  # outstanding at the replica
 
-# Type 1 without flags but perhaps I and s, one ITR-RLOC, one record (RFC 9301, section 5.2): the
-# bytes of the I field at the end, and whether it is a refresh.
-_REQUEST_HEADS = {
-    bytes((0x10, refresh | marked, 0, 1)): (size, bool(refresh))
-    for refresh in (0x00, 0x40)
-    for marked, size in ((0x00, 0), (0x10, SYNC_TOKEN_BYTES))
+# The tables of the fast path. Each maps the raw bytes of a field to their meaning; any other bytes
+# make the request take the general codec.
+_REFRESH_BIT = 0x40  # s, in the second byte
+_XTR_ID_BIT = 0x10  # I, in the second byte (RFC 9437, section 4)
+_NOTIFY_BIT = 0x80  # N, in the first byte of a record (RFC 9437, section 4)
+# The first four bytes: type 1, no flags except s and I, one ITR-RLOC and one record. The values
+# are the length of the sync token at the end, and whether the request is a refresh.
+_REQUEST_HEADERS = {
+    bytes((0x10, refresh_bit | xtr_id_bit, 0, 1)): (token_size, bool(refresh_bit))
+    for refresh_bit in (0, _REFRESH_BIT)
+    for xtr_id_bit, token_size in ((0, 0), (_XTR_ID_BIT, SYNC_TOKEN_BYTES))
 }
-_ADDRESS_BYTES = {b"\x00\x01": 4, b"\x00\x02": 16}  # by AFI
-_SOURCE_BYTES = {b"\x00\x00": 0, **_ADDRESS_BYTES}
-# What comes before the address of a host: reserved (with or without the N bit of RFC 9437),
-# mask length, AFI.
-_HOST_BYTES = {
-    bytes((flag, length)) + afi: size
-    for flag in (0x00, 0x80)
-    for length, afi, size in ((32, b"\x00\x01", 4), (128, b"\x00\x02", 16))
+_SIZE_BY_AFI = {b"\x00\x01": 4, b"\x00\x02": 16}
+_SOURCE_EID_SIZE_BY_AFI = {b"\x00\x00": 0, **_SIZE_BY_AFI}  # AFI 0 means no source EID.
+# The four bytes before the address in a record for a single host: flags, mask length and AFI.
+_SIZE_BY_HOST_HEADER = {
+    bytes((flags, 8 * size)) + afi: size
+    for flags in (0, _NOTIFY_BIT)
+    for afi, size in _SIZE_BY_AFI.items()
 }
-_REPLY_HEADS = [bytes((0x20, 0, 0, count)) for count in range(MAX_COUNT + 1)]  # section 5.4
-_TRACED = TRACED.to_bytes(4)
-_INSTANCE_HEAD = AFI_LCAF.to_bytes(2) + bytes((0, 0, TYPE_INSTANCE_ID, 0))  # RFC 8060, section 4.1
-_INSTANCE_BYTES = 12  # that, a length and the instance; then comes the AFI of the address
+# The start of an Instance ID LCAF (RFC 8060, section 4.1). Its length and the instance follow.
+_INSTANCE_LCAF_START = AFI_LCAF.to_bytes(2) + bytes((0, 0, TYPE_INSTANCE_ID, 0))
+_INSTANCE_LCAF_BYTES = 12  # up to the AFI of the address inside
+
+# The first four bytes of a Map-Reply, by record count.
+_REPLY_HEADERS = [bytes((0x20, 0, 0, count)) for count in range(MAX_REPLY_RECORDS + 1)]
+_TRACED = TRACED.to_bytes(4)  # in bytes 16 to 19 of a sync token
+
+_Datagrams: TypeAlias = list[tuple[bytes, Source]]
 
 
 class Request(Struct, frozen=True):
-    """A Map-Request that may be answered."""
+    """A valid Map-Request."""
 
     nonce: bytes
-    eids: tuple[Place, ...]  # each EID as a host
-    is_refresh: bool  # the answer must have all that was committed before the request came
-    token: bytes  # of an agent (``wgmap.lisp.sync_token``); b"": none
+    eids: tuple[Place, ...]  # as host prefixes
+    is_refresh: bool
+    token: bytes  # the agent's sync token (``wgmap.lisp.sync_token``), or b""
     reply_to: Source
 
 
-def read_fastpath(data: bytes, source: Source, instance: int = 0) -> Request | None:
-    """Read a request of the usual shape; None: it has another one.
+def parse_fastpath(data: bytes, source: Source, instance: int = 0) -> Request | None:
+    """Parse a typical Map-Request without the general codec. Returns None for any other shape.
 
-    Agents ask for one host in their instance, with no flag set but I, and s in a refresh. That one
-    shape, which nearly all requests have, is read without the codec, and to the same result.
+    Agents ask for one host in their own instance, and set no flags except I and s. For that shape
+    the result equals that of ``parse_request``. The fields are::
+
+        header (4)  nonce (8)  source EID (AFI, address)  ITR-RLOC (AFI, address)
+        flags (1)  mask length (1)  EID (AFI, address)  sync token (24, with the I bit)
     """
-    head = _REQUEST_HEADS.get(data[:4])
+    header = _REQUEST_HEADERS.get(data[:4])
     if instance:
-        data = _without_instance(data, 12, instance) or data  # the source EID may be absent
-    source_eid = _SOURCE_BYTES.get(data[12:14])
-    if head is None or source_eid is None:
+        data = _strip_instance(data, 12, instance) or data  # The source EID may be absent.
+    source_eid_size = _SOURCE_EID_SIZE_BY_AFI.get(data[12:14])
+    if header is None or source_eid_size is None:
         return None
-    at = 14 + source_eid
-    locator = _ADDRESS_BYTES.get(data[at : at + 2])
-    if locator is None:
+    offset = 14 + source_eid_size
+    rloc_size = _SIZE_BY_AFI.get(data[offset : offset + 2])
+    if rloc_size is None:
         return None
-    at += 6 + locator
+    offset += 6 + rloc_size  # Skip the ITR-RLOC and the record's header, up to the EID's address.
     if instance:
-        data = _without_instance(data, at - 2, instance)
-    size = _HOST_BYTES.get(data[at - 4 : at])
-    token, is_refresh = head
-    if size is None or len(data) != at + size + token:
+        data = _strip_instance(data, offset - 2, instance)
+    eid_size = _SIZE_BY_HOST_HEADER.get(data[offset - 4 : offset])
+    token_size, is_refresh = header
+    if eid_size is None or len(data) != offset + eid_size + token_size:
         return None
-    end = at + size
-    prefix = data[at - 3 : at - 2] + data[at:end]
+    end = offset + eid_size
+    prefix = data[offset - 3 : offset - 2] + data[offset:end]  # the mask length and the address
     return Request(data[4:12], ((instance, prefix),), is_refresh, data[end:], source)
 
 
-def _without_instance(data: bytes, at: int, instance: int) -> bytes:
-    """Return a request without the LCAF around the address at an offset.
+def _strip_instance(data: bytes, offset: int, instance: int) -> bytes:
+    """Return a request without the Instance ID LCAF at ``offset``, keeping the address inside it.
 
-    b"": there is no LCAF of this instance around a plain address.
+    Returns b"" unless there is such an LCAF, for this instance and around a plain address.
     """
-    end = at + _INSTANCE_BYTES
-    size = _ADDRESS_BYTES.get(data[end : end + 2])
+    end = offset + _INSTANCE_LCAF_BYTES
+    size = _SIZE_BY_AFI.get(data[end : end + 2])
     if size is None:
         return b""
-    expected = _INSTANCE_HEAD + (6 + size).to_bytes(2) + instance.to_bytes(4)
-    return data[:at] + data[end:] if data[at:end] == expected else b""
+    expected = _INSTANCE_LCAF_START + (6 + size).to_bytes(2) + instance.to_bytes(4)
+    return data[:offset] + data[end:] if data[offset:end] == expected else b""
 
 
-def read_any(data: bytes, instance: int, source: Source) -> Request:
-    """Read a request of a peer in an instance; raises RefusedError and CodecError."""
+def parse_request(data: bytes, instance: int, source: Source) -> Request:
+    """Parse any Map-Request of a peer in ``instance``. Raises RefusedError and CodecError."""
     message = decode(data)
-    if isinstance(message, Encapsulated):
-        # The outer source is the peer (and proved it); the inner port is where it listens.
-        source, message = (source[0], message.source_port), message.message
-    assert isinstance(message, MapRequest), "only requests are read here"
+    if isinstance(message, Encapsulated):  # RFC 9301, section 5.8
+        # Only the outer address is authenticated. The inner port is where the client listens.
+        source = (source[0], message.source_port)
+        message = message.message
+    assert isinstance(message, MapRequest), "the service dispatches by message type"
     refusals = (
         (message.probe, "probe"),
         (message.smr, "smr"),
         (message.dont_map_reply, "no_reply_wanted"),
         (not message.records, "no_record"),
-        (len(message.records) > MAX_RECORDS, "too_many_records"),
-        (any(one.eid.instance != instance for one in message.records), "foreign_instance"),
+        (len(message.records) > MAX_REQUEST_RECORDS, "too_many_records"),
+        (any(record.eid.instance != instance for record in message.records), "foreign_instance"),
     )
     for is_refused, reason in refusals:
         if is_refused:
             raise RefusedError(reason)
-    addresses = [one.eid.prefix.network_address.packed for one in message.records]
+    addresses = [record.eid.prefix.network_address.packed for record in message.records]
     eids = tuple((instance, host(address)) for address in addresses)
     token = SyncToken.of(message.xtr).encode() if message.xtr else b""
     return Request(message.nonce.to_bytes(8), eids, message.smr_invoked, token, source)
 
 
 class Refreshes:
-    """Lookups whose answer has all that was committed before they came.
+    """Holds refreshes until a read barrier has passed.
 
-    So each waits for a read barrier that was asked for after that. Refreshes share barriers: what
-    comes while several are out waits for the next one.
+    The answer to a refresh must reflect all changes that were committed before it arrived, so it
+    needs a barrier that was requested after that. While MAX_BARRIERS are outstanding, new refreshes
+    are collected and share the next barrier.
     """
 
     def __init__(self, follower: Follower, timeout_s: float, counters: Counter[str]) -> None:
-        """``timeout_s`` after a barrier was asked for: at most the staleness bound.
+        """``timeout_s`` counts from the request for a barrier.
 
-        For the answer is authoritative, and says what was true when the barrier was asked for.
+        It must not exceed the staleness bound, because the answer is authoritative and shows the
+        state at the time of that request.
         """
-        self._follower, self._timeout_s, self._counters = follower, timeout_s, counters
-        self._number = 0
-        self._next: list[tuple[bytes, Source]] = []
-        self._out: dict[int, tuple[float, list[tuple[bytes, Source]]]] = {}  # since when
-        self._of_peer: Counter[str] = Counter()  # how many wait, by control address
+        self._follower = follower
+        self._timeout_s = timeout_s
+        self._counters = counters
+        self._last_number = 0
+        self._next_batch: _Datagrams = []
+        # By barrier number, oldest first: the time of the request, and the waiting refreshes.
+        self._barriers: dict[int, tuple[float, _Datagrams]] = {}
+        self._count_by_address: Counter[str] = Counter()
 
     def __len__(self) -> int:
-        return len(self._next) + sum(len(waiting) for _, waiting in self._out.values())
+        return len(self._next_batch) + sum(len(batch) for _, batch in self._barriers.values())
 
     def add(self, data: bytes, source: Source, now: float) -> list[Action]:
-        """Take a refresh in; raises RefusedError."""
+        """Queue a refresh, and request a barrier if possible. Raises RefusedError."""
         if not self._follower.is_attached:
             raise RefusedError("refresh_no_replica")
-        if len(self) >= MAX_WAITING or self._of_peer[source[0]] >= MAX_WAITING_EACH:
+        address = source[0]
+        if len(self) >= MAX_REFRESHES or self._count_by_address[address] >= MAX_REFRESHES_PER_PEER:
             raise RefusedError("refresh_too_many")
         self._counters["refresh.received"] += 1
-        self._next.append((data, source))
-        self._of_peer[source[0]] += 1
-        return self._ask(now)
+        self._next_batch.append((data, source))
+        self._count_by_address[address] += 1
+        return self._request_barrier(now)
 
-    def _ask(self, now: float) -> list[Action]:
-        if not self._next or len(self._out) >= MAX_BARRIERS:
+    def _request_barrier(self, now: float) -> list[Action]:
+        if not self._next_batch or len(self._barriers) >= MAX_BARRIERS:
             return []
-        self._number += 1
-        self._out[self._number] = now, self._next
-        self._next = []
-        return [Barrier(self._number)]
+        self._last_number += 1
+        self._barriers[self._last_number] = (now, self._next_batch)
+        self._next_batch = []
+        return [Barrier(self._last_number)]
 
-    def done(self, number: int, now: float, *, ok: bool) -> list[Action]:
-        """Have what waited for a barrier served, each in its turn and in time."""
-        asked, waiting = self._out.pop(number, (now, []))
-        self._release(waiting)
+    def on_barrier_done(self, number: int, now: float, *, ok: bool) -> list[Action]:
+        """Requeue the refreshes that waited for a barrier, or drop them if it failed."""
+        requested_at, batch = self._barriers.pop(number, (now, []))
+        self._release_quota(batch)
         if not ok:
-            self._counters["refresh.rejected"] += len(waiting)
-            waiting = []
-        return [*(Requeue(*one, asked + self._timeout_s) for one in waiting), *self._ask(now)]
+            self._counters["refresh.rejected"] += len(batch)
+            batch = []
+        deadline = requested_at + self._timeout_s
+        requeued = [Requeue(data, source, deadline) for data, source in batch]
+        return [*requeued, *self._request_barrier(now)]
 
-    def _release(self, waiting: list[tuple[bytes, Source]]) -> None:
-        for _, (address, _) in waiting:
-            self._of_peer[address] -= 1
-            if not self._of_peer[address]:
-                del self._of_peer[address]
+    def _release_quota(self, batch: _Datagrams) -> None:
+        for _, (address, _) in batch:
+            self._count_by_address[address] -= 1
+            if not self._count_by_address[address]:
+                del self._count_by_address[address]
 
-    def detached(self) -> None:
-        """Forget what waits: the replica is gone."""
+    def on_replica_detached(self) -> None:
+        """Drop all waiting refreshes."""
         self._counters["refresh.lost"] += len(self)
-        self._out.clear()
-        self._of_peer.clear()
-        self._next = []
+        self._barriers.clear()
+        self._count_by_address.clear()
+        self._next_batch = []
 
     def tick(self, now: float) -> list[Action]:
-        """Forget the refreshes whose barrier did not come back in time."""
+        """Drop the refreshes whose barrier has timed out."""
         while self.next_due() <= now:
-            _, waiting = self._out.pop(next(iter(self._out)))
-            self._release(waiting)
-            self._counters["refresh.timed_out"] += len(waiting)
-        return self._ask(now)
+            _, batch = self._barriers.pop(next(iter(self._barriers)))
+            self._release_quota(batch)
+            self._counters["refresh.timed_out"] += len(batch)
+        return self._request_barrier(now)
 
     def next_due(self) -> float:
-        """Return when tick() has something to do."""
-        first = next(iter(self._out.values()), None)
-        return inf if first is None else first[0] + self._timeout_s
+        """Return the time at which ``tick`` has work to do, or infinity."""
+        oldest = next(iter(self._barriers.values()), None)
+        return inf if oldest is None else oldest[0] + self._timeout_s
 
 
 class Lookups:
-    """Serves the requests of enrolled peers."""
+    """Answers the Map-Requests of enrolled peers."""
 
     def __init__(
         self,
@@ -212,120 +241,132 @@ class Lookups:
         counters: Counter[str],
         budget: Budget,
     ) -> None:
+        self._follower = follower
+        self._notifier = notifier
+        self._refreshes = refreshes
+        self._counters = counters
         self._budget = budget
-        self._follower, self._notifier = follower, notifier
-        self._refreshes, self._counters = refreshes, counters
 
     def serve(
-        self, peer: Peer, data: bytes, source: Source, now: float, until: float | None
+        self, peer: Peer, data: bytes, source: Source, now: float, deadline: float | None
     ) -> Iterable[Action]:
-        """Serve a request; with ``until`` it is a refresh whose barrier came (see Requeue).
+        """Serve a Map-Request from ``peer``. Raises RefusedError and CodecError.
 
-        Raises RefusedError and CodecError.
+        A refresh comes here twice: on arrival, and with a ``deadline`` after its read barrier.
         """
-        request = read_fastpath(data, source, peer.instance) or self._decode(
-            peer, data, source, now
-        )
-        if until is None:
+        request = parse_fastpath(data, source, peer.instance)
+        if request is None:
+            request = self._parse_and_charge(peer, data, source, now)
+        if deadline is None:
             self._counters["lookup.received"] += 1
             if request.is_refresh:
-                self._budget.requests.charge(peer.number, now, 1)  # it is served twice
+                self._budget.requests.charge(peer.number, now, 1)  # for its second pass
                 return self._refreshes.add(data, source, now)
-        elif now >= until:
+        elif now >= deadline:
             self._counters["refresh.timed_out"] += 1
             return ()
-        authoritative = until is not None or self._follower.is_authoritative(now)
+        authoritative = deadline is not None or self._follower.is_authoritative(now)
         return self._answer(peer, request, now, authoritative=authoritative)
 
-    def _decode(self, peer: Peer, data: bytes, source: Source, now: float) -> Request:
-        """Read a request with the general codec, at its sender's cost; raises as read_any()."""
+    def _parse_and_charge(self, peer: Peer, data: bytes, source: Source, now: float) -> Request:
+        """Parse a request with the general codec. The sender pays for it even if it is invalid."""
         if len(data) > MAX_REQUEST_BYTES:
             raise RefusedError("too_long")
-        if self._budget.requests.debt_s(peer.number, now):  # by what was admitted together with it
+        # Requests that were admitted in the same batch may have exhausted the budget since.
+        if self._budget.requests.debt_s(peer.number, now):
             raise RefusedError("limited")
-        records = 0
+        record_count = 0
         try:
-            request = read_any(data, peer.instance, source)
-            records = len(request.eids)
+            request = parse_request(data, peer.instance, source)
+            record_count = len(request.eids)
         finally:
-            self._budget.requests.charge(peer.number, now, decoding_price(len(data), records))
+            self._budget.requests.charge(peer.number, now, decoding_price(len(data), record_count))
         return request
 
     def _answer(
         self, peer: Peer, request: Request, now: float, *, authoritative: bool
     ) -> Iterator[Action]:
+        """Notify the destinations, send the Map-Reply, and then anything that the peer missed."""
         nonce = int.from_bytes(request.nonce)
-        takes_keys = self._follower.tables.takes_keys(peer)
-        parts, owners = self._find(peer, request, now, takes_keys=takes_keys)
-        extra = packets(sum(map(len, chain.from_iterable(parts)))) - 1
-        if extra and not self._budget.large_answers.allows(peer.number, now, extra):
+        supports_keys = self._follower.tables.supports_keys(peer)
+        groups, ttls = self._find_records(peer, request, now, supports_keys=supports_keys)
+        extra_packets = packet_count(sum(map(len, chain.from_iterable(groups)))) - 1
+        if extra_packets and not self._budget.large_answers.allows(peer.number, now, extra_packets):
             raise RefusedError("answer_limited")
-        # The first packet waits for both. The destination has more to do before it comes.
-        notified = 0
-        for owner, ttl_minutes in owners.items():
-            for action in self._notifier.looked_up(peer, owner, ttl_minutes, nonce, now):
-                notified = notified or owner
+        # The first packet needs both the notification and the reply. The notification goes first,
+        # because the destination has more to prepare.
+        first_notified = 0
+        for destination, ttl_minutes in ttls.items():
+            for action in self._notifier.on_lookup(peer, destination, ttl_minutes, nonce, now):
+                first_notified = first_notified or destination
                 yield action
-        if len(parts) > 1 or not takes_keys:
-            parts = _messages(parts) if takes_keys else [[one] for one in chain(*parts)]
-        for records in parts:
-            data = join(records, authoritative=authoritative)
-            yield Send(request.reply_to, _REPLY_HEADS[len(records)] + request.nonce + data)
+        if not supports_keys:  # A plain LISP client gets one record in each Map-Reply.
+            groups = [[record] for record in chain(*groups)]
+        elif len(groups) > 1:
+            groups = _merge_groups(groups)
+        for records in groups:
+            body = join_records(records, authoritative=authoritative)
+            yield Send(request.reply_to, _REPLY_HEADERS[len(records)] + request.nonce + body)
         self._counters["answer.authoritative" if authoritative else "answer.non_authoritative"] += 1
-        # a plain LISP client has no mark of ours
-        if takes_keys and request.token[16:20] == _TRACED:
+        # The Site-ID of a plain LISP client is not a sync token, whatever its value.
+        if supports_keys and request.token[16:20] == _TRACED:
             self._counters["lookup.traced"] += 1
             self._budget.requests.charge(peer.number, now, 1)  # for the report
             trace = Trace(nonce, request.reply_to, self._follower.tables.index, now)
-            yield from self._notifier.outboxes.trace(notified, peer.number, trace)
-        yield from self._notifier.outboxes.received(peer, request.token, now)
+            yield from self._notifier.outboxes.attach_trace(first_notified, peer.number, trace)
+        yield from self._notifier.outboxes.on_agent_message(peer, request.token, now)
 
-    def _find(
-        self, peer: Peer, request: Request, now: float, *, takes_keys: bool
+    def _find_records(
+        self, peer: Peer, request: Request, now: float, *, supports_keys: bool
     ) -> tuple[list[list[bytes]], dict[int, int]]:
-        """Return the records that answer, those of one peer together, and the peers' TTLs."""
+        """Return the answer's records, grouped by peer, and each such peer's TTL in minutes."""
         answers = self._follower.answers
-        parts: list[list[bytes]] = []
-        owners: dict[int, int] = {}
-        for place in request.eids:
-            mapping = self._follower.tables.find(place)
+        groups: list[list[bytes]] = []
+        ttls: dict[int, int] = {}
+        for eid in request.eids:
+            mapping = self._follower.tables.find_mapping(eid)
             if mapping is None:
-                parts.append(self._without_mapping(peer, place, now, takes_keys=takes_keys))
+                groups.append(self._answer_unmapped(peer, eid, now, supports_keys=supports_keys))
                 continue
             owner = mapping.peer
-            if takes_keys:
-                records = answers.for_lookup(mapping, place)
-                if records not in parts:
-                    parts.append(records)
+            if supports_keys:
+                records = answers.lookup_records(mapping, eid)
+                if records not in groups:
+                    groups.append(records)
             else:
-                parts.append([record_bytes(plain(answers.part(mapping, place)))])
-            owners[owner] = max(mapping.ttl_minutes, owners.get(owner, 0))
-        return parts, owners
+                groups.append([encode_mapping(without_key(answers.piece_around(mapping, eid)))])
+            ttls[owner] = max(mapping.ttl_minutes, ttls.get(owner, 0))
+        return groups, ttls
 
-    def _without_mapping(
-        self, peer: Peer, place: Place, now: float, *, takes_keys: bool
+    def _answer_unmapped(
+        self, peer: Peer, eid: Place, now: float, *, supports_keys: bool
     ) -> list[bytes]:
+        """Return the map servers for an EID in the control prefix, or else a negative record."""
         answers = self._follower.answers
-        if covers(self._follower.tables.cluster.control_prefix, place[1]):  # where the servers are
-            self._notifier.asked_for_servers(peer.number, now)
-            servers = answers.servers(peer.instance)
+        if covers(self._follower.tables.cluster.control_prefix, eid[1]):
+            self._notifier.on_server_lookup(peer.number, now)
+            servers = answers.server_mappings(peer.instance)
             if servers:
-                return [record_bytes(one if takes_keys else plain(one)) for one in servers]
-        self._notifier.missed(peer.number, place, now)
+                return [
+                    encode_mapping(server if supports_keys else without_key(server))
+                    for server in servers
+                ]
+        self._notifier.on_negative_lookup(peer.number, eid, now)
         self._counters["answer.negative"] += 1
-        return [answers.negative(place)]
+        return [answers.encode_negative(eid)]
 
 
-def _messages(parts: list[list[bytes]]) -> list[list[bytes]]:
-    """Join records to as few messages as hold them; those of a peer stay together."""
-    messages = parts[:1]
-    size = sum(map(len, parts[0]))
-    for part in parts[1:]:
-        length = sum(map(len, part))
-        if len(messages[-1]) + len(part) > MAX_COUNT or size + length > MAX_REPLY:
-            messages.append(part)
-            size = length
+def _merge_groups(groups: list[list[bytes]]) -> list[list[bytes]]:
+    """Merge groups of records into few Map-Replies, without splitting a group."""
+    replies = groups[:1]
+    reply_size = sum(map(len, groups[0]))
+    for group in groups[1:]:
+        group_size = sum(map(len, group))
+        has_too_many = len(replies[-1]) + len(group) > MAX_REPLY_RECORDS
+        if has_too_many or reply_size + group_size > MAX_REPLY_BYTES:
+            replies.append(group)
+            reply_size = group_size
         else:
-            messages[-1] = messages[-1] + part
-            size += length
-    return messages
+            replies[-1] = replies[-1] + group  # a new list, because the cache owns the groups
+            reply_size += group_size
+    return replies

@@ -1,12 +1,17 @@
-"""Decides which agents are notified of which peers.
+"""Decides which agents are notified about which subjects (RFC 9437, sections 5 and 6).
 
-Four things are due for an agent: a peer that looked it up, a change of a peer that it looked up,
-each revocation, and the start of this responder. The first is sent in the same turn as the answer
-to the lookup. The others go to one agent after another, some in each turn: no lookup waits until
-thousands are notified.
+An agent gets a Map-Notify for four reasons:
 
-A revocation goes to the subscribers of its peer before anything else, because they may have a
-tunnel to it. A round to all other agents of the instance follows; one round runs at a time.
+- A peer has looked it up (``on_lookup``). This one is sent together with the Map-Reply.
+- A subject to which it is subscribed has changed (``on_changes``).
+- A peer was revoked (also ``on_changes``).
+- This responder has started, and has none of the agent's subscriptions (``announce``).
+
+The last three are sent a few in each turn of the event loop, so that no lookup waits until
+thousands of agents are notified. ``outbox`` encodes and retransmits the messages.
+
+A revocation goes to the revoked peer's subscribers before anything else, because they may have a
+tunnel to it. A broadcast to the other agents of the instance follows; one broadcast runs at a time.
 """
 
 import random
@@ -26,38 +31,39 @@ from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
 from wgmap_cluster.responder.limits import Budget, Settings, notification_price
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.subscriptions import Subscriptions
-from wgmap_cluster.responder.tables import Tables, address_of
+from wgmap_cluster.responder.tables import Tables, format_control_address
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
 from wgmap_cluster.stream.messages import Contact, ContactsReply, PeerQuery
 
-# Agents are told of this responder's start in batches. Each of them repeats its lookups, so it is
-# 2,000 a second, and 100,000 agents take 50 s.
-ANNOUNCEMENTS = 20
-ANNOUNCE_EVERY_S = 0.01
-MAX_SOLICITS = 8  # mappings of one subject that a plain client is asked to look up
+# Each agent that learns of this responder's start repeats its lookups, so the announcements are
+# paced at 2,000 a second. 100,000 agents take 50 s.
+ANNOUNCE_BATCH = 20
+ANNOUNCE_INTERVAL_S = 0.01
+MAX_SMRS = 8  # Solicit-Map-Requests to a plain LISP client for one change
 MAX_CONTACTS = 500  # in one answer to an operator
+SWEEP_STEPS = 64  # subscriptions that are checked for expiry in one tick
 
 
 @dataclass(slots=True)
 class PendingChange:
-    """What agents are notified of in a subject's turn, however often it changes until then."""
+    """All changes of one subject that have not been published yet, coalesced."""
 
-    withdrawn: deque[Mapping] = field(default_factory=lambda: deque(maxlen=MAX_SOLICITS))
-    at: float = 0.0  # not before
+    withdrawn: deque[Mapping] = field(default_factory=lambda: deque(maxlen=MAX_SMRS))
+    not_before: float = 0.0
 
 
 @dataclass(slots=True)
-class Round:
-    """Revocations that all agents of some instances have yet to be notified of."""
+class Broadcast:
+    """New revocations on their way to all agents of the affected instances."""
 
-    known: int  # the last revocation before these
+    since: int  # the number of the last revocation before them
     instances: set[int] = field(default_factory=set)
-    notified: Collection[int] = ()  # the agents that got the newest one as its subscribers
-    agents: Iterator[int] | None = None  # that are left; None: the round has not begun
+    notified: Collection[int] = ()  # agents that already got the newest ones, as subscribers
+    remaining: Iterator[int] | None = None  # agents; None until the broadcast starts
 
 
 class Notifier:
-    """The subscriptions of all agents, and what they are notified of."""
+    """Keeps the subscriptions of all agents, and publishes changes to them."""
 
     def __init__(
         self,
@@ -71,23 +77,26 @@ class Notifier:
         self._address = settings.address
         self._rng = rng
         self._counters = counters
-        self._per_pair = RateLimiter(*settings.per_pair)
-        self._to_each = RateLimiter(*settings.to_each)
-        self._changes_of_each = RateLimiter(*settings.changes_of_each)
-        self._per_turn = settings.notifications_per_turn
         self._budget = budget
+        self._pair_limit = RateLimiter(*settings.per_pair)
+        self._destination_limit = RateLimiter(*settings.per_destination)
+        self._change_limit = RateLimiter(*settings.changes_per_subject)
+        self._per_turn = settings.notifications_per_turn
         self.outboxes = Outboxes(follower, rng, counters, budget)
-        self._subscriptions = Subscriptions(most_each=1 << 17, most=1 << 20, per_agent=1 << 17)
-        self._missed = Subscriptions(most_each=64, most=4096)  # to addresses without a mapping
-        self._missed_by_each = RateLimiter(1.0, 64)
-        self._changes: dict[int, PendingChange] = {}  # by subject, until its turn comes
-        # Those whose turn has come, with the agents that are left.
-        self._current: OrderedDict[int, tuple[PendingChange, Iterator[int]]] = OrderedDict()
-        # Subscribers of revoked peers, each with the last revocation before those that it is sent.
-        self._revoked_subscribers = deque[tuple[int, int]]()
-        self._rounds = deque[Round]()  # the running one, and at most one that waits
-        self._unannounced = deque[int]()  # agents that may not know that this responder is new
-        self._announce_at = 0.0
+        self._subscriptions = Subscriptions(
+            max_per_subject=1 << 17, max_total=1 << 20, max_per_agent=1 << 17
+        )
+        # Subscriptions to EIDs that had no mapping. Their subjects come from _eid_number().
+        self._negative_subscriptions = Subscriptions(max_per_subject=64, max_total=4096)
+        self._negative_limit = RateLimiter(1.0, 64)
+        self._pending_changes: dict[int, PendingChange] = {}  # by subject
+        # The changes that are being published, by subject, each with its remaining subscribers.
+        self._publishing: OrderedDict[int, tuple[PendingChange, Iterator[int]]] = OrderedDict()
+        # Subscribers of revoked peers, each with the number after which its revocations start.
+        self._revocation_queue = deque[tuple[int, int]]()
+        self._broadcasts = deque[Broadcast]()  # the running one, and at most one that waits
+        self._unannounced = deque[int]()  # agents that may not know of this responder's start
+        self._next_announcement_at = 0.0
 
     @property
     def _tables(self) -> Tables:
@@ -95,243 +104,278 @@ class Notifier:
 
     # ----------------------------------------------------------------------------- lookups
 
-    def looked_up(
-        self, requester: Peer, owner: int, ttl_minutes: int, nonce: int, now: float
+    def on_lookup(
+        self, requester: Peer, destination: int, ttl_minutes: int, nonce: int, now: float
     ) -> list[Action]:
-        """Note that a peer looked another one up, and notify that one if the lookup asks for it.
+        """Subscribe a requester to the peer that it looked up, and notify that peer if required.
 
-        ``nonce``: of the Map-Request. It says so, and the notification has it.
+        The NOTIFIES bit of the Map-Request's ``nonce`` asks for the notification, which carries
+        the same nonce and subscribes the destination to the requester in turn.
         """
-        if requester.number == owner:
+        if requester.number == destination:
             return []
-        self._subscriptions.add(owner, requester.number, now, now + 60 * ttl_minutes)
+        self._subscriptions.add(destination, requester.number, now, now + 60 * ttl_minutes)
         if not (nonce & NOTIFIES and self._tables.mappings_of(requester.number)):
             return []
-        destination = self._tables.peers.get(owner)
-        if destination is None or not self._tables.takes_keys(destination):
+        peer = self._tables.peers.get(destination)
+        if peer is None or not self._tables.supports_keys(peer):
             return []
-        price = notification_price(len(self._follower.answers.of_peer(requester.number).records))
+        records = self._follower.answers.peer_records(requester.number).records
+        price = notification_price(len(records))
         is_in_debt = self._budget.notifications.debt_s(requester.number, now) > 0
-        if is_in_debt or not self._per_pair.allows((requester.number, owner), now, price):
+        if is_in_debt or not self._pair_limit.allows((requester.number, destination), now, price):
             self._counters["notification.rate_limited.requester"] += 1
             return []
-        if not self._to_each.allows(owner, now):
+        if not self._destination_limit.allows(destination, now):
             self._counters["notification.rate_limited.destination"] += 1
             return []
-        self._subscribe(requester.number, owner, now)
-        due = self.outboxes.due(owner, requester.number)
-        due.nonce, due.asked = nonce, now if due.asked is None else due.asked
-        return self.outboxes.send(due, now)
+        self._subscribe(requester.number, destination, now)
+        notification = self.outboxes.get_or_add(destination, requester.number)
+        notification.nonce = nonce
+        if notification.lookup_at is None:
+            notification.lookup_at = now
+        return self.outboxes.send(notification, now)
 
-    def missed(self, agent: int, host: Place, now: float) -> None:
-        """Note that an agent looked up a host that has no mapping."""
-        if self._missed_by_each.allows(agent, now):  # no agent takes all the room
-            self._missed.add(_number(*host), agent, now, now + 60 * UNKNOWN_TTL_MINUTES)
+    def on_negative_lookup(self, agent: int, eid: Place, now: float) -> None:
+        """Subscribe an agent to an EID without a mapping, for the TTL of the negative answer."""
+        if self._negative_limit.allows(agent, now):  # One agent must not fill the table.
+            expires_at = now + 60 * UNKNOWN_TTL_MINUTES
+            self._negative_subscriptions.add(_eid_number(*eid), agent, now, expires_at)
 
-    def asked_for_servers(self, agent: int, now: float) -> None:
-        """Note that an agent looked the map servers up."""
+    def on_server_lookup(self, agent: int, now: float) -> None:
+        """Subscribe an agent to the set of map servers."""
         self._subscriptions.add(SERVER_SET, agent, now, now + 60 * SERVERS_TTL_MINUTES)
 
-    # ----------------------------------------------------------------------------- changes
+    # ------------------------------------------------------------- changes and revocations
 
     def subjects(self) -> list[int]:
-        """Return all that some agent is notified of: the servers in any case."""
+        """Return the subjects that have subscribers, and always SERVER_SET."""
         return [SERVER_SET, *self._subscriptions.subjects()]
 
-    def changed(self, effects: Effects, now: float) -> list[Action]:
-        """Notify the agents that a batch of changes concerns."""
-        for peer in effects.gone:
-            self.outboxes.forget(peer)
-        if effects.revoked:
-            self._revoked(list(effects.revoked.values()), now)
-        for subject in effects.touched:
-            self._changes.setdefault(subject, PendingChange())
+    def on_changes(self, effects: Effects, now: float) -> list[Action]:
+        """Queue the notifications for a batch of changes, and send the first few."""
+        for peer in effects.removed_peers:
+            self.outboxes.discard(peer)
+        if effects.revocations:
+            self._queue_revocations(list(effects.revocations.values()), now)
+        for subject in effects.changed:
+            self._pending_changes.setdefault(subject, PendingChange())
         for mapping in effects.withdrawn:
-            self._changes[mapping.peer].withdrawn.append(mapping)
-        for mapping in effects.appeared:
-            until = now + 60 * mapping.ttl_minutes
-            for agent in self._missed_in(mapping.key, now) - {mapping.peer}:
-                self._subscriptions.add(mapping.peer, agent, now, until)
-        return self._spread(now, self._per_turn)
+            self._pending_changes[mapping.peer].withdrawn.append(mapping)
+        for mapping in effects.added:
+            expires_at = now + 60 * mapping.ttl_minutes
+            for agent in self._negative_subscribers(mapping.key, now) - {mapping.peer}:
+                self._subscriptions.add(mapping.peer, agent, now, expires_at)
+        return self._publish(now, self._per_turn)
 
-    def _revoked(self, rows: list[Revocation], now: float) -> None:
-        """Queue revocations for the subscribers of their peers, and for the next round."""
+    def _queue_revocations(self, revocations: list[Revocation], now: float) -> None:
+        """Queue revocations for the revoked peers' subscribers, and for the next broadcast."""
         numbers = reversed(self._tables.revocations)
-        known = next((number for number in numbers if number < rows[0].number), 0)
-        subscribers = {agent for row in rows for agent in self._subscriptions.of(row.peer, now)}
-        self._revoked_subscribers.extend((agent, known) for agent in subscribers)
-        if not self._rounds or self._rounds[-1].agents is not None:
-            self._rounds.append(Round(known))
-        waiting = self._rounds[-1]
-        waiting.instances.update(row.instance for row in rows)
-        waiting.notified = subscribers
+        since = next((number for number in numbers if number < revocations[0].number), 0)
+        subscribers = {
+            agent
+            for revocation in revocations
+            for agent in self._subscriptions.subscribers(revocation.peer, now)
+        }
+        self._revocation_queue.extend((agent, since) for agent in subscribers)
+        if not self._broadcasts or self._broadcasts[-1].remaining is not None:
+            self._broadcasts.append(Broadcast(since))
+        broadcast = self._broadcasts[-1]
+        broadcast.instances.update(revocation.instance for revocation in revocations)
+        broadcast.notified = subscribers
 
     def announce(self) -> None:
-        """Begin to tell all registered agents that this responder has none of their subscriptions.
+        """Start telling all registered agents that this responder has none of their subscriptions.
 
-        Otherwise an idle agent would find out with its next registration, up to five minutes later.
+        An idle agent would otherwise find out at its next registration, up to five minutes later.
         """
         self._unannounced = deque(self._tables.held)
 
-    def _missed_in(self, place: Place, now: float) -> set[int]:
-        """Return the agents that looked up a host in a prefix when it had no mapping."""
+    def _negative_subscribers(self, place: Place, now: float) -> set[int]:
+        """Return the agents that recently got a negative answer for an EID in a prefix."""
         instance, prefix = place
-        first, size = _number(instance, prefix), 1 << 8 * len(prefix[1:]) - prefix[0]
-        if size == 1:  # as most are: no need to check all hosts
-            return set(self._missed.of(first, now))
-        missed = [one for one in self._missed.subjects() if first <= one < first + size]
-        return {agent for one in missed for agent in self._missed.of(one, now)}
+        subscriptions = self._negative_subscriptions
+        first = _eid_number(instance, prefix)
+        host_bits = 8 * len(prefix[1:]) - prefix[0]
+        if not host_bits:  # Most mappings are single hosts, which need no scan.
+            return set(subscriptions.subscribers(first, now))
+        end = first + 2**host_bits
+        eids = [eid for eid in subscriptions.subjects() if first <= eid < end]
+        return {agent for eid in eids for agent in subscriptions.subscribers(eid, now)}
 
-    def _spread(self, now: float, budget: int) -> list[Action]:
-        """Notify so many agents: of revocations first, and then of changes."""
-        for subject in [one for one, change in self._changes.items() if change.at <= now]:
-            if subject not in self._current:
-                self._begin(subject, self._changes.pop(subject), now)
+    def _publish(self, now: float, max_agents: int) -> list[Action]:
+        """Notify at most ``max_agents`` agents: of revocations first, and then of changes."""
+        ready = [
+            subject for subject, change in self._pending_changes.items() if change.not_before <= now
+        ]
+        for subject in ready:
+            if subject not in self._publishing:
+                self._start_change(subject, self._pending_changes.pop(subject), now)
         actions: list[Action] = []
-        for _ in range(budget):
-            if self._revoked_subscribers:
-                actions += self._send_token(*self._revoked_subscribers.popleft(), now)
-            elif self._rounds:
-                actions += self._continue_round(self._rounds[0], now)
-            elif self._current:
-                actions += self._continue_change(now)
+        for _ in range(max_agents):
+            if self._revocation_queue:
+                agent, since = self._revocation_queue.popleft()
+                actions += self._send_revocations(agent, since, now)
+            elif self._broadcasts:
+                actions += self._step_broadcast(self._broadcasts[0], now)
+            elif self._publishing:
+                actions += self._step_change(now)
             else:
                 break
         return actions
 
-    def _continue_round(self, current: Round, now: float) -> list[Action]:
-        """Notify the next agent of the running round, if the round concerns it."""
-        if current.agents is None:
-            current.agents = iter(list(self._tables.held))
-        agent = next(current.agents, None)
+    def _step_broadcast(self, broadcast: Broadcast, now: float) -> list[Action]:
+        """Notify the next agent of a broadcast, if the revocations concern it."""
+        if broadcast.remaining is None:
+            broadcast.remaining = iter(list(self._tables.held))
+        agent = next(broadcast.remaining, None)
         if agent is None:
-            self._rounds.popleft()
+            self._broadcasts.popleft()
             return []
         peer = self._tables.peers.get(agent)
-        if peer is None or peer.instance not in current.instances or agent in current.notified:
+        if peer is None or peer.instance not in broadcast.instances or agent in broadcast.notified:
             return []
-        return self._send_token(agent, current.known, now)
+        return self._send_revocations(agent, broadcast.since, now)
 
-    def _continue_change(self, now: float) -> list[Action]:
-        """Notify the next subscriber of the subject whose turn it is."""
-        subject, (change, agents) = next(iter(self._current.items()))
-        agent = next(agents, None)
+    def _step_change(self, now: float) -> list[Action]:
+        """Notify one subscriber of a change. The subjects take turns."""
+        subject, (change, remaining) = next(iter(self._publishing.items()))
+        agent = next(remaining, None)
         if agent is None:
-            del self._current[subject]
+            del self._publishing[subject]
             return []
-        self._current.move_to_end(subject)
-        return self._notify(agent, subject, change, now)
+        self._publishing.move_to_end(subject)
+        return self._send_change(agent, subject, change, now)
 
-    def _begin(self, subject: int, change: PendingChange, now: float) -> None:
-        """Begin to notify the subscribers of a subject; later if it changes too often."""
-        subscribers = self._subscriptions.of(subject, now)
+    def _start_change(self, subject: int, change: PendingChange, now: float) -> None:
+        """Start publishing a change, or postpone it if the subject is over its limits."""
+        subscribers = self._subscriptions.subscribers(subject, now)
         if not subscribers:
             return
         debt_s = self._budget.fan_out.debt_s(subject, now)
-        if not debt_s and self._changes_of_each.allows(subject, now):
-            self._current[subject] = change, iter(subscribers)
+        if not debt_s and self._change_limit.allows(subject, now):
+            self._publishing[subject] = (change, iter(subscribers))
         else:
             self._counters["notification.coalesced"] += 1
-            change.at = now + debt_s + self._changes_of_each.every
-            self._changes[subject] = change
+            change.not_before = now + debt_s + self._change_limit.interval_s
+            self._pending_changes[subject] = change
 
-    def _notify(self, agent: int, subject: int, change: PendingChange, now: float) -> list[Action]:
+    def _send_change(
+        self, agent: int, subject: int, change: PendingChange, now: float
+    ) -> list[Action]:
         peer = self._tables.peers.get(agent)
         if peer is None or peer.revoked or agent == subject:
             return []
-        if not self._tables.takes_keys(peer):
-            # A mapping that is gone is asked for in vain, and so dropped.
-            changed = chain(change.withdrawn, self._tables.mappings_of(subject))
-            return self._solicit(peer, changed)
+        if not self._tables.supports_keys(peer):
+            # The client looks up withdrawn mappings too, and drops them on the negative answer.
+            mappings = chain(change.withdrawn, self._tables.mappings_of(subject))
+            return self._send_smrs(peer, mappings)
         if subject in self._tables.peers and self._tables.peers[subject].revoked:
-            return []  # the revocation says it all
+            return []  # The revocation makes this notification redundant.
         self._subscribe(subject, agent, now)
-        due = self.outboxes.due(agent, subject)
-        due.is_change = True
+        notification = self.outboxes.get_or_add(agent, subject)
+        notification.is_change = True
         if change.withdrawn:
-            due.withdrawn = change.withdrawn[-1]
-        return self.outboxes.send(due, now)
+            notification.withdrawn = change.withdrawn[-1]
+        return self.outboxes.send(notification, now)
 
-    def _send_token(self, agent: int, known: int, now: float) -> list[Action]:
-        """Send an agent our sync token, with the revocations after number ``known``."""
+    def _send_revocations(self, agent: int, since: int, now: float) -> list[Action]:
+        """Send an agent our sync token and the revocations after number ``since``."""
         peer = self._tables.peers.get(agent)
-        if peer is None or peer.revoked or not self._tables.takes_keys(peer):
+        if peer is None or peer.revoked or not self._tables.supports_keys(peer):
             return []
-        due = self.outboxes.due(agent, REVOCATIONS)
-        due.is_change = True
-        due.known = min(due.known, known)
-        return self.outboxes.send(due, now)
+        notification = self.outboxes.get_or_add(agent, REVOCATIONS)
+        notification.is_change = True
+        notification.since = min(notification.since, since)
+        return self.outboxes.send(notification, now)
 
     def _subscribe(self, subject: int, agent: int, now: float) -> None:
+        """Subscribe an agent for the longest TTL among the subject's mappings, if it has any."""
         mappings = self._tables.mappings_of(subject)
         ttl_minutes = max((mapping.ttl_minutes for mapping in mappings), default=0)
         if ttl_minutes:
             self._subscriptions.add(subject, agent, now, now + 60 * ttl_minutes)
 
-    def _solicit(self, agent: Peer, changed: Iterable[Mapping]) -> list[Action]:
-        """Have a plain LISP client look up what changed: it reads no other notification."""
-        own = [_eid(one) for one in islice(self._tables.mappings_of(agent.number), 1)]
+    def _send_smrs(self, client: Peer, mappings: Iterable[Mapping]) -> list[Action]:
+        """Send Solicit-Map-Requests, which make a client look mappings up again (RFC 9301, 6.1).
+
+        A plain LISP client understands no other notification. The request's record must name one
+        of the client's own EIDs, so a client without mappings gets none.
+        """
+        own_mappings = islice(self._tables.mappings_of(client.number), 1)
+        records = tuple(RequestRecord(_eid_of(mapping)) for mapping in own_mappings)
         actions: list[Action] = []
-        for eid in map(_eid, islice(changed, MAX_SOLICITS if own else 0)):
-            # The field has room for an address alone; the client looks for the entry that holds it.
-            source = Eid(host_prefix(eid.prefix.network_address), eid.instance)
-            nonce, records = self._rng.getrandbits(64), tuple(map(RequestRecord, own))
-            smr = MapRequest(nonce, (self._address,), records, source_eid=source, smr=True)
-            actions.append(Send((address_of(agent), LISP_PORT), encode(smr)))
+        for eid in map(_eid_of, islice(mappings, MAX_SMRS if records else 0)):
+            # The source EID has no mask length. The client finds the cache entry that contains it.
+            source_eid = Eid(host_prefix(eid.prefix.network_address), eid.instance)
+            nonce = self._rng.getrandbits(64)
+            smr = MapRequest(nonce, (self._address,), records, source_eid=source_eid, smr=True)
+            actions.append(Send((format_control_address(client), LISP_PORT), encode(smr)))
         self._counters["notification.subscribed"] += len(actions)
         return actions
 
-    # -------------------------------------------------------------------------------- time
+    # ------------------------------------------------------------------------------ timers
 
     def tick(self, now: float) -> list[Action]:
-        """Repeat what is due, and notify more agents of changes."""
+        """Retransmit, expire subscriptions, and send the next few queued notifications."""
         actions = self.outboxes.tick(now, self._per_turn)
-        self._subscriptions.sweep(now, 64)
-        self._missed.sweep(now, 64)
-        if self._unannounced and now >= self._announce_at:
-            self._announce_at = now + ANNOUNCE_EVERY_S
-            for _ in range(min(ANNOUNCEMENTS, len(self._unannounced))):
-                actions += self._send_token(self._unannounced.popleft(), NOTHING_HELD, now)
-        return actions + self._spread(now, max(self._per_turn - len(actions), 1))
+        self._subscriptions.sweep(now, SWEEP_STEPS)
+        self._negative_subscriptions.sweep(now, SWEEP_STEPS)
+        if self._unannounced and now >= self._next_announcement_at:
+            self._next_announcement_at = now + ANNOUNCE_INTERVAL_S
+            for _ in range(min(ANNOUNCE_BATCH, len(self._unannounced))):
+                # With NOTHING_HELD, the message has the sync token and no records.
+                actions += self._send_revocations(self._unannounced.popleft(), NOTHING_HELD, now)
+        return actions + self._publish(now, max(self._per_turn - len(actions), 1))
 
     def next_due(self, now: float) -> float:
-        """Return when tick() has something to do."""
-        if self._revoked_subscribers or self._rounds or self._current:
+        """Return the time at which ``tick`` has work to do, or infinity."""
+        if self._revocation_queue or self._broadcasts or self._publishing:
             return now
-        times = [change.at for change in self._changes.values()]
+        times = [change.not_before for change in self._pending_changes.values()]
         if self._unannounced:
-            times.append(self._announce_at)
+            times.append(self._next_announcement_at)
         return min([self.outboxes.next_due(), *times])
 
     # --------------------------------------------------------------------------- operators
 
-    def contacts(self, request: PeerQuery, now: float) -> ContactsReply:
-        """Answer which agents were notified of which peers, the newest first; in bounded steps."""
-        most = min(request.most, MAX_CONTACTS)
-        pairs = dict.fromkeys(self._pairs(request.peer, request.other, most))
-        found = [one for pair in pairs if (one := self._subscriptions.get(*pair, now))]
-        found.sort(key=lambda one: -one.at)
-        newest = [(one.agent, one.subject, one.at) for one in found[:most]]
-        contacts = tuple(Contact(*one, self.outboxes.state(*one)) for one in newest)
-        return ContactsReply(request.number, contacts)
+    def list_contacts(self, query: PeerQuery, now: float) -> ContactsReply:
+        """Tell an operator which agents were told about which peers, newest first."""
+        limit = min(query.most, MAX_CONTACTS)
+        pairs = dict.fromkeys(self._candidate_pairs(query.peer, query.other, limit))
+        subscriptions = [
+            subscription
+            for subject, agent in pairs
+            if (subscription := self._subscriptions.get(subject, agent, now))
+        ]
+        subscriptions.sort(key=lambda subscription: -subscription.started_at)
+        contacts = []
+        for subscription in subscriptions[:limit]:
+            key = (subscription.agent, subscription.subject, subscription.started_at)
+            contacts.append(Contact(*key, self.outboxes.delivery_state(*key)))
+        return ContactsReply(query.number, tuple(contacts))
 
-    def _pairs(self, peer: int, other: int, most: int) -> Iterator[tuple[int, int]]:
-        """Yield (subject, agent) for all that may be in the answer.
+    def _candidate_pairs(self, peer: int, other: int, limit: int) -> Iterator[tuple[int, int]]:
+        """Yield a bounded number of (subject, agent) pairs that may match a ``PeerQuery``.
 
-        For one peer: which agents know it, and which peers it knows itself. The latter as far as
-        these know it in turn (as a rule they do), or it learnt of them recently.
+        For a single peer, these are its subscribers and its own subscriptions. The latter have no
+        index, so they are found only if they are mutual (as they usually are) or recent.
         """
         if not peer:
-            yield from islice(self._subscriptions.recent(), most)
+            yield from islice(self._subscriptions.recent(), limit)
         elif other:
-            yield from ((peer, other), (other, peer))
+            yield peer, other
+            yield other, peer
         else:
-            for pair in islice(self._subscriptions.recent_of(peer), most):
-                yield from (pair, pair[::-1])
-            yield from (pair for pair in self._subscriptions.recent() if pair[1] == peer)
+            for subject, agent in islice(self._subscriptions.recent_of(peer), limit):
+                yield subject, agent
+                yield agent, subject
+            for subject, agent in self._subscriptions.recent():
+                if agent == peer:
+                    yield subject, agent
 
     def gauges(self) -> dict[str, int]:
-        """Return how full the tables are."""
+        """Return the sizes of the notifier's tables, for the metrics."""
         return {
             "notifications_pending": len(self.outboxes),
             "subscriptions": len(self._subscriptions),
@@ -339,10 +383,13 @@ class Notifier:
         }
 
 
-def _eid(mapping: Mapping) -> Eid:
+def _eid_of(mapping: Mapping) -> Eid:
     return Eid(prefix_from_bytes(mapping.prefix), mapping.instance)
 
 
-def _number(instance: int, prefix: bytes) -> int:
-    """Return the first address of a prefix as a number. The others follow it."""
+def _eid_number(instance: int, prefix: bytes) -> int:
+    """Return a number for the first address of a prefix, unique across families and instances.
+
+    Consecutive addresses get consecutive numbers.
+    """
     return int.from_bytes(bytes((len(prefix),)) + instance.to_bytes(4) + prefix[1:])

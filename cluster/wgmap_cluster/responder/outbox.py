@@ -1,13 +1,14 @@
-"""What each agent still has to be notified of: state, not a queue of messages.
+"""Delivers Map-Notifies reliably: encoding, retransmission and acknowledgement (RFC 9301, 5.7).
 
-The outbox of an agent is a set of *subjects* that are due for it: peers, the set of map servers,
-the revocations after a number. The Map-Notify about a subject is written from the tables whenever
-it is sent: again after 50 ms, 100 ms and so on, until an acknowledgement repeats what was sent
-last. So however often a subject changes, there is one message about it, and it is never old.
+An agent's outbox is not a queue of messages. It is the set of *subjects* that the agent must hear
+about: peers, the set of map servers, or the revocations after some number. Each transmission is
+encoded from the current tables, and is repeated after 50 ms, 100 ms and so on until a
+Map-Notify-Ack matches the latest one. However often a subject changes, there is one message about
+it, and that message is never out of date.
 
-An agent that acknowledges nothing is *unreachable*. What changed stays due, without a timer, until
-anything is received from the agent; until then each new change is sent once. A lookup is sent as
-often as to any other agent: the initiator waits, and this agent may just be back.
+An agent that acknowledges nothing counts as *unreachable*. Its changes are parked, without a timer,
+until any message arrives from it; meanwhile each new change is sent only once. A notification of a
+lookup still gets all its attempts, because the initiator is waiting and the agent may be back.
 """
 
 import heapq
@@ -23,368 +24,443 @@ from wgmap.lisp.codec import encode, map_notify_header
 from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
 from wgmap_cluster.responder.actions import Action, Send
-from wgmap_cluster.responder.answers import as_partial, join, record_bytes, revocation
+from wgmap_cluster.responder.answers import (
+    encode_mapping,
+    encode_revocation,
+    join_records,
+    mark_partial,
+)
 from wgmap_cluster.responder.follower import SERVER_SET, Follower
-from wgmap_cluster.responder.limits import Budget, catch_up_price, packets
-from wgmap_cluster.responder.tables import address_of
+from wgmap_cluster.responder.limits import Budget, catch_up_price, packet_count
+from wgmap_cluster.responder.tables import format_control_address
 from wgmap_cluster.state.rows import Mapping, Peer
 from wgmap_cluster.stream.messages import Source
 
-REVOCATIONS = -1  # the subject that is no peer
-MAX_RECORDS = 24  # revocations in one message: it fits 4 KiB; its acknowledgement brings the next
-MAX_SCANNED = 1024  # revocations in one go, most of which may be of other instances
-LATE_S = 1.0  # between two attempts about a lookup: it is older than that
-MAX_KEPT = 64  # messages about revocations: many agents get the same
-LOOKUP_ATTEMPTS = 8  # about 6 s: the initiator asks again by then
+REVOCATIONS = -1  # the subject that stands for the list of revocations
+MAX_REVOCATION_RECORDS = 24  # This fits into 4 KiB. The acknowledgement triggers the next batch.
+MAX_SCANNED_REVOCATIONS = 1024  # for one message; most of them may belong to other instances
+MAX_CACHED_BATCHES = 64  # of revocations, because many agents get the same batch
+
+LOOKUP_ATTEMPTS = 8  # about 6 s, after which the initiator has asked again
 CHANGE_ATTEMPTS = 20  # about 42 s
-FIRST_REPEAT_S = 0.05
-LAST_REPEAT_S = 3.0  # RFC 9301, section 5.7
-TRACE_S = 1.0  # then a trace is reported with the next attempt, without an acknowledgement
-MAX_SENT = 128  # to one agent, unacknowledged: then changes wait, for its socket has little room
-MAX_DUE = 1 << 16  # for all agents, 60 MB; the one that sent nothing for longest makes room
-MAX_DUE_EACH = MAX_DUE // 8  # for one agent: then it makes room itself
-MAX_TIMED_OUT = 4096  # pairs that are remembered, the last ones
-# Seconds to the destination and back, in steps that separate a site from a continent.
-NOTIFIED_S = (
-    *(0.001, 0.002, 0.003, 0.005, 0.0075, 0.01, 0.015, 0.02, 0.03, 0.05, 0.075),
-    *(0.1, 0.15, 0.2, 0.3, 0.5, 0.75, 1.0, 2.0, 3.0, 5.0, 10.0),
+FIRST_RETRY_S = 0.05
+MAX_RETRY_S = 3.0  # RFC 9301, section 5.7
+STALE_LOOKUP_S = 1.0  # Once the retry interval exceeds this, the lookup is older than this too.
+TRACE_TIMEOUT_S = 1.0  # The next attempt after this time reports a trace as unacknowledged.
+
+MAX_IN_FLIGHT = 128  # to one agent; further changes are parked, because its socket buffer is small
+MAX_PENDING = 1 << 16  # for all agents (60 MB); then the longest-silent agent's outbox is dropped
+MAX_PENDING_PER_AGENT = MAX_PENDING // 8  # Then that agent's own outbox is dropped.
+MAX_REMEMBERED_TIMEOUTS = 4096
+
+# Round-trip times to a destination, in steps that distinguish a site from a continent.
+LATENCY_BUCKETS_S = (
+    0.001,
+    0.002,
+    0.003,
+    0.005,
+    0.0075,
+    0.01,
+    0.015,
+    0.02,
+    0.03,
+    0.05,
+    0.075,
+    0.1,
+    0.15,
+    0.2,
+    0.3,
+    0.5,
+    0.75,
+    1.0,
+    2.0,
+    3.0,
+    5.0,
+    10.0,
 )
-_I = 0x02  # in the first byte of a Map-Notify and of its acknowledgement
+XTR_ID_BIT = 0x02  # the I bit in the first byte of types 3 to 5: a sync token ends the message
+_NONCE_BITS = 63  # of our own nonces, so that the NOTIFIES bit of lookups stays 0
 
 
 class Trace(NamedTuple):
-    """A Map-Request that asks for a report of what became of it (``wgmap.lisp.sync_token``)."""
+    """A lookup whose sender asked for a report on its delivery (``wgmap.lisp.sync_token``)."""
 
     nonce: int
     reply_to: Source
-    answered_from: int  # index of the tables
-    at: float
+    log_index: int  # of the tables that answered it
+    received_at: float
 
-    def report(self, *, notified: bool, acknowledged: float | None = None) -> Send:
-        """Report once; an operator who gets no report asks again."""
-        after = None if acknowledged is None else acknowledged - self.at
-        report = Report(self.answered_from, 0.0 if notified else None, after)
+    def report(self, *, notified: bool, acknowledged_at: float | None = None) -> Send:
+        """Build the report. It is sent only once: an operator who gets none can ask again."""
+        ack_delay_s = None if acknowledged_at is None else acknowledged_at - self.received_at
+        report = Report(self.log_index, 0.0 if notified else None, ack_delay_s)
         return Send(self.reply_to, encode(MapNotify(self.nonce, (), xtr=report.xtr())))
 
 
 @dataclass(slots=True)
-class Due:
-    """One subject that an agent has to be notified of, why, and what was tried."""
+class Notification:
+    """A pending notification of one agent about one subject: its causes and its retry state."""
 
     agent: int
     subject: int
     nonce: int
-    asked: float | None = None  # since when the initiator of a lookup waits; None: there is none
-    is_change: bool = False  # False: only a lookup is new
-    withdrawn: Mapping | None = None  # the last one that the subject lost
-    known: int = NOTHING_HELD  # the last revocation that the agent knows
-    sent: int = 0  # hash of what the acknowledgement of the last attempt repeats
-    left: int = 0  # attempts
-    wait: float = 0.0  # before the next attempt
-    at: float = 0.0  # of the next attempt
-    is_there: bool = False  # something came from the agent between the last two attempts
-    trace: Trace | None = None  # to be reported when it is acknowledged, or late
+    lookup_at: float | None = None  # since when an initiator has waited; None without a lookup
+    is_change: bool = False  # False if a lookup is the only cause
+    withdrawn: Mapping | None = None  # the last mapping that the subject lost
+    since: int = NOTHING_HELD  # for REVOCATIONS: the last one that the agent knows
+    expected_ack: int = 0  # the hash of the latest attempt's nonce and records
+    attempts_left: int = 0
+    retry_interval_s: float = 0.0
+    retry_at: float = 0.0
+    agent_is_active: bool = False  # The agent sent something between the last two attempts.
+    trace: Trace | None = None  # to report on acknowledgement, or after TRACE_TIMEOUT_S
 
 
-class Writer:
-    """Writes the Map-Notify about a subject, and tells which agents missed one about revocations.
+class NotifyEncoder:
+    """Encodes the Map-Notify about a subject, and checks agents' sync tokens.
 
-    That one has our mark (``wgmap.lisp.sync_token``): the number of the last revocation in it, and
-    the incarnation of this responder. Subscriptions end with a responder, so an agent that sees
-    another incarnation looks its peers up again.
+    A message about revocations ends with our sync token (``wgmap.lisp.sync_token``): the number of
+    the last revocation that it covers, and this responder's incarnation. Subscriptions die with a
+    responder, so an agent that sees a new incarnation looks its peers up again.
     """
 
     def __init__(self, follower: Follower, incarnation: bytes) -> None:
         self._follower = follower
         self._incarnation = incarnation
-        self._current = -1, b""  # the last revocation, and the sync token of agents that know it
-        self._kept: dict[tuple[bytes, int, int, int], tuple[int, bytes]] = {}
+        # The incarnation and number that an up-to-date agent sends, cached for that number.
+        self._current_number = -1
+        self._current_token = b""
+        self._batch_cache: dict[tuple[bytes, int, int, int], tuple[int, bytes]] = {}
 
-    def known(self, agent: Peer, token: bytes, now: float) -> int | None:
-        """Return the last revocation that an agent knows, if there are more for it.
+    def catch_up_start(self, agent: Peer, token: bytes, now: float) -> int | None:
+        """Return the last revocation that an agent knows, if its sync token is out of date.
 
-        By the sync token in what it sent (b"": there was none), and only with a lease.
+        Returns None if the token is current or absent (b""), or if this server has no lease.
         """
         if not token:
             return None
-        last = self._last()
-        if self._current[0] != last:
-            self._current = last, self._incarnation + last.to_bytes(4)
-        is_current = token[:16] + token[20:] == self._current[1]  # ``since`` means other things
+        last = self._last_revocation()
+        if self._current_number != last:
+            self._current_number = last
+            self._current_token = self._incarnation + last.to_bytes(4)
+        # Bytes 16 to 19 are skipped, because agents use the field ``since`` for other purposes.
+        is_current = token[:16] + token[20:] == self._current_token
         if is_current or not self._follower.is_authoritative(now):
             return None
-        return SyncToken.decode(token).number if self._follower.tables.takes_keys(agent) else None
+        if not self._follower.tables.supports_keys(agent):
+            return None
+        return SyncToken.decode(token).number
 
-    def write(self, due: Due, now: float) -> Send | None:
-        """Return the message; None: there is nothing left to notify of."""
-        agent = self._follower.tables.peers.get(due.agent)
+    def encode(self, notification: Notification, now: float) -> Send | None:
+        """Return the Map-Notify, or None if its recipient or its content no longer exists."""
+        agent = self._follower.tables.peers.get(notification.agent)
         if agent is None or agent.revoked:
             return None
-        if due.subject == REVOCATIONS:
-            count, data = self._revocations(due.known, agent.instance)
+        has_token = notification.subject == REVOCATIONS
+        if has_token:
+            record_count, body = self._revocation_batch(notification.since, agent.instance)
         else:
-            records = self._records(due, agent.instance)
+            records = self._subject_records(notification, agent.instance)
             if not records:
                 return None
-            count = len(records)
-            data = join(records, authoritative=self._follower.is_authoritative(now))
-        nonce = due.nonce
-        if due.asked is not None and due.wait > LATE_S:
-            nonce &= ~BEGINS  # the initiator may have its tunnel by now, which must not restart
-        header = map_notify_header(nonce, count, identified=due.subject == REVOCATIONS)
-        return Send((address_of(agent), LISP_PORT), header + data)
+            record_count = len(records)
+            body = join_records(records, authoritative=self._follower.is_authoritative(now))
+        nonce = notification.nonce
+        if notification.lookup_at is not None and notification.retry_interval_s > STALE_LOOKUP_S:
+            nonce &= ~BEGINS  # The initiator may have its tunnel by now, which must not restart.
+        header = map_notify_header(nonce, record_count, identified=has_token)
+        return Send((format_control_address(agent), LISP_PORT), header + body)
 
-    def _records(self, due: Due, instance: int) -> list[bytes]:
-        if due.subject == SERVER_SET:
-            return list(map(record_bytes, self._follower.answers.servers(instance)))
+    def _subject_records(self, notification: Notification, instance: int) -> list[bytes]:
         answers = self._follower.answers
+        if notification.subject == SERVER_SET:
+            return list(map(encode_mapping, answers.server_mappings(instance)))
         tables = self._follower.tables
-        records, left_out = answers.of_peer(due.subject)
+        records, truncated = answers.peer_records(notification.subject)
         if not records:
-            # It may still have mappings, of which others' prefixes leave nothing.
-            last = next(iter(tables.mappings_of(due.subject)), due.withdrawn)
-            return [answers.withdrawal(last)] if last and last.peer in tables.peers else []
-        # After a change, the pieces that an agent got earlier may be wrong.
-        return as_partial(records) if left_out and not due.is_change else records
+            # The peer may still have mappings, if other peers' prefixes cover them entirely.
+            last = next(iter(tables.mappings_of(notification.subject)), notification.withdrawn)
+            return [answers.encode_withdrawal(last)] if last and last.peer in tables.peers else []
+        # A change gets no P bit, because the pieces that the agent got earlier may be wrong now.
+        return mark_partial(records) if truncated and not notification.is_change else records
 
-    def _revocations(self, known: int, instance: int) -> tuple[int, bytes]:
-        """Return how many records the first revocations after a number have, and these with a mark.
+    def _revocation_batch(self, since: int, instance: int) -> tuple[int, bytes]:
+        """Return the record count and the body for the next revocations after number ``since``.
 
-        An agent that holds nothing, or knows more than there are (the cluster came from a backup),
-        is sent our number alone.
+        The body ends with our sync token. An agent gets only the token if it holds no mappings, or
+        if it is ahead of us because the cluster was restored from a backup.
         """
-        last = self._last()
-        if known >= last:
-            return 0, self._token(last, last)
-        wanted = self._follower.tables.cluster.id, last, known, instance
-        if wanted not in self._kept:
-            if len(self._kept) >= MAX_KEPT:
-                self._kept.clear()
-            self._kept[wanted] = self._revoked_since(known, instance)
-        return self._kept[wanted]
+        last = self._last_revocation()
+        if since >= last:
+            return 0, self._encode_token(last, last)
+        key = (self._follower.tables.cluster.id, last, since, instance)
+        if key not in self._batch_cache:
+            if len(self._batch_cache) >= MAX_CACHED_BATCHES:
+                self._batch_cache.clear()
+            self._batch_cache[key] = self._encode_revocation_batch(since, instance)
+        return self._batch_cache[key]
 
-    def _revoked_since(self, known: int, instance: int) -> tuple[int, bytes]:
-        number, records = known, list[bytes]()
-        for row in self._follower.tables.revoked_since(known, MAX_SCANNED):
-            if row.instance == instance:
-                if len(records) == MAX_RECORDS:
+    def _encode_revocation_batch(self, since: int, instance: int) -> tuple[int, bytes]:
+        last_covered = since
+        records: list[bytes] = []
+        for revocation in self._follower.tables.revoked_since(since, MAX_SCANNED_REVOCATIONS):
+            if revocation.instance == instance:
+                if len(records) == MAX_REVOCATION_RECORDS:
                     break
-                records.append(revocation(row))
-            number = row.number
-        return len(records), b"".join((*records, self._token(number, known)))
+                records.append(encode_revocation(revocation))
+            last_covered = revocation.number
+        return len(records), b"".join((*records, self._encode_token(last_covered, since)))
 
-    def _last(self) -> int:
+    def _last_revocation(self) -> int:
         return next(reversed(self._follower.tables.revocations), 0)
 
-    def _token(self, number: int, since: int) -> bytes:
+    def _encode_token(self, number: int, since: int) -> bytes:
         return SyncToken(self._incarnation, number, since).encode()
 
 
-def body(message: bytes) -> bytes:
-    """Return what a Map-Notify and its acknowledgement have in common: nonce and records.
+def _acknowledged_part(message: bytes) -> bytes:
+    """Return the bytes that a Map-Notify and its Map-Notify-Ack share: the nonce and the records.
 
-    The nonce is not enough (RFC 9301, section 5.7): two initiators may choose the same one for a
-    destination, and a mapping may change while an acknowledgement is in transit. The I field of an
-    acknowledgement is the agent's own.
+    The nonce alone is not enough (RFC 9301, section 5.7). Two initiators may choose the same nonce
+    for one destination, and a mapping may change while an acknowledgement is in transit. The sync
+    token is left out, because an acknowledgement carries the agent's own.
     """
-    return message[4 : len(message) - SYNC_TOKEN_BYTES * bool(message[0] & _I)]
+    token_size = SYNC_TOKEN_BYTES if message[0] & XTR_ID_BIT else 0
+    return message[4 : len(message) - token_size]
 
 
 @dataclass(slots=True)
 class Outbox:
-    """Everything that is due for one agent, by subject."""
+    """The pending notifications of one agent, by subject."""
 
-    sent: dict[int, Due]  # and sent again until acknowledged
-    waiting: dict[int, Due]  # until something is received
-    received_at: float = 0.0  # when something was received last
+    in_flight: dict[int, Notification]  # retransmitted until they are acknowledged
+    parked: dict[int, Notification]  # held back until a message arrives from the agent
+    last_heard_at: float = 0.0
     is_unreachable: bool = False
 
 
 class Outboxes:
-    """The outboxes of all agents for which something is due."""
+    """The outboxes of all agents that have pending notifications. ``len()`` counts those."""
 
     def __init__(
         self, follower: Follower, rng: random.Random, counters: Counter[str], budget: Budget
     ) -> None:
-        self._budget = budget
-        self._writer = Writer(follower, rng.randbytes(16))
+        self._encoder = NotifyEncoder(follower, incarnation=rng.randbytes(16))
         self._rng = rng
         self._counters = counters
-        self._boxes: dict[int, Outbox] = {}  # the agent that sent nothing for longest comes first
+        self._budget = budget
+        self._outboxes: dict[int, Outbox] = {}  # by agent, the longest-silent agent first
         self._count = 0
-        self._attempts: list[tuple[float, int, int]] = []  # when, agent, subject
-        self._timed_out: dict[tuple[int, int], float] = {}  # agent, subject -> when
-        self.peer_notifications = Histogram(NOTIFIED_S)  # from the answer to the destination's ack
+        self._retry_heap: list[tuple[float, int, int]] = []  # time, agent, subject
+        self._timed_out_at: dict[tuple[int, int], float] = {}  # by agent and subject
+        # The time from the answer to a lookup until its destination's acknowledgement.
+        self.ack_latency = Histogram(LATENCY_BUCKETS_S)
 
     def __len__(self) -> int:
         return self._count
 
-    def due(self, agent: int, subject: int) -> Due:
-        """Have a subject due for an agent. The caller adds why, and has it sent."""
-        box = self._boxes.get(agent)
-        if box is not None and len(box.sent) + len(box.waiting) >= MAX_DUE_EACH:
-            self._counters["notification.queue_full"] += self.forget(agent)
-        if self._count >= MAX_DUE:
-            self._counters["notification.queue_full"] += self.forget(next(iter(self._boxes)))
-        box = self._boxes.get(agent)
-        if box is None:
-            box = self._boxes[agent] = Outbox({}, {})
-        due = box.sent.get(subject) or box.waiting.get(subject)
-        if due is None:
-            due = Due(agent, subject, self._rng.getrandbits(63))  # the first bit is 0: no lookup's
-            box.sent[subject] = due
+    def get_or_add(self, agent: int, subject: int) -> Notification:
+        """Return the pending notification for an agent and a subject, and add one if necessary.
+
+        The caller must record the cause in it, and then call ``send``.
+        """
+        outbox = self._outboxes.get(agent)
+        if outbox and len(outbox.in_flight) + len(outbox.parked) >= MAX_PENDING_PER_AGENT:
+            self._counters["notification.queue_full"] += self.discard(agent)
+        if self._count >= MAX_PENDING:
+            self._counters["notification.queue_full"] += self.discard(next(iter(self._outboxes)))
+        outbox = self._outboxes.get(agent)
+        if outbox is None:
+            outbox = Outbox({}, {})
+            self._outboxes[agent] = outbox
+        notification = outbox.in_flight.get(subject) or outbox.parked.get(subject)
+        if notification is None:
+            notification = Notification(agent, subject, self._rng.getrandbits(_NONCE_BITS))
+            outbox.in_flight[subject] = notification
             self._count += 1
-        return due
+        return notification
 
-    def send(self, due: Due, now: float) -> list[Action]:
-        """Send what is due, from the first attempt on; a change waits until there is room."""
-        box = self._boxes[due.agent]
-        if box.waiting:
-            box.waiting.pop(due.subject, None)
-            box.sent[due.subject] = due
-        may_wait = due.asked is None and due.subject != REVOCATIONS
-        if may_wait and not due.left and len(box.sent) > MAX_SENT:
-            box.waiting[due.subject] = box.sent.pop(due.subject)
+    def send(self, notification: Notification, now: float) -> list[Action]:
+        """Send a notification and restart its retries. Park a change if too many are in flight."""
+        outbox = self._outboxes[notification.agent]
+        subject = notification.subject
+        if outbox.parked:
+            outbox.parked.pop(subject, None)
+            outbox.in_flight[subject] = notification
+        may_wait = notification.lookup_at is None and subject != REVOCATIONS
+        if may_wait and not notification.attempts_left and len(outbox.in_flight) > MAX_IN_FLIGHT:
+            outbox.parked[subject] = outbox.in_flight.pop(subject)
             return []
-        due.left, due.wait = CHANGE_ATTEMPTS, FIRST_REPEAT_S
-        if due.asked is not None:
-            due.left = LOOKUP_ATTEMPTS
-        elif box.is_unreachable:
-            due.left, due.wait = 1, LAST_REPEAT_S
-        counter = "notification.catch_up" if due.subject == REVOCATIONS else "notification.sent"
+        notification.attempts_left = CHANGE_ATTEMPTS
+        notification.retry_interval_s = FIRST_RETRY_S
+        if notification.lookup_at is not None:
+            notification.attempts_left = LOOKUP_ATTEMPTS
+        elif outbox.is_unreachable:
+            notification.attempts_left = 1
+            notification.retry_interval_s = MAX_RETRY_S
+        counter = "notification.catch_up" if subject == REVOCATIONS else "notification.sent"
         self._counters[counter] += 1
-        return self._attempt(due, now)
+        return self._transmit(notification, now)
 
-    def forget(self, agent: int) -> int:
-        """Forget what is due for an agent; return how much that was."""
-        box = self._boxes.pop(agent, None)
-        count = len(box.sent) + len(box.waiting) if box else 0
+    def discard(self, agent: int) -> int:
+        """Drop all pending notifications of an agent, and return their number."""
+        outbox = self._outboxes.pop(agent, None)
+        count = len(outbox.in_flight) + len(outbox.parked) if outbox else 0
         self._count -= count
         return count
 
-    # --------------------------------------------------------------------------- the agent
+    # --------------------------------------------------------------- messages from an agent
 
-    def received(self, agent: Peer, token: bytes, now: float) -> list[Action]:
-        """Send an agent what waited for a message from it, and revocations that it missed.
+    def on_agent_message(self, agent: Peer, token: bytes, now: float) -> list[Action]:
+        """Send an agent its parked notifications, and any revocations that it has missed.
 
-        ``token``: from its message; b"": there was none.
+        ``token`` is the sync token in the message that has arrived from the agent, or b"".
         """
         actions: list[Action] = []
-        box = self._boxes.pop(agent.number, None)
-        if box is not None:
-            self._boxes[agent.number] = box
-            box.received_at, box.is_unreachable = now, False
-            for due in list(islice(box.waiting.values(), max(0, MAX_SENT - len(box.sent)))):
-                actions += self.send(due, now)
-        known = self._writer.known(agent, token, now)
-        if known is not None and not self.is_sent(agent.number, REVOCATIONS):
-            due = self.due(agent.number, REVOCATIONS)
-            due.known = known
-            due.is_change = True
-            catch_up = self.send(due, now)
-            # The next one needs this one's acknowledgement, so that account sets the pace.
+        outbox = self._outboxes.pop(agent.number, None)
+        if outbox is not None:
+            self._outboxes[agent.number] = outbox  # It is now the last to be evicted.
+            outbox.last_heard_at = now
+            outbox.is_unreachable = False
+            room = max(0, MAX_IN_FLIGHT - len(outbox.in_flight))
+            for notification in list(islice(outbox.parked.values(), room)):
+                actions += self.send(notification, now)
+        since = self._encoder.catch_up_start(agent, token, now)
+        if since is not None and not self._is_in_flight(agent.number, REVOCATIONS):
+            notification = self.get_or_add(agent.number, REVOCATIONS)
+            notification.since = since
+            notification.is_change = True
+            catch_up = self.send(notification, now)
+            # The next batch needs this batch's acknowledgement, so that account sets the pace.
             size = sum(len(action.datagram) for action in catch_up if isinstance(action, Send))
             self._budget.acks.charge(agent.number, now, catch_up_price(size))
             actions += catch_up
         return actions
 
-    def acknowledged(self, agent: int, ack: bytes, now: float) -> list[Action]:
-        """Take in a Map-Notify-Ack. It is compared with what was sent, and never parsed."""
-        box, repeated = self._boxes.get(agent), hash(body(ack))
-        for due in box.sent.values() if box else ():  # the oldest first, as they are acknowledged
-            if due.sent == repeated:
-                self._remove(due)
+    def on_ack(self, agent: int, ack: bytes, now: float) -> list[Action]:
+        """Complete the notification that a Map-Notify-Ack matches. Returns its trace report.
+
+        The acknowledgement is only hashed and compared, never parsed.
+        """
+        outbox = self._outboxes.get(agent)
+        ack_hash = hash(_acknowledged_part(ack))
+        # The search is short, because agents acknowledge the oldest notification first.
+        for notification in outbox.in_flight.values() if outbox else ():
+            if notification.expected_ack == ack_hash:
+                self._remove(notification)
                 self._counters["notification.acknowledged"] += 1
-                if due.asked is not None:
-                    self.peer_notifications.observe(now - due.asked)
-                return [due.trace.report(notified=True, acknowledged=now)] if due.trace else []
+                if notification.lookup_at is not None:
+                    self.ack_latency.observe(now - notification.lookup_at)
+                if notification.trace:
+                    return [notification.trace.report(notified=True, acknowledged_at=now)]
+                return []
         self._counters["notification.unknown_ack"] += 1
         return []
 
-    def trace(self, agent: int, subject: int, trace: Trace) -> list[Action]:
-        """Report on a lookup when the agent (0: none) acknowledges what it was just sent."""
-        if not self.is_sent(agent, subject):
+    def attach_trace(self, agent: int, subject: int, trace: Trace) -> list[Action]:
+        """Report a traced lookup when ``agent`` acknowledges the notification that it just got.
+
+        If no notification is in flight, the report is returned at once. Agent 0 means that the
+        lookup notified nobody.
+        """
+        if not self._is_in_flight(agent, subject):
             return [trace.report(notified=bool(agent))]
-        self._boxes[agent].sent[subject].trace = trace
+        self._outboxes[agent].in_flight[subject].trace = trace
         return []
 
-    def is_sent(self, agent: int, subject: int) -> bool:
-        """Say whether an agent has yet to acknowledge what it is sent about a subject."""
-        box = self._boxes.get(agent)
-        return box is not None and subject in box.sent
+    def _is_in_flight(self, agent: int, subject: int) -> bool:
+        outbox = self._outboxes.get(agent)
+        return outbox is not None and subject in outbox.in_flight
 
-    def state(self, agent: int, subject: int, since: float) -> str:
-        """Say what became of a notification: see ``Contact``."""
-        if self.is_sent(agent, subject):
+    def delivery_state(self, agent: int, subject: int, sent_at: float) -> str:
+        """Return "pending", "timed_out" or "acknowledged", for ``Contact.state``."""
+        if self._is_in_flight(agent, subject):
             return "pending"
-        return "timed_out" if self._timed_out.get((agent, subject), 0.0) > since else "acknowledged"
+        has_timed_out = self._timed_out_at.get((agent, subject), 0.0) > sent_at
+        return "timed_out" if has_timed_out else "acknowledged"
 
-    # -------------------------------------------------------------------------------- time
+    # ----------------------------------------------------------------------- retransmission
 
-    def tick(self, now: float, count: int) -> list[Action]:
-        """Send again what was not acknowledged in time, ``count`` messages in one call."""
+    def tick(self, now: float, max_messages: int) -> list[Action]:
+        """Retransmit overdue notifications, and give up on those without attempts left."""
         actions: list[Action] = []
-        while len(actions) < count and (due := self._next()) and due.at <= now:
-            if due.left:
-                due.is_there = self._boxes[due.agent].received_at > due.at - due.wait
-                due.wait = min(2 * due.wait, LAST_REPEAT_S)
-                self._counters["notification.retried"] += 1
-                actions += self._attempt(due, now)
-                if due.trace and due.trace.at + TRACE_S <= now:
-                    actions.append(due.trace.report(notified=True))
-                    due.trace = None
+        while len(actions) < max_messages:
+            notification = self._next_retry()
+            if notification is None or notification.retry_at > now:
+                break
+            if notification.attempts_left:
+                actions += self._retransmit(notification, now)
             else:
-                self._time_out(due, now)
+                self._give_up(notification, now)
         return actions
 
     def next_due(self) -> float:
-        """Return when tick() has something to do."""
-        due = self._next()
-        return due.at if due else inf
+        """Return the time at which ``tick`` has work to do, or infinity."""
+        notification = self._next_retry()
+        return notification.retry_at if notification else inf
 
-    def _next(self) -> Due | None:
-        while self._attempts:
-            at, agent, subject = self._attempts[0]
-            box = self._boxes.get(agent)
-            due = box and box.sent.get(subject)
-            if due and due.at == at:
-                return due
-            heapq.heappop(self._attempts)  # it was acknowledged, or sent since
+    def _next_retry(self) -> Notification | None:
+        """Return the notification with the earliest timer, and drop outdated heap entries."""
+        while self._retry_heap:
+            retry_at, agent, subject = self._retry_heap[0]
+            outbox = self._outboxes.get(agent)
+            notification = outbox and outbox.in_flight.get(subject)
+            if notification and notification.retry_at == retry_at:
+                return notification
+            heapq.heappop(self._retry_heap)  # It was acknowledged or sent again since.
         return None
 
-    def _attempt(self, due: Due, now: float) -> list[Action]:
-        message = self._writer.write(due, now)
+    def _retransmit(self, notification: Notification, now: float) -> list[Action]:
+        last_attempt_at = notification.retry_at - notification.retry_interval_s
+        last_heard_at = self._outboxes[notification.agent].last_heard_at
+        notification.agent_is_active = last_heard_at > last_attempt_at
+        notification.retry_interval_s = min(2 * notification.retry_interval_s, MAX_RETRY_S)
+        self._counters["notification.retried"] += 1
+        actions = self._transmit(notification, now)
+        if notification.trace and notification.trace.received_at + TRACE_TIMEOUT_S <= now:
+            actions.append(notification.trace.report(notified=True))
+            notification.trace = None
+        return actions
+
+    def _transmit(self, notification: Notification, now: float) -> list[Action]:
+        """Make one attempt, charge it to the subject, and schedule the next attempt."""
+        message = self._encoder.encode(notification, now)
         if message is None:
-            self._remove(due)
+            self._remove(notification)
             return []
-        price = packets(len(message.datagram))
-        if due.asked is not None:
-            self._budget.notifications.charge(due.subject, now, price)
-        elif due.left == CHANGE_ATTEMPTS and due.subject not in (REVOCATIONS, SERVER_SET):
-            self._budget.fan_out.charge(due.subject, now, price)
-        due.sent = hash(body(message.datagram))
-        due.left -= 1
-        due.at = now + due.wait
-        heapq.heappush(self._attempts, (due.at, due.agent, due.subject))
+        subject = notification.subject
+        price = packet_count(len(message.datagram))
+        is_first_attempt = notification.attempts_left == CHANGE_ATTEMPTS
+        if notification.lookup_at is not None:
+            self._budget.notifications.charge(subject, now, price)
+        elif is_first_attempt and subject not in (REVOCATIONS, SERVER_SET):
+            self._budget.fan_out.charge(subject, now, price)
+        notification.expected_ack = hash(_acknowledged_part(message.datagram))
+        notification.attempts_left -= 1
+        notification.retry_at = now + notification.retry_interval_s
+        heapq.heappush(self._retry_heap, (notification.retry_at, notification.agent, subject))
         return [message]
 
-    def _time_out(self, due: Due, now: float) -> None:
+    def _give_up(self, notification: Notification, now: float) -> None:
+        """Drop a notification after its last attempt, or park it if the agent is unreachable."""
         self._counters["notification.timed_out"] += 1
-        self._counters["peer_notification.timed_out"] += due.asked is not None
-        self._timed_out[due.agent, due.subject] = now
-        if len(self._timed_out) > MAX_TIMED_OUT:
-            del self._timed_out[next(iter(self._timed_out))]
-        box = self._boxes[due.agent]
-        if not due.is_change or due.is_there:
-            self._remove(due)  # the initiator asks again, or the agent rejects it
+        self._counters["peer_notification.timed_out"] += notification.lookup_at is not None
+        self._timed_out_at[notification.agent, notification.subject] = now
+        if len(self._timed_out_at) > MAX_REMEMBERED_TIMEOUTS:
+            del self._timed_out_at[next(iter(self._timed_out_at))]
+        outbox = self._outboxes[notification.agent]
+        if not notification.is_change or notification.agent_is_active:
+            # An initiator asks again. An active agent that does not acknowledge has rejected it.
+            self._remove(notification)
         else:
-            box.is_unreachable = True
-            box.waiting[due.subject] = box.sent.pop(due.subject)
-            due.nonce, due.asked = self._rng.getrandbits(63), None
+            outbox.is_unreachable = True
+            outbox.parked[notification.subject] = outbox.in_flight.pop(notification.subject)
+            notification.nonce = self._rng.getrandbits(_NONCE_BITS)
+            notification.lookup_at = None
 
-    def _remove(self, due: Due) -> None:
-        box = self._boxes[due.agent]
-        del box.sent[due.subject]
+    def _remove(self, notification: Notification) -> None:
+        outbox = self._outboxes[notification.agent]
+        del outbox.in_flight[notification.subject]
         self._count -= 1
-        if not box.sent and not box.waiting:
-            del self._boxes[due.agent]
+        if not outbox.in_flight and not outbox.parked:
+            del self._outboxes[notification.agent]

@@ -1,4 +1,8 @@
-"""Answers probes on the control port, next to WireGuard: where do you see me? (``reflection``)."""
+"""Answers NAT probes: tells an agent from which public address and port its probe arrived.
+
+Probes arrive on the control interface's UDP port, which WireGuard owns, so they are read from raw
+sockets (``wgmap.net.rawport``). ``wgmap.protocol.nat_probe`` defines the messages.
+"""
 
 import asyncio
 import socket
@@ -14,46 +18,48 @@ from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.rate_limit import RateLimiter
 
-MAX_ANSWERS_PER_S = 50_000  # per second, for all agents together
-SOURCE_RATE = 500.0, 2000  # per second, and burst: many agents may be behind one NAT
-MAX_A_TURN = 4  # probes that are read before lookups get their turn
+MAX_ANSWERS_PER_S = 50_000  # for all agents together
+SOURCE_RATE = (500.0, 2000)  # per second, and burst; many agents may be behind one NAT
+PROBES_PER_TURN = 4  # Then the event loop serves lookups again.
 
 
 class Reflector:
-    """Answers on raw sockets of both families (``rawport``)."""
+    """Answers probes on raw IPv4 and IPv6 sockets."""
 
     def __init__(
         self, sockets: Iterable[socket.socket], port: int, key: PublicKey, counters: Counter[str]
     ) -> None:
-        """``key``: of the control interface. Begins at once, on the running loop."""
-        self._port, self._key, self._counters = port, nat_probe.mac_key(key), counters
-        self._limit = RateLimiter(MAX_ANSWERS_PER_S, MAX_ANSWERS_PER_S // 10)
+        """Start answering on the running loop. ``port`` and ``key`` are the control interface's."""
+        self._port = port
+        self._mac_key = nat_probe.mac_key(key)
+        self._counters = counters
+        self._total_limit = RateLimiter(MAX_ANSWERS_PER_S, MAX_ANSWERS_PER_S // 10)
         self._source_limit = RateLimiter(*SOURCE_RATE)
-        for one in sockets:
-            asyncio.get_running_loop().add_reader(one, self._read, one)
+        for sock in sockets:
+            asyncio.get_running_loop().add_reader(sock, self._on_readable, sock)
 
-    def _read(self, opened: socket.socket) -> None:
-        for _ in range(MAX_A_TURN):
+    def _on_readable(self, sock: socket.socket) -> None:
+        for _ in range(PROBES_PER_TURN):
             with suppress(OSError):
                 try:
-                    received = rawport.receive(opened)
+                    probe = rawport.receive(sock)
                 except BlockingIOError:
                     return
-                self._answer(opened, received)
+                self._answer(sock, probe)
 
-    def _answer(self, opened: socket.socket, received: rawport.Received) -> None:
-        wall = int(time.clock_gettime(time.CLOCK_REALTIME))
-        data = nat_probe.answer(self._key, received.data, received.source, wall)
-        if data is None:  # it doesn't know our key, and uses nothing of the limit up
+    def _answer(self, sock: socket.socket, probe: rawport.Received) -> None:
+        unix_time = int(time.clock_gettime(time.CLOCK_REALTIME))
+        answer = nat_probe.answer(self._mac_key, probe.data, probe.source, unix_time)
+        if answer is None:  # A sender that does not know our key must not use up the limits.
             self._counters["probe.rejected"] += 1
-        elif not self._allows(received.source.address):
+        elif not self._admit(probe.source.address):
             self._counters["probe.limited"] += 1
         else:
-            rawport.answer(opened, received, self._port, data)
+            rawport.answer(sock, probe, self._port, answer)
             self._counters["probe.answered"] += 1
 
-    def _allows(self, source: IPAddress) -> bool:
-        """Count a probe. What exceeds the limit of its source takes nothing from the common one."""
-        at = now()
-        network = source.packed[:8]  # an IPv6 host has a whole /64 to send from
-        return self._source_limit.allows(network, at) and self._limit.allows(None, at)
+    def _admit(self, source: IPAddress) -> bool:
+        """Charge a probe to its source's limit, and to the total only if the source is within."""
+        time_s = now()
+        network = source.packed[:8]  # An IPv6 host can send from a whole /64.
+        return self._source_limit.allows(network, time_s) and self._total_limit.allows(None, time_s)

@@ -1,16 +1,22 @@
-"""Map-Registers: checked and answered from the tables; what changes them is proposed to the log.
+"""Serves registrations: validates a Map-Register, commits it and acknowledges it (RFC 9301, 8.2).
 
-The source address alone says which peer registers, for the control tunnel proves it; a plain LISP
-client must prove itself by its LISP key as well. A peer registers prefixes inside those that it was
-enrolled with, and its locators follow the RLOC rule: so that nobody aims the fleet at a victim,
-each is the tunnel's own outer address, or an enrolled one. A host behind a NAT may be left without
-any: a relay reaches it. A peer asks for a relay by registering its own control address.
+``Registrations.serve`` is the entry point.
 
-An unchanged registration is answered while the lease is valid, and the peer counts as seen; without
-a lease it is not, and the agent asks another server. A changed one is answered when the tables have
-the change. One register of each peer is committed at a time, and the newest of the others waits.
+The source address identifies the peer, because the control tunnel authenticates it. A plain LISP
+client must also sign the message with its LISP key. A peer may register only prefixes inside those
+that it was enrolled with.
 
-RFC 9301 has no negative answer to a Map-Register: what is refused is counted, and never answered.
+Locators follow the *RLOC rule*, so that no peer can direct the others' traffic at a victim: each
+must be the underlay address of the peer's control tunnel, or an address that an operator allowed.
+A host behind a NAT may be left without any locator, and is then reached through a relay. A peer
+can also ask for a relay by registering its own control address.
+
+A registration that changes nothing is a *renewal*. It is acknowledged from the tables while the
+lease is valid; without a lease it is dropped, and the agent tries another server. Any other
+registration is proposed to the Raft log, and acknowledged once the tables contain it. One
+registration of each peer is committed at a time, and only the newest further one waits.
+
+RFC 9301 has no negative answer to a Map-Register, so a refused one is only counted.
 """
 
 from collections import Counter
@@ -32,7 +38,7 @@ from wgmap.wg.device import DeviceError
 from wgmap_cluster.interfaces.endpoints import FRESH_DUMP_S, MAX_DUMP_AGE_S, ControlTunnels
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, AwaitDump, RefusedError, Send
-from wgmap_cluster.responder.answers import record_bytes
+from wgmap_cluster.responder.answers import encode_mapping
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
 from wgmap_cluster.state import commands, registration
@@ -40,17 +46,17 @@ from wgmap_cluster.state.commands import MAX_BATCH, Offer, Reason, Register, Ren
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, covers, host, is_host
 from wgmap_cluster.state.registration import Taken, classify, is_in_force
 from wgmap_cluster.state.rows import MAX_LOCATORS, Peer
-from wgmap_cluster.state.rows import Locator as Row
+from wgmap_cluster.state.rows import Locator as LocatorRow
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult, Source
 
-MAX_KNOWN = 1 << 17  # peers; the oldest makes room. Some 600 bytes each
-MAX_IN_FLIGHT = 4096  # peers whose register is being committed; more: dropped and counted
-TIMEOUT_S = 2.0  # for the end of a proposal: the replica gives up before
-SEEN_EVERY_S = 5.0
-WITHDRAWS = 0
-_PRIVATE = tuple(map(prefix_to_bytes, PRIVATE))
-_REFUSALS = {  # what is counted
+MAX_CACHED_RENEWALS = 1 << 17  # of about 600 bytes each; then the oldest is evicted
+MAX_IN_FLIGHT = 4096  # registrations being committed; further ones are dropped and counted
+PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter.
+RENEW_INTERVAL_S = 5.0  # between two batches of renewals in the Raft log
+WITHDRAWAL_TTL = 0
+_PRIVATE_PREFIXES = tuple(map(prefix_to_bytes, PRIVATE))
+_COUNTER_BY_REASON = {
     Reason.UNKNOWN_PEER: "unknown_source",
     Reason.NOT_FOUNDED: "unknown_source",
     Reason.REVOKED: "revoked",
@@ -60,30 +66,30 @@ _REFUSALS = {  # what is counted
 }
 
 
-class Admitted(Struct, frozen=True):
-    """A registration that may be proposed: its sender and content, and what is accepted of it."""
+class ValidRegistration(Struct, frozen=True):
+    """A Map-Register that has passed all checks, and the command that was built from it."""
 
     peer: Peer
     message: MapRegister
     command: Register
-    dropped: int  # locators that did not satisfy the RLOC rule
+    dropped_locators: int  # They violated the RLOC rule.
     source: Source
-    at: float  # since when it is to be committed
+    started_at: float  # when it became ready to be proposed
 
 
-def refusal(reason: Reason) -> str:
-    """Return what to count for what the state machine says."""
-    return _REFUSALS.get(reason, "invalid")
+def _counter_for(reason: Reason) -> str:
+    """Return the suffix of the ``rejected.`` counter for a refusal by the state machine."""
+    return _COUNTER_BY_REASON.get(reason, "invalid")
 
 
-def read(peer: Peer, datagram: bytes) -> MapRegister:
-    """Read what a peer registers; raises RefusedError and CodecError."""
+def _parse_and_authenticate(peer: Peer, datagram: bytes) -> MapRegister:
+    """Parse a Map-Register (RFC 9301, section 5.6). Raises RefusedError and CodecError."""
     message = decode(datagram)
-    assert isinstance(message, MapRegister), "only those are read here"
+    assert isinstance(message, MapRegister), "the service dispatches by message type"
     algorithm = message.authentication.algorithm
     if peer.spec.lisp_key:
-        legacy = peer.spec.lisp_auth == AuthAlgorithm.HMAC_SHA1
-        is_authentic = verify(datagram, message, peer.spec.lisp_key, legacy_sha1=legacy)
+        allows_sha1 = peer.spec.lisp_auth == AuthAlgorithm.HMAC_SHA1
+        is_authentic = verify(datagram, message, peer.spec.lisp_key, legacy_sha1=allows_sha1)
     else:
         is_authentic = algorithm == AuthAlgorithm.NONE
     if not is_authentic:
@@ -91,333 +97,357 @@ def read(peer: Peer, datagram: bytes) -> MapRegister:
     return message
 
 
-def unproven(peer: Peer, message: MapRegister) -> set[IPAddress]:
-    """Return the locators that are accepted only if the control tunnel comes from there."""
+def _unproven_addresses(peer: Peer, message: MapRegister) -> set[IPAddress]:
+    """Return the locator addresses that are valid only if the control tunnel comes from them."""
     addresses = [locator.address for record in message.records for locator in record.locators]
-    return {address for address in addresses if not _inside(address, peer.spec.allowed_endpoints)}
+    return {
+        address for address in addresses if not _is_inside(address, peer.spec.allowed_endpoints)
+    }
 
 
-def admit(
-    state: State, peer: Peer, message: MapRegister, outer: IPAddress | None
+def _build_command(
+    state: State, peer: Peer, message: MapRegister, underlay: IPAddress | None
 ) -> tuple[Register, int]:
-    """Return the command for a registration, and how many locators it drops; raises RefusedError.
+    """Return the command for a Map-Register, and the number of locators that were dropped.
 
-    ``outer`` is where the peer's control tunnel comes from at present; None: that is not known,
-    and only enrolled locators are accepted.
+    ``underlay`` is the address from which the peer's control tunnel comes. If it is None, only
+    locators that an operator allowed are accepted. Raises RefusedError.
     """
-    name, records = peer.name, message.records
+    records = message.records
     if not 0 < len(records) <= MAX_PREFIXES:
-        raise RefusedError("limit", f"{name}: {len(records)} records")
+        raise RefusedError("limit", f"{peer.name}: {len(records)} records")
     instances = {record.eid.instance for record in records}
     keys = {locator.key or b"" for record in records for locator in record.locators} or {b""}
     if len(instances) > 1 or len(keys) > 1:
-        raise RefusedError("invalid", f"{name}: several instances or keys in one registration")
-    own = (host(peer.control_address),) if peer.control_key else ()
-    allowed, overlay = (*peer.spec.allowed_endpoints, *own), state.overlay(peer.instance)
-    accepted = [tuple(_accepted(record, outer, allowed, overlay)) for record in records]
-    offers = tuple(map(_offer, records, accepted))
+        raise RefusedError("invalid", f"{peer.name}: several instances or keys in one registration")
+    relay_request = (host(peer.control_address),) if peer.control_key else ()
+    allowed = (*peer.spec.allowed_endpoints, *relay_request)
+    overlay = state.overlay(peer.instance)
+    accepted = [tuple(_accept_locators(record, underlay, allowed, overlay)) for record in records]
+    offers = tuple(map(_build_offer, records, accepted))
     for record, offer in zip(records, offers, strict=True):
         if len(offer.locators) > MAX_LOCATORS:
-            raise RefusedError("limit", name)
-        if offer.ttl_minutes and not offer.locators and not any(map(_is_hidden, record.locators)):
-            raise RefusedError("no_locator", name)
+            raise RefusedError("limit", peer.name)
+        lacks_locators = offer.ttl_minutes and not offer.locators
+        if lacks_locators and not any(map(_is_behind_nat, record.locators)):
+            raise RefusedError("no_locator", peer.name)
     command = Register(peer.control_address, message.nonce, instances.pop(), keys.pop(), offers)
     try:
         registration.find_peer(state, command)
     except commands.RefusedError as error:
-        raise RefusedError(refusal(error.refused.reason), error.refused.detail) from error
+        raise RefusedError(_counter_for(error.refused.reason), error.refused.detail) from error
     dropped = sum(len(record.locators) for record in records) - sum(map(len, accepted))
     return command, dropped
 
 
-def _offer(record: Record, locators: tuple[Row, ...]) -> Offer:
+def _build_offer(record: Record, locators: tuple[LocatorRow, ...]) -> Offer:
     prefix = prefix_to_bytes(record.eid.prefix)
-    if record.ttl_minutes == WITHDRAWS:
-        return Offer(prefix, (), WITHDRAWS)
-    rows = tuple(dict.fromkeys(locators))  # in the order that the peer gave
-    return Offer(prefix, rows, min(record.ttl_minutes, MAX_TTL_MINUTES))
+    if record.ttl_minutes == WITHDRAWAL_TTL:
+        return Offer(prefix, (), WITHDRAWAL_TTL)
+    unique_locators = tuple(dict.fromkeys(locators))  # This keeps the peer's order.
+    return Offer(prefix, unique_locators, min(record.ttl_minutes, MAX_TTL_MINUTES))
 
 
-def _accepted(
-    record: Record, outer: IPAddress | None, allowed: Iterable[bytes], overlay: Iterable[bytes]
-) -> Iterator[Row]:
+def _accept_locators(
+    record: Record, underlay: IPAddress | None, allowed: Iterable[bytes], overlay: Iterable[bytes]
+) -> Iterator[LocatorRow]:
+    """Yield the locators of a record that are usable and satisfy the RLOC rule."""
     for locator in record.locators:
         address = locator.address
         if locator.key_revoked or not 0 < locator.port < 65536:
             continue
         if address.is_multicast or address.is_unspecified:
             continue
-        if address == outer or _inside(address, allowed):
-            yield _row(locator, overlay)
+        if address == underlay or _is_inside(address, allowed):
+            yield _locator_row(locator, overlay)
 
 
-def _inside(address: IPAddress, prefixes: Iterable[bytes]) -> bool:
+def _is_inside(address: IPAddress, prefixes: Iterable[bytes]) -> bool:
     return any(map(covers, prefixes, repeat(host(address.packed))))
 
 
-def _is_hidden(locator: Locator) -> bool:
-    """Say whether an agent has this locator behind a NAT."""
-    return locator.key is not None and _inside(locator.private_address or locator.address, _PRIVATE)
+def _is_behind_nat(locator: Locator) -> bool:
+    """Return whether a locator is an agent's and has a private address."""
+    address = locator.private_address or locator.address
+    return locator.key is not None and _is_inside(address, _PRIVATE_PREFIXES)
 
 
-def _row(locator: Locator, overlay: Iterable[bytes]) -> Row:
-    """Keep of a private address only what can be one: other agents send packets there.
+def _locator_row(locator: Locator, overlay: Iterable[bytes]) -> LocatorRow:
+    """Convert a locator to its stored form.
 
-    In an overlay these would come out of the tunnels again.
+    Other agents send packets to its private address, so that address is kept only if it really is
+    private. It must also be outside the overlay, or those packets would loop into the tunnels.
     """
-    private, inside = b"", locator.private_address
-    if inside is not None and _inside(inside, _PRIVATE) and not _inside(inside, overlay):
-        private = inside.packed
-    return Row(locator.address.packed, locator.port, locator.priority, locator.weight, private)
+    private = locator.private_address
+    packed = b""
+    if private and _is_inside(private, _PRIVATE_PREFIXES) and not _is_inside(private, overlay):
+        packed = private.packed
+    return LocatorRow(
+        locator.address.packed, locator.port, locator.priority, locator.weight, packed
+    )
 
 
-class Answered(NamedTuple):
-    """How a registration was answered that changed nothing."""
+class RenewalResult(NamedTuple):
+    """The outcome of a registration that changed nothing."""
 
-    answer: bytes
-    outer: IPAddress | None  # where the control tunnel came from
-    dropped: int  # locators that were not taken
+    answer: bytes  # the Map-Notify, or b"" if the peer asked for none
+    underlay: IPAddress | None  # of the control tunnel at that time
+    dropped_locators: int
 
 
-class Repetitions:
-    """The last registration of each peer that changed nothing: the same bytes need no reading.
+class RenewalCache:
+    """Each peer's last renewal and its result, so that the same bytes need no parsing again.
 
-    Every agent repeats its registration once a minute, to the byte. To read it, to look for the
-    owner of each prefix and to write the answer takes half a millisecond: a hundred thousand agents
-    at one server are a whole processor. So the last answer to each is kept, with the rows that it
-    was made from; while those are the very same it is given again.
+    An agent renews with an identical datagram. Parsing it, finding the owner of each prefix and
+    encoding the answer takes half a millisecond, which adds up with 100,000 agents at one server.
+    A cached result is valid while the rows from which it was computed are unchanged.
     """
 
     def __init__(self) -> None:
-        self._known: dict[int, tuple[bytes, object, Answered]] = {}
+        # By peer number: the datagram, the rows that the result depends on, and the result.
+        self._entries: dict[int, tuple[bytes, object, RenewalResult]] = {}
 
     def __len__(self) -> int:
-        return len(self._known)
+        return len(self._entries)
 
-    def keep(self, state: State, peer: Peer, register: bytes, answered: Answered) -> None:
-        """Remember how a registration was answered from this state."""
-        if peer.number not in self._known and len(self._known) >= MAX_KNOWN:
-            del self._known[next(iter(self._known))]
-        self._known[peer.number] = register, _rows(state, peer), answered
+    def put(self, state: State, peer: Peer, datagram: bytes, result: RenewalResult) -> None:
+        """Store the result that was computed for a datagram from ``state``."""
+        if peer.number not in self._entries and len(self._entries) >= MAX_CACHED_RENEWALS:
+            del self._entries[next(iter(self._entries))]
+        self._entries[peer.number] = (datagram, _dependencies(state, peer), result)
 
-    def find(self, state: State, peer: Peer, register: bytes) -> Answered | None:
-        """Return how the same was answered; None: it is to be read."""
-        known, rows, answered = self._known.get(peer.number, (b"", None, None))
-        return answered if known == register and rows == _rows(state, peer) else None
+    def get(self, state: State, peer: Peer, datagram: bytes) -> RenewalResult | None:
+        """Return the stored result for the same datagram, if it is still valid."""
+        cached, dependencies, result = self._entries.get(peer.number, (b"", None, None))
+        return result if cached == datagram and dependencies == _dependencies(state, peer) else None
 
 
-def _rows(state: State, peer: Peer) -> object:
-    """Return all that the answer to a registration is made from."""
+def _dependencies(state: State, peer: Peer) -> object:
+    """Return a comparable value of all rows on which the answer to a registration depends."""
     last = state.registrations.get(peer.number)
-    taken = last and (last.nonce, last.digest)  # when it was seen last makes no difference
-    held = tuple(state.held.get(peer.number, {}).values())
-    return peer, taken, held, state.instances.get(peer.instance)
+    last_content = last and (last.nonce, last.digest)  # The time of renewal does not matter.
+    mappings = tuple(state.held.get(peer.number, {}).values())
+    return peer, last_content, mappings, state.instances.get(peer.instance)
 
 
 class Registrations:
-    """Decides on the registrations of enrolled peers."""
+    """Serves the Map-Registers of enrolled peers. ``len()`` counts those being committed."""
 
     def __init__(
         self, follower: Follower, tunnels: ControlTunnels, counters: Counter[str], budget: Budget
     ) -> None:
+        self._follower = follower
+        self._tunnels = tunnels
+        self._counters = counters
         self._budget = budget
-        self._follower, self._tunnels, self._counters = follower, tunnels, counters
-        self._repetitions = Repetitions()
-        self._current: dict[Hashable, Admitted] = {}  # by lane, see _lane: being committed
-        self._next: dict[Hashable, Admitted] = {}  # that wait for these
-        self._clones = RateLimiter(
-            1 / 60, 2
-        )  # reports of each peer: the audit trail has room for others
-        self._number = 0  # of the last proposal
-        self._proposed: dict[int, tuple[float, Renew | Hashable]] = {}  # when, and of which lane
-        self._seen: dict[int, None] = {}  # peers that repeated their register: proposed together
-        self._seen_due = 0.0
-        self.took = Histogram()  # from a change's proposal to the answer
+        self._renewal_cache = RenewalCache()
+        self._in_flight: dict[Hashable, ValidRegistration] = {}  # by lane: see _lane_of()
+        self._queued: dict[Hashable, ValidRegistration] = {}  # the next one of each lane
+        self._clone_limit = RateLimiter(1 / 60, 2)  # One peer must not flood the audit trail.
+        self._last_number = 0
+        # By proposal number, oldest first: the time, and the Renew command or the lane.
+        self._proposals: dict[int, tuple[float, Renew | Hashable]] = {}
+        self._renewed: dict[int, None] = {}  # an ordered set of the peers for the next Renew
+        self._next_renew_at = 0.0
+        self.commit_latency = Histogram()  # from the proposal of a change to its acknowledgement
 
     def __len__(self) -> int:
-        return len(self._current)
+        return len(self._in_flight)
 
     def serve(
-        self, peer: Peer, data: bytes, source: Source, now: float, *, looked: bool
+        self, peer: Peer, data: bytes, source: Source, now: float, *, after_dump: bool
     ) -> Iterator[Action]:
-        """Serve a registration; ``looked``: the control interface was polled for it (AwaitDump).
+        """Serve a Map-Register from ``peer``. Raises RefusedError and CodecError.
 
-        Raises RefusedError and CodecError.
+        If its locators need a newer dump of the control interface, this yields AwaitDump, and the
+        datagram comes here a second time with ``after_dump`` set.
         """
         state = self._follower.tables
-        outer = self._outer(peer, MAX_DUMP_AGE_S)
-        known = self._repetitions.find(state, peer, data)
-        if known is not None and known.outer == outer:
-            yield from self._unchanged(peer, source, known, Taken.UNCHANGED, now)
+        underlay = self._underlay_address(peer, MAX_DUMP_AGE_S)
+        cached = self._renewal_cache.get(state, peer, data)
+        if cached is not None and cached.underlay == underlay:
+            yield from self._answer_renewal(peer, source, cached, Taken.UNCHANGED, now)
             return
-        message = read(peer, data)
-        asked = unproven(peer, message)
-        if asked and not looked and self._outer(peer, FRESH_DUMP_S) not in asked:
-            yield AwaitDump(data, source, peer, asked)
+        message = _parse_and_authenticate(peer, data)
+        addresses = _unproven_addresses(peer, message)
+        may_need_dump = addresses and not after_dump
+        if may_need_dump and self._underlay_address(peer, FRESH_DUMP_S) not in addresses:
+            yield AwaitDump(data, source, peer, addresses)
             return
-        command, dropped = admit(state, peer, message, outer)
-        admitted = Admitted(peer, message, command, dropped, source, now)
+        command, dropped = _build_command(state, peer, message, underlay)
+        valid = ValidRegistration(peer, message, command, dropped, source, now)
         is_cloned = message.xtr is not None and SyncToken.of(message.xtr).since == CLONED
-        if is_cloned and self._clones.allows(peer.number, now):
-            addresses = (at.address for offer in command.offers for at in offer.locators)
-            yield Cloned(peer.number, next(addresses, b""))
-        taken = classify(state, peer, command)
-        if taken is Taken.APPLIED or (
-            taken is Taken.UNCHANGED and not is_in_force(state, peer, command)
-        ):
+        if is_cloned and self._clone_limit.allows(peer.number, now):
+            endpoints = (locator.address for offer in command.offers for locator in offer.locators)
+            yield Cloned(peer.number, next(endpoints, b""))
+        outcome = classify(state, peer, command)
+        has_expired = outcome is Taken.UNCHANGED and not is_in_force(state, peer, command)
+        if outcome is Taken.APPLIED or has_expired:
             if not all(is_host(offer.prefix) for offer in command.offers):
                 self._budget.registers.charge(peer.number, now, WIDE_PREFIX_PRICE)
-            yield from self._change(admitted)
+            yield from self._commit(valid)
             return
-        answered = Answered(self._answer(admitted, taken), outer, dropped)
-        yield from self._unchanged(peer, source, answered, taken, now)
-        # The owner of a withdrawn prefix shows only in mappings that are there.
-        withdraws = any(offer.ttl_minutes == WITHDRAWS for offer in command.offers)
-        if taken is Taken.UNCHANGED and not withdraws and not peer.spec.lisp_key:
-            self._repetitions.keep(state, peer, data, answered)
+        result = RenewalResult(self._encode_answer(valid, outcome), underlay, dropped)
+        yield from self._answer_renewal(peer, source, result, outcome, now)
+        # A withdrawal is not cached. The cache notices that a prefix has a new owner only by the
+        # loss of its mapping, and a withdrawn prefix has none.
+        withdraws = any(offer.ttl_minutes == WITHDRAWAL_TTL for offer in command.offers)
+        if outcome is Taken.UNCHANGED and not withdraws and not peer.spec.lisp_key:
+            self._renewal_cache.put(state, peer, data, result)
 
-    def _outer(self, peer: Peer, max_age_s: float) -> IPAddress | None:
+    def _underlay_address(self, peer: Peer, max_age_s: float) -> IPAddress | None:
         try:
             return self._tunnels.underlay_address(peer, max_age_s)
         except DeviceError as error:
             raise RefusedError("tunnel_unknown", str(error)) from error
 
-    def _unchanged(
-        self, peer: Peer, source: Source, answered: Answered, taken: Taken, now: float
+    def _answer_renewal(
+        self, peer: Peer, source: Source, result: RenewalResult, outcome: Taken, now: float
     ) -> Iterator[Action]:
-        """Answer what costs no entry of the log."""
-        self._counters["registration.endpoints_rejected"] += answered.dropped
+        """Answer an unchanged or outdated registration, which needs no log entry of its own."""
+        self._counters["registration.endpoints_rejected"] += result.dropped_locators
         if not self._follower.is_authoritative(now):
             raise RefusedError("registration_no_lease", peer.name)
-        self._counters[f"registration.{taken}"] += 1
-        self._seen[peer.number] = None
-        if answered.answer:
-            yield Send(source, answered.answer)
+        self._counters[f"registration.{outcome}"] += 1
+        self._renewed[peer.number] = None
+        if result.answer:
+            yield Send(source, result.answer)
 
     # ------------------------------------------------------------------------------- changes
 
-    def _change(self, admitted: Admitted) -> Iterator[Action]:
-        """Have a registration committed, after the present one of the same lane."""
-        lane = _lane(admitted)
-        name, current = admitted.peer.name, self._current.get(lane)
+    def _commit(self, valid: ValidRegistration) -> Iterator[Action]:
+        """Propose a registration, or queue it behind the one that is in flight in its lane."""
+        lane = _lane_of(valid)
+        in_flight = self._in_flight.get(lane)
         if not self._follower.is_attached:
-            raise RefusedError("registration_no_replica", name)
-        if current is None:
-            if len(self._current) >= MAX_IN_FLIGHT:
-                raise RefusedError("register_overload", name)
-            self._counters["registration.endpoints_rejected"] += admitted.dropped
-            self._current[lane] = admitted
-            yield self._propose(lane, admitted.command, admitted.at)
+            raise RefusedError("registration_no_replica", valid.peer.name)
+        if in_flight is None:
+            if len(self._in_flight) >= MAX_IN_FLIGHT:
+                raise RefusedError("register_overload", valid.peer.name)
+            self._counters["registration.endpoints_rejected"] += valid.dropped_locators
+            self._in_flight[lane] = valid
+            yield self._propose(lane, valid.command, valid.started_at)
             return
         self._counters["registration.coalesced"] += 1
-        waiting, nonce = self._next.get(lane), admitted.message.nonce
-        if admitted.command == current.command:
-            self._current[lane] = admitted
-        elif waiting is None or admitted.peer.spec.lisp_key or nonce >= waiting.message.nonce:
-            self._next[lane] = admitted
+        queued = self._queued.get(lane)
+        if valid.command == in_flight.command:  # a retransmission
+            self._in_flight[lane] = valid
+        elif (
+            queued is None
+            or valid.peer.spec.lisp_key
+            or valid.message.nonce >= queued.message.nonce
+        ):
+            self._queued[lane] = valid  # A plain LISP client's nonces have no order.
 
-    def _propose(self, what: Renew | Hashable, command: Register | Renew, now: float) -> Propose:
-        self._number += 1
-        self._proposed[self._number] = now, what
-        return Propose(self._number, command)
+    def _propose(self, context: Renew | Hashable, command: Register | Renew, now: float) -> Propose:
+        self._last_number += 1
+        self._proposals[self._last_number] = (now, context)
+        return Propose(self._last_number, command)
 
-    def ended(self, end: ProposeResult, now: float) -> Iterator[Action]:
-        """Answer the registration that was committed, and propose the one after it."""
-        _, what = self._proposed.pop(end.number, (0.0, None))
-        if isinstance(what, Renew):
-            if not end.applied:
-                self._seen |= dict.fromkeys(what.peers)
+    def on_propose_result(self, result: ProposeResult, now: float) -> Iterator[Action]:
+        """Acknowledge a committed registration, and propose the next one of its lane."""
+        _, context = self._proposals.pop(result.number, (0.0, None))
+        if isinstance(context, Renew):
+            if not result.applied:
+                self._renewed |= dict.fromkeys(context.peers)
             return
-        admitted, waiting = self._current.pop(what, None), self._next.pop(what, None)
-        if admitted is None:
+        valid = self._in_flight.pop(context, None)
+        queued = self._queued.pop(context, None)
+        if valid is None:
             return
-        if end.applied and self._follower.is_whole:
+        if result.applied and self._follower.is_up_to_date:
             self._counters["registration.committed"] += 1
-            self.took.observe(now - admitted.at)
-            taken = classify(self._follower.tables, admitted.peer, admitted.command)
-            answer = self._answer(admitted, taken)
+            self.commit_latency.observe(now - valid.started_at)
+            outcome = classify(self._follower.tables, valid.peer, valid.command)
+            answer = self._encode_answer(valid, outcome)
             if answer:
-                yield Send(admitted.source, answer)
-        elif end.refused is not None:
-            self._counters[f"rejected.{refusal(end.refused)}"] += 1
+                yield Send(valid.source, answer)
+        elif result.refused is not None:
+            self._counters[f"rejected.{_counter_for(result.refused)}"] += 1
         else:
             self._counters["registration.not_committed"] += 1
-        if waiting is not None:
-            yield from self._change(structs.replace(waiting, at=now))
+        if queued is not None:
+            yield from self._commit(structs.replace(queued, started_at=now))
 
     # -------------------------------------------------------------------------------- answers
 
-    def _answer(self, admitted: Admitted, taken: Taken) -> bytes:
-        """Return the Map-Notify for a registration (RFC 9301, section 5.7); b"": it asks for none.
+    def _encode_answer(self, valid: ValidRegistration, outcome: Taken) -> bytes:
+        """Encode the Map-Notify for a registration (RFC 9301, 5.7), or b"" if it asks for none.
 
-        It carries what is in force after the registration: its nonce, or the stored one where that
-        was newer, the accepted records with their versions, and with TTL 0 what was withdrawn. It
-        is authenticated as the registration is.
+        It shows the state after the registration: the accepted records with their versions, and
+        withdrawn records with TTL 0. An outdated registration gets the stored nonce and mappings
+        instead. The answer is authenticated in the same way as the Map-Register.
         """
-        message, peer = admitted.message, admitted.peer
+        message = valid.message
         if not message.want_notify:
             return b""
         nonce = message.nonce
-        if taken is Taken.OUTDATED:
-            nonce = self._follower.tables.registrations[peer.number].nonce
-        records = list(self._records(admitted, taken))
+        if outcome is Taken.OUTDATED:
+            nonce = self._follower.tables.registrations[valid.peer.number].nonce
+        records = list(self._encode_records(valid, outcome))
         xtr = message.xtr.xtr_id + message.xtr.site_id if message.xtr else b""
         header = map_notify_header(nonce, len(records), identified=bool(xtr))
         datagram = b"".join((header, *records, xtr))
-        key = peer.spec.lisp_key
+        key = valid.peer.spec.lisp_key
         return sign_like(datagram, message.authentication, key) if key else datagram
 
-    def _records(self, admitted: Admitted, taken: Taken) -> Iterator[bytes]:
-        state, command = self._follower.tables, admitted.command
-        network = state.instances.get(command.instance)
-        early = network is None or network.early_packets
-        held = state.held.get(admitted.peer.number, {})
+    def _encode_records(self, valid: ValidRegistration, outcome: Taken) -> Iterator[bytes]:
+        state = self._follower.tables
+        command = valid.command
+        instance_row = state.instances.get(command.instance)
+        early = instance_row is None or instance_row.early_packets
+        mappings = state.held.get(valid.peer.number, {})
         offered = [(command.instance, offer.prefix) for offer in command.offers]
-        for instance, prefix in sorted(held) if taken is Taken.OUTDATED else offered:
-            if (mapping := held.get((instance, prefix))) is None:
+        for instance, prefix in sorted(mappings) if outcome is Taken.OUTDATED else offered:
+            if (mapping := mappings.get((instance, prefix))) is None:
                 eid = Eid(prefix_from_bytes(prefix), instance)
-                yield encode_record(Record(eid, ttl_minutes=0))
+                yield encode_record(Record(eid, ttl_minutes=WITHDRAWAL_TTL))
             elif mapping.data_key:
-                yield record_bytes(mapping, early=early)
-            else:  # a plain LISP client knows neither versions nor early packets
-                yield record_bytes(structs.replace(mapping, version=0))
+                yield encode_mapping(mapping, early=early)
+            else:  # A plain LISP client knows neither Map-Versions nor early packets.
+                yield encode_mapping(structs.replace(mapping, version=0))
 
-    # ----------------------------------------------------------------------------------- time
+    # --------------------------------------------------------------------------------- timers
 
     def tick(self, now: float) -> Iterator[Action]:
-        """Forget what did not end in time, and propose to note the peers that were seen."""
-        while self._proposed:
-            number, (at, _) = next(iter(self._proposed.items()))
-            if at + TIMEOUT_S > now:
+        """Fail the proposals that have timed out, and propose the collected renewals."""
+        while self._proposals:
+            number, (proposed_at, _) = next(iter(self._proposals.items()))
+            if proposed_at + PROPOSAL_TIMEOUT_S > now:
                 break
-            yield from self.ended(ProposeResult(number, applied=False), now)
-        if self._seen and self._follower.is_attached and now >= self._seen_due:
-            self._seen_due = now + SEEN_EVERY_S
-            peers, self._seen = iter(self._seen), {}
+            yield from self.on_propose_result(ProposeResult(number, applied=False), now)
+        if self._renewed and self._follower.is_attached and now >= self._next_renew_at:
+            self._next_renew_at = now + RENEW_INTERVAL_S
+            peers = iter(self._renewed)
+            self._renewed = {}
             while batch := tuple(islice(peers, MAX_BATCH)):
-                seen = Renew(batch)
-                yield self._propose(seen, seen, now)
+                renew = Renew(batch)
+                yield self._propose(renew, renew, now)
 
     def next_due(self) -> float:
-        """Return when tick() has something to do."""
-        times = [at + TIMEOUT_S for at, _ in islice(self._proposed.values(), 1)]
-        if self._seen and self._follower.is_attached:
-            times.append(self._seen_due)
+        """Return the time at which ``tick`` has work to do, or infinity."""
+        oldest = islice(self._proposals.values(), 1)
+        times = [proposed_at + PROPOSAL_TIMEOUT_S for proposed_at, _ in oldest]
+        if self._renewed and self._follower.is_attached:
+            times.append(self._next_renew_at)
         return min(times, default=inf)
 
-    def detached(self) -> None:
-        """Forget what was proposed: the replica is gone."""
-        self._counters["registration.not_committed"] += len(self._current)
-        self._current.clear()
-        self._next.clear()
-        for _, what in self._proposed.values():
-            if isinstance(what, Renew):
-                self._seen |= dict.fromkeys(what.peers)
-        self._proposed.clear()
+    def on_replica_detached(self) -> None:
+        """Drop all proposed registrations, which agents repeat. Keep the renewals for a retry."""
+        self._counters["registration.not_committed"] += len(self._in_flight)
+        self._in_flight.clear()
+        self._queued.clear()
+        for _, context in self._proposals.values():
+            if isinstance(context, Renew):
+                self._renewed |= dict.fromkeys(context.peers)
+        self._proposals.clear()
 
 
-def _lane(admitted: Admitted) -> Hashable:
-    """Give one lane to an agent, and one to each set of prefixes of a plain LISP client."""
-    if not admitted.peer.spec.lisp_key:
-        return admitted.peer.number
-    return admitted.peer.number, tuple(offer.prefix for offer in admitted.command.offers)
+def _lane_of(valid: ValidRegistration) -> Hashable:
+    """Return a registration's *lane*: registrations in one lane are committed one at a time.
+
+    An agent has one lane. A plain LISP client has one for each set of prefixes.
+    """
+    if not valid.peer.spec.lisp_key:
+        return valid.peer.number
+    return valid.peer.number, tuple(offer.prefix for offer in valid.command.offers)

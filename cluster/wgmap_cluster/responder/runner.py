@@ -1,4 +1,7 @@
-"""The responder process: one UDP socket, one link to the replica, one service between them."""
+"""The responder's I/O: connects ``Service`` to the LISP socket, the replica and the clock.
+
+All work runs on one event loop, in short slices, so that a lookup never waits long.
+"""
 
 import asyncio
 import socket
@@ -19,58 +22,61 @@ from wgmap_cluster.responder.backlog import Backlog, is_lookup
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.stream.messages import SOCKET_NAME, Link, ToFollower, ToReplica, connect
 
-MAX_SLEEP_S = 0.05  # the first pause before a notification is repeated
+MAX_SLEEP_S = 0.05  # between two ticks; it equals a notification's first retry interval
 MIN_SLEEP_S = 0.005
-# Reading is much faster than serving, so a flood is sorted (and shed) here and not in the kernel's
-# buffer, which has no classes.
-READ_A_TURN = 256
-SERVE_S = 0.0005  # then new datagrams are read: one may be of the source whose turn is next
-# The same while one source is served alone. For all sources it would cost a third of the capacity.
-SERVE_ALONE_S = 0.0001
-# Small collections, so that no answer waits for more than a few milliseconds. Cycles are rare here
-# (tasks, a connection), so collecting often keeps little alive.
-GARBAGE_S, GARBAGE = 1.0, 5000
-MAX_DUMPS = 4096  # registrations that wait for a poll of the control interface
+# Reading is much faster than serving. A flood is therefore queued and shed in the backlog, which
+# has priorities, rather than in the kernel's socket buffer, which has none.
+READS_PER_TURN = 256
+# After this much work the socket is read again, since a new datagram may be from the next source.
+SLICE_S = 0.0005
+# The slice while a single source is served. Using it always would cost a third of the capacity.
+SINGLE_SOURCE_SLICE_S = 0.0001
+# Frequent, small garbage collections delay no answer by more than a few milliseconds. Reference
+# cycles are rare here (tasks, a connection), so collecting often keeps little garbage alive.
+GC_INTERVAL_S = 1.0
+GC_MAX_NEW_OBJECTS = 5000
+MAX_DUMP_WAITERS = 4096  # registrations that wait for a dump of the control interface
 _LOG = Log("responder")
 
 
 class Responder:
-    """Executes what the service decides."""
+    """Passes events to a ``Service``, and executes the actions that it returns."""
 
     def __init__(self, service: Service, udp: socket.socket, state_dir: Path) -> None:
-        """Take over a bound, non-blocking UDP socket; the replica's is in the state directory."""
+        """Take over a bound, non-blocking UDP socket. The replica listens in ``state_dir``."""
         self._service = service
-        self._dumps: set[asyncio.Task[None]] = set()  # for registrations that wait for them
-        self._udp = UdpEndpoint(udp, self._datagram, READ_A_TURN, after=self._after_reading)
+        self._udp = UdpEndpoint(udp, self._on_datagram, READS_PER_TURN, after=self._on_batch_read)
         self._backlog = Backlog(service.counters)
-        self._serving = False  # in a later turn of the loop
-        self._at_once_since = 0.0  # lookups are answered as they are read; 0: none was read yet
-        self._last_served = ""  # address of the source
-        self._socket = state_dir / SOCKET_NAME
-        self._reading = False
+        self._dump_waiters: set[asyncio.Task[None]] = set()
+        self._replica_socket = state_dir / SOCKET_NAME
         self._link: Link[ToReplica, ToFollower] | None = None
-        self._is_ready = False  # since the first lease
-        self._wake = asyncio.Event()  # the service has work for tick() now
+        self._is_reading = False  # True once the first snapshot has arrived
+        self._is_ready = False  # True once the first lease has arrived
+        self._is_serve_scheduled = False
+        self._batch_started_at = 0.0  # the time of the current read batch's first lookup, or 0
+        self._last_source = ""  # the address that was served last
+        self._tick_now = asyncio.Event()
 
     async def run(self) -> NoReturn:
         """Serve until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._tick())
-                tasks.create_task(collector.collect(GARBAGE_S, max_new=GARBAGE))
-                tasks.create_task(self._follow())
+                tasks.create_task(self._run_timers())
+                tasks.create_task(collector.collect(GC_INTERVAL_S, max_new=GC_MAX_NEW_OBJECTS))
+                tasks.create_task(self._follow_replica())
                 tasks.create_task(watchdog.heartbeat())
         finally:
             self._udp.stop()
-        raise AssertionError("the tasks have no end")
+        raise AssertionError("the tasks never return")
 
-    async def _follow(self) -> NoReturn:
+    async def _follow_replica(self) -> NoReturn:
+        """Stay connected to the replica, and reconnect when it restarts."""
         while True:
-            self._link = await connect(self._socket)
+            self._link = await connect(self._replica_socket)
             _LOG.info("attached", index=self._service.follower.tables.index)
-            self._do(self._service.on_replica_attached(now()))
+            self._execute(self._service.on_replica_attached(now()))
             try:
-                await self._listen(self._link)
+                await self._read_link(self._link)
             except (EOFError, ConnectionError) as error:
                 _LOG.warning("detached", reason=error, index=self._service.follower.tables.index)
             finally:
@@ -78,112 +84,117 @@ class Responder:
                 self._link = None
                 self._service.on_replica_detached()
 
-    async def _listen(self, link: Link[ToReplica, ToFollower]) -> NoReturn:
-        worked_s = 0.0  # across receptions too: what is buffered comes without a turn of the loop
+    async def _read_link(self, link: Link[ToReplica, ToFollower]) -> NoReturn:
+        # The sum spans calls of receive(), which returns buffered messages without yielding.
+        worked_s = 0.0
         while True:
             for message in await link.receive():
-                self._do(self._service.on_replica_message(message, began := now()))
-                if self._service.is_notifying(began):
-                    self._wake.set()
-                worked_s += now() - began
-                if worked_s > SERVE_S:
-                    await asyncio.sleep(0)  # lookups may have come, and packets wait for them
+                started_at = now()
+                self._execute(self._service.on_replica_message(message, started_at))
+                if self._service.is_notifying(started_at):
+                    self._tick_now.set()
+                worked_s += now() - started_at
+                if worked_s > SLICE_S:
+                    await asyncio.sleep(0)  # Let the loop serve lookups that have arrived.
                     worked_s = 0.0
-            if not self._reading and self._service.follower.has_tables:
-                # Until then the kernel keeps them: none is lost while a responder restarts.
-                self._reading = True
+            if not self._is_reading and self._service.follower.has_tables:
+                # The kernel has buffered the datagrams so far, so a restart loses none.
+                self._is_reading = True
                 self._udp.start()
             if not self._is_ready and self._service.follower.is_authoritative(now()):
                 self._is_ready = True
                 self._service.announce()
                 watchdog.notify(watchdog.READY)
 
-    async def _tick(self) -> NoReturn:
+    async def _run_timers(self) -> NoReturn:
         while True:
-            self._do(self._service.tick(now()))
+            self._execute(self._service.tick(now()))
             if self._service.is_notifying(now()):
-                await asyncio.sleep(0)  # the rest follows as soon as lookups have had their turn
+                await asyncio.sleep(0)  # Continue as soon as lookups have had their turn.
                 continue
-            wait = self._service.next_tick(now()) - now()
-            self._wake.clear()
+            delay_s = self._service.next_tick(now()) - now()
+            self._tick_now.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(max(wait, MIN_SLEEP_S), MAX_SLEEP_S)):
-                    await self._wake.wait()
+                async with asyncio.timeout(min(max(delay_s, MIN_SLEEP_S), MAX_SLEEP_S)):
+                    await self._tick_now.wait()
 
-    def _datagram(self, data: bytes, source: SocketAddress) -> None:
-        where = source[0], source[1]
-        at = now()
-        if not self._service.admit(data, where, at):
+    def _on_datagram(self, data: bytes, socket_address: SocketAddress) -> None:
+        source = (socket_address[0], socket_address[1])
+        received_at = now()
+        if not self._service.admit(data, source, received_at):
             return
-        if self._is_at_once(data, where[0], at):
-            self._do(self._service.serve(data, where, at))
-            self._service.lookup_latency.observe(now() - at)
+        if self._may_skip_backlog(data, source[0], received_at):
+            self._execute(self._service.serve(data, source, received_at))
+            self._service.lookup_latency.observe(now() - received_at)
         else:
-            self._backlog.add(data, where, at)
+            self._backlog.add(data, source, received_at)
 
-    def _is_at_once(self, data: bytes, address: str, at: float) -> bool:
-        """Say whether to answer a lookup before more is read.
+    def _may_skip_backlog(self, data: bytes, address: str, received_at: float) -> bool:
+        """Return whether to serve a datagram before the next one is read.
 
-        While nothing waits that delays no other datagram by more than SERVE_S. What comes after
-        that time is sorted.
+        This applies to lookups while the backlog is empty, and only for one slice of each read
+        batch. It therefore delays no other datagram by more than SLICE_S.
         """
-        if self._backlog.waiting or not is_lookup(data):
+        if self._backlog.size or not is_lookup(data):
             return False
-        if not self._at_once_since:
-            self._at_once_since = at
-        return at < self._at_once_since + self._slice_s(address)
+        if not self._batch_started_at:
+            self._batch_started_at = received_at
+        return received_at < self._batch_started_at + self._update_slice_s(address)
 
-    def _slice_s(self, address: str) -> float:
-        """Note which source is served, and return for how long to serve without reading."""
-        is_alone = address == self._last_served
-        self._last_served = address
-        return SERVE_ALONE_S if is_alone else SERVE_S
+    def _update_slice_s(self, address: str) -> float:
+        """Record which source is being served, and return the length of the current slice."""
+        is_same_source = address == self._last_source
+        self._last_source = address
+        return SINGLE_SOURCE_SLICE_S if is_same_source else SLICE_S
 
-    def _after_reading(self) -> None:
-        self._at_once_since = 0.0
-        if self._backlog.waiting and not self._serving:
-            self._serve()  # without a turn of the loop: nothing else waits
+    def _on_batch_read(self) -> None:
+        self._batch_started_at = 0.0
+        if self._backlog.size and not self._is_serve_scheduled:
+            self._serve_backlog()  # Nothing else waits, so a turn of the loop would only add delay.
 
-    def _serve_soon(self) -> None:
-        if not self._serving:
-            self._serving = True
-            asyncio.get_running_loop().call_soon(self._serve)
+    def _schedule_serve(self) -> None:
+        if not self._is_serve_scheduled:
+            self._is_serve_scheduled = True
+            asyncio.get_running_loop().call_soon(self._serve_backlog)
 
-    def _serve(self) -> None:
-        self._serving = False  # whatever happens here
-        began = at = now()
-        for waiting in self._backlog.take():
-            if not self._backlog.is_late(waiting, at):
-                self._do(self._service.serve(waiting.data, waiting.source, at, waiting.until))
-            at = now()  # the end of this one and the beginning of the next: the clock is not free
-            if is_lookup(waiting.data):
-                self._service.lookup_latency.observe(at - waiting.at)
-            if at - began > self._slice_s(waiting.source[0]):
+    def _serve_backlog(self) -> None:
+        """Serve queued datagrams for one slice, and schedule another slice if some remain."""
+        self._is_serve_scheduled = False  # This comes first, so an exception cannot leave it set.
+        started_at = now()
+        time_s = started_at
+        for queued in self._backlog.drain():
+            if not self._backlog.shed_if_late(queued, time_s):
+                actions = self._service.serve(queued.data, queued.source, time_s, queued.deadline)
+                self._execute(actions)
+            time_s = now()  # The clock is not free, so this also serves as the next start time.
+            if is_lookup(queued.data):
+                self._service.lookup_latency.observe(time_s - queued.received_at)
+            if time_s - started_at > self._update_slice_s(queued.source[0]):
                 break
-        if self._backlog.waiting:
-            self._serve_soon()
+        if self._backlog.size:
+            self._schedule_serve()
 
-    def _do(self, actions: Iterable[Action]) -> None:
+    def _execute(self, actions: Iterable[Action]) -> None:
         for action in actions:
             if isinstance(action, Send):
                 self._udp.send(action.datagram, action.destination)
             elif isinstance(action, Requeue):
                 self._backlog.add(action.data, action.source, now(), action.deadline)
-                self._serve_soon()
+                self._schedule_serve()
             elif isinstance(action, AwaitDump):
-                if len(self._dumps) >= MAX_DUMPS:
+                if len(self._dump_waiters) >= MAX_DUMP_WAITERS:
                     self._service.counters["shed.look"] += 1
                     continue
-                task = asyncio.create_task(self._dump(action))
-                self._dumps.add(task)
-                task.add_done_callback(self._dumps.discard)
+                task = asyncio.create_task(self._requeue_after_dump(action))
+                self._dump_waiters.add(task)
+                task.add_done_callback(self._dump_waiters.discard)
             elif self._link is None or not self._link.send(action):
                 self._service.counters["feed.dropped"] += 1
 
-    async def _dump(self, wanted: AwaitDump) -> None:
+    async def _requeue_after_dump(self, action: AwaitDump) -> None:
         try:
-            await self._service.tunnels.locate(wanted.peer, wanted.asked)
-            self._do([Requeue(wanted.data, wanted.source, now() + FRESH_DUMP_S)])
+            await self._service.tunnels.locate(action.peer, action.addresses)
+            self._execute([Requeue(action.data, action.source, now() + FRESH_DUMP_S)])
         except DeviceError as error:
             self._service.counters["rejected.tunnel_unknown"] += 1
             _LOG.warning("cannot tell where a control tunnel comes from", reason=error)

@@ -1,6 +1,7 @@
-"""The map service: datagrams and the replica's stream in, datagrams out. Pure, bounded.
+"""The responder's logic, without I/O: dispatches datagrams, replica messages and timers.
 
-Everything that is refused is counted under a reason; nothing that an agent sends raises.
+Methods take the current time and return ``actions`` for the runner to execute. No datagram can
+cause an exception: a refused one is dropped and counted as ``rejected.<reason>``.
 """
 
 import random
@@ -25,9 +26,10 @@ from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.joining import Joining
-from wgmap_cluster.responder.limits import Budget, Settings, packets, register_price
+from wgmap_cluster.responder.limits import Budget, Settings, packet_count, register_price
 from wgmap_cluster.responder.lookups import Lookups, Refreshes
 from wgmap_cluster.responder.notifier import Notifier
+from wgmap_cluster.responder.outbox import XTR_ID_BIT
 from wgmap_cluster.responder.registrations import Registrations
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import (
@@ -44,206 +46,223 @@ from wgmap_cluster.stream.messages import (
     ToFollower,
 )
 
-NOTE_EVERY_S = 1.0
-PERIOD_S = 30.0  # an agent that sent something is reachable until the end of the next one
-_I = 0x02  # in the first byte of types 3 to 5: an I field is the end of the datagram
-_UNAUTHENTICATED = bytes(4)  # key id, algorithm and length where the tunnel is the proof
+NOTE_EVERY_S = 1.0  # between two reports of the counters to the replica
+# An agent counts as reachable in the period in which it sent something, and in the next one.
+REACHABLE_PERIOD_S = 30.0
+_REGISTER_HEADER_BYTES = 16  # up to the authentication data (RFC 9301, section 5.6)
+_NO_AUTHENTICATION = bytes(4)  # the header's Key ID, Algorithm ID and length in a control tunnel
 _LOG = Log("responder.service")
 
 
 class Service:
-    """One responder's decisions."""
+    """The state and the decisions of one responder."""
 
     def __init__(self, settings: Settings, rng: random.Random, tunnels: ControlTunnels) -> None:
         self.tunnels = tunnels
         self.counters: Counter[str] = Counter()
         self.follower = Follower(settings.relay)
         self.budget = Budget(settings)
+        self.lookup_latency = Histogram(FINE_S)  # from reading a lookup to sending its answer
         self._notifier = Notifier(self.follower, settings, rng, self.counters, self.budget)
-        self._refreshes = Refreshes(self.follower, settings.timeout_s, self.counters)
+        self._refreshes = Refreshes(self.follower, settings.refresh_timeout_s, self.counters)
         self._lookups = Lookups(
             self.follower, self._notifier, self._refreshes, self.counters, self.budget
         )
         self._registrations = Registrations(self.follower, tunnels, self.counters, self.budget)
         self._joining = Joining(self.follower, self.counters)
         self._join_limit = RateLimiter(*settings.joins)
-        self._note_at = 0.0
-        self._reachable: set[int] = set()  # agents, in this period
-        self._formerly_reachable: set[int] = set()  # in the last one, but not in this one
-        self._period_ends = 0.0
-        self.lookup_latency = Histogram(FINE_S)  # from the reading of a lookup to its answer
+        self._next_note_at = 0.0
+        self._heard_this_period: set[int] = set()
+        self._heard_last_period: set[int] = set()  # without those that were heard again
+        self._period_ends_at = 0.0
 
     # --------------------------------------------------------------------------- datagrams
 
     def admit(self, data: bytes, source: Source, now: float) -> bool:
-        """Say whether to serve a datagram: it is of a peer, or an invitation, within its limits.
+        """Charge a datagram to its sender, and return whether it may be served.
 
-        Cheap, and asked before anything waits: a flood from one peer leaves room for the others.
+        The sender must be an enrolled peer or an invited host, and within its rate limit. This
+        check is cheap and precedes the backlog, so one peer's flood leaves room for the others.
         """
         peer = self.follower.tables.peer_at(source[0])
         if peer is None:
             is_invited = self.follower.tables.invitation_at(source[0]) is not None
             if is_invited and self._join_limit.allows(source[0], now):
                 return True
-            self.counters[f"rejected.{'join_limited' if is_invited else 'unknown_source'}"] += 1
+            self.counters["rejected.join_limited" if is_invited else "rejected.unknown_source"] += 1
             return False
-        kind = data[0] >> 4 if data else 0
-        reason = "limited"
-        if kind == TYPE_MAP_REGISTER:
-            reason = "registration_limited"
+        message_type = data[0] >> 4 if data else 0
+        counter = "rejected.limited"
+        if message_type == TYPE_MAP_REGISTER:
+            counter = "rejected.registration_limited"
             price = register_price(data, len(self.follower.tables.mappings_of(peer.number)))
-            is_paid = self.budget.registers.allows(peer.number, now, price)
+            is_allowed = self.budget.registers.allows(peer.number, now, price)
+        elif message_type == TYPE_MAP_NOTIFY_ACK:
+            is_allowed = self.budget.acks.allows(peer.number, now, packet_count(len(data)))
         else:
-            account = self.budget.acks if kind == TYPE_MAP_NOTIFY_ACK else self.budget.requests
-            is_paid = account.allows(peer.number, now, packets(len(data)))
-        if not is_paid:
-            self.counters[f"rejected.{reason}"] += 1
-        return is_paid
+            is_allowed = self.budget.requests.allows(peer.number, now, packet_count(len(data)))
+        if not is_allowed:
+            self.counters[counter] += 1
+        return is_allowed
 
     def serve(
-        self, data: bytes, source: Source, now: float, until: float | None = None
+        self, data: bytes, source: Source, now: float, deadline: float | None = None
     ) -> Iterator[Action]:
-        """Serve a datagram that was admitted; each action is to be done before the next is asked.
+        """Serve an admitted datagram. Execute each action before taking the next one.
 
-        With ``until`` it waited for something: see Again.
+        ``deadline`` is set if the datagram was requeued: see ``actions.Requeue``.
         """
         try:
-            yield from self._serve(data, source, now, until)
+            yield from self._dispatch(data, source, now, deadline)
         except RefusedError as refused:
             self.counters[f"rejected.{refused.reason}"] += 1
             _LOG.debug("refused", reason=refused.reason, detail=refused.detail)
         except CodecError:
             self.counters["rejected.malformed"] += 1
 
-    def _serve(
-        self, data: bytes, source: Source, now: float, until: float | None
+    def _dispatch(
+        self, data: bytes, source: Source, now: float, deadline: float | None
     ) -> Iterable[Action]:
         peer = self.follower.tables.peer_at(source[0])
         if peer is None:
             invitation = self.follower.tables.invitation_at(source[0])
-            if invitation is None:  # or it was revoked while its datagram waited
+            if invitation is None:  # The sender was revoked while its datagram was queued.
                 raise RefusedError("unknown_source")
             return self._joining.serve(invitation, data, source, now)
-        if now >= self._period_ends:
-            self._next_period(now)
-        self._reachable.add(peer.number)
-        self._formerly_reachable.discard(peer.number)
-        kind = data[0] >> 4 if data else 0
-        if kind in (TYPE_MAP_REQUEST, TYPE_ENCAPSULATED):
-            return self._lookups.serve(peer, data, source, now, until)
-        if kind == TYPE_MAP_REGISTER:
-            return self._register(data, source, peer, now, looked=until is not None)
-        if kind == TYPE_MAP_NOTIFY_ACK:
-            return self._acknowledged(data, peer, now)
-        is_lisp = kind in (TYPE_MAP_REPLY, TYPE_MAP_NOTIFY)
+        if now >= self._period_ends_at:
+            self._start_period(now)
+        self._heard_this_period.add(peer.number)
+        self._heard_last_period.discard(peer.number)
+        message_type = data[0] >> 4 if data else 0
+        if message_type in (TYPE_MAP_REQUEST, TYPE_ENCAPSULATED):
+            return self._lookups.serve(peer, data, source, now, deadline)
+        if message_type == TYPE_MAP_REGISTER:
+            return self._on_map_register(data, source, peer, now, after_dump=deadline is not None)
+        if message_type == TYPE_MAP_NOTIFY_ACK:
+            return self._on_map_notify_ack(data, peer, now)
+        is_lisp = message_type in (TYPE_MAP_REPLY, TYPE_MAP_NOTIFY)
         raise RefusedError("unexpected_type" if is_lisp else "malformed")
 
-    def _acknowledged(self, ack: bytes, peer: Peer, now: float) -> list[Action]:
-        reports = self._notifier.outboxes.acknowledged(peer.number, ack, now)
-        token = ack[-SYNC_TOKEN_BYTES:] if ack[0] & _I else b""
-        return reports + self._notifier.outboxes.received(peer, token, now)
+    def _on_map_notify_ack(self, ack: bytes, peer: Peer, now: float) -> list[Action]:
+        reports = self._notifier.outboxes.on_ack(peer.number, ack, now)
+        token = ack[-SYNC_TOKEN_BYTES:] if ack[0] & XTR_ID_BIT else b""
+        return reports + self._notifier.outboxes.on_agent_message(peer, token, now)
 
-    def _register(
-        self, data: bytes, source: Source, peer: Peer, now: float, *, looked: bool
+    def _on_map_register(
+        self, data: bytes, source: Source, peer: Peer, now: float, *, after_dump: bool
     ) -> Iterator[Action]:
-        if not looked:
+        if not after_dump:
             self.counters["registration.received"] += 1
-            is_marked = data[0] & _I and data[12:16] == _UNAUTHENTICATED
-            has_token = is_marked and len(data) >= 16 + SYNC_TOKEN_BYTES
+            # A signed message is from a plain LISP client, whose xTR-ID is not a sync token.
+            has_token = (
+                data[0] & XTR_ID_BIT
+                and data[12:_REGISTER_HEADER_BYTES] == _NO_AUTHENTICATION
+                and len(data) >= _REGISTER_HEADER_BYTES + SYNC_TOKEN_BYTES
+            )
             token = data[-SYNC_TOKEN_BYTES:] if has_token else b""
-            yield from self._notifier.outboxes.received(peer, token, now)
-        yield from self._registrations.serve(peer, data, source, now, looked=looked)
+            yield from self._notifier.outboxes.on_agent_message(peer, token, now)
+        yield from self._registrations.serve(peer, data, source, now, after_dump=after_dump)
 
     # -------------------------------------------------------------------------- the replica
 
     def on_replica_attached(self, now: float) -> list[Action]:
-        """Tell a replica that is there now which tables we have."""
+        """Tell a newly connected replica at which log index the change stream should resume."""
         self.follower.is_attached = True
-        self._note_at = now
+        self._next_note_at = now
         tables = self.follower.tables
         return [Attach(tables.index, tables.cluster.id)]
 
     def announce(self) -> None:
-        """Begin to tell all agents of this responder. Call it once, when it is authoritative."""
+        """Start telling all agents about this responder. Call it once, after the first lease."""
         self._notifier.announce()
 
     def on_replica_detached(self) -> None:
-        """Continue with what we have: the replica is gone."""
-        self.follower.detached()
-        self._refreshes.detached()
-        self._registrations.detached()
+        """Drop the work that waits for the replica. Lookups continue from the current tables."""
+        self.follower.on_replica_detached()
+        self._refreshes.on_replica_detached()
+        self._registrations.on_replica_detached()
 
     def on_replica_message(self, message: ToFollower, now: float) -> list[Action]:
-        """Take in a message of the replica."""
+        """Handle one message of the change stream."""
         match message:
             case Frame():
-                return self._follow(message, now)
+                return self._on_frame(message, now)
             case Lease(until):
                 self.follower.lease_until = until
                 return []
             case ProposeResult():
-                return [*self._registrations.ended(message, now), *self._joining.ended(message)]
+                return [
+                    *self._registrations.on_propose_result(message, now),
+                    *self._joining.on_propose_result(message),
+                ]
             case BarrierDone(number, ok):
-                return self._refreshes.done(number, now, ok=ok and self.follower.is_whole)
+                is_visible = ok and self.follower.is_up_to_date
+                return self._refreshes.on_barrier_done(number, now, ok=is_visible)
             case PeerQuery():
-                return [self._notifier.contacts(message, now)]
+                return [self._notifier.list_contacts(message, now)]
             case Returned() | ReplicaStatus():
-                return []  # for the admin process
+                return []  # These are meant for the admin process.
 
-    def _follow(self, frame: Frame, now: float) -> list[Action]:
-        former = self.follower.tables
-        effects = self.follower.take(frame)
-        if self.follower.tables is not former:
-            self.follower.retire(former, self._notifier.subjects())
-            return self._compare(now)
-        actions = self._notifier.changed(effects, now) if frame.rows else []
-        if effects.revoked:  # an operator waits until no server answers with it
-            actions.append(self._note(now))
+    def _on_frame(self, frame: Frame, now: float) -> list[Action]:
+        previous_tables = self.follower.tables
+        effects = self.follower.apply(frame)
+        if self.follower.tables is not previous_tables:  # The frame has completed a snapshot.
+            self.follower.retire(previous_tables, self._notifier.subjects())
+            return self._publish_snapshot_changes(now)
+        actions = self._notifier.on_changes(effects, now) if frame.rows else []
+        if effects.revocations:
+            # Report the new index at once: an operator waits until every server has applied it.
+            actions.append(self._build_note(now))
         return actions
 
-    def _compare(self, now: float) -> list[Action]:
-        """Notify agents of what is different in the present tables, a piece at a time."""
-        pieces = self.follower.dismantle()
-        return [one for effects in pieces for one in self._notifier.changed(effects, now)]
+    def _publish_snapshot_changes(self, now: float) -> list[Action]:
+        """Notify agents of the next chunk of differences between retired and current tables."""
+        actions: list[Action] = []
+        for effects in self.follower.step_retired():
+            actions += self._notifier.on_changes(effects, now)
+        return actions
 
-    # --------------------------------------------------------------------------------- time
+    # ------------------------------------------------------------------------------- timers
 
     def tick(self, now: float) -> list[Action]:
-        """Do what time asks for."""
-        actions = [*self._compare(now), *self._notifier.tick(now), *self._refreshes.tick(now)]
+        """Run the timers that are due, and a bounded amount of background work."""
+        actions = self._publish_snapshot_changes(now)
+        actions += self._notifier.tick(now)
+        actions += self._refreshes.tick(now)
         actions += self._registrations.tick(now)
-        if self.follower.is_attached and now >= self._note_at:
-            self._note_at = now + NOTE_EVERY_S
-            actions.append(self._note(now))
+        if self.follower.is_attached and now >= self._next_note_at:
+            self._next_note_at = now + NOTE_EVERY_S
+            actions.append(self._build_note(now))
         return actions
 
     def next_tick(self, now: float) -> float:
-        """Return when tick() has something to do; infinity: not before something comes in."""
+        """Return the time at which ``tick`` has work to do, or infinity."""
         return min(
             self._notifier.next_due(now),
             self._refreshes.next_due(),
             self._registrations.next_due(),
             now if self.follower.has_retired else inf,
-            self._note_at if self.follower.is_attached else inf,
+            self._next_note_at if self.follower.is_attached else inf,
         )
 
     def is_notifying(self, now: float) -> bool:
-        """Say whether notifications are due that did not fit into the last turn."""
+        """Return whether notifications are due now, because they did not fit into the last turn."""
         return self._notifier.next_due(now) <= now
 
-    def _next_period(self, now: float) -> None:
-        is_next = now < self._period_ends + PERIOD_S
-        self._formerly_reachable = self._reachable if is_next else set()
-        self._reachable = set()
-        self._period_ends = now + PERIOD_S
+    def _start_period(self, now: float) -> None:
+        is_consecutive = now < self._period_ends_at + REACHABLE_PERIOD_S
+        self._heard_last_period = self._heard_this_period if is_consecutive else set()
+        self._heard_this_period = set()
+        self._period_ends_at = now + REACHABLE_PERIOD_S
 
-    def _note(self, now: float) -> ResponderNote:
-        if now >= self._period_ends:
-            self._next_period(now)
+    def _build_note(self, now: float) -> ResponderNote:
+        """Collect the counters, gauges and histograms for the server's status and metrics."""
+        if now >= self._period_ends_at:
+            self._start_period(now)
         tables = self.follower.tables
         gauges = {
             "index": tables.index,
-            "reachable_agents": len(self._reachable) + len(self._formerly_reachable),
+            "reachable_agents": len(self._heard_this_period) + len(self._heard_last_period),
             "refresh.waiting": len(self._refreshes),
             "registration.waiting": len(self._registrations),
             "table.peers": len(tables.peers),
@@ -252,8 +271,8 @@ class Service:
         }
         histograms = {
             "lookup": self.lookup_latency.snapshot(),
-            "registration": self._registrations.took.snapshot(),
-            "peer_notification": self._notifier.outboxes.peer_notifications.snapshot(),
+            "registration": self._registrations.commit_latency.snapshot(),
+            "peer_notification": self._notifier.outboxes.ack_latency.snapshot(),
         }
         counters = {name: value for name, value in self.counters.items() if value}
         return ResponderNote(counters | gauges, histograms)

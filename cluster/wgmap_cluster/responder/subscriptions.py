@@ -1,7 +1,10 @@
-"""Which agents are notified of changes of a subject: soft state, for the TTL of what they know.
+"""The table of subscriptions: which agents are notified when a subject changes (RFC 9437, 5).
 
-Of the million that there may be nearly all are the only one of their subject, so each is one value,
-and only the several of one subject are in a table of their own.
+Subscriptions are soft state. They expire with the TTL of the agent's cached mapping, and are lost
+when the responder restarts.
+
+The table may hold a million of them, so it saves memory in two ways. Most subjects have a single
+subscriber, which is stored without a dictionary. Timestamps that are close share one float object.
 """
 
 from collections import Counter, deque
@@ -13,144 +16,156 @@ from msgspec import Struct
 
 from wgmap_cluster.responder.follower import SERVER_SET
 
-KEPT_S = 0.5  # longer than requested: an agent that asks again within that is noted already
-SAME_S = 0.01  # times so near are one: a number takes memory
-TIDIED = 4  # looked at in one go where too many have ended
-RECENT = 4096  # of peers, that are kept in the order of their beginning
+EXPIRY_SLACK_S = 0.5  # A subscription may last this much longer, so a quick renewal costs nothing.
+TIMESTAMP_PRECISION_S = 0.01
+COMPACTION_STEPS = 4  # entries that each addition checks while the age queue is too long
+MAX_RECENT = 4096  # subscriptions to peers that are listed for operators
 
 
 class Subscription(Struct, frozen=True, gc=False):
-    """An agent was notified of a subject, and is notified of its changes until a time."""
+    """One agent's subscription to one subject. A renewal replaces the object."""
 
     subject: int
     agent: int
-    at: float
-    until: float
+    started_at: float
+    expires_at: float
 
 
-_Several: TypeAlias = dict[int, Subscription]  # by agent, the oldest first
+_ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
 
 
 class Subscriptions:
-    """For each subject (a peer, or the server set) the agents that know its mapping.
+    """The subscribers of each subject, in bounded memory.
 
-    At most ``most_each`` agents a subject and ``most`` in all: the oldest makes room for a new
-    one and counts as ``evicted``. An agent that has ``per_agent`` gets no more, which counts the
-    same: it cannot push out those of all others. Nothing here outlives the process.
+    Beyond ``max_per_subject`` or ``max_total``, the oldest subscription is evicted. An agent with
+    ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody else's. All
+    three cases are counted in ``evicted``.
     """
 
-    def __init__(self, most_each: int, most: int, per_agent: float = inf) -> None:
-        self._per_agent = per_agent
-        self._of_agent: Counter[int] = Counter()
-        self._most_each = most_each
-        self._most = most
-        self._held: dict[int, Subscription | _Several] = {}
-        self._order: deque[Subscription] = deque()  # by age, with some that were renewed or ended
-        self._recent: deque[Subscription] = deque(maxlen=RECENT)
+    def __init__(self, max_per_subject: int, max_total: int, max_per_agent: float = inf) -> None:
+        self._max_per_subject = max_per_subject
+        self._max_total = max_total
+        self._max_per_agent = max_per_agent
+        self._by_subject: dict[int, Subscription | _ByAgent] = {}
         self._count = 0
-        self._at = self._until = 0.0  # the last ones: one object for all that share it
+        self._count_by_agent: Counter[int] = Counter()
+        # Oldest first. Replaced and removed subscriptions stay here until a sweep drops them.
+        self._age_queue: deque[Subscription] = deque()
+        self._recent: deque[Subscription] = deque(maxlen=MAX_RECENT)
+        self._shared_start = 0.0
+        self._shared_expiry = 0.0
         self.evicted = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def add(self, subject: int, agent: int, now: float, until: float) -> None:
-        """Note that an agent is notified of a subject now, and of changes until a time.
-
-        Or KEPT_S longer.
-        """
-        held = self._held.get(subject)
-        known = held.get(agent) if isinstance(held, dict) else held
-        if known is not None and known.agent == agent:
-            if known.until >= until:
+    def add(self, subject: int, agent: int, now: float, expires_at: float) -> None:
+        """Subscribe an agent, or extend its subscription, until at least ``expires_at``."""
+        entry = self._by_subject.get(subject)
+        existing = entry.get(agent) if isinstance(entry, dict) else entry
+        if existing is not None and existing.agent == agent:
+            if existing.expires_at >= expires_at:
                 return
-            self._remove(known)
-        elif self._of_agent[agent] >= self._per_agent:
+            self._remove(existing)
+        elif self._count_by_agent[agent] >= self._max_per_agent:
             self.evicted += 1
             return
-        elif isinstance(held, dict) and len(held) >= self._most_each:
-            self._remove(next(iter(held.values())))
+        elif isinstance(entry, dict) and len(entry) >= self._max_per_subject:
+            self._remove(next(iter(entry.values())))
             self.evicted += 1
-        elif self._count >= self._most:
-            self._remove(next(one for one in iter(self._order.popleft, None) if self._is_held(one)))
+        elif self._count >= self._max_total:
+            self._remove_oldest()
             self.evicted += 1
-        if not self._at <= now < self._at + SAME_S:
-            self._at = now
-        if not until <= self._until < until + KEPT_S:
-            self._until = until + KEPT_S
-        self._put(Subscription(subject, agent, self._at, self._until))
+        if not self._shared_start <= now < self._shared_start + TIMESTAMP_PRECISION_S:
+            self._shared_start = now
+        if not expires_at <= self._shared_expiry < expires_at + EXPIRY_SLACK_S:
+            self._shared_expiry = expires_at + EXPIRY_SLACK_S
+        self._insert(Subscription(subject, agent, self._shared_start, self._shared_expiry))
 
-    def of(self, subject: int, now: float) -> list[int]:
-        """Return the agents that are notified of a subject; forgets those whose time is over."""
-        for one in self._all(subject):
-            if one.until < now:
-                self._remove(one)
-        return [one.agent for one in self._all(subject)]
+    def subscribers(self, subject: int, now: float) -> list[int]:
+        """Remove a subject's expired subscriptions, and return the agents of the others."""
+        for subscription in self._of_subject(subject):
+            if subscription.expires_at < now:
+                self._remove(subscription)
+        return [subscription.agent for subscription in self._of_subject(subject)]
 
     def get(self, subject: int, agent: int, now: float) -> Subscription | None:
-        """Return the subscription of an agent; None: there is none, or its time is over."""
-        held = self._held.get(subject)
-        one = held.get(agent) if isinstance(held, dict) else held
-        return one if one is not None and one.agent == agent and one.until >= now else None
+        """Return an agent's subscription to a subject, or None if it is absent or has expired."""
+        entry = self._by_subject.get(subject)
+        subscription = entry.get(agent) if isinstance(entry, dict) else entry
+        if subscription is None or subscription.agent != agent or subscription.expires_at < now:
+            return None
+        return subscription
 
     def recent(self) -> Iterator[tuple[int, int]]:
-        """Yield (subject, agent) of the newest ones, at most RECENT; some may be over."""
-        return ((one.subject, one.agent) for one in filter(self._is_held, reversed(self._recent)))
+        """Yield at most MAX_RECENT (subject, agent) pairs, newest first. Some may have expired."""
+        for subscription in filter(self._is_current, reversed(self._recent)):
+            yield subscription.subject, subscription.agent
 
     def recent_of(self, subject: int) -> Iterator[tuple[int, int]]:
-        """Yield those of a subject, as recent() does."""
-        return ((one.subject, one.agent) for one in reversed(self._all(subject)))
+        """Yield the (subject, agent) pairs of one subject, newest first. Some may have expired."""
+        for subscription in reversed(self._of_subject(subject)):
+            yield subscription.subject, subscription.agent
 
     def subjects(self) -> list[int]:
-        """Return all that some agent is notified of."""
-        return list(self._held)
+        """Return the subjects that have subscribers."""
+        return list(self._by_subject)
 
     def sweep(self, now: float, count: int) -> None:
-        """Look at the ``count`` oldest and forget those whose time is over."""
-        for _ in range(min(count, len(self._order))):
-            one = self._order.popleft()
-            if not self._is_held(one):
+        """Check the next ``count`` entries of the age queue, and remove those that have expired."""
+        for _ in range(min(count, len(self._age_queue))):
+            subscription = self._age_queue.popleft()
+            if not self._is_current(subscription):
                 continue
-            if one.until < now:
-                self._remove(one)
+            if subscription.expires_at < now:
+                self._remove(subscription)
             else:
-                self._order.append(one)
+                self._age_queue.append(subscription)
 
-    def _all(self, subject: int) -> list[Subscription]:
-        held = self._held.get(subject)
-        if held is None:
+    def _of_subject(self, subject: int) -> list[Subscription]:
+        entry = self._by_subject.get(subject)
+        if entry is None:
             return []
-        return list(held.values()) if isinstance(held, dict) else [held]
+        return list(entry.values()) if isinstance(entry, dict) else [entry]
 
-    def _is_held(self, one: Subscription) -> bool:
-        held = self._held.get(one.subject)
-        return (held.get(one.agent) if isinstance(held, dict) else held) is one
+    def _is_current(self, subscription: Subscription) -> bool:
+        """Return whether this very object is in the table: it was neither replaced nor removed."""
+        entry = self._by_subject.get(subscription.subject)
+        return (entry.get(subscription.agent) if isinstance(entry, dict) else entry) is subscription
 
-    def _put(self, one: Subscription) -> None:
-        held = self._held.get(one.subject)
-        if held is None:
-            self._held[one.subject] = one
-        elif isinstance(held, dict):
-            held[one.agent] = one
+    def _insert(self, subscription: Subscription) -> None:
+        subject = subscription.subject
+        entry = self._by_subject.get(subject)
+        if entry is None:
+            self._by_subject[subject] = subscription
+        elif isinstance(entry, dict):
+            entry[subscription.agent] = subscription
         else:
-            self._held[one.subject] = {held.agent: held, one.agent: one}
+            self._by_subject[subject] = {entry.agent: entry, subscription.agent: subscription}
         self._count += 1
-        self._of_agent[one.agent] += 1
-        self._order.append(one)
-        if one.subject != SERVER_SET:
-            self._recent.append(one)
-        if len(self._order) > 2 * self._count + 64:
-            # Forget a few that were renewed or ended: all at once would delay every answer. More
-            # than half are such, so the order grows shorter, or is soon turned to where they are.
-            self.sweep(-inf, TIDIED)  # at that time none is over
+        self._count_by_agent[subscription.agent] += 1
+        self._age_queue.append(subscription)
+        if subject != SERVER_SET:
+            self._recent.append(subscription)
+        if len(self._age_queue) > 2 * self._count + 64:
+            # More than half of the queue is outdated. Dropping it all at once would delay lookups,
+            # so each addition drops a few entries, or rotates the queue towards outdated ones. At
+            # the time -inf, the sweep expires nothing.
+            self.sweep(-inf, COMPACTION_STEPS)
 
-    def _remove(self, one: Subscription) -> None:
-        held = self._held[one.subject]
-        if isinstance(held, dict):
-            del held[one.agent]
-        if not isinstance(held, dict) or not held:
-            del self._held[one.subject]
+    def _remove_oldest(self) -> None:
+        subscription = self._age_queue.popleft()
+        while not self._is_current(subscription):
+            subscription = self._age_queue.popleft()
+        self._remove(subscription)
+
+    def _remove(self, subscription: Subscription) -> None:
+        entry = self._by_subject[subscription.subject]
+        if isinstance(entry, dict):
+            del entry[subscription.agent]
+        if not isinstance(entry, dict) or not entry:
+            del self._by_subject[subscription.subject]
         self._count -= 1
-        self._of_agent[one.agent] -= 1
-        if not self._of_agent[one.agent]:
-            del self._of_agent[one.agent]
+        self._count_by_agent[subscription.agent] -= 1
+        if not self._count_by_agent[subscription.agent]:
+            del self._count_by_agent[subscription.agent]

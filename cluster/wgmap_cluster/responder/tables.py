@@ -1,4 +1,8 @@
-"""The responder's copy of the replicated tables, with the longest match of its lookups."""
+"""The responder's copy of the replicated tables, with the indexes that lookups need.
+
+``Tables`` extends the state machine's ``State`` by longest-prefix matching, and by a sorted list of
+enrolled prefixes, which shows the holes in a mapping and the extent of a negative answer.
+"""
 
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
@@ -12,125 +16,142 @@ from wgmap_cluster.state.prefixes import around, is_host
 from wgmap_cluster.state.rows import Mapping, Peer, Place, tombstone
 from wgmap_cluster.state.state import State
 
-MAX_SCAN = 256  # neighbours that are looked at; the next one counts as another peer's
-_LAST = b"\xff"  # behind an address: after all its lengths
-_FAMILY = {4: AF_INET, 16: AF_INET6}
+MAX_SCANNED_PREFIXES = 256  # in one search; the next prefix is assumed to be another peer's
+_AFTER_ALL_LENGTHS = b"\xff"  # Appended to an address, it sorts after all keys of that address.
+_FAMILY_BY_SIZE = {4: AF_INET, 16: AF_INET6}
 
 
-class Space:
-    """The prefixes of one instance and address family: longest match, and the room between them.
+class AddressSpace:
+    """The prefixes of one instance and address family.
 
-    Nearly all mappings are of hosts, which the tables find by an exact match: only wider prefixes
-    are in the trie. The room depends on enrolled prefixes alone, so no registration changes the
-    records of another peer. A sorted key is an address and then a length: a prefix comes before
-    all that are inside it.
+    A trie holds the mappings that are wider than a host. Nearly all mappings are single hosts,
+    which ``Tables`` finds by an exact match instead.
+
+    A sorted list holds the enrolled prefixes. Holes depend on these alone, so one peer's
+    registration never changes another peer's records. The sort key is the address followed by the
+    length, which puts a prefix directly before the prefixes inside it.
     """
 
-    __slots__ = ("_bits", "_order", "_owners", "_wide")
+    __slots__ = ("_bits", "_enrolled", "_owners", "_trie")
 
     def __init__(self, size: int, owners: dict[bytes, int]) -> None:
-        """``size``: of an address in bytes. ``owners``: the peer of each enrolled prefix."""
+        """``size`` is the bytes in an address. ``owners`` maps enrolled prefixes to their peers."""
         self._owners = owners
         self._bits = 8 * size
-        self._order = SortedList()
-        self._wide = pytricia.PyTricia(self._bits, _FAMILY[size], True)
+        self._enrolled = SortedList()
+        self._trie = pytricia.PyTricia(self._bits, _FAMILY_BY_SIZE[size], True)
 
     def __len__(self) -> int:
-        return len(self._order) + len(self._wide)
+        return len(self._enrolled) + len(self._trie)
 
     def index_enrolled(self, prefix: bytes) -> None:
-        """Update the order after a prefix was added to ``owners`` or removed from there."""
-        self._order.discard(_key(prefix))
+        """Update the sorted list after a prefix was added to ``owners`` or removed from it."""
+        self._enrolled.discard(_sort_key(prefix))
         if prefix in self._owners:
-            self._order.add(_key(prefix))
+            self._enrolled.add(_sort_key(prefix))
 
     def put(self, mapping: Mapping) -> None:
         """Add or replace a mapping that is wider than a host."""
-        self._wide.insert(mapping.prefix[1:], mapping.prefix[0], mapping)
+        self._trie.insert(mapping.prefix[1:], mapping.prefix[0], mapping)
 
     def remove(self, prefix: bytes) -> None:
         """Remove a mapping that is wider than a host."""
-        self._wide.delete((prefix[1:], prefix[0]))
+        self._trie.delete((prefix[1:], prefix[0]))
 
-    def match(self, address: bytes) -> Mapping | None:
-        """Return the mapping with the longest prefix that holds an address, but for a host's."""
-        found: Mapping | None = self._wide.get(address)
-        return found
+    def longest_match(self, address: bytes) -> Mapping | None:
+        """Return the most specific mapping that contains an address, ignoring host mappings."""
+        mapping: Mapping | None = self._trie.get(address)
+        return mapping
 
-    def free(self, address: bytes, length: int, peer: int = 0) -> bytes:
-        """Return the largest prefix around an address that holds no other peer's enrolled prefix.
+    def largest_free_prefix(self, address: bytes, min_length: int, peer: int = 0) -> bytes:
+        """Return the largest prefix around an address that contains no other peer's prefix.
 
-        It has ``length`` at least. No prefix of another peer that holds the address may be longer.
+        Its length is at least ``min_length``. The caller must ensure that no longer prefix of
+        another peer contains the address. With ``peer`` 0, every enrolled prefix counts.
         """
-        value, whole = int.from_bytes(address), around(address, length)
-        before = self._order.irange(_key(whole), address, (False, False), reverse=True)
-        after = self._order.irange(address + _LAST, self._end(whole))
+        value = int.from_bytes(address)
+        widest = around(address, min_length)
+        before = self._enrolled.irange(_sort_key(widest), address, (False, False), reverse=True)
+        after = self._enrolled.irange(address + _AFTER_ALL_LENGTHS, self._upper_bound(widest))
+        length = min_length
         for keys in (before, after):
-            for near in islice(self._foreign(keys, peer), 1):
-                differing = int.from_bytes(near[1:]) ^ value
-                length = max(length, self._bits + 1 - differing.bit_length())
+            for neighbour in islice(self._foreign_prefixes(keys, peer), 1):
+                differing_bits = int.from_bytes(neighbour[1:]) ^ value
+                common_length = self._bits - differing_bits.bit_length()
+                length = max(length, common_length + 1)
         return around(address, length)
 
-    def pieces(self, mapping: Mapping, most: int, steps: int) -> tuple[list[bytes], bool]:
-        """Return the largest parts of a mapping without any other peer's, and if these are all.
+    def split(self, mapping: Mapping, max_pieces: int, max_steps: int) -> tuple[list[bytes], bool]:
+        """Split a mapping into the largest prefixes that contain no other peer's prefix.
 
-        At most ``most`` parts are returned, and at most ``steps`` prefixes examined.
+        Each step examines one prefix, and halves it if it has a hole. Returns the pieces, largest
+        first, and whether the split was completed within the two limits.
         """
-        found: list[bytes] = []
-        parts = deque([mapping.prefix])
-        for _ in range(steps):
-            if not parts or len(found) >= most:
+        pieces: list[bytes] = []
+        candidates = deque([mapping.prefix])
+        for _ in range(max_steps):
+            if not candidates or len(pieces) >= max_pieces:
                 break
-            part = parts.popleft()
-            inside = self._order.irange(_key(part), self._end(part))
-            foreign = next(self._foreign(inside, mapping.peer), None)
-            if foreign is None:
-                found.append(part)
-            elif foreign != part:
-                half = 1 << self._bits - part[0] - 1
-                length, first = bytes((part[0] + 1,)), int.from_bytes(part[1:])
-                parts += (length + one.to_bytes(self._bits // 8) for one in (first, first + half))
-        return found, not parts
+            prefix = candidates.popleft()
+            inside = self._enrolled.irange(_sort_key(prefix), self._upper_bound(prefix))
+            hole = next(self._foreign_prefixes(inside, mapping.peer), None)
+            if hole is None:
+                pieces.append(prefix)
+            elif hole != prefix:
+                candidates += self._halves(prefix)
+        return pieces, not candidates
 
-    def _foreign(self, keys: Iterable[bytes], peer: int) -> Iterator[bytes]:
-        """Yield the prefixes of other peers; the one after MAX_SCAN counts as such."""
+    def _halves(self, prefix: bytes) -> tuple[bytes, bytes]:
+        length = prefix[0] + 1
+        half_size = 1 << (self._bits - length)
+        upper_address = (int.from_bytes(prefix[1:]) + half_size).to_bytes(self._bits // 8)
+        return bytes((length,)) + prefix[1:], bytes((length,)) + upper_address
+
+    def _foreign_prefixes(self, keys: Iterable[bytes], peer: int) -> Iterator[bytes]:
+        """Yield the prefixes for those sort keys that do not belong to ``peer``."""
         for count, key in enumerate(keys):
             prefix = key[-1:] + key[:-1]
-            if count == MAX_SCAN or self._owners[prefix] != peer:
+            if count == MAX_SCANNED_PREFIXES or self._owners[prefix] != peer:
                 yield prefix
 
-    def _end(self, prefix: bytes) -> bytes:
-        """Return what comes in order after all keys inside a prefix."""
-        last = int.from_bytes(prefix[1:]) | (1 << self._bits - prefix[0]) - 1
-        return last.to_bytes(self._bits // 8) + _LAST
+    def _upper_bound(self, prefix: bytes) -> bytes:
+        """Return a sort key that is greater than the keys of all prefixes inside ``prefix``."""
+        host_mask = (1 << (self._bits - prefix[0])) - 1
+        last_address = int.from_bytes(prefix[1:]) | host_mask
+        return last_address.to_bytes(self._bits // 8) + _AFTER_ALL_LENGTHS
 
 
-def _key(prefix: bytes) -> bytes:
+def _sort_key(prefix: bytes) -> bytes:
     return prefix[1:] + prefix[:1]
 
 
 class Tables(State):
-    """The tables as of ``index``."""
+    """The replicated tables as of the log index ``index``."""
 
     def __init__(self) -> None:
-        """Start empty."""
         super().__init__()
         self.index = 0
-        self._spaces: dict[tuple[int, int], Space] = {}  # by instance and size of an address
-        # Names with capitals, written without: the numbers of their peers.
-        self._lowered: dict[str, tuple[int, ...]] = {}
+        self._spaces: dict[tuple[int, int], AddressSpace] = {}  # by instance and address size
+        # The peers whose names have capitals, by their lower-case names.
+        self._mixed_case_names: dict[str, tuple[int, ...]] = {}
 
     def _index_peer(self, peer: Peer | None, by: int) -> None:
+        """Add a peer to the indexes if ``by`` is positive, and otherwise remove it."""
         super()._index_peer(peer, by)
         if peer is None:
             return
         for prefix in peer.spec.prefixes:
             self.space(peer.instance, len(prefix) - 1).index_enrolled(prefix)
-        if (name := peer.name.lower()) == peer.name:
+        name = peer.name.lower()
+        if name == peer.name:
             return
-        numbers = tuple(one for one in self._lowered.pop(name, ()) if one != peer.number)
-        if numbers := (*numbers, *([peer.number] if by > 0 else ())):
-            self._lowered[name] = numbers
+        numbers = [
+            number for number in self._mixed_case_names.pop(name, ()) if number != peer.number
+        ]
+        if by > 0:
+            numbers.append(peer.number)
+        if numbers:
+            self._mixed_case_names[name] = tuple(numbers)
 
     def _index_mapping(self, place: Place, old: Mapping | None, new: Mapping | None) -> None:
         super()._index_mapping(place, old, new)
@@ -141,74 +162,78 @@ class Tables(State):
         elif old is not None:
             self.space(old.instance, len(old.prefix) - 1).remove(old.prefix)
 
-    def space(self, instance: int, size: int) -> Space:
-        """Return the prefixes of an instance with addresses of so many bytes."""
+    def space(self, instance: int, size: int) -> AddressSpace:
+        """Return the address space of an instance, for addresses of ``size`` bytes."""
         space = self._spaces.get((instance, size))
         if space is None:
-            owners = self._owners.setdefault(instance, {})
-            space = self._spaces[instance, size] = Space(size, owners)
+            space = AddressSpace(size, self._owners.setdefault(instance, {}))
+            self._spaces[instance, size] = space
         return space
 
     def peer_at(self, address: str) -> Peer | None:
-        """Return the peer with this control address, unless it is revoked."""
-        peer = self.peers.get(self.addresses.get(_packed(address), 0))
+        """Return the peer with this control address, or None if it is unknown or revoked."""
+        peer = self.peers.get(self.addresses.get(_pack_address(address), 0))
         return None if peer is None or peer.revoked else peer
 
-    def named(self, name: str, instance: int) -> Peer | None:
-        """Return the peer that has a name in DNS, where capitals do not count (RFC 4343).
+    def peer_by_dns_name(self, name: str, instance: int) -> Peer | None:
+        """Return the peer of an instance with this name, ignoring case (RFC 4343).
 
-        Of several it is the one that was enrolled first: nobody takes a name by other capitals.
+        Among several, the peer that was enrolled first wins, so that nobody can take over a name
+        by changing its case.
         """
         name = name.lower()
-        numbers = {*self._lowered.get(name, ()), self.names.get(name, 0)}
-        peers = (self.peers[one] for one in sorted(numbers) if one)
-        return next((one for one in peers if one.instance == instance and not one.revoked), None)
+        numbers = {*self._mixed_case_names.get(name, ()), self.names.get(name, 0)}
+        peers = (self.peers[number] for number in sorted(numbers) if number)
+        matches = (peer for peer in peers if peer.instance == instance and not peer.revoked)
+        return next(matches, None)
 
     def invitation_at(self, address: str) -> str | None:
-        """Return the invitation that has a tunnel with this control address."""
-        return self.invited.get(_packed(address))
+        """Return the ID of the invitation that has a tunnel with this control address."""
+        return self.invited.get(_pack_address(address))
 
     def mappings_of(self, peer: int) -> Collection[Mapping]:
-        """Return the mappings of a peer."""
+        """Return the mappings that a peer has registered."""
         return self.held.get(peer, {}).values()
 
-    def takes_keys(self, peer: Peer) -> bool:
-        """Say whether a peer understands locators with keys (type 11).
+    def supports_keys(self, peer: Peer) -> bool:
+        """Return whether a peer understands locators with keys (RFC 8060, section 4.7).
 
-        It does where it registered one, or nothing yet and is an agent.
+        A peer that has registered does if its mappings have a data key. Any other peer does if it
+        was enrolled as an agent rather than as a plain LISP client.
         """
         for mapping in self.mappings_of(peer.number):
             return bool(mapping.data_key)
         return bool(peer.control_key) and not peer.spec.lisp_key
 
-    def find(self, place: Place) -> Mapping | None:
-        """Return the mapping that serves a host."""
-        found = self.mappings.get(place)
-        if found is not None:
-            return found
-        instance, prefix = place
-        found = self.space(instance, len(prefix) - 1).match(prefix[1:])
-        return found if found and self.serves(found, place) else None
+    def find_mapping(self, eid: Place) -> Mapping | None:
+        """Return the mapping for a host EID, or None if it has none or is in a hole."""
+        mapping = self.mappings.get(eid)
+        if mapping is not None:
+            return mapping
+        instance, prefix = eid
+        mapping = self.space(instance, len(prefix) - 1).longest_match(prefix[1:])
+        return mapping if mapping and self.serves(mapping, eid) else None
 
-    def around(self, place: Place) -> list[Mapping]:
-        """Return the mappings around a prefix, the narrowest first."""
-        wider = (
-            self.mappings.get(one) for one in self._mapping_lengths.covering(place) if one != place
-        )
-        return [one for one in wider if one is not None]
+    def covering_mappings(self, place: Place) -> list[Mapping]:
+        """Return the mappings that are wider than a prefix and contain it, narrowest first."""
+        wider = (other for other in self._mapping_lengths.covering(place) if other != place)
+        return [mapping for mapping in map(self.mappings.get, wider) if mapping is not None]
 
-    def dismantle(self, count: int) -> bool:
-        """Let go of so many rows; False where none is left. All at once would stop every answer."""
+    def free_rows(self, count: int) -> bool:
+        """Delete up to ``count`` rows, and return False if none were left.
+
+        Freeing large tables at once would block all lookups.
+        """
         rows = list(islice(chain.from_iterable(table.values() for table in self.tables), count))
         for row in rows:
             self.put(tombstone(row))
         return bool(rows)
 
 
-def _packed(address: str) -> bytes:
+def _pack_address(address: str) -> bytes:
     return inet_pton(AF_INET6 if ":" in address else AF_INET, address)
 
 
-def address_of(peer: Peer) -> str:
-    """Return a peer's control address, as the kernel writes source addresses."""
-    return inet_ntop(_FAMILY[len(peer.control_address)], peer.control_address)
+def format_control_address(peer: Peer) -> str:
+    """Return a peer's control address as text, in the form that the socket API uses."""
+    return inet_ntop(_FAMILY_BY_SIZE[len(peer.control_address)], peer.control_address)

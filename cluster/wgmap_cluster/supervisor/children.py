@@ -1,4 +1,7 @@
-"""The processes of a server: started, watched, started again, and ended with the supervisor."""
+"""Starts, watches and restarts one child process of the supervisor.
+
+The child reports heartbeats and readiness through a pipe: see ``wgmap_cluster.watchdog``.
+"""
 
 import asyncio
 import contextlib
@@ -14,124 +17,133 @@ from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ExitCode, WgmapError
 from wgmap_cluster import watchdog
 
-STOP_S = 5.0  # between SIGTERM and SIGKILL
-START_S = 120.0  # until the first sign of life: a million mappings are read in 5 s
-SILENT_S = 30.0  # later: longer than any disk that recovers or snapshot that is taken
-STABLE_S = 10.0  # a process that lived so long is started again at once, ...
-FIRST_DELAY_S, MAX_DELAY_S = 0.1, 5.0  # ... another one later each time
+STOP_TIMEOUT_S = 5.0  # between SIGTERM and SIGKILL
+START_TIMEOUT_S = 120.0  # until the first heartbeat; loading a million mappings takes 5 s
+HEARTBEAT_TIMEOUT_S = 30.0  # longer than a snapshot takes, or a disk stall that will recover
+# A child that ran for STABLE_UPTIME_S is restarted at once, and others with exponential backoff.
+STABLE_UPTIME_S = 10.0
+FIRST_RESTART_DELAY_S = 0.1
+MAX_RESTART_DELAY_S = 5.0
 _LOG = Log("supervisor")
 
 
 class LogFailedError(WgmapError):
-    """The replica's log or its disk failed: another start would find the same."""
+    """The replica's Raft log or its disk has failed. A restart would not help."""
 
     exit_code = ExitCode.LOG_FAILED
 
 
 class Child:
-    """One process, and those that take its place."""
+    """One role of a server, such as the responder, across all restarts of its process."""
 
     def __init__(
         self, name: str, module: str, *arguments: str, descriptors: Sequence[int] = ()
     ) -> None:
-        """Run a Python module, which inherits ``descriptors``."""
+        """Prepare to run a Python ``module`` that inherits the file ``descriptors``."""
         self.name = name
-        self.process: Process | None = None  # while it runs
+        self.process: Process | None = None  # None between two runs
         self.ready = asyncio.Event()
-        self._has_served = False  # it, or one before it
-        tied = (sys.executable, "-m", watchdog.__name__, str(os.getpid()))
-        self._command = (*tied, module, *arguments)
+        self._was_ever_ready = False
+        launcher = (sys.executable, "-m", watchdog.__name__, str(os.getpid()))
+        self._command = (*launcher, module, *arguments)
         self._descriptors = descriptors
-        self._timeout_s = 0.0  # left for the next sign of life
+        self._time_left_s = 0.0  # until the next heartbeat is overdue
 
-    async def keep(self, started: Callable[[], None]) -> NoReturn:
-        """Keep it running until cancelled; WgmapError where another start would not help."""
+    async def supervise(self, on_start: Callable[[], None]) -> NoReturn:
+        """Keep the process running until cancelled, and call ``on_start`` after each start.
+
+        Raises WgmapError if a restart would not help.
+        """
         delay_s = 0.0
         while True:
-            began = now()
+            started_at = now()
             try:
-                code = await self._run(started)
-            except OSError as error:  # no memory or descriptors are left: there may be some soon
-                what, code = f"cannot start the {self.name}: {error.strerror}", ExitCode.FAILED
-                if not self._has_served:
-                    raise WgmapError(what) from error
-                _LOG.error(what)
-            # else the others continue without it
-            if code == ExitCode.USAGE and not self._has_served:
+                code = await self._run_once(on_start)
+            except OSError as error:  # A lack of memory or file descriptors may be temporary.
+                message = f"cannot start the {self.name}: {error.strerror}"
+                if not self._was_ever_ready:
+                    raise WgmapError(message) from error
+                _LOG.error(message)
+                code = ExitCode.FAILED
+            # Once the server was up, a bad configuration must not take the other children down.
+            if code == ExitCode.USAGE and not self._was_ever_ready:
                 raise ConfigError(f"the {self.name} refuses the configuration (see above)")
             if code == ExitCode.LOG_FAILED:
                 raise LogFailedError(
                     f"the {self.name} stopped: disk or Raft log failure (see above)"
                 )
-            lived_s = now() - began
-            stable = lived_s >= STABLE_S
-            delay_s = 0.0 if stable else min(max(FIRST_DELAY_S, 2 * delay_s), MAX_DELAY_S)
-            how = f"code {code}" if code >= 0 else signal.Signals(-code).name
-            _LOG.error(f"{self.name} exited", exit=how, uptime_s=lived_s, restart_in_s=delay_s)
+            uptime_s = now() - started_at
+            if uptime_s >= STABLE_UPTIME_S:
+                delay_s = 0.0
+            else:
+                delay_s = min(max(FIRST_RESTART_DELAY_S, 2 * delay_s), MAX_RESTART_DELAY_S)
+            status = f"code {code}" if code >= 0 else signal.Signals(-code).name
+            _LOG.error(f"{self.name} exited", exit=status, uptime_s=uptime_s, restart_in_s=delay_s)
             await asyncio.sleep(delay_s)
 
     async def restart(self) -> None:
-        """Have ``keep`` start another one; returns when that is ready."""
+        """Stop the process, and wait until ``supervise`` has started a new one that is ready."""
         self.ready.clear()
-        await self.end()
+        await self.stop()
         await self.ready.wait()
 
-    async def end(self) -> None:
-        """End it by SIGTERM, or SIGKILL where that does not help."""
+    async def stop(self) -> None:
+        """Stop the current process with SIGTERM, or with SIGKILL if it does not exit in time."""
         process = self.process
         if process is None or process.returncode is not None:
             return
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
             try:
-                async with asyncio.timeout(STOP_S):
+                async with asyncio.timeout(STOP_TIMEOUT_S):
                     await process.wait()
             except TimeoutError:
                 _LOG.warning(f"{self.name} did not exit in time; killing it")
                 process.kill()
                 await process.wait()
 
-    async def _run(self, started: Callable[[], None]) -> int:
-        """Run it once; returns its exit code (negative: the signal)."""
+    async def _run_once(self, on_start: Callable[[], None]) -> int:
+        """Run the process, and return its exit code or its negated signal number."""
         loop = asyncio.get_running_loop()
-        signs, pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             self.process = await asyncio.create_subprocess_exec(
                 *self._command,
                 stdin=DEVNULL,
-                pass_fds=(*self._descriptors, pipe),
-                env=os.environ | {watchdog.PIPE_VARIABLE: str(pipe)},
-                # What a terminal sends to the group is the supervisor's to pass on.
+                pass_fds=(*self._descriptors, write_end),
+                env=os.environ | {watchdog.PIPE_VARIABLE: str(write_end)},
+                # A terminal's signals must reach only the supervisor, which passes them on.
                 process_group=0,
             )
             _LOG.info(f"{self.name} started", pid=self.process.pid)
-            loop.add_reader(signs, self._read, signs)
-            started()
-            return await self._ended(self.process)
+            loop.add_reader(read_end, self._on_pipe_readable, read_end)
+            on_start()
+            return await self._wait_or_kill(self.process)
         finally:
-            await self.end()
+            await self.stop()
             self.process = None
-            loop.remove_reader(signs)
-            os.close(signs)
-            os.close(pipe)
+            loop.remove_reader(read_end)
+            os.close(read_end)
+            os.close(write_end)
 
-    def _read(self, signs: int) -> None:
-        if watchdog.READY in os.read(signs, 4096):
+    def _on_pipe_readable(self, read_end: int) -> None:
+        if watchdog.READY in os.read(read_end, 4096):
             self.ready.set()
-            self._has_served = True
-        self._timeout_s = SILENT_S
+            self._was_ever_ready = True
+        self._time_left_s = HEARTBEAT_TIMEOUT_S
 
-    async def _ended(self, process: Process) -> int:
-        """Wait for its end, and kill it where it gives no sign of life."""
-        self._timeout_s = START_S
+    async def _wait_or_kill(self, process: Process) -> int:
+        """Wait until the process exits, and kill it if its heartbeats stop."""
+        self._time_left_s = START_TIMEOUT_S
         while True:
             try:
-                async with asyncio.timeout(watchdog.INTERVAL_S):
+                async with asyncio.timeout(watchdog.HEARTBEAT_INTERVAL_S):
                     return await process.wait()
             except TimeoutError:
-                # Counted, not measured: while the machine is suspended nobody can say anything.
-                self._timeout_s -= watchdog.INTERVAL_S
-            if self._timeout_s <= 0:
+                # Count intervals instead of reading the clock, because a child cannot send
+                # heartbeats while the machine is suspended.
+                self._time_left_s -= watchdog.HEARTBEAT_INTERVAL_S
+            if self._time_left_s <= 0:
                 _LOG.error(f"{self.name} is unresponsive; killing it", pid=process.pid)
                 process.kill()
                 return await process.wait()

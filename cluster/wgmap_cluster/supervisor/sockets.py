@@ -1,4 +1,4 @@
-"""The UDP ports of the map service, on a control interface that is kept as it should be."""
+"""Opens the responder's sockets, and maintains the control interface to which they are bound."""
 
 import asyncio
 import errno
@@ -27,8 +27,9 @@ from wgmap_cluster.interfaces.setup import (
     run_with_device,
 )
 
-MIN_CHECK_INTERVAL_S = 3.0  # between two comparisons of the interface with what it should be, ...
-MAX_CHECK_INTERVAL_S = 60.0  # ... or longer, while the kernel tells of no change: each costs 15 ms
+# A check of the interface costs 15 ms, so it is rare unless the kernel reports a change.
+MIN_CHECK_INTERVAL_S = 3.0
+MAX_CHECK_INTERVAL_S = 60.0
 PROBE_BUFFER_BYTES = 1 << 20
 _LOG = Log("supervisor.port")
 
@@ -36,12 +37,13 @@ _LOG = Log("supervisor.port")
 async def open_lisp_socket(
     config: ServerConfig, control: TunnelSpec | None, network: Network
 ) -> socket.socket:
-    """Set up the control interface, if there is one, and listen there; raises WgmapError."""
+    """Set up the control interface, if there is one, and bind the LISP port. Raises WgmapError."""
     if control is not None:
-        await (await ensure_interface(await probe.choose(), network, control)).close()
+        device = await ensure_interface(await probe.choose(), network, control)
+        await device.close()
         return open_socket(control.address, LISP_PORT, control.interface)
     listen = config.control.insecure_listen
-    assert listen is not None, "the configuration has one of the two"
+    assert listen is not None, "only insecure_listen disables the control interface"
     _LOG.warning(
         "UNPROTECTED map service: whoever reaches it can write any source address;"
         " for load generators and plain LISP clients only",
@@ -51,7 +53,10 @@ async def open_lisp_socket(
 
 
 def open_dns_sockets(control: TunnelSpec) -> list[socket.socket]:
-    """Listen for DNS queries on the control interface; none: agents ask the other servers."""
+    """Bind the DNS port on the control interface.
+
+    If that fails, the list is empty, and agents resolve names at the other servers.
+    """
     try:
         return [open_socket(control.address, DNS_PORT, control.interface, is_shared=True)]
     except NetworkError as error:
@@ -60,40 +65,45 @@ def open_dns_sockets(control: TunnelSpec) -> list[socket.socket]:
 
 
 def open_probe_sockets(control: TunnelSpec) -> list[socket.socket]:
-    """Listen to probes (``wgmap.protocol.nat_probe``) on the control port; raises NetworkError.
+    """Open raw sockets for NAT probes (``wgmap.protocol.nat_probe``) on the control port.
 
-    One socket for IPv4, and one for IPv6 where the host has it.
+    There is one for each address family that the host supports. Raises NetworkError.
     """
-    found: list[socket.socket] = []
+    sockets: list[socket.socket] = []
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
-            found.append(open_raw(family, control.port, (nat_probe.PROBE,), PROBE_BUFFER_BYTES))
+            sockets.append(open_raw(family, control.port, (nat_probe.PROBE,), PROBE_BUFFER_BYTES))
         except OSError as error:
             if error.errno != errno.EAFNOSUPPORT:
                 raise NetworkError("raw socket for probes", error.errno or errno.EIO) from error
-    return found
+    return sockets
 
 
 async def maintain_interface(
     sockets: Iterable[socket.socket], control: TunnelSpec, network: Network, firewall: Firewall
 ) -> None:
-    """Repair what other programs do to the interface and its rules, until cancelled."""
-    name, bound = control.interface, 0
+    """Undo other programs' changes to the control interface and its firewall, until cancelled.
 
-    async def opened() -> Device:
-        nonlocal bound
+    If the interface has to be recreated, ``sockets`` are bound to the new one.
+    """
+    name = control.interface
+    bound_index = 0
+
+    async def open_device() -> Device:
+        nonlocal bound_index
         device = await ensure_interface(await probe.choose(), network, control)
-        bound = interface_index(name)
-        for one in sockets:
-            bind_to_interface(one, name)
+        bound_index = interface_index(name)
+        for sock in sockets:
+            bind_to_interface(sock, name)
         return device
 
-    async def compare(_: Device) -> None:
-        with ChangeListener(include_rules=True) as changes:  # first: it misses nothing
-            if interface_index(name) != bound:
+    async def check(_: Device) -> None:
+        # Subscribe before checking, so that no change is missed.
+        with ChangeListener(include_rules=True) as changes:
+            if interface_index(name) != bound_index:
                 raise NetworkError(name, errno.ENODEV)
             await configure_network(network, control)
-            await firewall.apply()  # an interface that was made again has no rules
+            await firewall.apply()  # A recreated interface has no rules.
             with suppress(TimeoutError):
                 async with asyncio.timeout(MAX_CHECK_INTERVAL_S):
                     await changes.wait()
@@ -101,4 +111,4 @@ async def maintain_interface(
 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(firewall.run())
-        tasks.create_task(run_with_device(opened, compare))
+        tasks.create_task(run_with_device(open_device, check))

@@ -1,4 +1,8 @@
-"""``wgmap-server run`` and ``reload``: the map service's port, and the processes that work."""
+"""The commands ``wgmap-server run`` and ``wgmap-server reload``.
+
+``run`` opens the sockets and supervises the three child processes. ``reload`` sends SIGHUP to a
+running supervisor, which restarts its children and writes the result to the state directory.
+"""
 
 import asyncio
 import contextlib
@@ -31,22 +35,23 @@ from wgmap_cluster.supervisor.sockets import (
     open_probe_sockets,
 )
 
-PIDS, OUTCOME = "pids.json", "reload.txt"  # in the state directory
-RELOAD_S = 60.0
-FIXED = ("server.name", "server.state_dir", "control", "mesh")
+PIDS_FILE = "pids.json"  # in the state directory
+RELOAD_RESULT_FILE = "reload.txt"  # in the state directory; an error message, or empty on success
+RELOAD_TIMEOUT_S = 60.0
+SETTINGS_THAT_NEED_RESTART = ("server.name", "server.state_dir", "control", "mesh")
 _LOG = Log("supervisor")
 
 
 def run(path: Path, replica: str = "wgmap_cluster.replica", *, verbose: bool = False) -> None:
-    """Run a server in the foreground until SIGTERM or SIGINT; raises WgmapError.
+    """Run a server in the foreground until SIGTERM or SIGINT. Raises WgmapError.
 
-    ``replica`` is the module that is run as the replica.
+    ``path`` is the configuration file. ``replica`` is the replica's module, which tests replace.
     """
     config = load(path, ServerConfig)
-    mesh_tunnel(config)  # the replica sets it up; its errors are reported before anything starts
+    mesh_tunnel(config)  # The replica sets the mesh up, but errors should show before it starts.
     control = control_tunnel(config)
     log.setup("wgmap-server", verbose=verbose)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until it can reload
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the reload handler is installed
     with state_dir.locked(config.server.state_dir), contextlib.suppress(asyncio.CancelledError):
         asyncio.run(_run(path.resolve(), config, control, replica))
 
@@ -56,68 +61,77 @@ async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, rep
     assert task is not None, "runs in a task"
     with on_shutdown_signal(task.cancel):
         async with Network() as network:
-            with await open_lisp_socket(config, control, network) as udp:
-                sockets, others = [udp], []
+            with await open_lisp_socket(config, control, network) as lisp_socket:
+                sockets = [lisp_socket]
+                background = []
                 if control:
-                    bound = udp, *open_dns_sockets(control)  # to the control interface
-                    sockets = [*bound, *open_probe_sockets(control)]
+                    udp_sockets = [lisp_socket, *open_dns_sockets(control)]
+                    sockets = [*udp_sockets, *open_probe_sockets(control)]
                     firewall = Firewall(render_rules(config.control, control))
                     await firewall.apply()
-                    others.append(maintain_interface(bound, control, network, firewall))
+                    background.append(maintain_interface(udp_sockets, control, network, firewall))
                 try:
-                    await Supervisor(path, config, sockets, replica).run(*others)
+                    await Supervisor(path, config, sockets, replica).run(*background)
                 except ExceptionGroup as group:
-                    # Not except*: Debian 12's Python wraps what is raised there in a new group.
-                    if group.split(WgmapError)[1]:
+                    # With except*, Debian 12's Python would wrap our exception in a new group.
+                    _, unexpected = group.split(WgmapError)
+                    if unexpected:
                         raise
                     raise first_error(group) from None
 
 
 class Supervisor:
-    """Keeps the processes of a server."""
+    """Supervises the replica, the responder and the admin process, and reports to systemd."""
 
     def __init__(
         self, path: Path, config: ServerConfig, sockets: Iterable[socket.socket], replica: str
     ) -> None:
-        """``path``: the configuration that they read. ``sockets``: for LISP, DNS and probes."""
-        self._path, self._config, self._state_dir = path, config, config.server.state_dir
-        arguments, descriptors = ("--config", str(path)), [one.fileno() for one in sockets]
+        """Prepare children that read the file at ``path``. The responder inherits ``sockets``."""
+        self._path = path
+        self._config = config
+        self._state_dir = config.server.state_dir
+        arguments = ["--config", str(path)]
+        descriptors = [sock.fileno() for sock in sockets]
+        responder_arguments = [*arguments, "--socket-fd", *map(str, descriptors)]
         self._replica = Child("replica", replica, *arguments)
         self._responder = Child(
-            *("responder", "wgmap_cluster.responder", *arguments),
-            *("--socket-fd", *map(str, descriptors)),
-            descriptors=descriptors,
+            "responder", "wgmap_cluster.responder", *responder_arguments, descriptors=descriptors
         )
         self._admin = Child("admin", "wgmap_cluster.admin", *arguments)
-        self._children = self._replica, self._responder, self._admin
+        self._children = (self._replica, self._responder, self._admin)
 
-    async def run(self, *others: Coroutine[Any, Any, None]) -> None:
-        """Run until cancelled, with ``others``; a group of WgmapError where it cannot continue."""
+    async def run(self, *background: Coroutine[Any, Any, None]) -> None:
+        """Run the children and the ``background`` coroutines until cancelled.
+
+        Raises an ExceptionGroup of WgmapError if the server cannot continue.
+        """
         try:
             async with asyncio.TaskGroup() as tasks:
                 for child in self._children:
-                    tasks.create_task(child.keep(self._write_pids))
-                own = self._tell_ready(), self._tell_alive(), self._reload_on_signal()
-                for part in (*own, *others):
-                    tasks.create_task(part)
+                    tasks.create_task(child.supervise(self._write_pids))
+                tasks.create_task(self._report_ready())
+                tasks.create_task(self._feed_systemd_watchdog())
+                tasks.create_task(self._reload_on_signal())
+                for coroutine in background:
+                    tasks.create_task(coroutine)
         finally:
-            (self._state_dir / PIDS).unlink(missing_ok=True)
+            (self._state_dir / PIDS_FILE).unlink(missing_ok=True)
 
     def _write_pids(self) -> None:
-        """Write which process is which, for tools and people."""
-        pids = {one.name: one.process and one.process.pid for one in self._children}
+        """Write the process ID of each role, for tools and operators."""
+        pids = {child.name: child.process and child.process.pid for child in self._children}
         text = json.dumps({"supervisor": os.getpid(), **pids})
-        state_dir.write(self._state_dir / PIDS, text, durable=False)
+        state_dir.write(self._state_dir / PIDS_FILE, text, durable=False)
 
-    async def _tell_ready(self) -> None:
-        """Tell systemd when a responder answers authoritatively, and operators can ask."""
+    async def _report_ready(self) -> None:
+        """Tell systemd once the responder is authoritative and the admin API is available."""
         await self._responder.ready.wait()
         await self._admin.ready.wait()
         _LOG.info("ready")
         systemd.notify("READY=1", "STATUS=answering")
 
-    async def _tell_alive(self) -> None:
-        """Feed systemd's watchdog, to the end; processes that hang are ``Child``'s to end."""
+    async def _feed_systemd_watchdog(self) -> None:
+        """Report that the supervisor itself is alive. ``Child`` deals with children that hang."""
         try:
             while True:
                 systemd.notify("WATCHDOG=1")
@@ -126,28 +140,31 @@ class Supervisor:
             systemd.notify("STOPPING=1")
 
     async def _reload_on_signal(self) -> None:
-        asked = asyncio.Event()
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, asked.set)
+        requested = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, requested.set)
         while True:
-            await asked.wait()
-            asked.clear()
+            await requested.wait()
+            requested.clear()
             failure = await self._reload()
-            if not asked.is_set():  # else the next outcome is for all: the file may have changed
-                state_dir.write(self._state_dir / OUTCOME, failure, durable=False)
+            # After another signal the file may have changed again, so all callers get the result
+            # of the next reload.
+            if not requested.is_set():
+                state_dir.write(self._state_dir / RELOAD_RESULT_FILE, failure, durable=False)
 
     async def _reload(self) -> str:
-        """Restart the processes with the configuration as it is now, one after the other.
+        """Restart the children one by one. Returns an error message, or "" on success.
 
-        Datagrams wait in the socket meanwhile, and the responder answers while the replica is
-        gone. A configuration that is wrong changes nothing. Returns why it failed, or "".
+        Datagrams wait in the socket while the responder restarts, and the responder answers while
+        the replica restarts. An invalid configuration changes nothing.
         """
         failure = ""
         try:
             check_reload(self._path, self._config)
-            async with asyncio.timeout(RELOAD_S):
+            async with asyncio.timeout(RELOAD_TIMEOUT_S):
                 await self._responder.restart()
-                await self._replica.end()
-                await self._admin.restart()  # it is ready when it has all from the new replica
+                await self._replica.stop()
+                # The admin process is ready only once it has the new replica's state.
+                await self._admin.restart()
             _LOG.info("reloaded")
         except (WgmapError, TimeoutError) as error:
             failure = str(error) or "the new processes are not ready in time: see the server's log"
@@ -156,12 +173,17 @@ class Supervisor:
 
 
 def check_reload(path: Path, running: ServerConfig) -> None:
-    """Read the configuration again; ConfigError where it is wrong or requires a restart."""
+    """Raise ConfigError if the configuration at ``path`` is invalid or requires a restart."""
     new = load(path, ServerConfig)
-    changed = [name for name in FIXED if attrgetter(name)(new) != attrgetter(name)(running)]
+    changed = [
+        name
+        for name in SETTINGS_THAT_NEED_RESTART
+        if attrgetter(name)(new) != attrgetter(name)(running)
+    ]
     if changed:
         raise ConfigError(f"{path}: {', '.join(changed)}: changed; restart the server to apply it")
-    mesh_tunnel(new)  # what the processes would refuse once they are started again
+    # Raise now any error that the children would hit after their restart.
+    mesh_tunnel(new)
     control_tunnel(new)
     if new.admin.tokens is not None:
         new.admin.tls()
@@ -169,24 +191,25 @@ def check_reload(path: Path, running: ServerConfig) -> None:
 
 
 def reload(path: Path) -> None:
-    """Have the server of a configuration reload it; returns when it has.
+    """Make the running server reload the configuration at ``path``, and wait for the result.
 
-    Raises ConfigError (it is wrong, or requires a restart) and WgmapError (no server, too slow).
+    Raises ConfigError if the configuration is invalid or requires a restart, and WgmapError if no
+    server runs or the reload times out.
     """
     directory = load(path, ServerConfig).server.state_dir
-    outcome = directory / OUTCOME
+    result_file = directory / RELOAD_RESULT_FILE
     try:
-        pid = state_dir.holder(directory)
-        outcome.unlink(missing_ok=True)
+        pid = state_dir.lock_holder(directory)
+        result_file.unlink(missing_ok=True)
         os.kill(pid, signal.SIGHUP)
     except FileNotFoundError as error:
         raise WgmapError(f"{directory}: no server runs on it") from error
     except (OSError, ValueError) as error:
-        raise WgmapError(f"{directory}: its server: {error}") from error
-    end = time.monotonic() + RELOAD_S
-    while not outcome.exists():
-        if time.monotonic() > end:
-            raise WgmapError(f"not reloaded within {RELOAD_S:.0f} s: see the server's log")
+        raise WgmapError(f"{directory}: cannot signal its server: {error}") from error
+    deadline = time.monotonic() + RELOAD_TIMEOUT_S
+    while not result_file.exists():
+        if time.monotonic() > deadline:
+            raise WgmapError(f"not reloaded within {RELOAD_TIMEOUT_S:.0f} s: see the server's log")
         time.sleep(0.05)
-    if failure := outcome.read_text():
+    if failure := result_file.read_text():
         raise ConfigError(failure)

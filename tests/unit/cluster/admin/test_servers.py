@@ -38,9 +38,9 @@ async def test_nobody_joins_a_server_that_got_its_mesh_later() -> None:
         return Done(1)
 
     config = parse(CONFIG.encode(), ServerConfig, "test")
-    assert config.own is not None
+    assert config.own_entry is not None
     servers = Servers(config, machine, log, do)
-    ms2 = config.own.model_copy(update={"name": "ms2"})
+    ms2 = config.own_entry.model_copy(update={"name": "ms2"})
     log.servers["ms1"] = Member("ms1", "127.0.0.1:4343")
     with pytest.raises(ConfigError, match=r"founded without \[mesh\]"):
         await servers.add_server(ms2, ORIGIN)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import tomllib
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -220,7 +221,7 @@ async def test_instances_with_overlays_of_their_own(cluster: Cluster) -> None:
         *(cluster, "peer", "add", "b1", "--prefix", "172.16.1.1/32", "--instance", "7"),
         *("--control-key", key),
     )
-    assert 'overlay = ["172.16.0.0/12", "fd07::/16"]' in added.out
+    assert tomllib.loads(added.out)["agent"]["overlay"] == ["172.16.0.0/12", "fd07::/16"]
     old = await wgmap(cluster, "instance", "set", "7", "--no-overlay", "--if-match", "1")
     check_refused(old, 1, "instance 7 is at tag")
     tag = str((await good(cluster, "instance", "list"))[1]["etag"])

@@ -23,7 +23,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces import control, setup
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.control import (
-    JOINED_S,
+    JOIN_GRACE_S,
     RESET_KEEPALIVE_S,
     ControlPeers,
     ControlPlan,
@@ -82,12 +82,12 @@ async def test_the_device_ends_with_what_the_table_says(
     table: dict[int, Peer] = {}
     for some, lacking in rounds:
         for value in some:
-            plan.change(value)
+            plan.put(value)
             table[value.number] = value
         if lacking:
             table = {number: value for number, value in table.items() if number not in lacking}
             plan.replace(table.values())
-        while batch := plan.changes():
+        while batch := plan.pop_changes():
             await device.configure(DeviceConfig(peers=batch))
         wanted = {
             PublicKey(value.control_key): (host_prefix(IPv6Address(value.control_address)),)
@@ -100,20 +100,20 @@ async def test_the_device_ends_with_what_the_table_says(
 async def test_a_server_that_relays_has_a_second_address_for_each_peer() -> None:
     server, device = key(77), MemoryDevice()
     plan = ControlPlan(server)
-    plan.change(row(1))
-    await device.configure(DeviceConfig(peers=plan.changes()))
+    plan.put(row(1))
+    await device.configure(DeviceConfig(peers=plan.pop_changes()))
     allowed = tuple(map(host_prefix, (address(1), relay_address(server, address(1)))))
     assert device.peers[key(1)].allowed_ips == allowed
     for kept in (allowed, allowed[::-1]):  # devices have an order of their own
         device.peers[key(1)] = replace(device.peers[key(1)], allowed_ips=kept)
         plan.compare(await device.read(), {})
-        assert plan.changes() == ()
+        assert plan.pop_changes() == ()
 
 
 def test_plain_clients_are_no_wireguard_peers() -> None:
     plan = ControlPlan()
-    plan.change(Peer(1, "oor", b"", address(1).packed, 0, PeerSpec()))
-    assert plan.changes() == ()
+    plan.put(Peer(1, "oor", b"", address(1).packed, 0, PeerSpec()))
+    assert plan.pop_changes() == ()
 
 
 async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> None:
@@ -122,22 +122,22 @@ async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> No
     keys, addresses = (bytes(key(7)),), (address(7).packed,)
     invitation = Invitation("i1", "{host}", 0, PeerSpec(), keys, addresses, 60.0, 1, replaces=0)
     plan.replace([row(1), invitation])
-    await device.configure(DeviceConfig(peers=plan.changes()))
+    await device.configure(DeviceConfig(peers=plan.pop_changes()))
     assert {*device.peers} == {key(1), key(7)}
     at_home = tuple(PeerConfig(key(number), HOME) for number in (1, 7))
     await device.configure(DeviceConfig(peers=at_home))
     state = await device.read()
     assert plan.endpoints(state, {}) == {key(1): HOME}
     plan.reset_silent(0.0, state)
-    forgotten, again = plan.resets()
+    forgotten, again = plan.pop_resets()
     assert (forgotten, again.endpoint) == (PeerConfig(key(7), remove=True), None)
-    plan.change(structs.replace(invitation, joined=1), 10.0)
-    plan.reset_used(10.0 + JOINED_S / 2)
-    assert not plan.resets(), "the host still waits for its answer"
-    plan.reset_used(10.0 + JOINED_S)
-    assert plan.resets() == (forgotten, again)
+    plan.put(structs.replace(invitation, joined=1), 10.0)
+    plan.reset_used_invitations(10.0 + JOIN_GRACE_S / 2)
+    assert not plan.pop_resets(), "the host still waits for its answer"
+    plan.reset_used_invitations(10.0 + JOIN_GRACE_S)
+    assert plan.pop_resets() == (forgotten, again)
     plan.remove("i1")
-    assert plan.changes() == (PeerConfig(key(7), remove=True),)
+    assert plan.pop_changes() == (PeerConfig(key(7), remove=True),)
 
 
 class Rig:
@@ -187,7 +187,7 @@ class Rig:
 def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
     rig = Rig(tmp_path)
     monkeypatch.setattr(clock, "now", lambda: rig.now)
-    monkeypatch.setattr(control, "CHECK_S", 0.01)
+    monkeypatch.setattr(control, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(setup, "RETRY_S", 0.01)
     return rig
 
@@ -252,7 +252,7 @@ async def test_an_interface_that_was_made_again_has_its_peers_soon(
 
 
 async def test_silent_peers_are_reset_where_they_are_in_small_groups(rig: Rig) -> None:
-    clients = range(1, 2 * control.RESETS)
+    clients = range(1, 2 * control.MAX_BATCH_RESETS)
     async with rig.running(*clients):
         for number in clients:
             rig.seen(number)
@@ -265,7 +265,7 @@ async def test_silent_peers_are_reset_where_they_are_in_small_groups(rig: Rig) -
 
         rig.now += SESSION_TIMEOUT_S + 1  # as when the machine was suspended
         await eventually(lambda: sum(resets()) == len(clients))
-        assert max(resets()) == control.RESETS
+        assert max(resets()) == control.MAX_BATCH_RESETS
         assert set(called(1)) <= {peer for request in rig.device.log for peer in request.peers}
 
 
@@ -303,7 +303,7 @@ class TestAfterReboot:
         rig.saved.write_text(f"{key(1)} {HOME}\n{key(9)} {HOME}\n")  # that one was revoked since
         async with Rig(rig.saved.parent).running(1):
             pass
-        assert control.load(rig.saved) == {key(1): HOME}
+        assert control.load_endpoints(rig.saved) == {key(1): HOME}
 
     async def test_a_restarted_daemon_calls_nobody(self, rig: Rig) -> None:
         async with rig.running(1):
@@ -316,9 +316,9 @@ class TestAfterReboot:
         assert rig.device.log == []
 
     def test_a_damaged_file_is_a_missing_hint(self, rig: Rig) -> None:
-        assert control.load(rig.saved) == {}
+        assert control.load_endpoints(rig.saved) == {}
         rig.saved.write_bytes(b"\xff\x00 nonsense\n" + f"{key(1)} {HOME}\n".encode())
-        assert control.load(rig.saved) == {key(1): HOME}
+        assert control.load_endpoints(rig.saved) == {key(1): HOME}
 
     async def test_a_full_disk_stops_nothing(self, tmp_path: Path, rig: Rig) -> None:
         rig.peers = ControlPeers(rig.device.open, rig.machine, tmp_path / "no" / "folder")

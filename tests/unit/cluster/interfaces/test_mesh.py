@@ -11,7 +11,7 @@ from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.mesh import (
-    HANDSHAKE_S,
+    HANDSHAKE_TIMEOUT_S,
     KEEPALIVE_S,
     MeshPlan,
     peer_config,
@@ -48,8 +48,8 @@ class Side:
         self.plan = MeshPlan(own)
         self.plan.update(SERVERS)
 
-    async def step(self, now: float, *, restate: bool = False) -> list[PeerConfig]:
-        changes = self.plan.step(now, await self.device.read(), restate=restate)
+    async def step(self, now: float, *, refresh_endpoints: bool = False) -> list[PeerConfig]:
+        changes = self.plan.step(now, await self.device.read(), refresh_endpoints=refresh_endpoints)
         await self.device.configure(DeviceConfig(peers=tuple(changes)))
         return changes
 
@@ -78,9 +78,11 @@ async def test_the_higher_key_waits_without_an_endpoint_and_then_initiates_as_we
     side = Side(HIGH)
     assert await side.step(0) == [PeerConfig(LOW, allowed_ips=TO_LOW.allowed_ips)]
     assert side.device.peers[LOW].endpoint is None
-    assert await side.step(HANDSHAKE_S - 0.01) == []
-    assert await side.step(HANDSHAKE_S) == [TO_LOW]
-    assert await side.step(HANDSHAKE_S + 60) == [], "that it repeats would cross with the other's"
+    assert await side.step(HANDSHAKE_TIMEOUT_S - 0.01) == []
+    assert await side.step(HANDSHAKE_TIMEOUT_S) == [TO_LOW]
+    assert await side.step(HANDSHAKE_TIMEOUT_S + 60) == [], (
+        "that it repeats would cross with the other's"
+    )
 
 
 async def test_a_new_server_keeps_its_tunnels_while_it_replays_old_tables() -> None:
@@ -94,7 +96,7 @@ async def test_a_handshake_in_time_spares_that() -> None:
     await side.step(0)
     side.hears(148)
     assert await side.step(0.5) == [PeerConfig(LOW, keepalive_s=KEEPALIVE_S, update_only=True)]
-    assert await side.step(HANDSHAKE_S + 1) == []
+    assert await side.step(HANDSHAKE_TIMEOUT_S + 1) == []
 
 
 async def test_the_lower_key_repeats_a_handshake_ever_more_slowly() -> None:
@@ -135,7 +137,7 @@ async def test_the_higher_key_that_restarts_keeps_waiting() -> None:
     await first.step(0)
     second = Side(HIGH, first.device)
     assert await second.step(5) == []
-    assert await second.step(5 + HANDSHAKE_S) != []
+    assert await second.step(5 + HANDSHAKE_TIMEOUT_S) != []
 
 
 async def test_servers_come_move_and_go() -> None:
@@ -162,4 +164,6 @@ async def test_what_others_did_to_a_prefix_is_put_right() -> None:
 async def test_restating_sets_an_endpoint_as_it_is() -> None:
     side = await established(LOW)
     side.hears(149, ROAMED)
-    assert await side.step(2, restate=True) == [PeerConfig(HIGH, ROAMED, update_only=True)]
+    assert await side.step(2, refresh_endpoints=True) == [
+        PeerConfig(HIGH, ROAMED, update_only=True)
+    ]

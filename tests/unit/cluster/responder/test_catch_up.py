@@ -27,8 +27,8 @@ from wgmap.lisp.messages import (
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, UNKNOWN, SyncToken, marked
 from wgmap_cluster.admin.backup import REVOCATION_GAP
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.notifier import ANNOUNCEMENTS
-from wgmap_cluster.responder.outbox import MAX_RECORDS, MAX_SCANNED
+from wgmap_cluster.responder.notifier import ANNOUNCE_BATCH
+from wgmap_cluster.responder.outbox import MAX_REVOCATION_RECORDS, MAX_SCANNED_REVOCATIONS
 from wgmap_cluster.state.rows import Revocation
 
 OWN = Record(Eid(ipaddress.ip_network("10.66.1.1/32")))
@@ -140,7 +140,7 @@ def test_what_was_missed_is_reported_for_the_own_instance_alone() -> None:
 
 
 def test_many_are_sent_piece_by_piece_as_they_are_acknowledged() -> None:
-    count = 3 * MAX_RECORDS + 5
+    count = 3 * MAX_REVOCATION_RECORDS + 5
     network = Network(*ROWS, *map(gone, range(1, count + 1)))
     token = introduced(network)._replace(number=0)
     seen: set[int] = set()
@@ -160,8 +160,8 @@ def test_those_of_other_instances_are_passed_over_in_bounded_turns() -> None:
     network = Network(*ROWS, *(gone(number, instance=4) for number in range(1, 2001)))
     token = introduced(network)._replace(number=0)
     (notify,) = catch_up(network.send("a1", lookup(token)))
-    assert (notify.records, token_of(notify).number) == ((), MAX_SCANNED)
-    token = token._replace(number=MAX_SCANNED)
+    assert (notify.records, token_of(notify).number) == ((), MAX_SCANNED_REVOCATIONS)
+    token = token._replace(number=MAX_SCANNED_REVOCATIONS)
     (notify,) = catch_up(network.send("a1", acknowledgement(notify, token)))
     assert (notify.records, token_of(notify).number) == ((), 2000)
 
@@ -220,7 +220,7 @@ def test_a_new_responder_tells_every_agent_its_incarnation_some_at_a_time() -> N
     network.service.announce()
     told: list[str] = []
     while messages := notifies(actions := network.tick(0.01)):
-        assert len(messages) <= 2 * ANNOUNCEMENTS
+        assert len(messages) <= 2 * ANNOUNCE_BATCH
         assert {(notify.records, token_of(notify).number) for _, notify in messages} == {((), 1)}
         told += [address for address, _ in messages]
         network.acknowledge(actions)

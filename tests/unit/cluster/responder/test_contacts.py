@@ -82,7 +82,7 @@ def test_a_renamed_peer_keeps_its_contacts() -> None:
 
 @pytest.mark.slow
 def test_an_answer_is_bounded_whoever_asks() -> None:
-    count = subscriptions.RECENT
+    count = subscriptions.MAX_RECENT
     peers = [f"a{n}" for n in range(10, 10 + count)]
     rows = [
         row

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from support.builders.tables import SETTINGS, Network, control, enrolled
 from wgmap.protocol.dns import MAX_ADDRESSES, MAX_BYTES, read_query
-from wgmap_cluster.responder.dns import PRICE, DnsServer
+from wgmap_cluster.responder.dns import QUERY_PRICE, DnsServer
 from wgmap_cluster.state.rows import Peer, Row
 
 A1 = enrolled("a1", "10.66.1.1/32", "fd66::1/128", "10.77.1.0/24")
@@ -74,7 +74,10 @@ def test_nobody_takes_over_a_name_by_other_capitals() -> None:
     renamed = Network(A1, first)
     renamed.change(named("web", first))
     tables = renamed.service.follower.tables
-    assert (tables.named("git", 0), tables.named("WEB", 0)) == (None, named("web", first))
+    assert (tables.peer_by_dns_name("git", 0), tables.peer_by_dns_name("WEB", 0)) == (
+        None,
+        named("web", first),
+    )
 
 
 def test_an_answer_needs_no_tcp_however_many_addresses_there_are() -> None:
@@ -86,7 +89,7 @@ def test_an_answer_needs_no_tcp_however_many_addresses_there_are() -> None:
 def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
     server, query = Server(A1, enrolled("a2")), dns.message.make_query("a1.wgmap", "A").to_wire()
     assert SETTINGS.requests
-    burst = SETTINGS.requests[1] // PRICE
+    burst = SETTINGS.requests[1] // QUERY_PRICE
     answers = [server.names.answer(query, control("a1"), 0.0) for _ in range(2 * burst)]
     answered = sum(one is not None for one in answers)
     assert answered == pytest.approx(burst, abs=1)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import SyncToken
-from wgmap_cluster.responder.lookups import read_any, read_fastpath
+from wgmap_cluster.responder.lookups import parse_fastpath, parse_request
 
 addresses = st.ip_addresses()
 requests = st.builds(
@@ -37,7 +37,7 @@ SOURCE = ("fd77:676d:6170::1", 4342)
 @given(requests)
 def test_the_usual_request_is_read_as_the_codec_reads_it(message: MapRequest) -> None:
     data = encode(message)
-    assert read_fastpath(data, SOURCE) == read_any(data, 0, SOURCE)
+    assert parse_fastpath(data, SOURCE) == parse_request(data, 0, SOURCE)
 
 
 def in_instance(message: MapRequest, instance: int) -> bytes:
@@ -52,8 +52,8 @@ def test_it_is_read_in_the_instance_of_its_sender_and_in_no_other(
     message: MapRequest, asked: int, own: int
 ) -> None:
     data = in_instance(message, asked)
-    expected = read_any(data, own, SOURCE) if asked == own else None
-    assert read_fastpath(data, SOURCE, own) == expected
+    expected = parse_request(data, own, SOURCE) if asked == own else None
+    assert parse_fastpath(data, SOURCE, own) == expected
 
 
 @given(requests, st.sampled_from([0, 7]), st.data())
@@ -64,10 +64,10 @@ def test_what_is_read_without_the_codec_is_always_a_good_request(
     for _ in range(data.draw(st.integers(0, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(raw[: data.draw(st.integers(0, len(raw)))] if data.draw(st.booleans()) else raw)
-    usual = read_fastpath(cut, SOURCE, instance)
+    usual = parse_fastpath(cut, SOURCE, instance)
     if usual is None:
         return
-    assert usual == read_any(cut, instance, SOURCE)
+    assert usual == parse_request(cut, instance, SOURCE)
     read = decode(cut)
     assert isinstance(read, MapRequest)
     (record,) = read.records

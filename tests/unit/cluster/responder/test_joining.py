@@ -8,7 +8,7 @@ from wgmap.config import parse
 from wgmap.protocol.joining import MESSAGE, Answer, Request, Status, decode, encode
 from wgmap_agent.config import Identity
 from wgmap_cluster.responder.actions import Action, Send
-from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, host_name
+from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, sanitize_host_name
 from wgmap_cluster.state import invitations
 from wgmap_cluster.state.commands import Join
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -108,4 +108,4 @@ def test_one_invitation_leaves_room_for_the_hosts_of_another() -> None:
 
 def test_names_of_hosts_are_made_names_of_peers() -> None:
     given = "Web1.example.org", "Größe_7", "--", "x" * 80
-    assert [*map(host_name, given)] == ["web1", "gr-e-7", "host", "x" * 40]
+    assert [*map(sanitize_host_name, given)] == ["web1", "gr-e-7", "host", "x" * 40]

@@ -35,7 +35,7 @@ from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.subscriptions import Subscriptions
-from wgmap_cluster.responder.tables import Space
+from wgmap_cluster.responder.tables import AddressSpace
 from wgmap_cluster.state.rows import Locator, Revocation, Row
 
 MEGABYTE = 1_000_000
@@ -261,13 +261,13 @@ def test_cutting_other_peers_out_of_many_prefixes_takes_a_limited_number_of_step
     network = Network(enrolled("a1", "10.66.0.0/17"), enrolled("a2", "fd66::2/128"), *inside)
     network.change(*(mapped("a1", subnet) for subnet in subnets))
     steps = []
-    foreign = Space._foreign
+    foreign = AddressSpace._foreign_prefixes
 
     def counted(*arguments: Any) -> Iterator[bytes]:
         steps.append(arguments)
         return foreign(*arguments)
 
-    monkeypatch.setattr(Space, "_foreign", counted)
+    monkeypatch.setattr(AddressSpace, "_foreign_prefixes", counted)
     assert is_answered(network, "a2", request("10.66.4.1/32"))
     assert len(steps) < 1000
 
@@ -279,7 +279,7 @@ def test_changes_and_their_repeats_are_sent_a_few_in_each_turn() -> None:
     for number in subscribers:
         network.ask(f"a{number}", address(1), nonce=1)
     turns = [sent(network.change(mapped("a1", address(1), version=2)))]
-    for now in (network.now, network.now + outbox.FIRST_REPEAT_S):
+    for now in (network.now, network.now + outbox.FIRST_RETRY_S):
         while network.service.next_tick(now) <= now:
             turns.append(sent(network.service.tick(now)))
     assert max(map(len, turns)) <= 5
@@ -319,7 +319,7 @@ def test_an_old_sync_token_causes_no_scan_of_all_revocations() -> None:
     tables = network.service.follower.tables
     visited = tables.revocations = Visited(tables.revocations)
     assert of_type(network.send("a1", knowing(5)), TYPE_MAP_NOTIFY)
-    assert 0 < visited.visits <= 2 * outbox.MAX_RECORDS
+    assert 0 < visited.visits <= 2 * outbox.MAX_REVOCATION_RECORDS
 
 
 def test_catching_up_is_paced_and_completes() -> None:
@@ -358,11 +358,11 @@ def test_one_peer_cannot_fill_the_table_of_waiting_refreshes() -> None:
 
 
 def test_one_agent_cannot_evict_the_subscriptions_of_others() -> None:
-    subscriptions = Subscriptions(most_each=10, most=10, per_agent=4)
+    subscriptions = Subscriptions(max_per_subject=10, max_total=10, max_per_agent=4)
     subscriptions.add(100, 1, 0.0, 10.0)
     for subject in range(200, 300):
         subscriptions.add(subject, 2, 0.0, 10.0)
-    assert subscriptions.of(100, 1.0) == [1]
+    assert subscriptions.subscribers(100, 1.0) == [1]
     subscriptions.add(200, 2, 1.0, 30.0)
     subscriptions.sweep(20.0, 10)
     subscriptions.add(300, 2, 20.0, 30.0)
@@ -372,8 +372,8 @@ def test_one_agent_cannot_evict_the_subscriptions_of_others() -> None:
 def test_an_agent_that_acknowledges_nothing_evicts_only_its_own_notifications(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(outbox, "MAX_DUE", 40)
-    monkeypatch.setattr(outbox, "MAX_DUE_EACH", 5, raising=False)
+    monkeypatch.setattr(outbox, "MAX_PENDING", 40)
+    monkeypatch.setattr(outbox, "MAX_PENDING_PER_AGENT", 5)
     subjects = range(10, 110)
     network = Network(*hosts(1, 2, 3, *subjects))
     network.ask("a2", address(3))

@@ -30,7 +30,12 @@ from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, 
 from wgmap.lisp.messages import Action as MapReplyAction
 from wgmap_cluster.responder import outbox
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.outbox import CHANGE_ATTEMPTS, LOOKUP_ATTEMPTS, MAX_RECORDS, MAX_SENT
+from wgmap_cluster.responder.outbox import (
+    CHANGE_ATTEMPTS,
+    LOOKUP_ATTEMPTS,
+    MAX_IN_FLIGHT,
+    MAX_REVOCATION_RECORDS,
+)
 from wgmap_cluster.state.rows import Instance, Mapping, Row
 from wgmap_cluster.stream.messages import Barrier, ResponderNote
 
@@ -204,7 +209,7 @@ def test_nobody_is_introduced_who_has_registered_nothing_or_asks_for_itself() ->
 
 
 def test_peer_notifications_are_limited_for_requester_and_destination_and_counted() -> None:
-    settings = replace(SETTINGS, per_pair=(1.0, 3), to_each=(1.0, 5))
+    settings = replace(SETTINGS, per_pair=(1.0, 3), per_destination=(1.0, 5))
     network = Network(*THREE, settings=settings)
     asked = [network.ask("a1", "10.66.2.1/32") for _ in range(10)]
     assert sum(bool(notifies(actions)) for actions in asked) == 3
@@ -411,7 +416,7 @@ def test_an_agent_that_is_there_and_acknowledges_nothing_is_not_sent_the_same_fo
 
 
 def test_what_is_due_for_one_unreachable_agent_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox, "MAX_DUE", 5)
+    monkeypatch.setattr(outbox, "MAX_PENDING", 5)
     names = [f"a{number}" for number in range(10, 40)]
     network = settled(*(row for name in names for row in (enrolled(name), version(1, name))))
     for name in names:
@@ -431,14 +436,14 @@ def waiting(network: Network) -> int:
 
 
 def test_so_many_changes_are_sent_to_one_agent_at_a_time_and_lookups_do_not_wait_for_them() -> None:
-    names = [f"a{number}" for number in range(10, 10 + MAX_SENT + 100)]
+    names = [f"a{number}" for number in range(10, 10 + MAX_IN_FLIGHT + 100)]
     rows = [(enrolled(name), version(1, name)) for name in names]
     network = settled(*(row for pair in rows for row in pair))
     wanted = {str(prefix_from_bytes(mapping.prefix)) for _, mapping in rows}
     for eid in wanted:
         network.acknowledge(network.ask("a1", eid))
     pushed = network.change(*(version(2, name) for name in names))
-    assert len(told(pushed, "a1")) == MAX_SENT
+    assert len(told(pushed, "a1")) == MAX_IN_FLIGHT
     assert told(network.ask("a3", "10.66.1.1/32"), "a1"), "in the same turn"
     seen: set[str] = set()
     while pushed:
@@ -521,7 +526,7 @@ def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
     network, agent = Network(*THREE), enrolled("a1")
     for number in range(100, 100_100):
         asking = structs.replace(agent, number=number)
-        network.service._notifier.looked_up(asking, 2, 60, 0, network.now)
+        network.service._notifier.on_lookup(asking, 2, 60, 0, network.now)
     assert network.service._notifier.gauges()["subscriptions.evicted"] == 0
 
 
@@ -543,13 +548,13 @@ def test_many_revocations_while_many_agents_are_off_hinder_no_contact() -> None:
     assert told(network.ask("a1", "10.66.0.2/32"), "a2")
     assert network.service.counters["notification.queue_full"] == 0
     learnt = {one.eid.prefix for push in told(actions, "a3") for one in push.records}
-    assert len(learnt) == MAX_RECORDS, "the next ones come with its acknowledgement"
+    assert len(learnt) == MAX_REVOCATION_RECORDS, "the next ones come with its acknowledgement"
 
 
 def test_agents_that_are_off_keep_no_other_waiting_for_a_revocation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(outbox, "MAX_DUE", 50)
+    monkeypatch.setattr(outbox, "MAX_PENDING", 50)
     names = [f"a{number}" for number in range(10, 310)]
     network = settled(*(row for name in names for row in (enrolled(name), version(1, name))))
     there = {control(name) for name in names[::3]}

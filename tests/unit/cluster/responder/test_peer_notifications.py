@@ -158,7 +158,7 @@ def test_a_peer_that_is_revoked_meanwhile_counts_as_neither() -> None:
 
 
 def test_one_that_could_not_be_notified_is_neither() -> None:
-    limited = replace(SETTINGS, to_each=(1.0, 1))
+    limited = replace(SETTINGS, per_destination=(1.0, 1))
     network = Network(*THREE, settings=limited)
     network.acknowledge(network.ask("a1", "10.66.2.1/32"))
     assert not notifies(network.ask("a3", "10.66.2.1/32"))
@@ -171,7 +171,7 @@ def test_one_that_could_not_be_notified_is_neither() -> None:
 def test_the_agent_that_was_silent_for_longest_makes_room_and_is_not_timed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(outbox, "MAX_DUE", 5)
+    monkeypatch.setattr(outbox, "MAX_PENDING", 5)
     names = [f"a{number}" for number in range(4, 10)]
     rows = [(enrolled(name), mapped(name, f"10.66.{name[1:]}.1/32")) for name in names]
     network = Network(*THREE, *(row for pair in rows for row in pair))

@@ -237,16 +237,16 @@ async def test_an_error_with_one_datagram_leaves_the_next_ones_to_be_served(
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         responder = runner.Responder(service, udp, tmp_path)
         for register in (b"0", b"00"):
-            responder._datagram(register, ("127.0.0.11", 4342))
+            responder._on_datagram(register, ("127.0.0.11", 4342))
             with contextlib.suppress(pytest.fail.Exception):
-                responder._after_reading()
+                responder._on_batch_read()
     assert served == [b"0", b"00"]
 
 
 async def test_buffered_changes_leave_turns_for_lookups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock, fed = count(0.0, runner.SERVE_S / 4), list[object]()
+    clock, fed = count(0.0, runner.SLICE_S / 4), list[object]()
     monkeypatch.setattr(runner, "now", lambda: next(clock))
 
     class Buffered:
@@ -257,8 +257,8 @@ async def test_buffered_changes_leave_turns_for_lookups(
     link: Any = Buffered()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         responder = runner.Responder(Network(*ROWS).service, udp, tmp_path)
-        responder._reading = responder._is_ready = True
-        task = asyncio.create_task(responder._listen(link))
+        responder._is_reading = responder._is_ready = True
+        task = asyncio.create_task(responder._read_link(link))
         await asyncio.sleep(0)  # it runs until it lets others have a turn
         task.cancel()
     assert 1 < len(fed) < 10

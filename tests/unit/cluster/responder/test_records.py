@@ -10,7 +10,7 @@ from support.builders.tables import record
 from wgmap.addresses import prefix_to_bytes
 from wgmap.lisp.records import encode_record, read_record
 from wgmap.lisp.wire import Reader
-from wgmap_cluster.responder.answers import join, record_bytes
+from wgmap_cluster.responder.answers import encode_mapping, join_records
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Locator, Mapping
 
@@ -46,12 +46,12 @@ mappings = st.builds(
 @given(mappings, st.integers(0, 2**63))
 def test_a_record_is_written_as_the_codec_writes_it(mapping: Mapping, peer_id: int) -> None:
     expected = encode_record(replace(record(mapping), peer_id=peer_id))
-    assert record_bytes(mapping, peer_id=peer_id) == expected
+    assert encode_mapping(mapping, peer_id=peer_id) == expected
 
 
 @given(mappings)
 def test_what_is_read_of_a_record_is_what_was_written(mapping: Mapping) -> None:
-    read = read_record(Reader(record_bytes(mapping)))
+    read = read_record(Reader(encode_mapping(mapping)))
     assert (read.eid.instance, prefix_to_bytes(read.eid.prefix)) == mapping.key
     assert {at.key or b"" for at in read.locators} == {mapping.data_key}
     assert is_host(mapping.prefix) == (read.eid.prefix.num_addresses == 1)
@@ -61,6 +61,6 @@ def test_what_is_read_of_a_record_is_what_was_written(mapping: Mapping) -> None:
 @given(st.lists(mappings, max_size=4))
 def test_the_bit_of_authority_is_taken_away_and_nothing_else(several: list[Mapping]) -> None:
     records = [replace(record(one), authoritative=False) for one in several]
-    assert join(map(record_bytes, several), authoritative=False) == b"".join(
+    assert join_records(map(encode_mapping, several), authoritative=False) == b"".join(
         map(encode_record, records)
     )

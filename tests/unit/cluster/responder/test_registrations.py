@@ -24,7 +24,7 @@ from wgmap.lisp.messages import (
     XtrId,
 )
 from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
-from wgmap_cluster.responder.registrations import SEEN_EVERY_S, TIMEOUT_S
+from wgmap_cluster.responder.registrations import PROPOSAL_TIMEOUT_S, RENEW_INTERVAL_S
 from wgmap_cluster.state.commands import (
     Enrol,
     Expire,
@@ -94,7 +94,7 @@ def test_what_is_not_committed_is_not_acknowledged(server: Registering) -> None:
     assert server.counted("registration.not_committed") == 2
     # The replica forgets it: it is given up, and the next one has its turn.
     assert server.send(register(3, "10.66.1.0/24")) == []
-    assert server.tick(TIMEOUT_S) == []
+    assert server.tick(PROPOSAL_TIMEOUT_S) == []
     assert server.counted("registration.not_committed") == 3
     assert server.send(register(3, "10.66.1.0/24")) == []
     assert len(server.held) == 4
@@ -119,7 +119,7 @@ def test_an_unchanged_registration_is_no_log_entry_and_counts_as_seen(server: Re
     for _ in range(3):
         assert server.register(datagram) == first
     assert len(server.driver.log) == entries
-    server.tick(SEEN_EVERY_S)
+    server.tick(RENEW_INTERVAL_S)
     assert server.proposed[-1].command == Renew((1,)), "once"
     assert seen(server) == 50.0
     server.lease(0.0)
@@ -140,17 +140,17 @@ def test_who_was_seen_is_reported_to_the_log_even_if_it_takes_two_tries(
     server.apply(Expire(50.0))
     server.register(register(5, "10.66.1.0/24"))
     server.held = []
-    server.tick(SEEN_EVERY_S)
+    server.tick(RENEW_INTERVAL_S)
     server.do(
         server.service.on_replica_message(
             ProposeResult(server.held[0].number, applied=False), server.now
         )
     )
     assert seen(server) == 0.0
-    server.tick(SEEN_EVERY_S)
+    server.tick(RENEW_INTERVAL_S)
     server.service.on_replica_detached()
     server.service.on_replica_attached(server.now)
-    server.tick(SEEN_EVERY_S)
+    server.tick(RENEW_INTERVAL_S)
     assert [asked.command for asked in server.held] == 3 * [Renew((1,))]
     server.end(server.held[-1])
     assert seen(server) == 50.0

@@ -15,7 +15,7 @@ from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix
 from support.fakes.responder import map_register
 from support.sim.registering import OUTER, Registering, agent
 from wgmap_cluster.responder import registrations
-from wgmap_cluster.responder.registrations import Repetitions
+from wgmap_cluster.responder.registrations import RenewalCache
 from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetInstance, SetPeer
 from wgmap_cluster.state.peer_spec import PeerSpec
 
@@ -23,10 +23,10 @@ RLOC, ELSEWHERE = str(OUTER), "192.0.2.12"
 ENROLLED = ("10.66.1.0/24", "fd66::1/128")
 
 
-class Forgetful(Repetitions):
+class Forgetful(RenewalCache):
     """Knows nothing: every registration is read."""
 
-    def find(self, *_: Any) -> None:
+    def get(self, *_: Any) -> None:
         return None
 
 
@@ -37,7 +37,7 @@ class Pair:
         self.driver = Driver()
         self.driver.done(enrol("a1", 1, *ENROLLED))
         self.both = Registering(self.driver), Registering(self.driver)
-        self.both[1].service._registrations._repetitions = Forgetful()
+        self.both[1].service._registrations._renewal_cache = Forgetful()
 
     def do(self, step: Command | bytes | bool | str) -> None:
         for one in self.both:
@@ -121,7 +121,7 @@ def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -
 
 
 def test_what_is_known_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registrations, "MAX_KNOWN", 2)
+    monkeypatch.setattr(registrations, "MAX_CACHED_RENEWALS", 2)
     server = Registering()
     for number in range(1, 5):
         eid = f"10.66.{number}.0/24"
@@ -129,5 +129,5 @@ def test_what_is_known_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         for count in range(3):
             register = map_register(1, eid, at=RLOC, data=number)
             assert server.send(register, agent(number))
-            known = len(server.service._registrations._repetitions)
+            known = len(server.service._registrations._renewal_cache)
             assert known == min(number - (count == 0), 2), "the first one was new"

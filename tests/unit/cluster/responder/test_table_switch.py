@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from support.builders.tables import CLUSTER, Network, enrolled, mapped, notifies, revocation
-from wgmap_cluster.responder.follower import PIECE, Follower
+from wgmap_cluster.responder.follower import CHUNK_SIZE, Follower
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.rows import Peer, Row
 from wgmap_cluster.stream.messages import Frame
 
-COUNT = 3 * PIECE
+COUNT = 3 * CHUNK_SIZE
 
 
 class Watched(str):  # noqa: SLOT000  # weak references need that
@@ -82,7 +82,7 @@ def test_who_was_notified_of_the_former_tables_is_notified_of_what_is_new_piece_
     for number in range(1, COUNT):
         there.ask(name(COUNT), host(number))
     first = there.copy(8, CLUSTER, *network(8))
-    assert len(notifies(first)) <= PIECE
+    assert len(notifies(first)) <= CHUNK_SIZE
     told: set[str] = set()
     pushed = first
     while pushed:
@@ -115,7 +115,7 @@ def tables() -> Tables:
 
 def test_nothing_is_left_that_would_go_at_once() -> None:
     former = tables()
-    while former.dismantle(PIECE):
+    while former.free_rows(CHUNK_SIZE):
         pass
     assert [*former.names, *former.keys, *former.addresses, *former.held] == []
     assert len(former.space(0, 4)) == 0
@@ -128,7 +128,7 @@ def steps(count: int) -> int:
         follower.retire(tables())
     taken = 0
     while follower.has_retired:
-        follower.dismantle()
+        follower.step_retired()
         taken += 1
     return taken
 

@@ -24,7 +24,7 @@ from support.builders.tables import (
 from wgmap.addresses import prefix_from_bytes
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action
-from wgmap_cluster.responder.lookups import MAX_WAITING
+from wgmap_cluster.responder.lookups import MAX_REFRESHES
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -72,24 +72,24 @@ def test_longest_match_pieces_and_room_are_what_a_simple_model_says(
     address = (last << 5 if high else last).to_bytes(4)
     holding = [p for p in owner if _covers(p, address)]
     best = max(holding, key=lambda p: p[0], default=None)
-    found = tables.find((0, host(address)))
+    found = tables.find_mapping((0, host(address)))
     assert _prefix_of(found) == best
     if found is None or best is None:
-        empty = prefix_from_bytes(space.free(address, 0))
+        empty = prefix_from_bytes(space.largest_free_prefix(address, 0))
         assert not any(empty.overlaps(prefix_from_bytes(p)) for p in owner)
         if empty.prefixlen:
             wider = empty.supernet()
             assert any(wider.overlaps(prefix_from_bytes(p)) for p in owner)
         return
     foreign = {p for p in owner if owner[p] != owner[best] and p[0] > best[0]}
-    part = prefix_from_bytes(space.free(address, best[0], owner[best]))
+    part = prefix_from_bytes(space.largest_free_prefix(address, best[0], owner[best]))
     assert ipaddress.ip_address(address) in part
     assert part.prefixlen >= best[0]
     inside = [p for p in foreign if prefix_from_bytes(p).subnet_of(prefix_from_bytes(best))]  # type: ignore[arg-type]
     assert not any(part.overlaps(prefix_from_bytes(p)) for p in inside)
     if part.prefixlen > best[0]:
         assert any(part.supernet().overlaps(prefix_from_bytes(p)) for p in inside)
-    pieces, are_all = space.pieces(found, 64, 256)
+    pieces, are_all = space.split(found, 64, 256)
     assert are_all
     left = {a for piece in pieces for a in prefix_from_bytes(piece)}
     taken = {a for p in inside for a in prefix_from_bytes(p)}
@@ -109,7 +109,7 @@ def test_coverings_come_narrowest_first_and_removal_leaves_no_trace(
     for where in owner:
         network = prefix_from_bytes(where)
         wider = [p for p in owner if p != where and network.subnet_of(prefix_from_bytes(p))]  # type: ignore[arg-type]
-        around = [_prefix_of(mapping) for mapping in tables.around((0, where))]
+        around = [_prefix_of(mapping) for mapping in tables.covering_mappings((0, where))]
         assert around == sorted(wider, key=lambda p: -p[0])
     wide = [where for where in owner if where[0] < 32]
     assert len(tables.space(0, 4)) == len(dict(rows)) + len(wide), "enrolled, and in the trie"
@@ -119,9 +119,9 @@ def test_families_and_instances_do_not_mix() -> None:
     tables = Tables()
     for row in (mapped("a1", "0.0.0.0/0"), mapped("a2", "::/0", instance=3)):
         tables.put(row)
-    assert tables.find((0, host(bytes(16)))) is None
-    assert tables.find((3, host(bytes(4)))) is None
-    found = tables.find((3, host(bytes(16))))
+    assert tables.find_mapping((0, host(bytes(16)))) is None
+    assert tables.find_mapping((3, host(bytes(4)))) is None
+    found = tables.find_mapping((3, host(bytes(16))))
     assert found is not None
     assert found.peer == 2
 
@@ -268,7 +268,7 @@ def test_a_refresh_is_not_answered_without_its_barrier() -> None:
 def test_a_refresh_whose_turn_comes_too_late_is_not_answered() -> None:
     """Its answer would be authoritative about a state older than the staleness bound."""
     network = Network(*TWO)
-    assert SETTINGS.timeout_s == 1.0
+    assert SETTINGS.refresh_timeout_s == 1.0
     for later, answers in ((0.9, 1), (1.0, 0)):
         number = barrier(network.ask("a1", "10.66.2.1/32", refresh=True))
         assert len(replies(network.barrier(number, later=later))) == answers
@@ -289,7 +289,7 @@ def test_refreshes_share_a_barrier_that_was_asked_for_after_they_came() -> None:
 
 def test_waiting_refreshes_are_bounded() -> None:
     network = Network(*(enrolled(f"a{n}") for n in range(1, 9)))
-    for n in range(MAX_WAITING + 10):
+    for n in range(MAX_REFRESHES + 10):
         network.ask(f"a{1 + n % 8}", "10.66.2.1/32", refresh=True)
     assert network.service.counters["rejected.refresh_too_many"] == 10
 
@@ -305,24 +305,24 @@ def test_a_requester_that_is_revoked_while_it_waits_gets_nothing() -> None:
 
 
 def test_subscriptions_drop_the_oldest_and_count_it() -> None:
-    subscriptions = Subscriptions(most_each=3, most=5)
+    subscriptions = Subscriptions(max_per_subject=3, max_total=5)
     one, other = 8, 9
     for agent in range(1, 5):
         subscriptions.add(one, agent, 0.0, 10.0)
-    assert subscriptions.of(one, 1.0) == [2, 3, 4]
+    assert subscriptions.subscribers(one, 1.0) == [2, 3, 4]
     for agent in range(1, 4):
         subscriptions.add(other, agent, 1.0, 20.0)
     assert (len(subscriptions), subscriptions.evicted) == (5, 2)
-    assert subscriptions.of(one, 1.0) == [3, 4]
+    assert subscriptions.subscribers(one, 1.0) == [3, 4]
     subscriptions.add(one, 3, 2.0, 30.0)  # renewed: it is the youngest now
     subscriptions.sweep(15.0, 10)
-    assert subscriptions.of(one, 15.0) == [3]
-    assert subscriptions.of(other, 25.0) == []
+    assert subscriptions.subscribers(one, 15.0) == [3]
+    assert subscriptions.subscribers(other, 25.0) == []
     assert subscriptions.subjects() == [one]
 
 
 def test_a_limit_lets_the_burst_through_and_then_the_rate() -> None:
-    limit = RateLimiter(rate=10.0, burst=5, most=3)
+    limit = RateLimiter(rate=10.0, burst=5, max_keys=3)
     assert sum(limit.allows("a", 0.0) for _ in range(9)) == 5
     assert sum(limit.allows("a", 0.35) for _ in range(9)) == 3
     assert limit.allows("b", 0.0)
@@ -333,7 +333,7 @@ def test_a_limit_lets_the_burst_through_and_then_the_rate() -> None:
 
 
 def test_a_full_limit_is_not_swept_for_each_new_name() -> None:
-    limit = RateLimiter(rate=8.0, burst=1, most=2)
+    limit = RateLimiter(rate=8.0, burst=1, max_keys=2)
     assert [limit.allows(name, 0.0) for name in "abcd"] == [True, True, True, False]
     assert [limit.allows(name, 0.5) for name in "ef"] == [True, False]  # a sweep would make room
     assert [limit.allows(name, 1.0) for name in "gh"] == [True, True]

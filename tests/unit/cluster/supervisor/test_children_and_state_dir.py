@@ -20,7 +20,7 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, mesh_tunnel
 from wgmap_cluster.main import main
 from wgmap_cluster.state_dir import MESH_KEY, load_key, locked, make_keys
-from wgmap_cluster.supervisor.supervisor import OUTCOME, Supervisor, check_reload, reload
+from wgmap_cluster.supervisor.supervisor import RELOAD_RESULT_FILE, Supervisor, check_reload, reload
 
 # ---------------------------------------------------------------------------------- parts
 
@@ -158,7 +158,7 @@ def test_a_reload_signals_nobody_where_the_server_was_killed(
     """What it left behind names a process that is another one by now: here this one."""
     (tmp_path / "pids.json").write_text(json.dumps({"supervisor": os.getpid()}))
     (tmp_path / "lock").write_text(f"{os.getpid()}\n")
-    monkeypatch.setattr("wgmap_cluster.supervisor.supervisor.RELOAD_S", 0.0)
+    monkeypatch.setattr("wgmap_cluster.supervisor.supervisor.RELOAD_TIMEOUT_S", 0.0)
     signals: list[int] = []
     before = signal.signal(signal.SIGHUP, lambda number, _: signals.append(number))
     try:
@@ -171,7 +171,7 @@ def test_a_reload_signals_nobody_where_the_server_was_killed(
 
 async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> None:
     """The file may have changed since the first one began."""
-    path, outcome = written(tmp_path, FREE), tmp_path / OUTCOME
+    path, outcome = written(tmp_path, FREE), tmp_path / RELOAD_RESULT_FILE
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         supervisor = Supervisor(path, load(path, ServerConfig), [udp], "none")
         responder, admin = supervisor._responder.ready, supervisor._admin.ready

@@ -37,8 +37,8 @@ async def test_a_process_that_hangs_is_killed_and_started_again(
     beats_s: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", TESTS, prepend=os.pathsep)
-    monkeypatch.setattr(children, "START_S", 3.0)
-    monkeypatch.setattr(children, "SILENT_S", 2.0)
+    monkeypatch.setattr(children, "START_TIMEOUT_S", 3.0)
+    monkeypatch.setattr(children, "HEARTBEAT_TIMEOUT_S", 2.0)
     pids: list[int] = []
     child = Child("it", "support.fakes.silent_child", beats_s)
 
@@ -46,7 +46,7 @@ async def test_a_process_that_hangs_is_killed_and_started_again(
         assert child.process
         pids.append(child.process.pid)
 
-    keeping = asyncio.create_task(child.keep(started))
+    keeping = asyncio.create_task(child.supervise(started))
     await eventually(lambda: len(pids) == 2)
     keeping.cancel()
     with contextlib.suppress(asyncio.CancelledError):
@@ -62,7 +62,7 @@ async def test_one_that_served_is_started_again_where_it_refuses_its_configurati
     monkeypatch.setenv("PYTHONPATH", TESTS, prepend=os.pathsep)
     starts: list[int] = []
     child = Child("it", "support.fakes.refusing_child")
-    keeping = asyncio.create_task(child.keep(lambda: starts.append(1)))
+    keeping = asyncio.create_task(child.supervise(lambda: starts.append(1)))
     await eventually(lambda: len(starts) == 2 or keeping.done())
     assert not keeping.done()
     keeping.cancel()
@@ -84,8 +84,8 @@ async def test_one_that_served_is_started_again_when_the_machine_has_room(
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", start_if_there_is_room)
     child = Child("it", "support.fakes.silent_child", "1")
-    child._has_served = True
-    keeping = asyncio.create_task(child.keep(lambda: None))
+    child._was_ever_ready = True
+    keeping = asyncio.create_task(child.supervise(lambda: None))
     await eventually(lambda: child.process is not None or keeping.done())
     assert not keeping.done()
     keeping.cancel()
