@@ -92,8 +92,8 @@ async def watch(fleet: Fleet, seconds: float) -> tuple[dict[str, list[float]], f
 
     Returns the times of the answers by service, and the time at which the watch ended.
     """
-    asker, *registrants = fleet.clients
-    asker.answers.clear()
+    lookup_client, *registrants = fleet.clients
+    lookup_client.answers.clear()
     acknowledged: list[float] = []
 
     async def keep_registering(client: Client, server: str) -> None:
@@ -104,18 +104,20 @@ async def watch(fleet: Fleet, seconds: float) -> tuple[dict[str, list[float]], f
 
     tasks = [
         asyncio.create_task(keep_registering(client, server))
-        for client, server in zip(registrants, asker.tunnels, strict=True)
+        for client, server in zip(registrants, lookup_client.tunnels, strict=True)
     ]
     end = now() + seconds
     while now() < end:
-        for server in asker.tunnels:
-            asker.look_up(server)
+        for server in lookup_client.tunnels:
+            lookup_client.look_up(server)
         await asyncio.sleep(PERIOD_S)
     for task in tasks:
         task.cancel()
     answers = {
-        "lookups": [answer.time for answer in asker.answers],
-        "authoritative lookups": [answer.time for answer in asker.answers if answer.authoritative],
+        "lookups": [answer.time for answer in lookup_client.answers],
+        "authoritative lookups": [
+            answer.time for answer in lookup_client.answers if answer.authoritative
+        ],
         "registrations": acknowledged,
     }
     return answers, now()

@@ -2,9 +2,9 @@
 
 ::
 
-    mutants.py log [WORDS]      the replicated log: its unit tests and its simulation
-    mutants.py tests [WORDS]    the whole product: the tests of `make test` that are named
-    mutants.py chaos [WORDS]    the same faults: the checkers of chaos
+    mutants.py log [WORDS]      mutants of the replicated log, against its tests and simulation
+    mutants.py tests [WORDS]    mutants of the whole product, against the tests of `make test`
+    mutants.py chaos [WORDS]    mutants of the whole product, against the chaos harness's checkers
 
 ``scripts/mutants`` defines each mutant and the check that must catch it. WORDS select mutants by
 name. The exit code is 1 if a mutant survives.
@@ -25,16 +25,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-FAULTS = ROOT / "scripts/mutants"
+DEFINITIONS = ROOT / "scripts/mutants"
 PACKAGES = ("cluster", "agent", "common", "chaos")
 PYTHON = ROOT / ".venv/bin/python"
-SLOWNESS = float(os.environ.get("WGMAP_TIME_SCALE", "1"))  # 5 on a busy machine
+TIME_SCALE = float(os.environ.get("WGMAP_TIME_SCALE", "1"))  # multiplies timeouts; 5 when busy
 LOG_SEEDS = 60
-LOG_S = 120 * SLOWNESS
-TEST_S = 300 * SLOWNESS
+LOG_TIMEOUT_S = 120 * TIME_SCALE
+TEST_TIMEOUT_S = 300 * TIME_SCALE
 CHAOS_RESULTS = ROOT / ".chaos/mutants.jsonl"
-CHAOS_SEEDS = (1, 2)  # whether a fault hurts is a matter of luck
-CHAOS_S = 900 * SLOWNESS
+CHAOS_SEEDS = (1, 2)  # A single seed may not trigger the bug.
+CHAOS_TIMEOUT_S = 900 * TIME_SCALE
 # A short scenario with little load is enough to expose a mutant.
 SCENARIO = """
 [run]
@@ -59,7 +59,10 @@ class BrokenError(Exception):
 
 @dataclass(frozen=True)
 class Mutant:
-    """``old`` becomes ``new``; the other fields are described in the files of scripts/mutants."""
+    """A bug that replaces ``old`` with ``new`` in ``file``; without a file, a control run.
+
+    The files in scripts/mutants describe the other fields.
+    """
 
     name: str
     file: str = ""
@@ -72,7 +75,7 @@ class Mutant:
     minutes: float = 0.7
 
 
-UNCHANGED = "the product as it is"
+UNCHANGED = "the product as it is"  # the name of a control run
 
 
 @contextmanager
@@ -104,71 +107,86 @@ def execute(
         raise BrokenError(f"no verdict within {timeout_s:.0f} s") from None
 
 
-def by_log(mutant: Mutant) -> str | None:
-    """Return the test that fails, or the simulation's violation, or None."""
-    text = _log_fault(mutant)
+def run_log_checks(mutant: Mutant) -> str | None:
+    """Return the failed test or the simulation's violation, or None if the mutant survives.
+
+    A control run must pass instead: it returns "holds" if it does, and None otherwise.
+    """
+    failure = _find_log_failure(mutant)
     if not mutant.file:
-        return None if text else "holds"
-    return text
+        return None if failure else "holds"
+    return failure
 
 
-def _log_fault(mutant: Mutant) -> str | None:
+def _find_log_failure(mutant: Mutant) -> str | None:
     with mutated(mutant) as (_, env):
         if mutant.test:
             test = f"tests/unit/cluster/log/raft/{mutant.test}"
-            done = execute(PYTHON, "-m", "pytest", "-qx", test, env=env, timeout_s=LOG_S)
-            return mutant.test if done.returncode else None
+            process = execute(PYTHON, "-m", "pytest", "-qx", test, env=env, timeout_s=LOG_TIMEOUT_S)
+            return mutant.test if process.returncode else None
         sizes = ("--seed", "1", "--seeds", str(LOG_SEEDS), "--servers", str(mutant.servers))
-        done = execute(PYTHON, "-m", "support.sim.raft", *sizes, env=env, timeout_s=LOG_S)
-        if not done.returncode:
+        process = execute(
+            PYTHON, "-m", "support.sim.raft", *sizes, env=env, timeout_s=LOG_TIMEOUT_S
+        )
+        if not process.returncode:
             return None
-        last_line = done.stderr.strip().splitlines()[-1]
+        last_line = process.stderr.strip().splitlines()[-1]
         return last_line.partition("Error: ")[2] or last_line  # An exception may have no message.
 
 
-def by_tests(mutant: Mutant) -> str | None:
+def run_tests(mutant: Mutant) -> str | None:
     """Run the mutant's quick tests, and return the first that fails, or None."""
     with mutated(mutant) as (_, env):
         argv = (PYTHON, "-m", "pytest", "-x", "-m", "not slow", mutant.test)
-        done = execute(*argv, env=env, timeout_s=TEST_S)
-    failed = re.search(r"^(?:FAILED|ERROR) (\S+)", done.stdout, re.MULTILINE)
-    if done.returncode and not failed:
-        raise BrokenError(f"{mutant.test} broke off: {done.stdout[-300:]}{done.stderr[-300:]}")
+        process = execute(*argv, env=env, timeout_s=TEST_TIMEOUT_S)
+    failed = re.search(r"^(?:FAILED|ERROR) (\S+)", process.stdout, re.MULTILINE)
+    if process.returncode and not failed:
+        raise BrokenError(
+            f"{mutant.test} broke off: {process.stdout[-300:]}{process.stderr[-300:]}"
+        )
     return failed[1] if failed else None
 
 
-def by_chaos(mutant: Mutant) -> str | None:
-    """Return what the mutant's checker reported, with the first seed that shows a violation."""
+def run_chaos(mutant: Mutant) -> str | None:
+    """Return the first violation that the mutant's checker reports with any seed, or None.
+
+    A control run must pass instead: it returns "holds" if all checkers pass, and None otherwise.
+    """
     for seed in CHAOS_SEEDS if mutant.checker else CHAOS_SEEDS[:1]:
-        began = time.monotonic()
+        started_at = time.monotonic()
         with mutated(mutant) as (base, env):
-            text = _checked(mutant, seed, base, env)
-        _note(mutant, seed, text, time.monotonic() - began)
-        if text is not None:
-            return text
+            verdict = _run_scenario(mutant, seed, base, env)
+        _record_verdict(mutant, seed, verdict, time.monotonic() - started_at)
+        if verdict is not None:
+            return verdict
     return None
 
 
-def _checked(mutant: Mutant, seed: int, base: Path, env: Mapping[str, str]) -> str | None:
+def _run_scenario(mutant: Mutant, seed: int, base: Path, env: Mapping[str, str]) -> str | None:
+    """Run one chaos scenario on the mutated packages in ``base``, and return its verdict."""
     (base / "scenario.toml").write_text(SCENARIO.format(kinds=json.dumps(list(mutant.kinds))))
     program = ROOT / ".venv/bin/wgmap-chaos"
     options = ("--scenario", base / "scenario.toml", "--seed", str(seed), "--out", base / "out")
     sizes = ("--servers", "3", "--agents", "3", "--minutes", str(mutant.minutes))
-    done = execute(program, "run", *options, *sizes, env=env, timeout_s=CHAOS_S)
+    process = execute(program, "run", *options, *sizes, env=env, timeout_s=CHAOS_TIMEOUT_S)
     if not (base / "out/report.html").exists():
-        raise BrokenError(f"the run broke off: {done.stderr.strip()[-300:]}")
+        raise BrokenError(f"the run broke off: {process.stderr.strip()[-300:]}")
     history = base / "out/history.jsonl"
-    done = execute(program, "check", history, "--json", env=os.environ, timeout_s=CHAOS_S)
-    results = json.loads(done.stdout)
-    broken = [
-        one["broken"][0] for one in results if one["checker"] == mutant.checker and one["broken"]
+    process = execute(
+        program, "check", history, "--json", env=os.environ, timeout_s=CHAOS_TIMEOUT_S
+    )
+    results = json.loads(process.stdout)
+    violations = [
+        result["broken"][0]
+        for result in results
+        if result["checker"] == mutant.checker and result["broken"]
     ]
-    if not mutant.checker and all(one["held"] for one in results):
+    if not mutant.checker and all(result["held"] for result in results):
         return "holds"
-    return str(broken[0]) if broken else None
+    return str(violations[0]) if violations else None
 
 
-def _note(mutant: Mutant, seed: int, text: str | None, duration_s: float) -> None:
+def _record_verdict(mutant: Mutant, seed: int, verdict: str | None, duration_s: float) -> None:
     """Append the verdict to the results file."""
     describe = ("git", "describe", "--always", "--dirty", "--abbrev=9")
     commit = execute(*describe, env=os.environ, timeout_s=10).stdout.strip()
@@ -178,48 +196,49 @@ def _note(mutant: Mutant, seed: int, text: str | None, duration_s: float) -> Non
         "checker": mutant.checker,
         "seed": seed,
         "duration_s": round(duration_s),
-        "text": text,
+        "text": verdict,
     }
     CHAOS_RESULTS.parent.mkdir(exist_ok=True)
     with CHAOS_RESULTS.open("a") as file:
         file.write(json.dumps(result) + "\n")
 
 
-def chosen(by: str) -> list[Mutant]:
-    """Return the mutants of a suite, preceded by control runs that change nothing."""
-    table = tomllib.loads((FAULTS / ("log.toml" if by == "log" else "product.toml")).read_text())
+def load_mutants(suite: str) -> list[Mutant]:
+    """Return the mutants of a suite, preceded by its control runs, if it has any."""
+    path = DEFINITIONS / ("log.toml" if suite == "log" else "product.toml")
+    table = tomllib.loads(path.read_text())
     mutants = [Mutant(**row) for row in table["mutant"]]
-    match by:
+    match suite:
         case "log":
             return [Mutant(UNCHANGED), Mutant(UNCHANGED, test="test_defects.py"), *mutants]
         case "chaos":
-            checked = [one for one in mutants if one.checker]
-            kinds = sorted({kind for one in checked for kind in one.kinds})
-            return [Mutant(UNCHANGED, kinds=kinds, minutes=2.0), *checked]
+            with_checker = [mutant for mutant in mutants if mutant.checker]
+            kinds = sorted({kind for mutant in with_checker for kind in mutant.kinds})
+            return [Mutant(UNCHANGED, kinds=kinds, minutes=2.0), *with_checker]
         case _:
             return mutants
 
 
-NOTICING = {"log": by_log, "tests": by_tests, "chaos": by_chaos}
+SUITES = {"log": run_log_checks, "tests": run_tests, "chaos": run_chaos}
 
 
-def main(by: str, *words: str) -> int:
+def main(suite: str, *words: str) -> int:
     """Run the mutants whose names contain any of the words, or all. Return the exit code."""
     survived = 0
-    for mutant in chosen(by):
+    for mutant in load_mutants(suite):
         if words and not any(word in mutant.name for word in words):
             continue
         try:
-            text = NOTICING[by](mutant)
+            verdict = SUITES[suite](mutant)
         except BrokenError as error:
-            text = f"ERROR: {error}"
-        survived += text is None or text.startswith("ERROR")
-        sys.stdout.write(f"{mutant.name:50} {text or 'SURVIVES'}\n")
+            verdict = f"ERROR: {error}"
+        survived += verdict is None or verdict.startswith("ERROR")
+        sys.stdout.write(f"{mutant.name:50} {verdict or 'SURVIVES'}\n")
         sys.stdout.flush()
     return 1 if survived else 0
 
 
 if __name__ == "__main__":
-    if len(sys.argv) < 2 or sys.argv[1] not in NOTICING:
+    if len(sys.argv) < 2 or sys.argv[1] not in SUITES:
         sys.exit(__doc__)
     sys.exit(main(*sys.argv[1:]))

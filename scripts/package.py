@@ -27,7 +27,7 @@ ROLES = REPOSITORY / "deploy/ansible/roles"
 DEBIAN = REPOSITORY / "deploy/debian"
 UNITS = "usr/lib/systemd/system"
 PYTHON = f"python3.{sys.version_info.minor}"
-ENVIRONMENT = b"home = /usr/bin\ninclude-system-site-packages = false\n"  # PEP 405
+PYVENV_CFG = b"home = /usr/bin\ninclude-system-site-packages = false\n"  # PEP 405
 OLDEST_SYSTEMD = 252  # Debian 12
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/{}",
@@ -50,7 +50,7 @@ PACKAGES = (
 )
 
 
-class Tree:
+class PackageTree:
     """The files of one package, in a directory."""
 
     def __init__(self, package: Package, root: Path) -> None:
@@ -68,8 +68,11 @@ class Tree:
         self._templates.globals |= variables(package)
 
     def add_modules(self, wheelhouse: Path) -> None:
-        """Add a virtual environment with the wheels, compiled: a daemon cannot write to /usr."""
-        self._write(f"{self._library}/pyvenv.cfg", ENVIRONMENT)
+        """Add a virtual environment with the wheels.
+
+        The modules are compiled now, because a daemon cannot write bytecode to /usr.
+        """
+        self._write(f"{self._library}/pyvenv.cfg", PYVENV_CFG)
         self._python.parent.mkdir()
         self._python.symlink_to(f"/usr/bin/{PYTHON}")
         modules = f"{self._library}/lib/{PYTHON}/site-packages"
@@ -82,14 +85,16 @@ class Tree:
 
     def add_programs(self) -> None:
         """Add the programs with their manual pages and shell completions."""
-        entries = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["scripts"]
+        entry_points = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"][
+            "scripts"
+        ]
         for name in self._package.programs:
-            module = entries[name].partition(":")[0]
+            module = entry_points[name].partition(":")[0]
             program = self._render("program.j2", f"usr/bin/{name}", module=module)
-            run = self._python, "-IB", program
+            command = self._python, "-IB", program
             for shell, path in COMPLETIONS.items():
-                self._write(path.format(name), output(*run, "completion", shell))
-            manual = gzip.compress(output(*run, "manual"), mtime=0)
+                self._write(path.format(name), output(*command, "completion", shell))
+            manual = gzip.compress(output(*command, "manual"), mtime=0)
             self._write(f"usr/share/man/man8/{name}.8.gz", manual)
 
     def add_units(self) -> None:
@@ -112,7 +117,7 @@ class Tree:
         architecture = output("dpkg", "--print-architecture").decode().strip()
         for file in ("control", "postinst", "prerm", "postrm"):
             self._render(f"{file}.j2", f"DEBIAN/{file}", version=version, architecture=architecture)
-        output("chmod", "-R", "u=rwX,go=rX", self._root)  # whatever the umask is
+        output("chmod", "-R", "u=rwX,go=rX", self._root)  # The modes must not depend on the umask.
         path = directory / f"{name}_{version}_{architecture}.deb"
         output("dpkg-deb", "-Zzstd", "-z3", "--root-owner-group", "--build", self._root, path)
         return path
@@ -129,20 +134,23 @@ class Tree:
 
 
 def variables(package: Package) -> dict[str, Any]:
-    """Return the role's defaults, what it passes to the role `common`, and the package's paths."""
+    """Return the variables for the templates.
+
+    They are the role's defaults, its arguments to the role `common`, and the package's paths.
+    """
     role = ROLES / package.role
     defaults = yaml.safe_load((role / "defaults/main.yml").read_text())
     tasks = yaml.safe_load((role / "tasks/configure.yml").read_text())
-    [shared] = [task["vars"] for task in tasks if "common_open" in task.get("vars", {})]
+    [common_arguments] = [task["vars"] for task in tasks if "common_open" in task.get("vars", {})]
     evaluate = NativeEnvironment(undefined=StrictUndefined).from_string
     return {
         **defaults,
-        **{name: evaluate(str(value)).render(defaults) for name, value in shared.items()},
+        **{name: evaluate(str(value)).render(defaults) for name, value in common_arguments.items()},
         "ansible_managed": f"Part of the package {package.name}.",
         "common_bin": "/usr/bin",
         "common_firewall_file": f"/usr/lib/{package.name}/firewall.nft",
         "common_systemd": OLDEST_SYSTEMD,
-        "common_userspace": True,  # wireguard-go.conf decides on the host
+        "common_userspace": True,  # wireguard-go.conf skips the unit if the kernel has WireGuard.
         "package": package.name,
         "config": defaults[f"{package.role}_config"],
         "state_dir": defaults[f"{package.role}_state_dir"],
@@ -167,7 +175,7 @@ def main() -> None:
     sys.pycache_prefix = None  # the bytecode belongs in the package
     for package in PACKAGES:
         with tempfile.TemporaryDirectory() as root:
-            tree = Tree(package, Path(root))
+            tree = PackageTree(package, Path(root))
             tree.add_modules(options.wheelhouse)
             tree.add_programs()
             tree.add_units()

@@ -18,7 +18,7 @@ import yaml
 from prometheus_client.core import Metric
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
-from sections import ROOT, filled, table
+from sections import ROOT, fill_sections, table
 
 from wgmap.addresses import Endpoint
 from wgmap.cli.exit import EPILOG
@@ -74,7 +74,7 @@ def configuration() -> str:
 def sections(model: type[BaseModel], path: str) -> Iterator[str]:
     """Yield the table of a section's keys, then a heading and a table for each subsection."""
     rows = []
-    inner: list[tuple[str, type[BaseModel]]] = []
+    subsections: list[tuple[str, type[BaseModel]]] = []
     for name, info in model.model_fields.items():
         section, is_array = _section_model(info.annotation)
         key_path = f"{path}.{name}" if path else name
@@ -83,10 +83,10 @@ def sections(model: type[BaseModel], path: str) -> Iterator[str]:
                 (f"`{name}`", _describe_type(info), _default(info), _description(key_path, info))
             )
         else:
-            inner.append((f"[[{key_path}]]" if is_array else f"[{key_path}]", section))
+            subsections.append((f"[[{key_path}]]" if is_array else f"[{key_path}]", section))
     if rows:
         yield table(("key", "value", "default", "meaning"), rows)
-    for title, section in inner:
+    for title, section in subsections:
         text = " ".join((section.__doc__ or "").partition(":")[2].split())
         yield f"### `{title}`\n\n{text[:1].upper()}{text[1:]}\n".replace("``", "`")
         yield from sections(section, title.strip("[]"))
@@ -199,7 +199,7 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 def api() -> str:
     """Describe the routes of the admin API."""
     config = ServerConfig(server=ServerSection(name="ms1", state_dir=Path()))
-    admin_api = AdminApi(config, Machine(), None, None)  # type: ignore[arg-type]  # never asked
+    admin_api = AdminApi(config, Machine(), None, None)  # type: ignore[arg-type]  # no request is served
     rows = []
     for route in admin_api.routes():
         summary = " ".join((route.function.__doc__ or "").partition("\n")[0].split())
@@ -207,8 +207,8 @@ def api() -> str:
             f"`{name}`" for name in route.parameters.model_fields if f"{{{name}}}" not in route.path
         )
         body = f"`{route.hints['body'].__name__}`" if "body" in route.hints else ""
-        what = (f"`{route.method}`", f"`{route.path}`", route.role.name.lower())
-        rows.append((*what, summary.replace("``", "`"), query, body))
+        cells = (f"`{route.method}`", f"`{route.path}`", route.role.name.lower())
+        rows.append((*cells, summary.replace("``", "`"), query, body))
     head = ("method", "path", "role", "what", "query", "body")
     return GENERATED_NOTICE + API + table(head, sorted(rows, key=lambda row: row[1]))
 
@@ -273,9 +273,9 @@ def ansible() -> str:
 @click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
 def main(check: bool) -> None:
     """Write the reference pages and the generated sections of other pages."""
-    pages = {path: filled(path.read_text()) for path in REFERENCE_DIR.parent.glob("*.md")}
-    for write in (configuration, metrics, api, cli, ansible):
-        pages[REFERENCE_DIR / f"{write.__name__}.md"] = write()
+    pages = {path: fill_sections(path.read_text()) for path in REFERENCE_DIR.parent.glob("*.md")}
+    for generate in (configuration, metrics, api, cli, ansible):
+        pages[REFERENCE_DIR / f"{generate.__name__}.md"] = generate()
     stale = [path for path, text in pages.items() if not path.exists() or path.read_text() != text]
     if check and stale:
         sys.exit(f"out of date, run scripts/reference.py: {', '.join(map(str, stale))}")

@@ -21,7 +21,8 @@ from bench.samples import group, read_published  # noqa: E402
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
     """Return a Markdown table; bars in cells are escaped."""
     lines = [head, tuple("---" for _ in head), *rows]
-    return "".join("| " + " | ".join(c.replace("|", "\\|") for c in row) + " |\n" for row in lines)
+    escaped = ([cell.replace("|", "\\|") for cell in row] for row in lines)
+    return "".join("| " + " | ".join(row) + " |\n" for row in escaped)
 
 
 class _Results:
@@ -193,7 +194,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
 }
 
 
-def filled(text: str) -> str:
+def fill_sections(text: str) -> str:
     """Return a page with its sections up to date."""
     return re.sub(
         rf"(?s)(<!-- ({'|'.join(SECTIONS)}) -->).*?(<!-- /\2 -->)",

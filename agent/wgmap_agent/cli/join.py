@@ -38,7 +38,7 @@ IDENTITY_FILES = store.CONTROL_KEY, store.DATA_KEY, store.NEXT_KEY, store.STATE,
 REGISTRATION_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.05
 MAX_INPUT = 4096  # characters; an invitation has fewer than 400
-ADVICE = {  # by the start of the server's refusal
+ADVICE = {  # The keys are the first words of a server's refusal.
     "the peer is revoked": "To join as another host: wgmap-agent join --new",
     "the control key is taken": "To join as another host: wgmap-agent join --new",
     "the invitation": "Ask for a new one: wgmap invite",
@@ -99,20 +99,21 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     ``path`` is the agent's configuration file, which need not exist. With ``new``, the host joins
     under a new key and discards its old identity. Raises WgmapError.
     """
-    place = config.place(path)
+    place = config.place(path)  # the state directory, the socket and the control interface
     if new and (fixed := config.fixed_identity(path)):
         settings = _list_in_words(fixed)
         raise ConfigError(f"{path} sets this host's identity; for --new, remove {settings} from it")
     if port := config.control_port(path):
         servers = tuple(replace(server, port=port) for server in invitation.servers)
         invitation = replace(invitation, servers=servers)
-    saved = place.state_dir / IDENTITY
-    old_identity = saved.read_text() if saved.exists() and not new else ""
+    identity_path = place.state_dir / IDENTITY
+    old_identity = identity_path.read_text() if identity_path.exists() and not new else ""
     # Save the key before sending it, so that the servers recognize a retry as the same host.
     store.make_keys(place.state_dir)
     key = keyfile.load_or_create(place.state_dir / (NEW_KEY if new else store.CONTROL_KEY))
     progress.say("waiting for the map servers")
     try:
+        # The temporary interface needs a name of its own, of at most 15 characters.
         interface = f"{place.control_interface[:14]}+"
         answer = asyncio.run(join_client.ask(invitation, interface, key.public))
     except UnavailableError:
@@ -138,8 +139,8 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     progress.say("waiting until the agent is registered")
     yield _start_agent(path, place)
     families = {prefix.version for prefix in agent.prefixes}
-    reached = (prefix for prefix in agent.overlay if prefix.version in families)
-    yield f"It reaches every member in {_list_in_words(reached)}."
+    reachable = (prefix for prefix in agent.overlay if prefix.version in families)
+    yield f"It reaches every member in {_list_in_words(reachable)}."
 
 
 def read_identity(path: Path) -> control_client.Json:

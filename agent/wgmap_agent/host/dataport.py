@@ -1,4 +1,8 @@
-"""Early packets and NAT probes, sent and received on WireGuard's data port (see ``rawport``)."""
+"""Early packets and NAT probes, sent and received on WireGuard's data port (see ``rawport``).
+
+An early packet is an application's packet that an agent encrypts and sends to the peer itself,
+while the WireGuard handshake is still in progress.
+"""
 
 import contextlib
 import socket

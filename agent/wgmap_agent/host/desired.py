@@ -182,27 +182,31 @@ def base_state(
         state[Kind.ROUTE, relay] = RouteEntry(control, address)
         relay_prefixes.append(relay)
 
+    # The /32 and /128 prefixes of this host become addresses of its interfaces.
     hosts = [prefix for prefix in agent.prefixes if prefix.num_addresses == 1]
     if not any(host.version == 4 for host in hosts):
-        hosts.append(DUMMY)  # An interface without an address has a strict reverse path filter.
+        # Without an IPv4 address the reverse path filter is strict, so add a placeholder.
+        hosts.append(DUMMY)
     # The first host address of each IP version is the source of local traffic.
-    preferred = {host.version: host.network_address for host in reversed(hosts) if host != DUMMY}
+    preferred_sources = {
+        host.version: host.network_address for host in reversed(hosts) if host != DUMMY
+    }
     # Both interfaces get the addresses: containers are masqueraded with an address of the outgoing
     # interface, and tunnels must keep working without the agent.
     for interface in (Interface.TUN, Interface.DATA):
         state |= {(Kind.ADDRESS, (interface, host)): True for host in hosts}
     for prefix in agent.overlay:
-        state[Kind.ROUTE, prefix] = RouteEntry(Interface.TUN, preferred.get(prefix.version))
+        state[Kind.ROUTE, prefix] = RouteEntry(Interface.TUN, preferred_sources.get(prefix.version))
 
     rules = _policy_rules(config, underlay.networks, relay_prefixes)
     state |= {(Kind.RULE, rule): True for rule in rules}
-    pattern = config.tun.masquerade
-    bridges = [link.name for link in links.values() if re.fullmatch(pattern, link.name)]
+    bridge_pattern = config.tun.masquerade
+    bridges = [link.name for link in links.values() if re.fullmatch(bridge_pattern, link.name)]
     outputs = config.tun.interface, config.data.interface
     state[Kind.FIREWALL, kernel.firewall.name] = (
         firewall.tunnel_chain(kernel.names, config.data.port, config.control.port)
         + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
-        + firewall.container_chain(bridges, outputs, preferred.values(), agent.prefixes)
+        + firewall.container_chain(bridges, outputs, preferred_sources.values(), agent.prefixes)
     )
     return underlay.addresses, state
 

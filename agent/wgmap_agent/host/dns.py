@@ -142,8 +142,8 @@ class Names:
             for attempt in range(ROUNDS):
                 for server in self._servers():
                     self._upstream.send(query.to_wire(), (str(server), DNS_PORT))
-                    done, _ = await asyncio.wait((answer,), timeout=HEDGE_S * 2**attempt)
-                    if done:
+                    completed, _ = await asyncio.wait((answer,), timeout=HEDGE_S * 2**attempt)
+                    if completed:
                         self._cache[name, kind] = answer.result()
                         return answer.result()
                 if (name, kind) in self._cache:
@@ -153,7 +153,10 @@ class Names:
             del self._pending[query.id]
 
     def _on_response(self, data: bytes, source: udp.SocketAddress) -> None:
-        """Complete a pending query. On a server's host only the server can use the DNS port."""
+        """Complete a pending query if the response comes from the DNS port.
+
+        Other programs on a map server's host share its address, but cannot send from that port.
+        """
         pending = self._pending.get(int.from_bytes(data[:2]))  # by its ID
         if source[1] == DNS_PORT and pending is not None and not pending.done():
             with suppress(DNSException, ValueError):

@@ -25,7 +25,7 @@ NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
 # as many acknowledgements; the agent needs up to 70 us for each.
 MESSAGES_PER_S = 2_000
 MESSAGE_BURST = 2_500
-MAX_SENDERS = 65_535  # that are tracked at one time; further senders have no limit
+MAX_SENDERS = 65_535  # Only this many are tracked at a time; further senders have no limit.
 
 _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours

@@ -3,6 +3,7 @@
 Replies (packets and messages) are sent at once. Effects (changes of devices, routes and the disk)
 are applied slightly later, so that they do not take the processor from an application that waits
 for a reply. One task applies effects in order, dumps the devices and rereads the kernel's state.
+"Early" messages carry packets between two agents while their tunnel is not up yet.
 
 An unexpected exception is a bug and ends the process. The tunnels stay up, and the next start
 reconciles them.
@@ -42,13 +43,13 @@ from wgmap_agent.host.wireguard import WireGuard
 
 EFFECTS_DELAY_S = 0.005  # from a reply until the effects are applied
 SETTLE_S = 0.01  # from a kernel event until the state is read, because events come in bursts
-# The minimum between two scans of the underlay, if other programs keep changing routes
+# The shortest time between two scans of the underlay while other programs keep changing routes.
 MIN_SCAN_INTERVAL_S = 1.0
 FULL_READ_INTERVAL_S = 60.0  # between two reads of the whole state, even without events
 DRAIN_TIMEOUT_S = 2.0  # for queued packets before a reload; a first contact takes milliseconds
 BATCH_SIZE = 64  # packets or messages that are read from one source before other work may run
 INTERFACE_GONE = {errno.ENODEV, errno.EBADFD}
-_parse_address = lru_cache(64)(IPv6Address)  # A first packet waits for this.
+_parse_address = lru_cache(64)(IPv6Address)  # Cached, because a first packet waits for it.
 T = TypeVar("T")
 
 log = Log("agent")
@@ -87,12 +88,12 @@ class Loop:
         """
         config = self._config
         store = self._store
-        names = desired.names(config)
+        interface_names = desired.names(config)
         control_key = store.control_key()
         data_key = store.data_key()
         self._wireguard = WireGuard((control_key, data_key))
-        await self._wireguard.open(stack, await probe.choose(), names)
-        self._kernel = stack.enter_context(closing(Kernel(names, config.table)))
+        await self._wireguard.open(stack, await probe.choose(), interface_names)
+        self._kernel = stack.enter_context(closing(Kernel(interface_names, config.table)))
         self._open_sockets(stack)
 
         identity = desired.identity(config, control_key.public, data_key.public)
@@ -105,7 +106,7 @@ class Loop:
         self._servers = saved.servers  # as of the last computation of the base state
         rng = random.Random()  # noqa: S311  # jitter and nonces; tunnels authenticate
         settings = desired.settings(config)
-        epoch = wall_time() - now()
+        epoch = wall_time() - now()  # the wall time at which ``now`` was 0
         key_since = store.written_at(DATA_KEY)
         common = Common(
             identity, settings, rng, epoch, saved, self._underlay, store.problems, key_since
@@ -219,7 +220,10 @@ class Loop:
         self._set_timer(EFFECTS_DELAY_S if is_reply_awaited else 0.0)
 
     def _on_datagram(self, at: float, received: tuple[bytes, tuple[Any, ...]]) -> None:
-        """Pass a LISP message to the core. On a server's host only the server has this port."""
+        """Pass a LISP message to the core if it comes from the LISP port.
+
+        Other programs on a map server's host share its address, but cannot send from that port.
+        """
         data, (address, port, *_) = received
         if port == LISP_PORT:
             self.agent.datagram(at, _parse_address(address), data)
@@ -249,6 +253,7 @@ class Loop:
 
     def _send(self, replies: Replies) -> bool:
         """Send the core's replies; return whether there were any packets or messages."""
+        # Routes into lost sessions are removed first, or answers to these packets would use them.
         for change in replies.lost:
             self._pending_routes.pop(change.name, None)  # Else it would be set after its removal.
             with self._report_failure(change):
@@ -334,7 +339,7 @@ class Loop:
     async def apply(self) -> None:
         """Apply the core's pending output to the kernel, the devices and the disk."""
         async with self._apply_lock:
-            # The dumps below get this time too, because they reflect no later decision.
+            # The dumps below are dated to this moment, because they reflect no later decision.
             started_at = now()
             effects = self.agent.effects(started_at)
             self._pending_routes = {change.name: change for change in effects.routes}
@@ -350,7 +355,7 @@ class Loop:
                 self._servers = self._saved.servers
                 self._schedule_scan(Changed.STATE)
             with self._report_failure():
-                if effects.wake:
+                if effects.wake:  # These peers get their endpoint set again, and a keepalive.
                     await self._wireguard.wake(effects.wake)
                 for interface in effects.poll:
                     state = await self._wireguard.devices[interface].read()

@@ -30,7 +30,7 @@ CONTROL_KEY = "control.key"
 DATA_KEY = "data.key"
 NEXT_KEY = "data-next.key"  # exists only during a rotation
 STATE = "state.json"
-READER = TypeAdapter(Saved)
+READER = TypeAdapter(Saved)  # validates the content of state.json
 
 log = Log("agent.store")
 
@@ -61,11 +61,11 @@ class Store:
         """Lock the directory. Raises UnavailableError, or ConflictError if an agent uses it."""
         self._directory = directory
         self.problems = problems
-        self._owner = ""
+        self._owner = ""  # the control key and instance to which the state belongs
         self._latest: Saved | None = None  # It may be newer than the file.
-        self._written: Saved | None = None
-        self._new_key = PrivateKey.generate()  # becomes the data key if there is none
-        self._on_device: PublicKey | None = None
+        self._written: Saved | None = None  # the state that is in the file
+        self._fallback_key = PrivateKey.generate()  # the data key if the disk has none
+        self._device_key: PublicKey | None = None  # the data key that WireGuard uses
         self._writer = ThreadPoolExecutor(1)  # A slow disk must not delay packets.
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -96,8 +96,8 @@ class Store:
         if key := self._load_key(DATA_KEY):
             return key
         with contextlib.suppress(ConfigError):  # Then ``_write`` saves the key later.
-            return keyfile.load_or_create(self._directory / DATA_KEY, self._new_key)
-        return self._new_key
+            return keyfile.load_or_create(self._directory / DATA_KEY, self._fallback_key)
+        return self._fallback_key
 
     def next_key(self) -> PrivateKey | None:
         """Return the new data key during a rotation, else None. Raises ConfigError."""
@@ -113,14 +113,14 @@ class Store:
 
     def make_next_key(self) -> PrivateKey:
         """Create the next data key on disk. Raises ConfigError, or ConflictError if one exists."""
-        self.use_next_key(self._on_device)  # The last rotation may have failed to rename its file.
+        self.use_next_key(self._device_key)  # The last rotation may have failed to rename its file.
         if self.next_key() is not None:
             raise ConflictError("the data key is being rotated")
         return keyfile.load_or_create(self._directory / NEXT_KEY)
 
     def use_next_key(self, key: PublicKey | None) -> None:
         """Record that the device uses this data key. If it is the next key, end the rotation."""
-        self._on_device = key
+        self._device_key = key
         with contextlib.suppress(OSError, ConfigError):  # Then the next start repeats the rotation.
             if (new := self.next_key()) and new.public == key:
                 os.utime(self._directory / NEXT_KEY)  # The key's age counts from now.
@@ -167,12 +167,12 @@ class Store:
         path = self._directory / STATE
         saved = self._latest
         try:
-            keyfile.load_or_create(self._directory / DATA_KEY, self._new_key)
+            keyfile.load_or_create(self._directory / DATA_KEY, self._fallback_key)
             if saved is not None and saved is not self._written:
                 temporary = path.with_suffix(".new")
                 temporary.touch(mode=0o600)
                 with temporary.open("w", encoding="ascii") as file:
-                    json.dump({"owner": self._owner, **_plain(saved)}, file)
+                    json.dump({"owner": self._owner, **_to_json(saved)}, file)
                     file.flush()
                     os.fsync(file.fileno())
                 temporary.replace(path)
@@ -197,12 +197,12 @@ def wall_time() -> float:
     return time.clock_gettime(time.CLOCK_REALTIME)
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     """Convert a value to JSON types. Addresses, prefixes, endpoints and keys become strings."""
     if is_dataclass(value):
-        return {field.name: _plain(getattr(value, field.name)) for field in fields(value)}
+        return {field.name: _to_json(getattr(value, field.name)) for field in fields(value)}
     if isinstance(value, dict):
         return {str(key): item for key, item in value.items()}
     if isinstance(value, tuple) and not isinstance(value, Endpoint):
-        return [*map(_plain, value)]
+        return [*map(_to_json, value)]
     return value if value is None or isinstance(value, int | float) else str(value)

@@ -2,6 +2,8 @@
 
 The chaos harness has a ``LispClient``, but a benchmark must cost a server exactly as much as an
 agent does. So these messages carry sync tokens, and renewals repeat a registration byte for byte.
+``wgmap.lisp.sync_token`` describes the tokens. ``Tunnel.say`` encrypts and sends a message, and
+``Tunnel.hear`` decrypts a datagram.
 """
 
 import asyncio
@@ -39,9 +41,10 @@ from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 RETRY_S = 1.0
 PURPOSE_SHIFT = 62  # The two highest bits of a lookup's nonce give its purpose.
 
-# The packed source address, the datagram, and its destination.
+# Sends a datagram. Arguments: the packed source address, the datagram, and its destination.
 Send: TypeAlias = Callable[[bytes, bytes, tuple[str, int]], None]
-# The member, its packed address, the nonce of the lookup, and the endpoint of the initiator.
+# Called when a peer has looked a member up. Arguments: the member, its packed address, the nonce
+# of the lookup, and the endpoint of that peer.
 OnContact: TypeAlias = Callable[[Member, bytes, int, Locator], None]
 
 
@@ -76,6 +79,7 @@ class Client:
         }
         self._send = send
         self._on_contact = on_contact
+        # A new client knows no server's incarnation, and has no mappings to catch up on.
         self._tokens = dict.fromkeys(self.tunnels, SyncToken(UNKNOWN, NOTHING_HELD))
         self._address = member.underlay[0]
         self._port = PORT

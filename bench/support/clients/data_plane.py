@@ -38,6 +38,7 @@ class DataPlane:
         self._indices_of_pair: dict[tuple[Member, PublicKey], list[int]] = {}
         self._handshakes: dict[int, tuple[Member, Handshake]] = {}  # that we have started
         self._seals: dict[int, Seal] = {}  # by the nonce of the contact
+        # Early packets that arrived before their notification, by the nonce of the contact.
         self._unannounced: dict[int, tuple[Member, bytes, bytes, tuple[str, int]]] = {}
 
     def on_contact(self, member: Member, address: bytes, nonce: int, peer: Locator) -> None:

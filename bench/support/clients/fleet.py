@@ -37,7 +37,7 @@ class Fleet:
         self._server_names = {server.endpoint: server.name for server in servers}
         self._by_address: dict[bytes, Client] = {}
         self._data_plane = DataPlane(self._send)
-        self._idling = 0  # the number of clients whose timers run
+        self._idle_count = 0  # the number of clients whose timers run
         self._received_bytes = 0
         self._rng = random.Random(1)
         self._loop = asyncio.get_running_loop()
@@ -68,11 +68,11 @@ class Fleet:
         """Let all clients send renewals and keepalives from now on, as often as agents do."""
         settings = Settings()
         mean_renew_s = 0.9 * settings.renew_s  # An agent renews up to 20 % early, at random.
-        for client in self.clients[self._idling :]:
+        for client in self.clients[self._idle_count :]:
             self._repeat(mean_renew_s, partial(client.renew, client.preferred))
             for tunnel in client.tunnels.values():
                 self._repeat(settings.keepalive_s, tunnel.keep_alive)
-        self._idling = len(self.clients)
+        self._idle_count = len(self.clients)
 
     async def keep_registering(
         self, server: str, change: Change, window: int, seconds: float

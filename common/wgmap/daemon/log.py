@@ -15,7 +15,7 @@ from typing import Any, TextIO
 
 from wgmap.wg.keys import PublicKey
 
-MAX_VALUE = 400  # characters of one value
+MAX_VALUE = 400  # characters; a longer value is truncated
 _UNQUOTED = re.compile(r"[A-Za-z0-9_.:/@%+,\[\]<>=-]+")
 _PRIORITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6), (0, 7))
 

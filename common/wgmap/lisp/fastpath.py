@@ -1,8 +1,8 @@
 """A fast decoder for mapping records in the layout that our map servers send.
 
 A first packet waits while the reply is decoded, and nearly every record has the same layout: a
-prefix, with or without an instance, and locators of the form WGMAP without a private address. Any
-other record, even one that differs in a reserved bit, is left to ``records.read_record``. A
+prefix, with or without an instance, and ``LocatorForm.WGMAP`` locators without a private address.
+Any other record, even one that differs in a reserved bit, is left to ``records.read_record``. A
 property test checks that both decoders agree.
 """
 
@@ -30,14 +30,14 @@ from wgmap.lisp.records import (
 from wgmap.lisp.wire import Reader
 from wgmap.wg.keys import KEY_BYTES
 
-# TTL, locators, mask length, ACT and A, reserved, version, AFI (RFC 9301, section 5.4).
+# TTL, locator count, mask length, ACT and A, reserved, version, AFI (RFC 9301, section 5.4).
 _HEAD = Struct("!IBBBBHH")
 _INSTANCE = Struct("!6sIH")  # an LCAF 2 after its AFI: header, instance, inner AFI
-# The first six bytes of that, by inner AFI: Rsvd1, Flags, Type, Rsvd2 and Length.
+# The expected header of an LCAF 2, by inner AFI: Rsvd1, Flags, Type, Rsvd2 and Length.
 _INSTANCE_HEAD = {AFI_IPV4: bytes((0, 0, 2, 0, 0, 10)), AFI_IPV6: bytes((0, 0, 2, 0, 0, 22))}
 _IPV4_ADDRESS = Struct("!I")
 _IPV6_ADDRESS = Struct("!16s")
-_LOCATOR_AFI_OFFSET = 26  # of the AFI of a locator's address, which determines its layout
+_LOCATOR_AFI_OFFSET = 26  # in a locator; the AFI of its address determines its layout
 _ACTIONS = {int(action): action for action in Action}
 
 
@@ -90,19 +90,20 @@ def _read(reader: Reader) -> Record | None:
     head = reader.unpack(_HEAD)
     if head is None:
         return None
-    ttl, count, length, word, reserved, version, afi = head
+    ttl, count, length, action_byte, reserved, version, afi = head
     eid = _read_eid(reader, afi, length)
-    action = _ACTIONS.get(word >> ACTION_SHIFT)
+    action = _ACTIONS.get(action_byte >> ACTION_SHIFT)
     if eid is None or action is None or reserved:
         return None
     locators: list[Locator] = []
     while len(locators) < count and (locator := _read_locator(reader)):
         locators.append(locator)
     unread = count - len(locators)
+    # The extension that carries the peer ID counts as the last locator.
     peer_id = read_extension(reader) if unread == 1 else 0
     if peer_id is None or unread > 1:
         return None
-    authoritative = bool(word & AUTHORITATIVE)
+    authoritative = bool(action_byte & AUTHORITATIVE)
     return Record(
         eid, tuple(locators), ttl, action, authoritative, version & VERSION_MASK, peer_id=peer_id
     )

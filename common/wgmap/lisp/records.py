@@ -105,7 +105,7 @@ def read_node(reader: Reader, depth: int = 0) -> Node:
 #  0 1 2 3 4 5 6 7 8 9 0 1 2 3 4 5 6 7 8 9 0 1 2 3 4 5 6 7 8 9 0 1
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 # |         AFI = 16387           |     Rsvd1     |     Flags     |  RFC 8060, section 3
-# |     Type      |     Rsvd2     |            Length             |  of what follows
+# |     Type      |     Rsvd2     |            Length             |  of the body
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 def _read_lcaf(reader: Reader, depth: int) -> Node:
     start = reader.offset
@@ -460,11 +460,11 @@ def read_record(reader: Reader) -> Record:
     """Read one mapping record; raises CodecError."""
     start = reader.offset
     ttl = reader.unsigned(4)
-    count, length, word, reserved = reader.take(4)
+    count, length, action_byte, reserved = reader.take(4)
     version = reader.unsigned(2) & VERSION_MASK
-    action = _ACTIONS.get(word >> ACTION_SHIFT)
+    action = _ACTIONS.get(action_byte >> ACTION_SHIFT)
     if action is None:
-        raise reader.error(f"ACT {word >> ACTION_SHIFT}", start + 6)
+        raise reader.error(f"ACT {action_byte >> ACTION_SHIFT}", start + 6)
     eid = read_prefix(reader, length)
     locators = [_read_locator(reader) for _ in range(count - 1)]
     peer_id = read_extension(reader) if count else 0
@@ -475,7 +475,7 @@ def read_record(reader: Reader) -> Record:
         tuple(locators),
         ttl,
         action,
-        authoritative=bool(word & AUTHORITATIVE),
+        authoritative=bool(action_byte & AUTHORITATIVE),
         version=version,
         early=not reserved & NOT_EARLY,
         peer_id=peer_id or 0,
@@ -485,8 +485,8 @@ def read_record(reader: Reader) -> Record:
 
 def encode_record(record: Record) -> bytes:
     """Encode one mapping record, to be appended to a header. Raises ValueError."""
-    word = wire.bits(record.action, 3, "action") << ACTION_SHIFT
-    word |= AUTHORITATIVE * record.authoritative
+    action_byte = wire.bits(record.action, 3, "action") << ACTION_SHIFT
+    action_byte |= AUTHORITATIVE * record.authoritative
     flags = NOT_EARLY * (not record.early) | PARTIAL * record.partial
     locators = tuple(map(encode_locator, record.locators))
     if record.peer_id:
@@ -494,7 +494,7 @@ def encode_record(record: Record) -> bytes:
     count = count_of(locators, "locators of a record")
     head = (
         wire.unsigned(record.ttl_minutes, 4, "TTL"),
-        bytes((count, record.eid.prefix.prefixlen, word, flags)),
+        bytes((count, record.eid.prefix.prefixlen, action_byte, flags)),
         wire.bits(record.version, 12, "map version").to_bytes(2, "big"),
         encode_eid(record.eid),
     )

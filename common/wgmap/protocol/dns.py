@@ -10,7 +10,7 @@ from dns.exception import FormError
 DOMAIN = dns.name.from_text("wgmap.")
 DNS_PORT = 53
 MAX_BYTES = 512  # of a message over UDP without extensions (RFC 1035, section 4.2.1)
-MAX_ADDRESSES = 8  # of one peer in each family; so many fit into MAX_BYTES with the longest name
+MAX_ADDRESSES = 8  # of one peer in each family; this many fit into MAX_BYTES with the longest name
 _QDCOUNT = slice(4, 6)  # in the header (RFC 1035, section 4.1.1)
 _ARCOUNT = slice(10, 12)
 

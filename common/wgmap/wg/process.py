@@ -27,8 +27,8 @@ START_TIMEOUT_S = 10.0  # for a loaded machine; a start normally takes 20 ms
 EXIT_TIMEOUT_S = 3.0  # after each signal
 REMOVAL_TIMEOUT_S = 0.5  # until the interface of an exiting process has disappeared
 POLL_INTERVAL_S = 0.005
-OUTPUT_BYTES = 4096  # of the process's output are kept
-OUTPUT_TAIL_BYTES = 400  # of those are shown if it does not start
+OUTPUT_BYTES = 4096  # Only this much of the process's output is kept.
+OUTPUT_TAIL_BYTES = 400  # the end of that output, which is shown if the start fails
 # Go's scheduler checks its threads every 20 us after one of them was busy, and each check preempts
 # another process. Timer slack lets the kernel delay the checks. Above 0.5 ms it delays packets.
 TIMER_SLACK_NS = 200_000

@@ -30,7 +30,7 @@ CACHE_SIZE = 1 << 18
 MAX_U64 = (1 << 64) - 1
 NANOSECONDS = 1_000_000_000
 KEY_DIGITS = 2 * KEY_BYTES
-SPLIT_BYTES = 1 << 18  # are split at a time (0.3 ms), so that other threads get the GIL
+SPLIT_BYTES = 1 << 18  # A reply is split in chunks (0.3 ms), so other threads get the GIL.
 _MAX_ERRNO = 4095
 _PEER_START = b"\npublic_key="
 _HANDSHAKE_LINE = b"\nlast_handshake_time_sec="

@@ -92,7 +92,7 @@ def state_file(choices: Choices) -> Saved:
     """Corrupt some values of a state file, and return the state that the agent loads from it."""
     peer = Mapping(KEYS[1], (Endpoint(HOSTS[0], 51820),), {PREFIXES[0]: 0}, EPOCH + 1e6, None)
     servers = SERVERS[: choices.number(3)]
-    document = store._plain(Saved(choices.number(4), 0, (6,), servers, (peer,), early=True))
+    document = store._to_json(Saved(choices.number(4), 0, (6,), servers, (peer,), early=True))
     for _ in range(choices.number(3)):
         within, name = choices.one(tuple(_places(document)))
         within[name] = deepcopy(choices.one(ODD))

@@ -1,4 +1,4 @@
-"""Filters that evaluate what ``wgmap status --json`` says."""
+"""Filters that evaluate the output of ``wgmap status --json``."""
 
 from __future__ import annotations
 
@@ -65,11 +65,11 @@ def trouble(
     problems = [] if status["leader"] else ["there is no leader"]
     for server in servers:
         if server["name"] not in absent and only in (None, server["name"]):
-            problems += _of_server(server, newest, (expected or {}).get(server["name"]))
+            problems += _server_problems(server, newest, (expected or {}).get(server["name"]))
     return problems
 
 
-def _of_server(server: dict[str, Any], newest: int, release: str | None) -> list[str]:
+def _server_problems(server: dict[str, Any], newest: int, release: str | None) -> list[str]:
     if server["state"] == "unreachable":
         return [f"{server['name']} is unreachable"]
     if not server["authoritative"]:

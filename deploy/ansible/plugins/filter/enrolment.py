@@ -1,4 +1,4 @@
-"""Filters that compare the agents of an inventory with what the cluster knows."""
+"""Filters that compare the agents of an inventory with the peers that the cluster has enrolled."""
 
 from __future__ import annotations
 
@@ -39,14 +39,19 @@ _value:
 
 
 def enrolment(agents: list[dict[str, Any]], known: str) -> dict[str, Any]:
-    """Return which hosts need an invitation, which peers have changed, and which are refused."""
+    """Return which hosts need an invitation, which peers have changed, and which are refused.
+
+    ``known`` is the output of ``wgmap --json peer list``.
+    """
     peers = {peer["name"]: peer for peer in json.loads(known)}
-    invitations, changed, refused = {}, [], []
+    invitations = {}
+    changed = []
+    refused = []
     for agent in agents:
         name = agent["name"]
         if name not in peers:
-            prefixes = _repeated("--prefix", agent["prefixes"])
-            tags = _repeated("--tag", agent["tags"])
+            prefixes = _repeat_option("--prefix", agent["prefixes"])
+            tags = _repeat_option("--tag", agent["tags"])
             invitations[name] = ["--instance", str(agent["instance"]), *prefixes, *tags]
         elif reason := _refusal(agent, peers[name]):
             refused.append(f"{name}: {reason}")
@@ -59,6 +64,7 @@ def enrolment(agents: list[dict[str, Any]], known: str) -> dict[str, Any]:
 
 
 def _refusal(agent: dict[str, Any], peer: dict[str, Any]) -> str:
+    """Return the reason why an agent cannot be this enrolled peer, or "" if it can."""
     if peer["revoked"]:
         return "was revoked; that is permanent; give it another agent_name and new keys"
     if int(agent["instance"]) != peer["instance"]:
@@ -67,19 +73,20 @@ def _refusal(agent: dict[str, Any], peer: dict[str, Any]) -> str:
 
 
 def _changes(agent: dict[str, Any], peer: dict[str, Any]) -> list[str]:
+    """Return the options of ``wgmap peer set`` that make a peer match the inventory."""
     arguments = []
     # Without prefixes in the inventory, a peer keeps the addresses that it has.
     if _networks(agent["prefixes"]) != _networks(peer["prefixes"]):
-        arguments += _repeated("--prefix", agent["prefixes"])
+        arguments += _repeat_option("--prefix", agent["prefixes"])
     allowed = agent["allowed_endpoints"]
     if _networks(allowed) != _networks(peer["allowed_endpoints"]):
-        arguments += _repeated("--allowed-endpoint", allowed) or ["--no-allowed-endpoints"]
+        arguments += _repeat_option("--allowed-endpoint", allowed) or ["--no-allowed-endpoints"]
     if set(agent["tags"]) != set(peer["tags"]):
-        arguments += _repeated("--tag", agent["tags"]) or ["--no-tags"]
+        arguments += _repeat_option("--tag", agent["tags"]) or ["--no-tags"]
     return arguments
 
 
-def _repeated(option: str, values: list[str]) -> list[str]:
+def _repeat_option(option: str, values: list[str]) -> list[str]:
     return [word for value in values for word in (option, value)]
 
 

@@ -1,4 +1,4 @@
-"""A filter that makes Prometheus' targets of an inventory."""
+"""A filter that derives Prometheus' scrape targets from an inventory."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ def scrape_targets(
     """Return a target for each host that serves metrics on a TCP address."""
     listening = {host: hostvars[host].get(variable) or "" for host in hosts}
     return [
-        {"targets": [at], "labels": {"instance": host}}
-        for host, at in listening.items()
-        if at and not at.startswith("/")
+        {"targets": [address], "labels": {"instance": host}}
+        for host, address in listening.items()
+        if address and not address.startswith("/")
     ]
 
 

@@ -45,36 +45,37 @@ PREFIX_FORM = "a prefix (ADDRESS/LENGTH without host bits)"
 
 def wrong_settings(settings: dict[str, Any]) -> list[str]:
     """Return a sentence for each variable that is wrong."""
-    found = []
+    problems = []
     for name, value in settings.items():
-        wrong = CHECKS[name](value) if name in CHECKS else None
-        if wrong:
-            found.append(f"{name}: {wrong}")
-    found = found or _shared(settings)
-    prefixes, overlay = settings.get("agent_prefixes"), settings.get("agent_overlay")
-    if not found and prefixes and overlay:
-        found += [
-            f"agent_prefixes: {one} is outside of agent_overlay ({', '.join(overlay)})"
-            for one in prefixes
-            if not _inside(one, overlay)
+        reason = CHECKS[name](value) if name in CHECKS else None
+        if reason:
+            problems.append(f"{name}: {reason}")
+    problems = problems or _duplicates(settings)
+    prefixes = settings.get("agent_prefixes")
+    overlay = settings.get("agent_overlay")
+    if not problems and prefixes and overlay:
+        problems += [
+            f"agent_prefixes: {prefix} is outside of agent_overlay ({', '.join(overlay)})"
+            for prefix in prefixes
+            if not _is_inside(prefix, overlay)
         ]
-    return found
+    return problems
 
 
 def _prefixes(value: Any) -> str | None:
     if not isinstance(value, list):
         return f"{value} is not a list ([ONE, ANOTHER])"
-    wrong = [str(one) for one in value if not _is_prefix(one)]
-    return f"{', '.join(wrong)} is not {PREFIX_FORM}" if wrong else None
+    invalid = [str(item) for item in value if not _is_prefix(item)]
+    return f"{', '.join(invalid)} is not {PREFIX_FORM}" if invalid else None
 
 
-def _some_prefixes(value: Any) -> str | None:
+def _nonempty_prefixes(value: Any) -> str | None:
     return _prefixes(value) or (None if value else "name at least one prefix")
 
 
-def _slash_64(value: Any) -> str | None:
-    good = _is_prefix(value) and ":" in value and value.endswith("/64")
-    return None if good else f"{value} is not an IPv6 /64"
+def _ipv6_64_prefix(value: Any) -> str | None:
+    is_valid = _is_prefix(value) and ":" in value and value.endswith("/64")
+    return None if is_valid else f"{value} is not an IPv6 /64"
 
 
 def _address(value: Any) -> str | None:
@@ -86,16 +87,16 @@ def _address(value: Any) -> str | None:
 
 
 def _name(value: Any) -> str | None:
-    good = NAME.fullmatch(str(value))
-    return None if good else f"{value} is not a name of letters, digits, . _ -"
+    is_valid = NAME.fullmatch(str(value))
+    return None if is_valid else f"{value} is not a name of letters, digits, . _ -"
 
 
 def _tags(value: Any) -> str | None:
     if not isinstance(value, list):
         return f"{value} is not a list ([ONE, ANOTHER])"
-    wrong = [str(tag) for tag in value if not (isinstance(tag, str) and TAG.fullmatch(tag))]
-    if wrong:
-        return f"{', '.join(wrong)} is not a string WORD or KEY=VALUE of letters, digits, . _ -"
+    invalid = [str(tag) for tag in value if not (isinstance(tag, str) and TAG.fullmatch(tag))]
+    if invalid:
+        return f"{', '.join(invalid)} is not a string WORD or KEY=VALUE of letters, digits, . _ -"
     if len(value) > MAX_TAGS:
         return f"{len(value)} tags are too many; the limit is {MAX_TAGS}"
     keys = {tag.partition("=")[0] for tag in value}
@@ -103,61 +104,62 @@ def _tags(value: Any) -> str | None:
 
 
 def _wheelhouse(value: Any) -> str | None:
-    good = WHEELHOUSE.fullmatch(str(value).rsplit("/", maxsplit=1)[-1])
+    is_valid = WHEELHOUSE.fullmatch(str(value).rsplit("/", maxsplit=1)[-1])
     form = "wgmap-wheelhouse-VERSION-PYTHON-PLATFORM.tar (make wheelhouse)"
-    return None if good else f"{value} is not named {form}"
+    return None if is_valid else f"{value} is not named {form}"
 
 
 def _listen(value: Any) -> str | None:
-    good = value == "" or LISTEN.fullmatch(str(value))
-    return None if good else f"{value} is neither ADDRESS:PORT nor the path of a socket"
+    is_valid = value == "" or LISTEN.fullmatch(str(value))
+    return None if is_valid else f"{value} is neither ADDRESS:PORT nor the path of a socket"
 
 
-def _whole(least: int, most: int) -> Callable[[Any], str | None]:
+def _integer_check(minimum: int, maximum: int) -> Callable[[Any], str | None]:
     def check(value: Any) -> str | None:
-        good = str(value).isdecimal() and least <= int(value) <= most
-        return None if good else f"{value} is not a whole number from {least} to {most}"
+        is_valid = str(value).isdecimal() and minimum <= int(value) <= maximum
+        return None if is_valid else f"{value} is not a whole number from {minimum} to {maximum}"
 
     return check
 
 
-def _seconds(above: float, most: float = float("inf")) -> Callable[[Any], str | None]:
+def _seconds_check(above: float, maximum: float = float("inf")) -> Callable[[Any], str | None]:
     def check(value: Any) -> str | None:
         try:
-            good = above < float(value) <= most
+            is_valid = above < float(value) <= maximum
         except (TypeError, ValueError):
-            good = False
-        until = "" if most == float("inf") else f" and at most {most:g}"
-        return None if good else f"{value} is not a number of seconds above {above:g}{until}"
+            is_valid = False
+        limit = "" if maximum == float("inf") else f" and at most {maximum:g}"
+        return None if is_valid else f"{value} is not a number of seconds above {above:g}{limit}"
 
     return check
 
 
 def _interface(value: Any) -> str | None:
-    good = INTERFACE.fullmatch(str(value)) and str(value) not in (".", "..")
-    return None if good else f"{value} is not a name of an interface (at most 15 characters)"
+    is_valid = INTERFACE.fullmatch(str(value)) and str(value) not in (".", "..")
+    return None if is_valid else f"{value} is not a name of an interface (at most 15 characters)"
 
 
 def _domain(value: Any) -> str | None:
-    good = DOMAIN.fullmatch(str(value))
-    return None if good else f"{value} is not a domain in small letters"
+    is_valid = DOMAIN.fullmatch(str(value))
+    return None if is_valid else f"{value} is not a domain in small letters"
 
 
 def _batch(value: Any) -> str | None:
     values = value if isinstance(value, list) and value else [value]
-    good = all(BATCH.fullmatch(str(one)) for one in values)
-    return None if good else f"{value} is neither a number of hosts nor a percentage"
+    is_valid = all(BATCH.fullmatch(str(size)) for size in values)
+    return None if is_valid else f"{value} is neither a number of hosts nor a percentage"
 
 
-def _shared(settings: dict[str, Any]) -> list[str]:
+def _duplicates(settings: dict[str, Any]) -> list[str]:
     """Return a sentence for each variable that repeats another's port or interface."""
-    found, seen = [], {}
+    problems = []
+    seen = {}
     for name, value in settings.items():
-        if name in OWN:
-            other = seen.setdefault((OWN[name], str(value)), name)
+        if name in UNIQUE_KINDS:
+            other = seen.setdefault((UNIQUE_KINDS[name], str(value)), name)
             if other != name:
-                found.append(f"{name}: {value} is {other} too")
-    return found
+                problems.append(f"{name}: {value} is {other} too")
+    return problems
 
 
 def _is_prefix(value: Any) -> bool:
@@ -168,18 +170,18 @@ def _is_prefix(value: Any) -> bool:
     return isinstance(value, str) and "/" in value
 
 
-def _inside(value: str, wider: list[str]) -> bool:
+def _is_inside(value: str, supernets: list[str]) -> bool:
     prefix = ipaddress.ip_network(value)
     return any(
         other.version == prefix.version and prefix.subnet_of(other)
-        for other in map(ipaddress.ip_network, wider)
+        for other in map(ipaddress.ip_network, supernets)
     )
 
 
-PORT = _whole(1, 65535)
+PORT = _integer_check(1, 65535)
 
 # Variables of the same kind must differ on a host: UDP ports of the underlay, and interfaces.
-OWN = {
+UNIQUE_KINDS = {
     "map_server_mesh_port": "server's port",
     "map_server_control_port": "server's port",
     "map_server_mesh_interface": "server's interface",
@@ -191,32 +193,33 @@ OWN = {
     "agent_data_interface": "agent's interface",
 }
 
+# Each check returns the reason why a value is invalid, or None.
 CHECKS: dict[str, Callable[[Any], str | None]] = {
     "common_wheelhouse": _wheelhouse,
-    "common_overlay": _some_prefixes,
-    "common_control_prefix": _slash_64,
-    "common_keep_releases": _whole(1, 1000),
+    "common_overlay": _nonempty_prefixes,
+    "common_control_prefix": _ipv6_64_prefix,
+    "common_keep_releases": _integer_check(1, 1000),
     "map_server_name": _name,
-    "map_server_staleness_s": _seconds(0.1, 60),
-    "map_server_ready_timeout_s": _whole(1, 86400),
+    "map_server_staleness_s": _seconds_check(0.1, 60),
+    "map_server_ready_timeout_s": _integer_check(1, 86400),
     "map_server_raft_port": PORT,
     "map_server_endpoint": _address,
-    "map_server_mesh_prefix": _slash_64,
+    "map_server_mesh_prefix": _ipv6_64_prefix,
     "map_server_metrics": _listen,
     "agent_name": _name,
     "agent_prefixes": _prefixes,
-    "agent_overlay": _some_prefixes,
+    "agent_overlay": _nonempty_prefixes,
     "agent_allowed_endpoints": _prefixes,
     "agent_tags": _tags,
     "agent_domain": _domain,
     "agent_metrics": _listen,
-    "agent_instance": _whole(0, (1 << 32) - 1),
-    "agent_tun_mtu": _whole(1280, 65535),
-    "agent_idle_timeout_s": _whole(180, 31_536_000),
-    "agent_ready_timeout_s": _whole(1, 86400),
-    "agent_jitter_s": _whole(0, 86400),
+    "agent_instance": _integer_check(0, (1 << 32) - 1),
+    "agent_tun_mtu": _integer_check(1280, 65535),
+    "agent_idle_timeout_s": _integer_check(180, 31_536_000),
+    "agent_ready_timeout_s": _integer_check(1, 86400),
+    "agent_jitter_s": _integer_check(0, 86400),
     "agent_batch": _batch,
-    **{name: PORT if kind.endswith("port") else _interface for name, kind in OWN.items()},
+    **{name: PORT if kind.endswith("port") else _interface for name, kind in UNIQUE_KINDS.items()},
 }
 
 
