@@ -133,7 +133,7 @@ def test_alerts_fire_when_they_should_and_not_otherwise(written: ControlHost) ->
 def test_thresholds_are_the_constants_of_the_code() -> None:
     assert VARIABLES["monitoring_limits"] == {
         "lag_entries": RaftSettings().retain_entries,
-        "free_bytes": health.FREE_BYTES,
+        "free_bytes": health.MIN_FREE_BYTES,
         "fsync_s": node._SLOW_SYNC_S,
         "lookup_s": AgentSettings().request_s,
         "stale_s": AgentSettings().staleness_s,

@@ -54,7 +54,7 @@ def prefixes(client: Client) -> list[str]:
 
 def kept_by_replicas(state: State) -> int:
     """Count the rows that only replicas need, and that responders must not receive."""
-    return len(state.past) + len(state.audit)
+    return len(state.version_floors) + len(state.audit)
 
 
 async def test_register_lookup_and_revoke(replica: ReplicaProcess) -> None:

@@ -58,7 +58,7 @@ async def _run(config: ServerConfig) -> None:
             api = AdminApi(config, replica.machine, replica, replica.note, replica.counters)
             if (listen := config.metrics.listen) is not None:
                 tasks.create_task(metrics.serve(listen, replica, api.test_alert, config.control))
-            await replica.whole.wait()
+            await replica.has_state.wait()
             server = AdminServer(api, config.server.admin_socket, config.admin)
             await server.start()
             try:

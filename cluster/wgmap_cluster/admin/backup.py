@@ -60,11 +60,11 @@ KEPT: Final = (
     Registration,
     Mapping,
 )
-AHEAD: Final = 1024  # see RowConverter, for both
+AHEAD: Final = 1024  # RowConverter explains this step and the gap below.
 REVOCATION_GAP: Final = 1 << 20
-_FRAME = struct.Struct(">II")
-_INFO = b"wgmap backup: keys of a server, format 1"
-_NONCE = bytes(12)  # each key seals once
+_FRAME_HEADER = struct.Struct(">II")
+_HKDF_INFO = b"wgmap backup: keys of a server, format 1"
+_NONCE = bytes(12)  # A constant nonce is safe, because each key encrypts only one message.
 _PUBLIC_KEY_BYTES = 32
 
 
@@ -81,7 +81,7 @@ class Head(Struct, frozen=True, array_like=True, tag=1):
     wall: str
     server: str
     servers: tuple[tuple[str, bytes], ...]  # names and public control keys
-    version: int = 1  # the first that reads all rows (``state.commands``)
+    version: int = 1  # the first version that reads all rows (``state.commands``)
 
 
 class Rows(Struct, frozen=True, array_like=True, tag=2):
@@ -134,16 +134,16 @@ def write(state: State, index: int, wall: str, server: str, keys: Keys | None) -
     count = 0
     first: list[Frame] = [head] if keys is None else [head, keys]
     for frame in chain(first, map(Rows, pack(chain.from_iterable(rows), ROWS_BYTES))):
-        piece = _framed(frame)
+        piece = _encode_frame(frame)
         digest.update(piece)
         count += 1
         yield piece
-    yield _framed(End(count, digest.digest()))
+    yield _encode_frame(End(count, digest.digest()))
 
 
-def _framed(frame: Frame | End) -> bytes:
+def _encode_frame(frame: Frame | End) -> bytes:
     payload = encode(frame)
-    return _FRAME.pack(len(payload), zlib.crc32(payload)) + payload
+    return _FRAME_HEADER.pack(len(payload), zlib.crc32(payload)) + payload
 
 
 class Reader:
@@ -168,7 +168,7 @@ class Reader:
                 return
             self._begun = True
             self._consume(len(MAGIC))
-        while (frame := self._next()) is not None:
+        while (frame := self._next_frame()) is not None:
             if isinstance(frame, Head):
                 try:
                     require_readable(frame.version, "a backup")
@@ -189,19 +189,19 @@ class Reader:
         self._digest.update(self._buffer[:length])
         del self._buffer[:length]
 
-    def _next(self) -> Frame | None:
+    def _next_frame(self) -> Frame | None:
         """Return the next frame once it is complete. The End frame is checked but not returned."""
         if self._ended and self._buffer:
             raise BackupError("something follows the end of the backup")
-        if len(self._buffer) < _FRAME.size:
+        if len(self._buffer) < _FRAME_HEADER.size:
             return None
-        length, crc = _FRAME.unpack_from(self._buffer)
+        length, crc = _FRAME_HEADER.unpack_from(self._buffer)
         if length > MAX_FRAME:
             raise BackupError(f"a frame of {length} bytes: the backup is damaged")
-        end = _FRAME.size + length
+        end = _FRAME_HEADER.size + length
         if len(self._buffer) < end:
             return None
-        payload = bytes(self._buffer[_FRAME.size : end])
+        payload = bytes(self._buffer[_FRAME_HEADER.size : end])
         if zlib.crc32(payload) != crc:
             raise BackupError(f"frame {self._count + 1} is damaged: its CRC does not match")
         try:
@@ -213,7 +213,7 @@ class Reader:
                 raise BackupError("the end of the backup does not fit what came before")
             self._ended = True
             self._consume(end)
-            return self._next()
+            return self._next_frame()
         self._count += 1
         self._consume(end)
         return frame
@@ -230,13 +230,13 @@ def read(pieces: Iterable[bytes]) -> Iterator[Frame]:
 def seal(keys: dict[str, bytes], to: PublicKey, cluster_id: bytes, server: str) -> bytes:
     """Encrypt private keys, given by name; raises ConfigError if ``to`` is not a usable key."""
     ephemeral = X25519PrivateKey.generate()
-    own = ephemeral.public_key().public_bytes_raw()
-    cipher = _cipher(ephemeral, bytes(to), own + bytes(to))
-    return own + cipher.encrypt(_NONCE, encode(keys), cluster_id + server.encode())
+    ephemeral_public = ephemeral.public_key().public_bytes_raw()
+    cipher = _cipher(ephemeral, bytes(to), ephemeral_public + bytes(to))
+    return ephemeral_public + cipher.encrypt(_NONCE, encode(keys), cluster_id + server.encode())
 
 
 def unseal(sealed: bytes, key: PrivateKey, cluster_id: bytes, server: str) -> dict[str, bytes]:
-    """Return the private keys by name; raises ConfigError where the key does not fit."""
+    """Return the private keys by name; raises ConfigError if ``key`` is the wrong key."""
     ephemeral = sealed[:_PUBLIC_KEY_BYTES]
     ciphertext = sealed[_PUBLIC_KEY_BYTES:]
     if len(ephemeral) < _PUBLIC_KEY_BYTES:
@@ -255,7 +255,7 @@ def _cipher(private: X25519PrivateKey, public: bytes, salt: bytes) -> ChaCha20Po
         shared = private.exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError as error:
         raise ConfigError(f"not a public key to encrypt to: {error}") from error
-    return ChaCha20Poly1305(HKDF(SHA256(), 32, salt, _INFO).derive(shared))
+    return ChaCha20Poly1305(HKDF(SHA256(), 32, salt, _HKDF_INFO).derive(shared))
 
 
 def ahead(version: int) -> int:
@@ -263,10 +263,11 @@ def ahead(version: int) -> int:
     return (version - 1 + AHEAD) % HIGHEST_VERSION + 1 if version != NO_VERSION else AHEAD
 
 
-def _ahead(row: VersionFloor | Allocation) -> Row:
+def _advance_row(row: VersionFloor | Allocation) -> Row:
     if isinstance(row, VersionFloor):
         return replace(row, version=ahead(row.version))
-    return replace(row, last=row.last + AHEAD)  # hosts that joined since have the next addresses
+    # Hosts that joined after the backup have the next addresses, so these are skipped.
+    return replace(row, last=row.last + AHEAD)
 
 
 class RowConverter:
@@ -287,8 +288,8 @@ class RowConverter:
     registrations need no change: agents continue from their own, which are greater.
 
     The cluster's row comes first, so that audit entries made during the restore are numbered after
-    the backup's. Peers come last: until then nobody has a control tunnel, so nobody sees half a
-    table.
+    the backup's. Peers come last: until then no agent has a control tunnel, so none sees an
+    incomplete table.
     """
 
     def __init__(self, clock: float, revoked: Iterable[str]) -> None:
@@ -297,7 +298,7 @@ class RowConverter:
         self._revoke = frozenset(revoked)
         self._last_revocation = REVOCATION_GAP
         self._peers: list[Peer] = []
-        self._keys: dict[int, bytes] = {}  # by number: data keys of the peers to revoke
+        self._revoked_keys: dict[int, bytes] = {}  # by number: data keys of the peers to revoke
         self.revoked_names: set[str] = set()  # the names of ``revoked`` that are in the backup
 
     def convert(self, rows: Iterable[Row]) -> Iterator[Row]:
@@ -313,14 +314,14 @@ class RowConverter:
                     self._peers.append(row)
                     if name in self._revoke:
                         self.revoked_names.add(name)
-                        self._keys[number] = b""
+                        self._revoked_keys[number] = b""
                 case VersionFloor() | Allocation():
-                    yield _ahead(row)
-                case Registration(peer) if peer in self._keys:
-                    self._keys[peer] = row.data_key
+                    yield _advance_row(row)
+                case Registration(peer) if peer in self._revoked_keys:
+                    self._revoked_keys[peer] = row.data_key
                 case Registration():  # Each peer gets its whole TTL again.
                     yield replace(row, seen=self._clock)
-                case Mapping() if row.peer not in self._keys:
+                case Mapping() if row.peer not in self._revoked_keys:
                     yield replace(row, version=ahead(row.version))
                 case Mapping(instance, prefix):  # The prefix's next owner continues from here.
                     yield VersionFloor(instance, prefix, ahead(row.version))
@@ -330,9 +331,9 @@ class RowConverter:
     def finish(self) -> Iterator[Row]:
         """Yield the peers, and a revocation for each peer that was revoked since the backup."""
         for peer in self._peers:
-            if peer.number in self._keys and not peer.revoked:
+            if peer.number in self._revoked_keys and not peer.revoked:
                 self._last_revocation += 1
-                key = self._keys[peer.number]
+                key = self._revoked_keys[peer.number]
                 yield Revocation(
                     self._last_revocation,
                     peer.number,

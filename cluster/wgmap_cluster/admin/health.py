@@ -13,8 +13,8 @@ from wgmap_cluster.log.raft.settings import MIB, Settings
 from wgmap_cluster.stream.proposer import ServerNote
 
 # The Raft log and a snapshot each exist twice while they are rewritten.
-FREE_BYTES = 4 * Settings().snapshot_bytes
-CLOCK_S = 30  # the tolerated difference of wall clocks, far above the age of a note
+MIN_FREE_BYTES = 4 * Settings().snapshot_bytes
+MAX_CLOCK_SKEW_S = 30  # between wall clocks; far above the age of a ServerNote
 CHECK_INTERVAL_S = 1.0
 NO_LEADER = "no leader, so no changes are possible (established tunnels keep working)"
 
@@ -42,7 +42,7 @@ class ProblemView(TypedDict):
     """A problem of the cluster, and how to fix it."""
 
     what: str
-    since_s: float  # since the server that answers first saw it
+    since_s: float  # the time since this server first saw the problem
     fix: str
 
 
@@ -51,7 +51,7 @@ class ClusterFacts(NamedTuple):
 
     leader: str | None
     servers: list[ServerView]
-    notes: Mapping[str, ServerNote | None]  # the last of each server, even if it is unreachable
+    notes: Mapping[str, ServerNote | None]  # each server's last status, even if unreachable
     restoring: bool
     clones: Mapping[str, str]  # by the name of a cloned peer: a description of its two hosts
 
@@ -83,8 +83,8 @@ class HealthMonitor:
         checked_at = now()
         self._first_seen = {fix: self._first_seen.get(fix, checked_at) for _, fix in problems}
         return [
-            {"what": what, "since_s": checked_at - self._first_seen[fix], "fix": fix}
-            for what, fix in problems
+            {"what": description, "since_s": checked_at - self._first_seen[fix], "fix": fix}
+            for description, fix in problems
         ]
 
 
@@ -110,7 +110,7 @@ def summarize(cluster: ClusterFacts, problems: list[ProblemView]) -> HealthView:
 
 def disk_problem(name: str, free_bytes: int | None) -> Problem | None:
     """Return a problem if the named server has too little free space; None if it is unknown."""
-    if free_bytes is None or free_bytes >= FREE_BYTES:
+    if free_bytes is None or free_bytes >= MIN_FREE_BYTES:
         return None
     level = f"almost full ({free_bytes // MIB} MiB free)" if free_bytes >= MIB else "full"
     return Problem(f"the disk of {name} is {level}", f"free disk space on {name}")
@@ -134,8 +134,8 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     if cluster.leader is not None:
         yield from _authority_problems(cluster.servers)
     if cluster.restoring:
-        what = "a backup is being restored, so agents cannot register"
-        yield Problem(what, "wait; if wgmap restore was interrupted, run it again")
+        description = "a backup is being restored, so agents cannot register"
+        yield Problem(description, "wait; if wgmap restore was interrupted, run it again")
     for peer, detail in sorted(cluster.clones.items()):
         fix = f"run wgmap-agent join --new on the copy of {peer}"
         yield Problem(f"{peer} is cloned; {detail}", fix)
@@ -153,10 +153,12 @@ def _authority_problems(servers: list[ServerView]) -> Iterator[Problem]:
             continue
         name = server["name"]
         applied = server["applied_index"]
-        what = f"{name} does not answer authoritatively"
+        description = f"{name} does not answer authoritatively"
         if applied is not None and applied < newest:
-            what += f": its data is out of date (entry {applied} of {newest})"
-        yield Problem(what, f"if it does not catch up, run journalctl -u wgmap-server on {name}")
+            description += f": its data is out of date (entry {applied} of {newest})"
+        yield Problem(
+            description, f"if it does not catch up, run journalctl -u wgmap-server on {name}"
+        )
 
 
 def _clock_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]:
@@ -165,7 +167,7 @@ def _clock_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]:
     for wall_s, name in clocks:
         median_s, reference = clocks[len(clocks) // 2]
         offset_s = abs(wall_s - median_s)
-        if offset_s > CLOCK_S:
+        if offset_s > MAX_CLOCK_SKEW_S:
             direction = "ahead of" if wall_s > median_s else "behind"
-            what = f"the clock of {name} is {offset_s} s {direction} that of {reference}"
-            yield Problem(what, f"check time synchronisation on {name} (timedatectl)")
+            description = f"the clock of {name} is {offset_s} s {direction} that of {reference}"
+            yield Problem(description, f"check time synchronisation on {name} (timedatectl)")

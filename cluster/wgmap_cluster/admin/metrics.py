@@ -198,7 +198,7 @@ def families(
     tests = test_alert.scrape() if test_alert else {}
     yield gauge(f"{PREFIX}_test_alert", "1 after `wgmap test-alert`, else absent.", tests, "test")
     instances = [number for number, peers in state.members.most_common(MAX_INSTANCES) if peers]
-    for name, text, sizes in (  # "instance" is what Prometheus calls the server
+    for name, text, sizes in (  # Prometheus reserves the label "instance" for the server.
         ("peers", "Enrolled peers that are not revoked, by Instance-ID.", state.members),
         ("mappings", "Mappings, by Instance-ID.", state.sizes),
     ):

@@ -46,7 +46,7 @@ class Replica:
     def __init__(self, path: Path) -> None:
         """``path`` is the replica's socket; ``run`` connects."""
         self.machine = Copy()
-        self.whole = asyncio.Event()  # set when the whole state has been received
+        self.has_state = asyncio.Event()  # set when the whole state has been received
         self._path = path
         self._link: Link[ToReplica, ToFollower] | None = None
         self.last_status: ReplicaStatus | None = None  # None while the replica is starting
@@ -72,7 +72,7 @@ class Replica:
                 _LOG.info("replica disconnected", reason=error)
             finally:
                 self._link = self.last_status = None
-                self.machine.break_off()
+                self.machine.abort_full_copy()
                 for answer in self._calls.values():
                     if not answer.done():
                         answer.set_exception(ConnectionError())
@@ -85,7 +85,7 @@ class Replica:
                 ends = message.ends
                 self.machine.put(message.index, message.rows, begins=begins, ends=ends)
                 if ends:
-                    self.whole.set()
+                    self.has_state.set()
             case ReplicaStatus(counters=counters):
                 self.last_status = message
                 # Until a responder reports to a restarted replica, its last counters still hold.
@@ -101,7 +101,7 @@ class Replica:
                 if answer is not None and not answer.done():
                     answer.set_result(message)
             case _:
-                pass  # for responders
+                pass  # The other messages are for responders.
 
     # The replica's last reported status.
 

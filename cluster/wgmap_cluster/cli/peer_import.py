@@ -44,7 +44,7 @@ def import_file(client: Client, path: Path) -> tuple[int, int]:
     client.progress.say(f"reading {source}")
     is_typed = path == STANDARD_INPUT and sys.stdin.isatty()
     if is_typed:
-        client.progress.stop()  # The line would overwrite the input.
+        client.progress.stop()  # The progress line would overwrite the input.
     lines = list(_validate_lines(_read_lines(path), source))
     if is_typed:
         client.progress.start()

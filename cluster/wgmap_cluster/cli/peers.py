@@ -270,7 +270,7 @@ def _request_body(client: Client, options: Mapping[str, Any]) -> dict[str, Any]:
     if "lisp_key_file" in fields:
         if "lisp_key" in fields:
             raise ConfigError("give either --lisp-key or --lisp-key-file, not both")
-        client.progress.stop()  # The line would overwrite a secret that is being typed.
+        client.progress.stop()  # The progress line would overwrite a secret that is being typed.
         fields["lisp_key"] = _read_secret(fields.pop("lisp_key_file"))
         client.progress.start()
     return fields

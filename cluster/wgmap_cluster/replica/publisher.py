@@ -28,8 +28,8 @@ from wgmap_cluster.log.interface import LogError, Outcome, RefusedError, Replica
 from wgmap_cluster.state.audit import CLONED, clones
 from wgmap_cluster.state.commands import Join, Note, Refused
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.registration import standing
-from wgmap_cluster.state.rows import TABLES, Audit, VersionFloor, about
+from wgmap_cluster.state.registration import sorted_mappings
+from wgmap_cluster.state.rows import TABLES, Audit, VersionFloor, filter_rows
 from wgmap_cluster.stream.messages import (
     CALLS,
     MAX_BUFFERED_BYTES,
@@ -151,7 +151,9 @@ class Session:
                 return True
             else:
                 self._index = change.index
-                rows = tuple(change.rows if self.is_admin else about(change.rows, RESPONDER_TABLES))
+                rows = tuple(
+                    change.rows if self.is_admin else filter_rows(change.rows, RESPONDER_TABLES)
+                )
                 if rows:
                     self._sent_index = change.index
                     self._link.send(Frame(change.index, rows))
@@ -270,8 +272,8 @@ class Session:
             arguments = msgspec.convert(request.arguments, argument_types)
             returned = Returned(request.number, await method(*arguments))
         except (RefusedError, LogError) as error:
-            ends = isinstance(error, LogError)
-            returned = Returned(request.number, refused=str(error), ends=ends)
+            is_fatal = isinstance(error, LogError)
+            returned = Returned(request.number, refused=str(error), ends=is_fatal)
         # The call may have changed the members or the leader, which are not rows of the stream.
         self.send_status()
         self.send(returned)
@@ -288,7 +290,7 @@ class Session:
             return
         stored = [
             locator.address
-            for mapping in standing(state, peer.number)[:1]
+            for mapping in sorted_mappings(state, peer.number)[:1]
             for locator in mapping.locators[:1]
         ]
         hosts = (str(ip_address(address)) for address in (cloned.address, *stored) if address)
@@ -345,7 +347,7 @@ class Publisher:
     async def answer_contacts(self, request: bytes) -> bytes:
         """Answer a server's request for contacts, or return b"" if no responder replies.
 
-        The request is msgpack [peer, other, most], as in ``PeerQuery``. The reply is a msgpack list
+        The request is msgpack [peer, other, limit]; see ``PeerQuery``. The reply is a msgpack list
         of contacts, each with its age: this host's clock means nothing to another server.
         """
         try:

@@ -210,10 +210,10 @@ class Replica:
 
         The leader does this for its followers, and the followers do it for the leader.
         """
-        own = self._config.server.name
+        own_name = self._config.server.name
         for name, address in self._moved():
             row = self.machine.state.servers.get(name)
-            if row is not None and leader in {own, name}:
+            if row is not None and leader in {own_name, name}:
                 _LOG.info("server moved", server=name, addresses=address)
                 new = replace(row, underlay=address.packed)
                 await self._propose(SetServer(new, self._proposer.origin()))

@@ -86,8 +86,8 @@ def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
             if old.servers != new.servers:
                 effects.changed[subject] = None
             continue
-        before = old.held.get(subject, {})
-        after = new.held.get(subject, {})
+        before = old.peer_mappings.get(subject, {})
+        after = new.peer_mappings.get(subject, {})
         may_have_other_holes = not all(is_host(prefix) for _, prefix in after)
         if before != after or may_have_other_holes:
             effects.changed[subject] = None

@@ -189,7 +189,7 @@ class Notifier:
 
         An idle agent would otherwise find out at its next registration, up to five minutes later.
         """
-        self._unannounced = deque(self._tables.held)
+        self._unannounced = deque(self._tables.peer_mappings)
 
     def _negative_subscribers(self, place: Place, now: float) -> set[int]:
         """Return the agents that recently got a negative answer for an EID in a prefix."""
@@ -227,7 +227,7 @@ class Notifier:
     def _step_broadcast(self, broadcast: Broadcast, now: float) -> list[Action]:
         """Notify the next agent of a broadcast, if the revocations concern it."""
         if broadcast.remaining is None:
-            broadcast.remaining = iter(list(self._tables.held))
+            broadcast.remaining = iter(list(self._tables.peer_mappings))
         agent = next(broadcast.remaining, None)
         if agent is None:
             self._broadcasts.popleft()

@@ -44,7 +44,7 @@ from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
 from wgmap_cluster.state import commands, registration
 from wgmap_cluster.state.commands import MAX_BATCH, Offer, Reason, Register, Renew
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, covers, host, is_host
-from wgmap_cluster.state.registration import Taken, classify, is_in_force
+from wgmap_cluster.state.registration import Effect, classify, is_in_force
 from wgmap_cluster.state.rows import MAX_LOCATORS, Peer
 from wgmap_cluster.state.rows import Locator as LocatorRow
 from wgmap_cluster.state.state import State
@@ -226,7 +226,7 @@ def _dependencies(state: State, peer: Peer) -> object:
     """Return a comparable value of all rows on which the answer to a registration depends."""
     last = state.registrations.get(peer.number)
     last_content = last and (last.nonce, last.digest)  # The time of renewal does not matter.
-    mappings = tuple(state.held.get(peer.number, {}).values())
+    mappings = tuple(state.peer_mappings.get(peer.number, {}).values())
     return peer, last_content, mappings, state.instances.get(peer.instance)
 
 
@@ -266,7 +266,7 @@ class Registrations:
         underlay = self._underlay_address(peer, MAX_DUMP_AGE_S)
         cached = self._renewal_cache.get(state, peer, data)
         if cached is not None and cached.underlay == underlay:
-            yield from self._answer_renewal(peer, source, cached, Taken.UNCHANGED, now)
+            yield from self._answer_renewal(peer, source, cached, Effect.UNCHANGED, now)
             return
         message = _parse_and_authenticate(peer, data)
         addresses = _unproven_addresses(peer, message)
@@ -281,8 +281,8 @@ class Registrations:
             endpoints = (locator.address for offer in command.offers for locator in offer.locators)
             yield Cloned(peer.number, next(endpoints, b""))
         outcome = classify(state, peer, command)
-        has_expired = outcome is Taken.UNCHANGED and not is_in_force(state, peer, command)
-        if outcome is Taken.APPLIED or has_expired:
+        has_expired = outcome is Effect.UNCHANGED and not is_in_force(state, peer, command)
+        if outcome is Effect.APPLIED or has_expired:
             if not all(is_host(offer.prefix) for offer in command.offers):
                 self._budget.registers.charge(peer.number, now, WIDE_PREFIX_PRICE)
             yield from self._commit(valid)
@@ -292,7 +292,7 @@ class Registrations:
         # A withdrawal is not cached. The cache notices that a prefix has a new owner only by the
         # loss of its mapping, and a withdrawn prefix has none.
         withdraws = any(offer.ttl_minutes == WITHDRAWAL_TTL for offer in command.offers)
-        if outcome is Taken.UNCHANGED and not withdraws and not peer.spec.lisp_key:
+        if outcome is Effect.UNCHANGED and not withdraws and not peer.spec.lisp_key:
             self._renewal_cache.put(state, peer, data, result)
 
     def _underlay_address(self, peer: Peer, max_age_s: float) -> IPAddress | None:
@@ -302,7 +302,7 @@ class Registrations:
             raise RefusedError("tunnel_unknown", str(error)) from error
 
     def _answer_renewal(
-        self, peer: Peer, source: Source, result: RenewalResult, outcome: Taken, now: float
+        self, peer: Peer, source: Source, result: RenewalResult, outcome: Effect, now: float
     ) -> Iterator[Action]:
         """Answer an unchanged or outdated registration, which needs no log entry of its own."""
         self._counters["registration.endpoints_rejected"] += result.dropped_locators
@@ -371,7 +371,7 @@ class Registrations:
 
     # -------------------------------------------------------------------------------- answers
 
-    def _encode_answer(self, valid: ValidRegistration, outcome: Taken) -> bytes:
+    def _encode_answer(self, valid: ValidRegistration, outcome: Effect) -> bytes:
         """Encode the Map-Notify for a registration (RFC 9301, 5.7), or b"" if it asks for none.
 
         It shows the state after the registration: the accepted records with their versions, and
@@ -382,7 +382,7 @@ class Registrations:
         if not message.want_notify:
             return b""
         nonce = message.nonce
-        if outcome is Taken.OUTDATED:
+        if outcome is Effect.OUTDATED:
             nonce = self._follower.tables.registrations[valid.peer.number].nonce
         records = list(self._encode_records(valid, outcome))
         xtr = message.xtr.xtr_id + message.xtr.site_id if message.xtr else b""
@@ -391,14 +391,14 @@ class Registrations:
         key = valid.peer.spec.lisp_key
         return sign_like(datagram, message.authentication, key) if key else datagram
 
-    def _encode_records(self, valid: ValidRegistration, outcome: Taken) -> Iterator[bytes]:
+    def _encode_records(self, valid: ValidRegistration, outcome: Effect) -> Iterator[bytes]:
         state = self._follower.tables
         command = valid.command
         instance_row = state.instances.get(command.instance)
         early = instance_row is None or instance_row.early_packets
-        mappings = state.held.get(valid.peer.number, {})
+        mappings = state.peer_mappings.get(valid.peer.number, {})
         offered = [(command.instance, offer.prefix) for offer in command.offers]
-        for instance, prefix in sorted(mappings) if outcome is Taken.OUTDATED else offered:
+        for instance, prefix in sorted(mappings) if outcome is Effect.OUTDATED else offered:
             if (mapping := mappings.get((instance, prefix))) is None:
                 eid = Eid(prefix_from_bytes(prefix), instance)
                 yield encode_record(Record(eid, ttl_minutes=WITHDRAWAL_TTL))

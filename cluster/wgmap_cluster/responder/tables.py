@@ -193,7 +193,7 @@ class Tables(State):
 
     def mappings_of(self, peer: int) -> Collection[Mapping]:
         """Return the mappings that a peer has registered."""
-        return self.held.get(peer, {}).values()
+        return self.peer_mappings.get(peer, {}).values()
 
     def supports_keys(self, peer: Peer) -> bool:
         """Return whether a peer understands locators with keys (RFC 8060, section 4.7).

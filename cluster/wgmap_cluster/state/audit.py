@@ -10,7 +10,9 @@ from wgmap_cluster.state.state import State
 
 MAX_ROWS = 50_000  # about 10 MB; it affects the state, so all servers need the same value
 CLONED = "cloned"  # the action recorded when an agent reports that two hosts have its keys
-SHOWN_S = 900.0  # a remaining clone is detected at each renewal (300 s), and recorded again
+# A clone is shown for this long after its report. A clone that remains is detected at each renewal
+# (300 s), and recorded again.
+CLONE_SHOWN_S = 900.0
 CLONE_SEARCH_ROWS = 1000  # only the newest rows are searched for clones
 
 
@@ -37,7 +39,7 @@ def note(state: State, command: Note) -> Applied:
     return Applied(tuple(record(state, command.origin, entry)))
 
 
-def clones(state: State, within_s: float = SHOWN_S) -> dict[str, str]:
+def clones(state: State, within_s: float = CLONE_SHOWN_S) -> dict[str, str]:
     """Return the recently reported clones: by the peer's name, a description of its two hosts."""
     last = state.cluster.last_audit
     since = state.cluster.clock - within_s

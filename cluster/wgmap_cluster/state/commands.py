@@ -103,7 +103,7 @@ class Bootstrap(Command, frozen=True, tag=1):
     origin: Origin
 
     def __post_init__(self) -> None:
-        """Check the form."""
+        """Raise ValueError for a malformed field."""
         check(prefixes=(self.control_prefix, *self.overlay))
         for server in self.servers:
             check_server(server)
@@ -119,7 +119,7 @@ class NewPeer(Struct, frozen=True, array_like=True):
     control_address: Address = b""  # only without a key, from which it is otherwise derived
 
     def __post_init__(self) -> None:
-        """Check the form."""
+        """Raise ValueError for a malformed field."""
         check(addresses=(self.control_address,), keys=(self.control_key,))
         self.spec.validate()
 
@@ -148,7 +148,7 @@ class SetPeer(Command, frozen=True, tag=3):
     if_match: Long | None = None
 
     def __post_init__(self) -> None:
-        """Check the form."""
+        """Raise ValueError for a malformed field."""
         check(keys=(self.control_key,))
         self.spec.validate()
 
@@ -183,7 +183,7 @@ class Register(Command, frozen=True, tag=5):
     offers: Annotated[tuple[Offer, ...], Meta(max_length=MAX_PREFIXES)]
 
     def __post_init__(self) -> None:
-        """Check the form."""
+        """Raise ValueError for a malformed field."""
         prefixes = [offer.prefix for offer in self.offers]
         addresses = [locator.address for offer in self.offers for locator in offer.locators]
         check(addresses, prefixes, (self.data_key,))
@@ -215,7 +215,7 @@ class SetServer(Command, frozen=True, tag=8):
     origin: Origin
 
     def __post_init__(self) -> None:
-        """Check the form."""
+        """Raise ValueError for a malformed field."""
         check_server(self.server)
 
 
@@ -241,7 +241,7 @@ class SetInstance(Command, frozen=True, tag=10):
     pool: Prefixes | None = None
 
     def __post_init__(self) -> None:
-        """Check the form."""
+        """Raise ValueError for a malformed field."""
         check(prefixes=(*(self.overlay or ()), *(self.pool or ())))
 
 
@@ -293,7 +293,7 @@ class Invite(Command, frozen=True, tag=15):
     origin: Origin
 
     def __post_init__(self) -> None:
-        """Check the form."""
+        """Raise ValueError for a malformed field."""
         check(keys=self.keys)
         self.spec.validate()
 
@@ -328,7 +328,7 @@ def version_of(value: Struct) -> int:
     for name in _nesting_fields(kind):
         version = max(version, _version_of_nested(getattr(value, name)))
     if isinstance(value, RestoreRows):
-        with suppress(ValueError):  # Every version refuses bytes that are no rows.
+        with suppress(ValueError):  # Every version refuses bytes that are not rows.
             version = max(version, version_of_rows(unpack(value.rows)))
     return version
 

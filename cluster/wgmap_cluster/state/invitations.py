@@ -23,12 +23,12 @@ def invite(state: State, command: commands.Invite) -> Applied:
     """Create an invitation, and delete ended ones if there is no room for its keys."""
     name = command.name
     spec = command.spec.normalize()
-    present = state.peer(name)
-    if command.replaces and present is None:
+    existing = state.peer(name)
+    if command.replaces and existing is None:
         raise RefusedError(Reason.UNKNOWN_PEER, name)
-    if present is not None and present.revoked:
+    if existing is not None and existing.revoked:
         raise RefusedError(Reason.NAME_TAKEN, f"{name}: by a revoked peer")
-    if present is not None and not command.replaces:
+    if existing is not None and not command.replaces:
         advice = "a new machine takes over its name and addresses with --replace"
         raise RefusedError(Reason.NAME_TAKEN, f"{name}; {advice}")
     if command.uses > 1 and (spec.prefixes or "{" not in name):
@@ -43,13 +43,13 @@ def invite(state: State, command: commands.Invite) -> Applied:
     invitation = Invitation(
         id=command.id,
         name=name,
-        instance=present.instance if present else command.instance,
+        instance=existing.instance if existing else command.instance,
         spec=spec,
         keys=command.keys,
         addresses=tuple(peers.derive_address(state, key) for key in command.keys),
         expires=state.cluster.clock + command.valid_s,
         uses=command.uses,
-        replaces=present.number if present else 0,
+        replaces=existing.number if existing else 0,
     )
     detail = "; ".join((f"{name}, {command.uses} to join", *spec.describe_options()))
     audit_rows = record(state, command.origin, ("invite", command.id, detail))
@@ -68,8 +68,8 @@ def withdraw(state: State, command: commands.Withdraw) -> Applied:
     return Applied((ended, *record(state, command.origin, entry)))
 
 
-def why_over(state: State, invitation: Invitation) -> tuple[Reason, str] | None:
-    """Return the reason and detail why an invitation admits no more hosts, or None if it does."""
+def end_reason(state: State, invitation: Invitation) -> tuple[Reason, str] | None:
+    """Return why an invitation has ended, as a reason and a detail, or None if it is open."""
     if not invitation.uses:
         return Reason.WITHDRAWN, ""
     if invitation.joined >= invitation.uses:
@@ -89,7 +89,7 @@ def _make_room(state: State, new_keys: int) -> Iterator[Tombstone]:
     excess = sum(len(row.keys) for row in state.invitations.values()) + new_keys - MAX_KEYS
     if excess <= 0:
         return
-    ended = (row for row in state.invitations.values() if why_over(state, row))
+    ended = (row for row in state.invitations.values() if end_reason(state, row))
     for invitation in sorted(ended, key=lambda row: (row.expires, row.id)):
         yield tombstone(invitation)
         excess -= len(invitation.keys)
@@ -111,7 +111,7 @@ def join(state: State, command: commands.Join) -> Applied:
         if known.revoked:
             raise RefusedError(Reason.REVOKED, known.name)
         return Applied(subjects=0)
-    if refusal := why_over(state, invitation):
+    if refusal := end_reason(state, invitation):
         raise RefusedError(*refusal)
     if invitation.replaces:
         peer = state.peers[invitation.replaces]  # By now another peer may have its former name.
@@ -165,10 +165,10 @@ def _find_free_addresses(state: State, instance: int) -> tuple[Prefixes, int]:
             break
         number = (start + skipped) % highest + 1
         hosts = tuple(sorted(nth_host(prefix, number) for prefix in pool))
-        taken = max(_count_taken(state, (instance, host)) for host in hosts)
-        if not taken:
+        taken_count = max(_count_taken(state, (instance, host)) for host in hosts)
+        if not taken_count:
             return hosts, number
-        skipped += min(taken, highest + 1 - number)
+        skipped += min(taken_count, highest + 1 - number)
     raise RefusedError(Reason.LIMIT, f"no address of instance {instance} is free")
 
 

@@ -53,7 +53,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Join: invitations.join,
     commands.Withdraw: invitations.withdraw,
 }
-_HEAD = msgspec.msgpack.Decoder(tuple[int, int, int])  # format, index, version of the rows
+_HEADER = msgspec.msgpack.Decoder(tuple[int, int, int])  # format, index, version of the rows
 
 
 class SnapshotError(ValueError):
@@ -96,8 +96,8 @@ class Changes:
         self._count = 0
         self._wake()
 
-    def since(self, index: int, most: int = 1) -> ChangeSet | None:
-        """Return the changes after ``index``: whole commands, until there are ``most`` rows.
+    def since(self, index: int, min_rows: int = 1) -> ChangeSet | None:
+        """Return the changes after ``index``: whole commands, until ``min_rows`` is reached.
 
         Returns None if some of them have been dropped, or if ``index`` is negative. The consumer
         must then read the whole state, as of the current index.
@@ -105,7 +105,7 @@ class Changes:
         if index < self._base:
             return None
         rows: list[Row] = []
-        while index < self.index and len(rows) < most:
+        while index < self.index and len(rows) < min_rows:
             index += 1
             rows += self._rows.get(index, ())
         return ChangeSet(index, rows)
@@ -174,9 +174,10 @@ class Machine:
         """Replace the whole state by a snapshot; raises SnapshotError and then changes nothing."""
         state = State()
         try:
-            form, index, version = _HEAD.decode(next(pieces, b""))
-            if form != SNAPSHOT_FORMAT:
-                raise SnapshotError(f"format {form}; this version reads {SNAPSHOT_FORMAT}")
+            snapshot_format, index, version = _HEADER.decode(next(pieces, b""))
+            if snapshot_format != SNAPSHOT_FORMAT:
+                detail = f"format {snapshot_format}; this version reads {SNAPSHOT_FORMAT}"
+                raise SnapshotError(detail)
             commands.require_readable(version, "a snapshot")
             for piece in pieces:
                 for row in unpack(piece):
@@ -195,31 +196,32 @@ class Copy(Machine):
     def __init__(self) -> None:
         """Start with an empty state."""
         super().__init__()
-        self._next: State | None = None  # replaces ``state`` once it is complete
+        self._incoming: State | None = None  # replaces ``state`` once it is complete
 
-    def break_off(self) -> None:
+    def abort_full_copy(self) -> None:
         """Discard an incomplete transfer of the whole state."""
-        self._next = None
+        self._incoming = None
 
     def put(
         self, index: int, rows: tuple[Row, ...], *, begins: bool = False, ends: bool = False
     ) -> None:
         """Store rows as of ``index``. From ``begins`` to ``ends`` they replace the whole state."""
         if begins:
-            self._next = State()
-        state = self._next or self.state
+            self._incoming = State()
+        state = self._incoming or self.state
         for row in rows:
             state.put(row)
-        if self._next is None:
+        if self._incoming is None:
             self.changes.add(index, rows)
         elif ends:
-            self.state = self._next
-            self._next = None
+            self.state = self._incoming
+            self._incoming = None
             self.changes.restart(index)
 
 
 def _snapshot_pieces(index: int, tables: list[list[Row]]) -> Iterator[bytes]:
-    # The rows' version, not this server's: until a new field is used, older servers can follow.
+    # The header has the version that the rows need, rather than this server's version. Older
+    # servers can thus read the snapshot until a new field is used.
     version = commands.version_of_rows(chain.from_iterable(tables))
     yield msgspec.msgpack.encode((SNAPSHOT_FORMAT, index, version))
     yield from pack(chain.from_iterable(tables), PIECE_BYTES)

@@ -63,13 +63,16 @@ def _make_row(state: State, requested: commands.NewPeer, number: int) -> Peer:
         requested.spec.normalize(),
         id=peer_id(state.cluster.id, number),
     )
-    present = state.peer(requested.name)
-    if present is None:
+    existing = state.peer(requested.name)
+    if existing is None:
         check_conflicts(state, peer)
         return peer
-    if replace(peer, number=present.number, revision=present.revision, id=present.id) == present:
-        return present
-    holder = "a revoked peer" if present.revoked else "a peer with other values"
+    if (
+        replace(peer, number=existing.number, revision=existing.revision, id=existing.id)
+        == existing
+    ):
+        return existing
+    holder = "a revoked peer" if existing.revoked else "a peer with other values"
     raise RefusedError(Reason.NAME_TAKEN, f"{requested.name}: by {holder}")
 
 
@@ -114,7 +117,7 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
         return Applied(subjects=0)
     new = replace(new, revision=old.revision + 1)
     check_conflicts(state, new)
-    mappings = state.held.get(old.number, {}).values()
+    mappings = state.peer_mappings.get(old.number, {}).values()
     lost = [mapping for mapping in mappings if has_new_key or not _will_own(state, new, mapping)]
     rows = [*withdraw(state, [*lost, *_displaced_by(state, new)]), new]
     if has_new_key and old.number in state.registrations:
@@ -145,7 +148,7 @@ def revoke(state: State, command: commands.Revoke) -> Applied:
     registration = state.registrations.get(peer.number)
     key = registration.data_key if registration else b""
     rows = [
-        *withdraw(state, state.held.get(peer.number, {}).values()),
+        *withdraw(state, state.peer_mappings.get(peer.number, {}).values()),
         replace(peer, revoked=True, revision=peer.revision + 1),
         Revocation(number, peer.number, peer.instance, peer.spec.prefixes, key, peer.id),
     ]
@@ -226,7 +229,7 @@ def withdraw(state: State, mappings: Iterable[Mapping]) -> Iterator[Row]:
     floors: dict[Place, VersionFloor] = {}
     for mapping in mappings:
         place, _ = state.owner(mapping.key)
-        floor = floors.get(place) or state.past.get(place)
+        floor = floors.get(place) or state.version_floors.get(place)
         version = newest(mapping.version, floor.version) if floor else mapping.version
         floors[place] = VersionFloor(*place, version)
         yield tombstone(mapping)
@@ -253,5 +256,5 @@ def _displaced_by(state: State, peer: Peer) -> list[Mapping]:
     places = ((peer.instance, prefix) for prefix in peer.spec.prefixes)
     covering = chain.from_iterable(map(state.owners, places))
     others = dict.fromkeys(owner for _, owner in covering if owner != peer.number)
-    mappings = chain.from_iterable(state.held.get(other, {}).values() for other in others)
+    mappings = chain.from_iterable(state.peer_mappings.get(other, {}).values() for other in others)
     return [mapping for mapping in mappings if _will_own(state, peer, mapping)]

@@ -76,10 +76,10 @@ def text(prefix: bytes) -> str:
 
 
 def problem(prefix: bytes, reserved: Iterable[bytes]) -> str | None:
-    """Return why a prefix cannot be enrolled, or None. ``reserved`` are the cluster's own."""
-    for own in reserved:
-        if overlaps(prefix, own):
-            return f"{text(prefix)} overlaps {text(own)}, which is the cluster's own"
+    """Return why a prefix cannot be enrolled, or None. ``reserved`` is ``State.reserved()``."""
+    for network in reserved:
+        if overlaps(prefix, network):
+            return f"{text(prefix)} overlaps {text(network)}, which is the cluster's own"
     for special in _NEVER_UNICAST:
         if overlaps(prefix, special):
             return f"{text(prefix)} is not unicast: it overlaps {text(special)}"

@@ -12,11 +12,11 @@ from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Registration, Row, next_version
 from wgmap_cluster.state.state import State
 
-GRACE = 3  # TTLs without a registration, then the mappings are removed
+GRACE_TTLS = 3  # A peer's mappings expire after this many TTLs without a registration.
 INSTANCE_MAPPINGS = 1_000_000  # the default limit; all servers need the same value
 
 
-class Taken(StrEnum):
+class Effect(StrEnum):
     """The effect of a registration on the stored state."""
 
     APPLIED = "applied"
@@ -26,7 +26,7 @@ class Taken(StrEnum):
 
 def expires_at(last: Registration) -> float:
     """Return when a peer's mappings expire without a renewal, by the replicated clock."""
-    return last.seen + GRACE * 60 * last.ttl_minutes
+    return last.seen + GRACE_TTLS * 60 * last.ttl_minutes
 
 
 def instance_limit(state: State, instance: int) -> int:
@@ -36,7 +36,7 @@ def instance_limit(state: State, instance: int) -> int:
 
 
 def find_peer(state: State, command: commands.Register) -> Peer:
-    """Return the peer that sent a registration; raises RefusedError if it is not allowed.
+    """Validate a registration and return the peer that sent it; raises RefusedError.
 
     A prefix belongs to the peer with the longest enrolled prefix that covers it. A data key belongs
     to the peer that registered it first, because agents identify WireGuard peers by their keys. The
@@ -63,7 +63,7 @@ def find_peer(state: State, command: commands.Register) -> Peer:
     return peer
 
 
-def classify(state: State, peer: Peer, command: commands.Register) -> Taken:
+def classify(state: State, peer: Peer, command: commands.Register) -> Effect:
     """Compare a registration with the peer's last one, by nonce and content.
 
     The nonces of plain LISP clients (peers with a LISP key) are not ordered, so their registrations
@@ -71,33 +71,33 @@ def classify(state: State, peer: Peer, command: commands.Register) -> Taken:
     """
     last = state.registrations.get(peer.number)
     if last is None:
-        return Taken.APPLIED
+        return Effect.APPLIED
     if peer.spec.lisp_key:
-        return Taken.UNCHANGED if is_in_force(state, peer, command) else Taken.APPLIED
+        return Effect.UNCHANGED if is_in_force(state, peer, command) else Effect.APPLIED
     if command.nonce == last.nonce:
-        return Taken.UNCHANGED if last.digest == command.digest() else Taken.OUTDATED
-    return Taken.APPLIED if command.nonce > last.nonce else Taken.OUTDATED
+        return Effect.UNCHANGED if last.digest == command.digest() else Effect.OUTDATED
+    return Effect.APPLIED if command.nonce > last.nonce else Effect.OUTDATED
 
 
 def is_in_force(state: State, peer: Peer, command: commands.Register) -> bool:
     """Return whether a registration would change no mapping."""
-    changes, _ = _set_mappings(state, peer, command)
+    changes, _ = _plan_mappings(state, peer, command)
     return not changes
 
 
-def standing(state: State, peer: int) -> tuple[Mapping, ...]:
+def sorted_mappings(state: State, peer: int) -> tuple[Mapping, ...]:
     """Return a peer's mappings in the order of their prefixes."""
-    held = state.held.get(peer, {})
-    return tuple(held[place] for place in sorted(held))
+    mappings = state.peer_mappings.get(peer, {})
+    return tuple(mappings[place] for place in sorted(mappings))
 
 
 def register(state: State, command: commands.Register) -> Applied:
     """Replace a peer's mappings by those in its registration."""
     peer = find_peer(state, command)
     last = state.registrations.get(peer.number)
-    if classify(state, peer, command) is Taken.OUTDATED:
+    if classify(state, peer, command) is Effect.OUTDATED:
         return Applied(subjects=0)
-    rows, mappings = _set_mappings(state, peer, command)
+    rows, mappings = _plan_mappings(state, peer, command)
     _check_limits(state, peer, command.instance, len(mappings))
     new = Registration(
         peer.number,
@@ -115,8 +115,8 @@ def register(state: State, command: commands.Register) -> Applied:
 def renew(state: State, command: commands.Renew) -> Applied:
     """Postpone the expiry of peers that have repeated their registration."""
     clock = state.cluster.clock
-    known = (state.registrations.get(number) for number in dict.fromkeys(command.peers))
-    rows = [replace(last, seen=clock) for last in known if last and last.seen < clock]
+    registrations = (state.registrations.get(number) for number in dict.fromkeys(command.peers))
+    rows = [replace(last, seen=clock) for last in registrations if last and last.seen < clock]
     return Applied(tuple(rows), len(rows))
 
 
@@ -129,18 +129,18 @@ def expire(state: State, command: commands.Expire) -> Applied:
     for number in dict.fromkeys(command.peers):
         last = state.registrations.get(number)
         if last is not None and last.ttl_minutes and expires_at(last) <= command.clock:
-            rows += withdraw(state, state.held.get(number, {}).values())
+            rows += withdraw(state, state.peer_mappings.get(number, {}).values())
             rows.append(replace(last, ttl_minutes=0))
     if command.clock > state.cluster.clock:
         rows.append(replace(state.cluster, clock=command.clock))
     return Applied(tuple(rows), len(rows))
 
 
-def _set_mappings(
+def _plan_mappings(
     state: State, peer: Peer, command: commands.Register
 ) -> tuple[list[Row], dict[Place, Mapping]]:
     """Return the changes to the peer's mappings, and the mappings afterwards."""
-    mappings = dict(state.held.get(peer.number, {}))
+    mappings = dict(state.peer_mappings.get(peer.number, {}))
     offers = {(command.instance, offer.prefix): offer for offer in command.offers}
     removed = [
         place for place, offer in offers.items() if not offer.ttl_minutes and place in mappings
@@ -160,16 +160,16 @@ def _set_mappings(
 def _next_mapping(
     state: State, peer: Peer, place: Place, key: bytes, offer: commands.Offer
 ) -> Mapping:
-    """Return the mapping for an offer: the current one if equal, else one of the next version."""
-    present = state.mappings.get(place)
-    version = present.version if present else state.last_version(place)
+    """Return the mapping for an offer: the current row if equal, else the next version."""
+    current = state.mappings.get(place)
+    version = current.version if current else state.last_version(place)
     new = Mapping(*place, peer.number, key, offer.locators, offer.ttl_minutes, version)
-    return new if new == present else replace(new, version=next_version(version))
+    return new if new == current else replace(new, version=next_version(version))
 
 
 def _check_limits(state: State, peer: Peer, instance: int, count: int) -> None:
     """Refuse to add mappings beyond a limit; a registration that adds none always passes."""
-    added = count - len(state.held.get(peer.number, ()))
+    added = count - len(state.peer_mappings.get(peer.number, ()))
     if added <= 0:
         return
     limit = peer.spec.effective_limit

@@ -33,7 +33,8 @@ from wgmap_cluster.state.rows import (
 from wgmap_cluster.state.state import State
 
 MAX_FRESH_AUDIT = 1000  # audit rows that an empty cluster may have; a restore deletes them
-RESTORED = ("overlay", "last_peer", "last_revocation", "last_audit", "version_floor")
+# The fields of the Cluster row that are taken from the backup.
+RESTORED_FIELDS = ("overlay", "last_peer", "last_revocation", "last_audit", "version_floor")
 
 
 def begin(state: State, command: commands.RestoreBegin) -> Applied:
@@ -46,15 +47,20 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         raise RefusedError(Reason.RESTORING, detail)
     if cluster.restored_from == command.digest:
         raise RefusedError(Reason.NOT_EMPTY, "it was made from this very backup")
-    for table in ("peers", "past", "revocations", "instances"):
-        if getattr(state, table):
-            raise RefusedError(Reason.NOT_EMPTY, f"it has {table}")
+    for label, table in (
+        ("peers", state.peers),
+        ("past", state.version_floors),
+        ("revocations", state.revocations),
+        ("instances", state.instances),
+    ):
+        if table:
+            raise RefusedError(Reason.NOT_EMPTY, f"it has {label}")
     if len(state.audit) > MAX_FRESH_AUDIT:
         raise RefusedError(Reason.NOT_EMPTY, "it has a long audit trail")
     if command.control_prefix != cluster.control_prefix:
-        own = text(cluster.control_prefix)
-        of_backup = text(command.control_prefix)
-        detail = f"the backup's control prefix is {of_backup}, this cluster's {own}"
+        cluster_prefix = text(cluster.control_prefix)
+        backup_prefix = text(command.control_prefix)
+        detail = f"the backup's control prefix is {backup_prefix}, this cluster's {cluster_prefix}"
         raise RefusedError(Reason.INVALID, detail)
     begun = replace(cluster, restoring=command.digest, restored=0)
     return Applied((*map(tombstone, state.audit.values()), begun), 0)
@@ -75,7 +81,7 @@ def rows(state: State, command: commands.RestoreRows) -> Applied:
     changed: list[Row] = []
     for row in _validate_rows(state, command.rows):
         if isinstance(row, Cluster):
-            cluster = replace(cluster, **{name: getattr(row, name) for name in RESTORED})
+            cluster = replace(cluster, **{name: getattr(row, name) for name in RESTORED_FIELDS})
         else:
             changed.append(row)
     return Applied((*changed, cluster), command.number)

@@ -27,7 +27,7 @@ MAX_LOCATORS = 8  # of a mapping
 # Map-Versions: 12 bits, 1 to 4095, in the circular order of RFC 9302, section 6.
 NO_VERSION = 0  # the null Map-Version, which means "unknown"
 HIGHEST_VERSION = 4095
-_HALF = 2048
+_HALF_RANGE = 2048  # A version that is at most this far ahead is newer.
 _MSGPACK_ARRAY_32 = b"\xdd"  # followed by the number of items, in 32 bits
 Place: TypeAlias = tuple[int, bytes]  # an instance, and a prefix or an address in it
 
@@ -167,7 +167,7 @@ class Instance(Base, frozen=True, tag=8):
 
 
 class Invitation(Base, frozen=True, tag=9):
-    """An invitation for hosts to join. It is kept for a day after its end, to explain refusals."""
+    """An invitation for hosts to join. It stays for a day after it expires, to explain refusals."""
 
     id: Name
     name: str  # for new peers: {host} is the host's name, {n} the number in its addresses
@@ -188,7 +188,7 @@ class Allocation(Base, frozen=True, tag=10):
     """The position at which the search for an instance's next free addresses starts."""
 
     number: Word  # of the instance
-    last: Long  # the last host number that was given
+    last: Long  # the last host number that was assigned
 
 
 class Tombstone(Base, frozen=True, tag=255):
@@ -220,7 +220,7 @@ TABLES: tuple[type[Row], ...] = get_args(Row)[:-1]  # by their numbers
 table_of = TABLES.index
 
 
-def about(rows: Iterable[Row], kinds: Container[type[Row]]) -> list[Row]:
+def filter_rows(rows: Iterable[Row], kinds: Container[type[Row]]) -> list[Row]:
     """Return the rows of the given types, and the tombstones of such rows."""
     return [
         row for row in rows if (TABLES[row.table] if type(row) is Tombstone else type(row)) in kinds
@@ -235,13 +235,13 @@ def tombstone(row: Row) -> Tombstone:
 _DECODER = msgspec.msgpack.Decoder(list[Row])
 
 
-def pack(rows: Iterable[Row], most: int) -> Iterator[bytes]:
-    """Encode rows as msgpack arrays of up to about ``most`` bytes, without splitting a row."""
+def pack(rows: Iterable[Row], max_bytes: int) -> Iterator[bytes]:
+    """Encode rows as msgpack arrays of up to about ``max_bytes``, without splitting a row."""
     piece: list[bytes] = []
     size = 0
     for row in rows:
         data = msgspec.msgpack.encode(row)
-        if piece and size + len(data) > most:
+        if piece and size + len(data) > max_bytes:
             yield _array(piece)
             piece = []
             size = 0
@@ -270,8 +270,8 @@ def is_newer(version: int, other: int) -> bool:
     if NO_VERSION in (version, other):
         return version != other and other == NO_VERSION
     if version > other:
-        return version - other <= _HALF
-    return other - version > _HALF
+        return version - other <= _HALF_RANGE
+    return other - version > _HALF_RANGE
 
 
 def newest(version: int, other: int) -> int:

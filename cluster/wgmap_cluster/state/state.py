@@ -34,7 +34,7 @@ from wgmap_cluster.state.rows import (
 )
 
 
-class Lengths:
+class PrefixLengths:
     """The prefix lengths in use in a table. A longest-prefix match tries only these few."""
 
     def __init__(self) -> None:
@@ -42,14 +42,14 @@ class Lengths:
         self._counts: dict[tuple[int, int], Counter[int]] = defaultdict(Counter)
         self._longest_first: dict[tuple[int, int], tuple[int, ...]] = {}
 
-    def count(self, place: Place, by: int) -> None:
-        """Record that a prefix was added (``by`` is 1) or removed (-1)."""
+    def count(self, place: Place, delta: int) -> None:
+        """Record that a prefix was added (``delta`` is 1) or removed (-1)."""
         instance, prefix = place
         space = (instance, len(prefix))  # one address family of one instance
         length = prefix[0]
         counts = self._counts[space]
         before = counts[length]
-        counts[length] = before + by
+        counts[length] = before + delta
         if not (before and counts[length]):
             self._longest_first[space] = tuple(sorted(+counts, reverse=True))
 
@@ -82,21 +82,21 @@ class State:
         self.peers: dict[int, Peer] = {}
         self.registrations: dict[int, Registration] = {}
         self.mappings: dict[Place, Mapping] = {}
-        self.past: dict[Place, VersionFloor] = {}
+        self.version_floors: dict[Place, VersionFloor] = {}
         self.audit: dict[int, Audit] = {}
-        # Sorted by number, because a copy may receive new revocations before older ones.
+        # Sorted by number, because a ``machine.Copy`` may receive revocations out of order.
         self._revocations = SortedDict()
         self.revocations: dict[int, Revocation] = self._revocations
         self.instances: dict[int, Instance] = {}
         self.invitations: dict[str, Invitation] = {}
         self.allocations: dict[int, Allocation] = {}
-        self.tables: tuple[dict[Any, Any], ...] = (  # as in TABLES
-            {},
+        self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
+            {},  # the single Cluster row
             self.servers,
             self.peers,
             self.registrations,
             self.mappings,
-            self.past,
+            self.version_floors,
             self.audit,
             self.revocations,
             self.instances,
@@ -108,14 +108,14 @@ class State:
         self.addresses: dict[bytes, int] = {}  # peer numbers by control address
         self.invited: dict[bytes, str] = {}  # invitation IDs by control address
         self.data_keys: dict[bytes, int] = {}  # peer numbers by their last registered data key
-        self.held: dict[int, dict[Place, Mapping]] = {}  # mappings by peer number
+        self.peer_mappings: dict[int, dict[Place, Mapping]] = {}  # by peer number
         self.members: Counter[int] = Counter()  # by instance: the peers that are not revoked
         self.sizes: Counter[int] = Counter()  # by instance: the number of mappings
-        self._numbers: list[int] = []  # of all peers; it only grows, so all walks share it
+        self._numbers: list[int] = []  # of all peers; append-only, so ``walk`` needs no copy
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
-        self._enrolled_lengths = Lengths()
-        self._mapping_lengths = Lengths()
-        self._floor_lengths = Lengths()
+        self._enrolled_lengths = PrefixLengths()
+        self._mapping_lengths = PrefixLengths()
+        self._floor_lengths = PrefixLengths()
 
     def put(self, row: Row) -> None:
         """Insert or replace a row, or apply a tombstone, and update the indexes."""
@@ -128,7 +128,7 @@ class State:
             old = self.tables[row.table].pop(key, None)
         else:
             if type(row) is Mapping:
-                self._share(row)
+                self._intern_values(row)
             kind = type(row)
             key = row.key
             new = row
@@ -151,14 +151,14 @@ class State:
         elif kind is VersionFloor and (old is None) != (new is None):
             self._floor_lengths.count(key, 1 if new else -1)
 
-    def _share(self, row: Mapping) -> None:
-        """Reuse equal values of the peer's other rows: each decoded row has its own copies."""
+    def _intern_values(self, row: Mapping) -> None:
+        """Save memory by sharing equal values with the peer's other rows; decoding copies them."""
         if (peer := self.peers.get(row.peer)) is not None:
             force_setattr(row, "peer", peer.number)
             enrolled = peer.spec.prefixes
             if row.prefix in enrolled:
                 force_setattr(row, "prefix", enrolled[enrolled.index(row.prefix)])
-        for other in islice(self.held.get(row.peer, {}).values(), 1):
+        for other in islice(self.peer_mappings.get(row.peer, {}).values(), 1):
             if row.data_key == other.data_key:
                 force_setattr(row, "data_key", other.data_key)
             if row.locators == other.locators:
@@ -176,7 +176,7 @@ class State:
         if new is not None:
             self.invited |= dict.fromkeys(new.addresses, new.id)
 
-    def _index_peer(self, peer: Peer | None, by: int) -> None:
+    def _index_peer(self, peer: Peer | None, delta: int) -> None:
         if peer is None:
             return
         indexes: tuple[tuple[dict[Any, int], str | bytes], ...] = (
@@ -185,47 +185,50 @@ class State:
             (self.keys, peer.control_key),
         )
         for index, key in indexes:
-            if by < 0:
+            if delta < 0:
                 index.pop(key, None)
             elif key:
                 index[key] = peer.number
         if peer.revoked:
             return
-        self.members[peer.instance] += by
+        self.members[peer.instance] += delta
         owners = self._owners.setdefault(peer.instance, {})
         for prefix in peer.spec.prefixes:
-            self._enrolled_lengths.count((peer.instance, prefix), by)
-            if by < 0:
+            self._enrolled_lengths.count((peer.instance, prefix), delta)
+            if delta < 0:
                 owners.pop(prefix, None)
             else:
                 owners[prefix] = peer.number
 
     def _index_mapping(self, place: Place, old: Mapping | None, new: Mapping | None) -> None:
         if old is not None and (new is None or new.peer != old.peer):
-            held = self.held[old.peer]
-            del held[place]
-            if not held:
-                del self.held[old.peer]
+            mappings = self.peer_mappings[old.peer]
+            del mappings[place]
+            if not mappings:
+                del self.peer_mappings[old.peer]
         if new is not None:
-            self.held.setdefault(new.peer, {})[place] = new
+            self.peer_mappings.setdefault(new.peer, {})[place] = new
         if (old is None) != (new is None):
-            by = -1 if new is None else 1
-            self.sizes[place[0]] += by
-            self._mapping_lengths.count(place, by)
+            delta = -1 if new is None else 1
+            self.sizes[place[0]] += delta
+            self._mapping_lengths.count(place, delta)
 
-    def walk(self, kinds: Collection[type[Row]], most: int) -> Iterator[tuple[Row, ...]]:
-        """Yield the rows of some tables in batches of ``most``, each read when it is requested.
+    def walk(self, kinds: Collection[type[Row]], limit: int) -> Iterator[tuple[Row, ...]]:
+        """Yield the rows of some tables in batches of up to ``limit``, each read on demand.
 
         Rows that are added meanwhile may be missed, so a consumer must also follow the changes.
         """
-        places = (place for peer in self._numbers for place in list(self.held.get(peer, ())))
-        # A copy of the keys of these tables would cost megabytes for each reader that is stuck.
+        places = (
+            place for peer in self._numbers for place in list(self.peer_mappings.get(peer, ()))
+        )
+        # Copying the keys of these tables would cost megabytes for each stalled consumer.
         large = {Peer: self._numbers, Registration: self._numbers, Mapping: places}
-        if self.cluster.restoring:  # a restore adds peers last: their numbers miss rows until then
+        # A restore adds the peers last, so until then a walk by peer number would miss rows.
+        if self.cluster.restoring:
             large = {}
         for kind, table in zip(TABLES, self.tables, strict=True):
             keys: Iterator[Any] = iter(large.get(kind) or list(table) if kind in kinds else ())
-            while piece := list(islice(keys, most)):
+            while piece := list(islice(keys, limit)):
                 if rows := tuple(table[key] for key in piece if key in table):
                     yield rows
 
@@ -238,8 +241,8 @@ class State:
 
     def overlay(self, instance: int) -> tuple[bytes, ...]:
         """Return the prefixes of an instance's overlay."""
-        own = self.instances.get(instance)
-        return (own.overlay if own else ()) or self.cluster.overlay
+        row = self.instances.get(instance)
+        return (row.overlay if row else ()) or self.cluster.overlay
 
     def reserved(self) -> Iterator[bytes]:
         """Yield the prefixes that cannot be enrolled: the control prefix and those of the mesh."""
@@ -250,9 +253,9 @@ class State:
 
     def owners(self, place: Place) -> Iterator[tuple[Place, int]]:
         """Yield each enrolled prefix that covers a prefix, with its peer, the longest first."""
-        for wide in self._enrolled_lengths.covering(place):
-            if (peer := self._owners[place[0]].get(wide[1])) is not None:
-                yield wide, peer
+        for covering in self._enrolled_lengths.covering(place):
+            if (peer := self._owners[place[0]].get(covering[1])) is not None:
+                yield covering, peer
 
     def owner(self, place: Place) -> tuple[Place, int]:
         """Return the longest enrolled prefix that covers a prefix, and the number of its peer.
@@ -264,15 +267,17 @@ class State:
 
     def match(self, place: Place) -> Mapping | None:
         """Return the most specific mapping that covers a prefix, if it applies to that prefix."""
-        candidates = (self.mappings.get(wide) for wide in self._mapping_lengths.covering(place))
+        candidates = (
+            self.mappings.get(covering) for covering in self._mapping_lengths.covering(place)
+        )
         mapping = next(filter(None, candidates), None)
         return mapping if mapping and self.serves(mapping, place) else None
 
     def serves(self, mapping: Mapping, place: Place) -> bool:
-        """Say whether a mapping applies to a prefix inside it.
+        """Return whether a mapping applies to a prefix inside it.
 
         It does not apply to prefixes that are enrolled for other peers, even while those peers
-        have no mapping: their packets must be dropped rather than go to somebody else.
+        have no mapping: their packets must be dropped rather than go to the wrong peer.
         """
         return all(
             owner == mapping.peer
@@ -283,19 +288,20 @@ class State:
     def last_version(self, place: Place) -> int:
         """Return the newest version that a mapping of a prefix may have had before."""
         version = NO_VERSION
-        for wide in self._floor_lengths.covering(place):
-            if wide in self.past:
-                version = newest(version, self.past[wide].version)
-        # Never compared with the others: the floor may be half the circle away from them.
+        for covering in self._floor_lengths.covering(place):
+            if covering in self.version_floors:
+                version = newest(version, self.version_floors[covering].version)
+        # The cluster's floor is only a fallback. Versions wrap around, and it may be too far from
+        # the other floors to be compared with them.
         return version or self.cluster.version_floor
 
-    def revoked_since(self, number: int, most: int) -> Iterator[Revocation]:
-        """Yield the first ``most`` revocations after a number, the oldest first.
+    def revoked_since(self, number: int, limit: int) -> Iterator[Revocation]:
+        """Yield the first ``limit`` revocations after a number, the oldest first.
 
         Numbers have gaps: after a restore they continue far above those of the backup.
         """
         newer = self._revocations.irange(minimum=number, inclusive=(False, True))
-        return (self.revocations[later] for later in islice(newer, most))
+        return (self.revocations[later] for later in islice(newer, limit))
 
     def counts(self) -> Counts:
         """Return the sizes of the tables."""

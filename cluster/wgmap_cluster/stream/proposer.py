@@ -111,11 +111,11 @@ class Proposer:
 
 
 def require_version_support(
-    version: int, own: str, members: Iterable[Member], others: Mapping[str, MemberStatus]
+    version: int, own_name: str, members: Iterable[Member], others: Mapping[str, MemberStatus]
 ) -> None:
-    """Raise UpgradeRequiredError unless all members support ``version``; ``own`` always does."""
+    """Raise UpgradeRequiredError unless all members support ``version``. This server does."""
     notes = {name: ServerNote.decode(other.note) for name, other in others.items()}
-    ready = {own, *(name for name, note in notes.items() if note and note.reads >= version)}
+    ready = {own_name, *(name for name, note in notes.items() if note and note.reads >= version)}
     if outdated := sorted({member.name for member in members} - ready):
         raise UpgradeRequiredError(
             f"not every server supports this command; upgrade {', '.join(outdated)}"

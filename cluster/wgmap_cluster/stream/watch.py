@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from wgmap_cluster.state.machine import ChangeSet, Machine
-from wgmap_cluster.state.rows import Row, about
+from wgmap_cluster.state.rows import Row, filter_rows
 
 BATCH_ROWS = 256
 
@@ -25,7 +25,7 @@ async def follow(
         state = machine.state
         index = changes.index if change is None else change.index
         if change and kinds:
-            change = ChangeSet(index, about(change.rows, kinds))
+            change = ChangeSet(index, filter_rows(change.rows, kinds))
         if change is None or change.rows:
             yield change
         elif index >= changes.index:

@@ -23,7 +23,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.registration import Taken, classify, find_peer, standing
+from wgmap_cluster.state.registration import Effect, classify, find_peer, sorted_mappings
 from wgmap_cluster.state.rows import Locator, Mapping, Peer, Row, Server
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
@@ -110,7 +110,7 @@ class Registered(NamedTuple):
     """The classification of a registration, and its peer's state afterwards."""
 
     peer: int
-    taken: Taken
+    effect: Effect
     nonce: int
     mappings: tuple[Mapping, ...]
 
@@ -146,10 +146,10 @@ class Driver:
         """Apply a registration; return its classification and its peer's state afterwards."""
         state = self.machine.state
         peer = find_peer(state, command)
-        taken = classify(state, peer, command)
+        effect = classify(state, peer, command)
         self.done(command)
         last = state.registrations[peer.number]
-        return Registered(peer.number, taken, last.nonce, standing(state, peer.number))
+        return Registered(peer.number, effect, last.nonce, sorted_mappings(state, peer.number))
 
     def refused(self, command: Command) -> Reason:
         result = self.apply(command)

@@ -15,7 +15,7 @@ from wgmap_cluster.responder.actions import Action, AwaitDump, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.state.commands import Command, Refused
-from wgmap_cluster.state.rows import Peer, about
+from wgmap_cluster.state.rows import Peer, filter_rows
 from wgmap_cluster.stream.messages import Cloned, Frame, Lease, Propose, ProposeResult, Source
 
 OUTER = ipaddress.ip_address("192.0.2.11")
@@ -83,7 +83,7 @@ class Registering:
             change = changes.since(self.index)
             assert change is not None
             self.index = change.index
-            rows = tuple(about(change.rows, RESPONDER_TABLES))
+            rows = tuple(filter_rows(change.rows, RESPONDER_TABLES))
             sent += self.do(self.service.on_replica_message(Frame(self.index, rows), self.now))
         return sent
 

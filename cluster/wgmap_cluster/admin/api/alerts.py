@@ -1,4 +1,4 @@
-"""The test alert, with which an operator checks that alerts reach somebody."""
+"""The test alert, with which an operator checks that alerts reach the person on call."""
 
 import secrets
 

@@ -1,4 +1,4 @@
-"""The audit trail: which operator changed what, and when."""
+"""The audit trail: the operators' changes, with their authors and times."""
 
 from typing import Annotated, TypeAlias
 

@@ -48,7 +48,7 @@ _LOG = Log("replica.archive")
 class RestoreOptions(Section):
     """The first line of the body of a restore."""
 
-    # The SHA-256 of all that is restored, by which an interrupted restore is recognised.
+    # The SHA-256 of the backup and ``revoke``, by which an interrupted restore is recognised.
     digest: Annotated[str, StringConstraints(strict=True, pattern=r"^[0-9a-f]{64}$")]
     revoke: tuple[NameField, ...] = ()  # peers that were revoked after the backup was taken
 

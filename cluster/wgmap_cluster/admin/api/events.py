@@ -29,7 +29,7 @@ from wgmap_cluster.stream.watch import follow
 
 MAX_RECENT = 1000  # events in the buffer; a client that falls further behind is dropped
 MAX_CLIENTS = 16
-MAX_PER_CALLER = 8  # streams of one token or user, so that nobody takes all of them
+MAX_PER_CALLER = 8  # streams of one token or user, so that no caller takes all of them
 KEEPALIVE_S = 5.0  # without events a blank line is sent, which detects a client that has gone
 POLL_S = 0.2  # between two checks of the log's status
 

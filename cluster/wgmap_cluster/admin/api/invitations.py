@@ -15,7 +15,7 @@ from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, settings_v
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
-from wgmap_cluster.state.invitations import why_over
+from wgmap_cluster.state.invitations import end_reason
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Server
@@ -111,7 +111,7 @@ class Invitations:
     def _view(self, invitation_id: str) -> InvitationView:
         state = self._machine.state
         row = state.invitations[invitation_id]
-        closed = why_over(state, row)
+        closed = end_reason(state, row)
         return {
             "id": row.id,
             "name": row.name,

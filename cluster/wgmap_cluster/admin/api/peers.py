@@ -42,7 +42,7 @@ from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, NewPeer, Origin, R
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import MAX_TAGS, TAG_PATTERN, PeerSpec, check_tag_keys
 from wgmap_cluster.state.prefixes import MAX_PREFIXES
-from wgmap_cluster.state.registration import standing
+from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 
@@ -367,7 +367,7 @@ class Peers:
             "revision": peer.revision,
             "revocation": next(revocations, None),
             "cloned": clones(state).get(name),
-            "mappings": [mapping_view(row, state) for row in standing(state, peer.number)],
+            "mappings": [mapping_view(row, state) for row in sorted_mappings(state, peer.number)],
         }
 
     async def add_peer(self, body: Enrolment, origin: Origin) -> AddedView:

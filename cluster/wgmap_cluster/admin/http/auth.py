@@ -33,7 +33,7 @@ class Guard:
 
     @web.middleware
     async def authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Note the name and role of the request's token and call the handler, or refuse."""
+        """Record the name and role of the request's token and call the handler, or refuse."""
         if ui_files.is_requested(request):
             return await handler(request)
         try:
@@ -63,7 +63,7 @@ class Guard:
 async def close_unless_admitted(request: web.Request, response: web.StreamResponse) -> None:
     """End the connection after an answer that no token's limit has counted.
 
-    Otherwise a stranger could keep the process busy with pipelined requests or an endless body.
+    Otherwise any client could keep the process busy with pipelined requests or an endless body.
     This is a response hook because aiohttp answers some requests before any middleware.
     """
     if ROLE not in request:

@@ -3,7 +3,7 @@
 A connection counts from ``accept``, before TLS, until its socket is closed and its last request is
 finished. It is anonymous until a valid token is shown on it, and then belongs to that token.
 Anonymous connections displace only each other, and each token has a share of its own: neither
-strangers nor other tokens can use up what a token needs.
+anonymous clients nor other tokens can use up a token's connections.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from wgmap_cluster.admin.http.tokens import Holder, TokenFile
 
 MAX_ANONYMOUS = 256  # each takes a TLS buffer of 256 KB
 MAX_PER_TOKEN = 16  # a browser opens six
-TOKEN_S = 10.0  # from accept until a valid token must have been shown
+AUTH_TIMEOUT_S = 10.0  # from accept until a valid token must have been shown
 SWEEP_S = 1.0  # between two checks of deadlines and tokens
 ACCEPT_RETRY_S = 1.0
 COLLECT_EVERY = 512  # connections between two collections; each takes 0.3 s at 100,000 peers
@@ -45,7 +45,7 @@ def source_of(address: str) -> str:
 
 @dataclass
 class Connection:
-    """An accepted socket. ``holder`` is None while it is anonymous."""
+    """An accepted socket. ``holder`` is the entry of its token, or None while it is anonymous."""
 
     client: socket.socket
     source: str
@@ -54,7 +54,7 @@ class Connection:
     is_serving: bool = False
 
     def is_finished(self) -> bool:
-        """Return whether the socket is closed and no request runs; one may outlive its client."""
+        """Return whether the socket is closed and idle. A request may outlive its client."""
         return self.client.fileno() < 0 and not self.is_serving
 
 
@@ -112,7 +112,7 @@ class Connections:
             connection.is_serving = False
 
     def _limit_anonymous(self) -> None:
-        """If there are too many, close the oldest one of the source that has the most."""
+        """If there are too many, close the oldest anonymous connection of the busiest source."""
         self._forget_finished()
         anonymous = {key: entry for key, entry in self._open.items() if entry.holder is None}
         if len(anonymous) <= MAX_ANONYMOUS:
@@ -125,7 +125,7 @@ class Connections:
         """Free the TLS buffers that errors of closed connections hold in reference cycles.
 
         ``wgmap.daemon.collector`` freezes objects that are alive when it runs, and collects them
-        only once an hour. Without this collection, strangers could fill gigabytes in that time.
+        only once an hour. Without this collection, anonymous clients could fill gigabytes by then.
         """
         self._accepted += 1
         if self._accepted % COLLECT_EVERY == 0:
@@ -139,11 +139,11 @@ class Connections:
             self._forget_finished()
             try:
                 valid = self._tokens.holders()
-            except ConfigError:  # the guard logs it at the next request
+            except ConfigError:  # ``auth.Guard`` logs the error at the next request.
                 valid = frozenset()
             for protocol, connection in list(self._open.items()):
                 if connection.holder is None:
-                    may_stay = now() - connection.accepted_at < TOKEN_S
+                    may_stay = now() - connection.accepted_at < AUTH_TIMEOUT_S
                 else:
                     may_stay = connection.holder in valid
                 if not may_stay:

@@ -32,7 +32,7 @@ from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 
-ROWS = 200  # of a long array, written before the event loop serves other requests
+ROWS_PER_PIECE = 200  # of a long array; other requests are served between the pieces
 WRITE_S = 30.0  # timeout for writing one piece of a response
 READ_BYTES = 64 * 1024
 READ_S = 60.0  # timeout for reading one piece of a request
@@ -66,8 +66,8 @@ def make_handler(route: Route) -> Handler:
 def _forbidden(route: Route, request: web.Request) -> web.Response:
     _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
     needed = route.role.name.lower()
-    held = request[ROLE].name.lower()
-    return problem(HTTPStatus.FORBIDDEN, f"needs the role {needed}, not {held}")
+    granted = request[ROLE].name.lower()
+    return problem(HTTPStatus.FORBIDDEN, f"needs the role {needed}, not {granted}")
 
 
 def _url_arguments(route: Route, request: web.Request) -> dict[str, Any]:
@@ -156,7 +156,7 @@ async def _respond(route: Route, request: web.Request, result: Any) -> web.Strea
 async def _encode_array(rows: Iterator[object]) -> Pieces:
     """Encode a JSON array piece by piece, because it may have a hundred thousand rows."""
     separator = "["
-    while batch := list(islice(rows, ROWS)):
+    while batch := list(islice(rows, ROWS_PER_PIECE)):
         yield (separator + ", ".join(map(json.dumps, batch))).encode()
         separator = ", "
     yield b"[]" if separator == "[" else b"]"

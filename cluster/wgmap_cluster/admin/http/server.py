@@ -28,7 +28,7 @@ from wgmap_cluster.config import AdminSection
 
 SHUTDOWN_S = 3.0
 KEEPALIVE_S = 15.0  # of a connection without requests
-BACKLOG = 1024  # connections that wait in the kernel: a burst of strangers must not fill it
+BACKLOG = 1024  # connections that wait in the kernel: enough for a burst of anonymous clients
 _LOG = Log("admin")
 
 
@@ -51,41 +51,40 @@ class AdminServer:
         self._routes = api.routes()
         self._path = path
         self._tcp = tcp
-        self._open = AsyncExitStack()  # stops everything in the reverse order of starting
+        self._cleanup = AsyncExitStack()  # stops everything in the reverse order of starting
 
     async def start(self) -> None:
         """Start listening; raises ConfigError if a listener cannot be opened."""
-        async with AsyncExitStack() as opening:
+        async with AsyncExitStack() as cleanup:
             listener = unix.listen(self._path)
-            opening.callback(listener.close)
-            runner = await self._run(opening, None)
-            opening.callback(
-                self._path.unlink, missing_ok=True
-            )  # before another process can bind it
+            cleanup.callback(listener.close)
+            runner = await self._start_runner(cleanup, None)
+            # The path is unlinked before the socket closes, so before another process can bind it.
+            cleanup.callback(self._path.unlink, missing_ok=True)
             await web.SockSite(runner, listener, backlog=tcp_listener.ACCEPT_BATCH).start()
             tcp_listener.set_backlog([listener])
             if self._tcp is not None and self._tcp.listen is not None:
-                await self._open_tcp(opening, self._tcp)
+                await self._open_tcp(cleanup, self._tcp)
             for job in (self._api.events, self._api.history, self._api.status.health):
-                opening.callback(asyncio.create_task(job.run()).cancel)
-            opening.callback(self._api.events.close)
-            self._open = opening.pop_all()
+                cleanup.callback(asyncio.create_task(job.run()).cancel)
+            cleanup.callback(self._api.events.close)
+            self._cleanup = cleanup.pop_all()
 
     async def stop(self) -> None:
         """Stop, and wait up to SHUTDOWN_S for each listener's running requests. Idempotent."""
-        await self._open.aclose()
+        await self._cleanup.aclose()
 
-    async def _open_tcp(self, opening: AsyncExitStack, section: AdminSection) -> None:
+    async def _open_tcp(self, cleanup: AsyncExitStack, section: AdminSection) -> None:
         assert section.tokens is not None, "the section was checked"
         assert section.listen is not None, "the section was checked"
         context = section.tls()
         tokens = TokenFile(section.tokens)
         connections = Connections(tokens)
-        runner = await self._run(opening, Guard(tokens, connections))
+        runner = await self._start_runner(cleanup, Guard(tokens, connections))
         assert runner.server is not None, "it is set up"
         try:
             listener = tcp_listener.bind(section.listen)
-            opening.callback(listener.close)
+            cleanup.callback(listener.close)
             listener.listen(BACKLOG)
         except OSError as error:
             raise ConfigError(
@@ -93,19 +92,19 @@ class AdminServer:
             ) from error
         listener.setblocking(False)
         serving = connections.serve(listener, runner.server, context)
-        opening.callback(asyncio.create_task(serving).cancel)
+        cleanup.callback(asyncio.create_task(serving).cancel)
         _LOG.info("admin API over TLS", listen=section.listen)
 
-    async def _run(self, opening: AsyncExitStack, guard: Guard | None) -> web.AppRunner:
+    async def _start_runner(self, cleanup: AsyncExitStack, guard: Guard | None) -> web.AppRunner:
         runner = web.AppRunner(
             make_app(self._routes, self._api.name, guard),
             access_log=None,
             logger=_HTTP_LOG,
-            auto_decompress=False,  # a small body must not become much work
+            auto_decompress=False,  # A small compressed body could cause much work.
             shutdown_timeout=SHUTDOWN_S,
             keepalive_timeout=KEEPALIVE_S,
         )
-        opening.push_async_callback(runner.cleanup)
+        cleanup.push_async_callback(runner.cleanup)
         await runner.setup()
         return runner
 
@@ -115,7 +114,7 @@ def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> 
     authenticate = _socket_role if guard is None else guard.authenticate
     app = web.Application(middlewares=[problems, authenticate], client_max_size=MAX_BODY_BYTES)
     app[SERVER] = name
-    # Unlike add_get and add_routes, add_route adds no HEAD: only what is listed is served.
+    # Unlike add_get and add_routes, add_route adds no HEAD: only the listed routes are served.
     for route in routes:
         app.router.add_route(route.method, route.path, make_handler(route))
     for path in ui_files.FILES:
@@ -130,7 +129,7 @@ def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> 
 async def _socket_role(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Give a client of the admin socket the role ``admin``, or the one that it asks for.
 
-    The socket's file mode decides who may connect. ``wgmap ui`` asks for less for its browser.
+    The socket's file mode decides who may connect. ``wgmap ui`` lowers its browser's role.
     """
     name = request.headers.get(ROLE_HEADER, "admin")
     if name not in ROLES:

@@ -23,7 +23,7 @@ MAX_TOKEN = 256  # characters
 ROLE_HEADER = "Wgmap-Role"  # on the admin socket: the role to which a client limits itself
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _HASH = re.compile(r"[0-9a-f]{64}")
-_NOBODY = "0" * 64  # compared for unknown names, so that they take as long as known ones
+_DUMMY_HASH = "0" * 64  # compared for unknown names, so that the timing reveals nothing
 
 
 class Role(IntEnum):
@@ -115,7 +115,7 @@ class TokenFile:
         """
         self._refresh()
         holder = self._holders.get(token.partition(".")[0]) if len(token) <= MAX_TOKEN else None
-        wanted = holder.digest if holder is not None else _NOBODY
+        wanted = holder.digest if holder is not None else _DUMMY_HASH
         return holder if hmac.compare_digest(_digest(token), wanted) else None
 
     def holders(self) -> frozenset[Holder]:
@@ -135,7 +135,8 @@ class TokenFile:
                 self._holders = read(file.read(MAX_BYTES).decode(), str(self._path))
                 self._stamp = stamp
         except (OSError, UnicodeDecodeError) as error:
-            self._stamp, self._holders = None, {}
+            self._stamp = None
+            self._holders = {}
             raise ConfigError(f"{self._path}: {error}") from error
 
 

@@ -101,11 +101,11 @@ class RaftLog:
         self._on_fatal = on_fatal
         self._disk = disk or Disk()
         self._alone = alone
-        own = next((member for member in self._members if member.name == name), None)
-        if own is None:
+        own_member = next((member for member in self._members if member.name == name), None)
+        if own_member is None:
             msg = f"{name!r} is not among the members"
             raise ValueError(msg)
-        self._own = own
+        self._own_member = own_member
         for member in self._members:
             parse_address(member)
         self._ask_handler: Callable[[bytes], Awaitable[bytes]] = _empty_reply
@@ -124,7 +124,7 @@ class RaftLog:
         if self._node is not None:
             raise AssertionError("started twice")
         if not self._alone:
-            self._transport = MeshTransport(self._own, self._settings, self._device, self)
+            self._transport = MeshTransport(self._own_member, self._settings, self._device, self)
         self._node = RaftNode(
             self._name,
             self._members,

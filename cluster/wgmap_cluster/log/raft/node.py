@@ -327,7 +327,10 @@ class RaftNode(RaftCore):
                 self._update_members()
 
     def _apply(self, entry: Entry) -> Proposal:
-        """Apply one entry. A bug in the state machine fails its proposal, not the server (P10)."""
+        """Apply one entry. A bug in the state machine fails its proposal, not the server.
+
+        This fixes PySyncObj's defect P10; see the package's docstring.
+        """
         command, index, _ = entry
         if command[:1] != COMMAND_ENTRY:
             return Proposal(Outcome.APPLIED, index)

@@ -5,7 +5,7 @@ each entry. When that index is applied, the term shows whether the entry survive
 completes by its deadline as APPLIED, NOT_APPLIED or UNKNOWN.
 
 In PySyncObj, request IDs restart at 0, so a restarted server can mistake another request's success
-for its own (P5), and some callbacks never fire (P9).
+for its own (P5), and some callbacks never fire (P9). See the package's docstring for these numbers.
 """
 
 from collections import deque

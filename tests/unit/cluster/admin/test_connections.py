@@ -73,7 +73,7 @@ class Site:
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     # No deadline may make the room that the limits must make.
-    monkeypatch.setattr(connections, "TOKEN_S", 3600.0)
+    monkeypatch.setattr(connections, "AUTH_TIMEOUT_S", 3600.0)
     monkeypatch.setattr("wgmap_cluster.admin.http.server.KEEPALIVE_S", 3600.0)
     async with opening(tmp_path) as opened:
         made = Site(opened)
@@ -156,7 +156,7 @@ async def test_a_connection_without_a_token_has_a_deadline(
     known = await site.connect()
     assert await known.get(site.opened.tokens["read"]) == 200
     strangers = [await stall(site, STRANGER, phase) for phase in ("tcp", "tls", "request")]
-    monkeypatch.setattr(connections, "TOKEN_S", 0.0)
+    monkeypatch.setattr(connections, "AUTH_TIMEOUT_S", 0.0)
     await eventually(lambda: all(client.is_closed() for client in strangers))
     assert await known.get(site.opened.tokens["read"]) == 200
 

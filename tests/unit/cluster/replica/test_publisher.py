@@ -153,7 +153,7 @@ async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: 
         await eventually(lambda: "a1" in audit.clones(state, publisher.CLONE_REPORT_INTERVAL_S))
     assert clocks() == [1.0, 602.0]
     assert audit.clones(state) == {"a1": "two hosts have its keys: 192.0.2.11 and 192.0.2.13"}
-    await bench.do(commands.Expire(602.0 + audit.SHOWN_S))
+    await bench.do(commands.Expire(602.0 + audit.CLONE_SHOWN_S))
     assert not audit.clones(state)
 
 

@@ -181,7 +181,7 @@ async def test_the_leader_moves_the_clock_and_ends_registrations(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
-    monkeypatch.setattr("wgmap_cluster.state.registration.GRACE", 0.005)
+    monkeypatch.setattr("wgmap_cluster.state.registration.GRACE_TTLS", 0.005)
     whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"))
     whole.before(register(1, 1, "10.66.1.0/24", ttl=1))
     async with whole.running():
@@ -198,7 +198,7 @@ async def followed(whole: Whole) -> AsyncIterator[Remote]:
     remote = Remote(whole.directory / SOCKET_NAME)
     task = asyncio.create_task(remote.run())
     try:
-        await asyncio.wait_for(remote.whole.wait(), TIMEOUT_S)
+        await asyncio.wait_for(remote.has_state.wait(), TIMEOUT_S)
         yield remote
     finally:
         task.cancel()
@@ -271,7 +271,7 @@ async def test_an_admin_process_forgets_a_walk_that_broke_off(tmp_path: Path) ->
         try:
             link = await attached.get()
             await fill(link, (Instance(7),), 5, 60.0)
-            await asyncio.wait_for(remote.whole.wait(), TIMEOUT_S)
+            await asyncio.wait_for(remote.has_state.wait(), TIMEOUT_S)
             link.send(Frame(6, (Instance(8),), begins=True))
             await link.drain()
             await link.close()

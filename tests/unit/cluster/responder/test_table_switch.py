@@ -117,7 +117,7 @@ def test_nothing_is_left_that_would_go_at_once() -> None:
     former = tables()
     while former.free_rows(CHUNK_SIZE):
         pass
-    assert [*former.names, *former.keys, *former.addresses, *former.held] == []
+    assert [*former.names, *former.keys, *former.addresses, *former.peer_mappings] == []
     assert len(former.space(0, 4)) == 0
 
 

@@ -134,7 +134,7 @@ def test_a_mapping_that_changes_its_peer_leaves_the_former_one() -> None:
     assert [mapping.peer for mapping in tables.mappings_of(2)] == [2]
     tables.put(unmapped("10.66.1.0/24"))
     tables.put(unmapped("10.66.1.0/24"))
-    assert not tables.held
+    assert not tables.peer_mappings
 
 
 def test_an_instance_may_have_an_overlay_of_its_own() -> None:

@@ -34,7 +34,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.registration import Taken, standing
+from wgmap_cluster.state.registration import Effect, sorted_mappings
 
 
 @pytest.fixture
@@ -137,7 +137,7 @@ def test_a_new_control_key_resets_the_peer(driver: Driver) -> None:
     driver.done(set_peer(driver.machine, "a1", control_key=key(9)))
     assert versions(driver) == {}
     assert driver.refused(register(1, 51, "fd66::1/128")) is Reason.UNKNOWN_PEER
-    assert driver.registered(register(9, 1, "fd66::1/128")).taken is Taken.APPLIED
+    assert driver.registered(register(9, 1, "fd66::1/128")).effect is Effect.APPLIED
     assert versions(driver) == {"fd66::1/128": 2}
 
 
@@ -241,15 +241,15 @@ def test_a_data_key_belongs_to_one_peer(driver: Driver) -> None:
 
 def test_nonces_greater_equal_older(driver: Driver) -> None:
     first = register(1, 10, "fd66::1/128")
-    assert driver.registered(first).taken is Taken.APPLIED
-    assert driver.registered(first).taken is Taken.UNCHANGED
+    assert driver.registered(first).effect is Effect.APPLIED
+    assert driver.registered(first).effect is Effect.UNCHANGED
     older = driver.registered(register(1, 9, "fd66::1/128", at="192.0.2.99"))
-    assert (older.taken, older.nonce) == (Taken.OUTDATED, 10)
+    assert (older.effect, older.nonce) == (Effect.OUTDATED, 10)
     assert older.mappings[0].locators == (locator("192.0.2.11"),)
     changed = driver.registered(register(1, 10, "fd66::1/128", at="192.0.2.99"))
-    assert (changed.taken, changed.nonce) == (Taken.OUTDATED, 10)
+    assert (changed.effect, changed.nonce) == (Effect.OUTDATED, 10)
     newer = driver.registered(register(1, 2**64 - 1, "fd66::1/128", at="192.0.2.99"))
-    assert (newer.taken, newer.mappings[0].version) == (Taken.APPLIED, 2)
+    assert (newer.effect, newer.mappings[0].version) == (Effect.APPLIED, 2)
 
 
 def test_a_registration_replaces_the_whole_set_and_ttl_zero_withdraws(driver: Driver) -> None:
@@ -281,11 +281,11 @@ def test_plain_clients_register_prefix_by_prefix_in_any_nonce_order(driver: Driv
     def one(nonce: int, each: bytes, at: str = "192.0.2.50") -> Register:
         return Register(address, nonce, 0, b"", (Offer(each, (locator(at),), 10),))
 
-    assert driver.registered(one(900, own[0])).taken is Taken.APPLIED
-    assert driver.registered(one(3, own[1])).taken is Taken.APPLIED
+    assert driver.registered(one(900, own[0])).effect is Effect.APPLIED
+    assert driver.registered(one(3, own[1])).effect is Effect.APPLIED
     assert len(driver.machine.state.mappings) == 2
-    assert driver.registered(one(2, own[0])).taken is Taken.UNCHANGED
-    assert driver.registered(one(1, own[0], "192.0.2.51")).taken is Taken.APPLIED
+    assert driver.registered(one(2, own[0])).effect is Effect.UNCHANGED
+    assert driver.registered(one(1, own[0], "192.0.2.51")).effect is Effect.APPLIED
     assert versions(driver) == {"10.66.5.0/24": 2, "10.66.6.0/24": 1}
 
 
@@ -306,7 +306,7 @@ def test_expiry_spares_who_was_seen(driver: Driver) -> None:
     driver.done(Expire(180.0, (1, 2, nobody)))
     assert versions(driver) == {"10.66.2.0/24": 1}
     back = driver.registered(register(1, 1, "fd66::1/128", ttl=1))
-    assert back.taken is Taken.UNCHANGED, "the nonce outlives the mapping"
+    assert back.effect is Effect.UNCHANGED, "the nonce outlives the mapping"
     assert versions(driver) == {"10.66.2.0/24": 1, "fd66::1/128": 2}
     assert driver.machine.state.registrations[1].seen == 180.0
 
@@ -317,7 +317,7 @@ def test_expiry_spares_who_was_seen(driver: Driver) -> None:
 def test_the_longest_prefix_wins_within_an_instance(driver: Driver) -> None:
     driver.registered(register(1, 1, "10.66.1.0/24", "10.66.1.128/25"))
     state = driver.machine.state
-    narrow, wide = standing(state, 1)[::-1]
+    narrow, wide = sorted_mappings(state, 1)[::-1]
     assert state.match((0, prefix("10.66.1.200/32"))) == narrow
     assert state.match((0, prefix("10.66.1.3/32"))) == wide
     for instance, text in ((1, "10.66.1.3/32"), (0, "10.66.2.3/32"), (0, "fd66::1/128")):

@@ -32,7 +32,7 @@ from wgmap_cluster.state.commands import (
 )
 from wgmap_cluster.state.instances import tag
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.registration import standing
+from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import (
     Cluster,
     Instance,
@@ -42,7 +42,7 @@ from wgmap_cluster.state.rows import (
     Server,
     Tombstone,
     VersionFloor,
-    about,
+    filter_rows,
     pack,
     table_of,
 )
@@ -79,10 +79,10 @@ def test_enrolling_again_asks_for_the_values_not_the_revision(driver: Driver) ->
 def test_a_renamed_peer_keeps_all_it_has(driver: Driver) -> None:
     driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128"))
     state = driver.machine.state
-    before = standing(state, 1)
+    before = sorted_mappings(state, 1)
     driver.done(set_peer(driver.machine, "a1", new_name="b1"))
     assert state.names == {"b1": 1}
-    assert standing(state, 1) == before
+    assert sorted_mappings(state, 1) == before
     assert driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128")).peer == 1
     driver.done(enrol("a1", 2, "10.66.2.0/24"))
     assert driver.refused(set_peer(driver.machine, "a1", new_name="b1")) is Reason.NAME_TAKEN
@@ -97,10 +97,10 @@ def test_renaming_and_losing_a_prefix_at_once(driver: Driver) -> None:
 def test_a_mapping_stays_while_it_is_inside_the_prefixes_of_its_peer(driver: Driver) -> None:
     driver.done(enrol("b", 2, "10.66.0.0/20"))
     driver.registered(register(1, 7, "10.66.1.7/32"))
-    before = standing(driver.machine.state, 1)
+    before = sorted_mappings(driver.machine.state, 1)
     for narrower_and_wider in ("10.66.1.0/28", "10.66.1.0/24"):
         driver.done(set_peer(driver.machine, "a1", prefixes=(prefix(narrower_and_wider),)))
-        assert standing(driver.machine.state, 1) == before
+        assert sorted_mappings(driver.machine.state, 1) == before
     driver.done(set_peer(driver.machine, "a1", prefixes=(prefix("10.66.0.0/16"),)))
     assert not driver.machine.state.mappings, "the prefix of b is longer"
 
@@ -151,7 +151,7 @@ def test_a_batch_takes_the_mappings_inside_its_prefixes_once(driver: Driver) -> 
     driver.registered(register(1, 1, "10.66.1.64/32", "10.66.1.9/32"))
     batch = (new("b", 2, "10.66.1.64/26"), new("c", 3, "10.66.1.64/27"))
     driver.done(Enrol(batch, ORIGIN))
-    (gone,) = about(driver.changed(), [Mapping])
+    (gone,) = filter_rows(driver.changed(), [Mapping])
     assert isinstance(gone, Tombstone)
     assert [k[1] for k in driver.machine.state.mappings] == [prefix("10.66.1.9/32")]
 

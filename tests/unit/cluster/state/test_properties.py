@@ -53,7 +53,7 @@ from wgmap_cluster.state.instances import tag
 from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.registration import standing
+from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import (
     Cluster,
     Instance,
@@ -421,7 +421,7 @@ class Registry(RuleBasedStateMachine):
     @invariant()
     def indexes_follow_from_the_tables(self) -> None:
         state = self.driver.machine.state
-        held = [mapping for number in state.peers for mapping in standing(state, number)]
+        held = [mapping for number in state.peers for mapping in sorted_mappings(state, number)]
         assert sorted(one.key for one in held) == sorted(state.mappings)
         for number, peer in state.peers.items():
             assert state.addresses[peer.control_address] == state.names[peer.name] == number
