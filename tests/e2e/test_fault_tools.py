@@ -69,9 +69,9 @@ async def test_a_cut_drops_and_counts_by_blocked_sender() -> None:
 async def test_processes_stand_still_continue_and_die(tmp_path: Path) -> None:
     with writer(tmp_path / "file") as process:
         await processes.stop([process.pid])
-        assert processes.standing_still(process.pid)
+        assert processes.is_stopped(process.pid)
         await processes.resume([process.pid])
-        assert not processes.standing_still(process.pid)
+        assert not processes.is_stopped(process.pid)
         await processes.kill([process.pid])
         assert process.wait() == -signal.SIGKILL
         processes.send([process.pid, None], signal.SIGCONT)  # nobody there is no error

@@ -67,7 +67,7 @@ async def answered(tunnel: Tunnel, near: socket.socket, far: socket.socket) -> b
     async with asyncio.timeout(20):
         arrived = asyncio.create_task(loop.sock_recvfrom(far, 2048))
         while not arrived.done():
-            tunnel.say(b"a request")
+            tunnel.send(b"a request")
             with contextlib.suppress(TimeoutError):  # nothing but the handshake's answer comes
                 await asyncio.wait_for(hear(tunnel, near), 0.4)
         data, source = arrived.result()
@@ -81,6 +81,6 @@ async def hear(tunnel: Tunnel, near: socket.socket) -> bytes:
     loop = asyncio.get_running_loop()
     while True:
         data = await loop.sock_recv(near, 2048)
-        message = tunnel.hear(data)
+        message = tunnel.receive(data)
         if message is not None:
             return message

@@ -17,7 +17,7 @@ from bench.support.clients.members import UNDERLAY, Member
 from bench.support.processes import forked
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
-from wgmap_chaos.workloads import place
+from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 P = ParamSpec("P")
@@ -35,7 +35,7 @@ class FleetProcess:
     def add(self, count: int) -> None:
         """Enrol more clients, and wait until all are registered. Raises WgmapError."""
         members = [Member(number) for number in range(self.size, self.size + count)]
-        place.enrol(self._lab.file.servers[0], [member.enrolment for member in members])
+        client_host.enrol(self._lab.file.servers[0], [member.enrolment for member in members])
         self.call(Fleet.add, count)
         self.size += count
 
@@ -57,12 +57,12 @@ class FleetProcess:
 @contextmanager
 def simulated_clients(run: Run, lab: Lab) -> Iterator[FleetProcess]:
     """Connect an empty fleet to a lab. Raises LabError."""
-    netns = place.make(lab.plan)
+    netns = client_host.create(lab.plan)
     Namespace(netns).ip("route", "add", "local", str(UNDERLAY), "dev", "lo")
     for host in lab.file.members:
-        Namespace(host.netns).ip("route", "add", str(UNDERLAY), "via", str(place.ADDRESS))
+        Namespace(host.netns).ip("route", "add", str(UNDERLAY), "via", str(client_host.ADDRESS))
     own_end, fleet_end = multiprocessing.Pipe()
-    with own_end, forked(_run_fleet, netns, place.servers(lab.file), fleet_end) as pid:
+    with own_end, forked(_run_fleet, netns, client_host.servers(lab.file), fleet_end) as pid:
         fleet_end.close()
         run.prioritize(pids=[pid])
         yield FleetProcess(lab, own_end)

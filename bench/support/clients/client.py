@@ -112,18 +112,18 @@ class Client:
         data = bytearray(self._registration)
         data[NONCE] = self._nonce.to_bytes(8)
         token = self._tokens[server]._replace(since=OF_REGISTRATION)
-        self.tunnels[server].say(marked(bytes(data), token))
+        self.tunnels[server].send(marked(bytes(data), token))
 
     def look_up(self, server: str) -> None:
         """Send one lookup of the client's own address. Its answer is added to ``answers``."""
         eid = Eid(host_prefix(self.member.eid))
         rlocs = (self.member.control_address,)
         request = MapRequest(1, rlocs, (RequestRecord(eid),), eid, xtr=self._tokens[server].xtr())
-        self.tunnels[server].say(codec.encode(request))
+        self.tunnels[server].send(codec.encode(request))
 
     def on_datagram(self, server: str, datagram: bytes) -> None:
         """Handle a WireGuard datagram from a server."""
-        data = self.tunnels[server].hear(datagram)
+        data = self.tunnels[server].receive(datagram)
         if data is None:
             return
         token = SyncToken.decode(data[-SYNC_TOKEN_BYTES:])
@@ -150,7 +150,7 @@ class Client:
         if message.xtr is not None and (token := SyncToken.of(message.xtr)) is not None:
             self._tokens[server] = SyncToken(token.incarnation, token.number)
             acknowledgement = marked(acknowledgement, self._tokens[server])
-        self.tunnels[server].say(acknowledgement)
+        self.tunnels[server].send(acknowledgement)
 
     def _transmit(self, data: bytes, endpoint: tuple[str, int]) -> None:
         self._send(self._address.packed, data, endpoint)

@@ -12,11 +12,11 @@ def check(history: History) -> Result:
     for sample in history.digests + history.finals:
         servers[sample.index][sample.digest].add(sample.server)
     compared = 0
-    broken = []
+    violations = []
     for index, by_digest in sorted(servers.items()):
         if sum(map(len, by_digest.values())) > 1:
             compared += 1
         if len(by_digest) > 1:
             states = (f"{digest} on {sorted(names)}" for digest, names in by_digest.items())
-            broken.append(f"index {index}: {', '.join(states)}")
-    return Result("agreement", compared, "log indices seen on several servers", tuple(broken))
+            violations.append(f"index {index}: {', '.join(states)}")
+    return Result("agreement", compared, "log indices seen on several servers", tuple(violations))

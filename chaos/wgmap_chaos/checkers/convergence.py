@@ -8,16 +8,16 @@ from wgmap_chaos.history.history import History
 
 def check(history: History) -> Result:
     """Check the recovery times, and the final state of the servers."""
-    checked = len(history.settled) if len(history.finals) == _servers(history) else 0
-    what = f"conditions after the last heal, and the state of {len(history.finals)} servers"
-    return Result("convergence", checked, what, tuple(_broken(history)))
+    checked = len(history.settled) if len(history.finals) == _server_count(history) else 0
+    description = f"conditions after the last heal, and the state of {len(history.finals)} servers"
+    return Result("convergence", checked, description, tuple(_violations(history)))
 
 
-def _servers(history: History) -> int:
+def _server_count(history: History) -> int:
     return history.run.servers
 
 
-def _broken(history: History) -> Iterator[str]:
+def _violations(history: History) -> Iterator[str]:
     bound = history.run.converge_s
     for condition in history.settled:
         if condition.duration_s is None or condition.duration_s > bound:
@@ -31,8 +31,8 @@ def _broken(history: History) -> Iterator[str]:
         yield f"servers differ: {rows}"
     eids = {eid for final in history.finals for eid in final.numbers}
     for final in history.finals:
-        if unsure := sorted(eids - final.numbers.keys()):
-            yield f"{final.server} is not sure of {', '.join(unsure[:5])} ({len(unsure)} in all)"
+        if missing := sorted(eids - final.numbers.keys()):
+            yield f"{final.server} is not sure of {', '.join(missing[:5])} ({len(missing)} in all)"
     for final in history.finals[1:]:
         first = history.finals[0]
         for eid in first.numbers.keys() & final.numbers.keys():

@@ -12,7 +12,7 @@ from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Fault, Flow, Op, Outcome
 
 KEY_SPREAD_S = 1.0  # from the end of a rotation until all peers have the new key
-TRANSIT_S = 0.5  # a fault may take the echo of a packet that was sent this long before
+TRANSIT_S = 0.5  # a fault may drop the echo of a packet that was sent this long before
 
 
 def check(history: History) -> Result:
@@ -21,7 +21,7 @@ def check(history: History) -> Result:
     excused = [
         (fault.begun - TRANSIT_S, fault.healed + grace) for fault in history.faults if fault.data
     ]
-    broken = []
+    violations = []
     for flow in history.flows:
         stale_keys = list(_stale_key_periods(history, flow))
         lost = [at for at in flow.lost if not _within(at, (*excused, *stale_keys))]
@@ -29,20 +29,22 @@ def check(history: History) -> Result:
         for burst in _bursts(lost, 2 * flow.interval_s):
             gap = burst[-1] - burst[0] + flow.interval_s
             if gap > history.run.rotation_gap_s or not _within(burst[0], rotations):
-                broken.append(
+                violations.append(
                     f"{flow.name}: {len(burst)} lost, {_describe(burst[0], history.faults)}"
                 )
-    control = [fault for fault in history.faults if not fault.data]
-    checked = sum(_sent_during(flow, fault, excused) for flow in history.flows for fault in control)
-    what = "packets sent while only the control plane was broken"
-    return Result("data flows", checked, what, tuple(broken))
+    control_faults = [fault for fault in history.faults if not fault.data]
+    checked = sum(
+        _sent_during(flow, fault, excused) for flow in history.flows for fault in control_faults
+    )
+    description = "packets sent while only the control plane was broken"
+    return Result("data flows", checked, description, tuple(violations))
 
 
-def _bursts(times: Sequence[float], apart_s: float) -> Iterator[list[float]]:
+def _bursts(times: Sequence[float], max_gap_s: float) -> Iterator[list[float]]:
     """Group the send times of lost packets into bursts of consecutive losses."""
     burst: list[float] = []
     for at in sorted(times):
-        if burst and at - burst[-1] > apart_s:
+        if burst and at - burst[-1] > max_gap_s:
             yield burst
             burst = []
         burst.append(at)

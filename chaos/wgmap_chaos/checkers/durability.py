@@ -12,14 +12,18 @@ def check(history: History) -> Result:
     writes = (Op.REGISTER, Op.ENROL, Op.REVOKE)
     acknowledged = sum(len(history.of(op, Outcome.OK)) for op in writes)
     rejected = _rejected_peers(history)
-    broken: list[str] = []
+    violations: list[str] = []
     for final in history.finals:
-        broken += _missing(history, final)
-        broken += _invented(history, final)
+        violations += _lost_writes(history, final)
+        violations += _never_registered(history, final)
         for name in sorted(rejected & final.peers.keys()):
-            broken.append(f"{final.server}: {name} is there, but was reported as not applied")
-    subject = f"acknowledgements and {len(rejected)} rejections, on {len(history.finals)} servers"
-    return Result("durability", acknowledged if history.finals else 0, subject, tuple(broken))
+            violations.append(f"{final.server}: {name} is there, but was reported as not applied")
+    description = (
+        f"acknowledgements and {len(rejected)} rejections, on {len(history.finals)} servers"
+    )
+    return Result(
+        "durability", acknowledged if history.finals else 0, description, tuple(violations)
+    )
 
 
 def _rejected_peers(history: History) -> set[str]:
@@ -28,7 +32,7 @@ def _rejected_peers(history: History) -> set[str]:
     return failed - {call.key for call in history.of(Op.ENROL, Outcome.OK, Outcome.UNKNOWN)}
 
 
-def _missing(history: History, final: Final) -> Iterator[str]:
+def _lost_writes(history: History, final: Final) -> Iterator[str]:
     for call in history.of(Op.ENROL, Outcome.OK):
         if call.key not in final.peers:
             yield f"{final.server}: {call.key}, enrolled at {_ended(call)}, is not there"
@@ -53,7 +57,7 @@ def newest(history: History) -> dict[str, Call]:
     return highest
 
 
-def _invented(history: History, final: Final) -> Iterator[str]:
+def _never_registered(history: History, final: Final) -> Iterator[str]:
     requested = {(call.key, call.value) for call in history.of(Op.REGISTER)}
     for eid, number in final.numbers.items():
         if number and (eid, number) not in requested:

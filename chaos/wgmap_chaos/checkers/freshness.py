@@ -1,5 +1,9 @@
 """The freshness guarantees for the answers about one EID.
 
+- An authoritative answer is at most the staleness bound out of date, and a refresh is never stale.
+- A server never returns to an older registration.
+- A server that has had no quorum for that bound gives no authoritative answer or acknowledgement.
+
 One client registers with increasing numbers (the locator's port), and others look the EID up. All
 times come from one clock. A server decides its answer after the lookup was sent, so the answer is
 judged by the send time: a pause between decision and reply neither excuses nor causes a violation.
@@ -16,7 +20,7 @@ class Acknowledged:
 
     number: int
     server: str
-    sent: float  # when it was first sent to this server
+    sent: float  # when the Map-Register was first sent to this server
     received: float
 
 
@@ -26,21 +30,21 @@ class Answered:
 
     number: int  # of the registration that it shows; 0: none
     server: str
-    sent: float
+    sent: float  # when the lookup was sent
     received: float
     authoritative: bool
-    refresh: bool = False
+    refresh: bool = False  # whether the lookup asked for a linearizable answer
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Some servers were without a quorum from ``since`` to ``until``."""
+    """A partition that left ``servers`` without a quorum from ``since`` to ``until``."""
 
     servers: frozenset[str]
     since: float
     until: float
 
-    def holds(self, server: str, sent: float, received: float, bound_s: float) -> bool:
+    def covers(self, server: str, sent: float, received: float, bound_s: float) -> bool:
         """Return whether an exchange lies within the cut, after its first ``bound_s`` seconds."""
         return server in self.servers and self.since + bound_s < sent and received < self.until
 
@@ -54,81 +58,83 @@ class History:
     cuts: list[Cut] = field(default_factory=list)
 
     def broken(self, staleness_s: float) -> list[str]:
-        """Describe every violation."""
+        """Return a description of every violation."""
         return [
-            *self._stale(staleness_s),
-            *self._gone_back(),
+            *self._stale_answers(staleness_s),
+            *self._non_monotonic_answers(),
             *self._confirmed_without_quorum(staleness_s),
         ]
 
     def counts(self) -> dict[str, int]:
         """Count each kind of event, so that a test can reject an empty history."""
-        fresh = [answer for answer in self.answered if answer.authoritative]
+        authoritative = [answer for answer in self.answered if answer.authoritative]
         in_cuts = [
             answer
             for answer in self.answered
-            if any(cut.holds(answer.server, answer.sent, answer.received, 0.0) for cut in self.cuts)
+            if any(
+                cut.covers(answer.server, answer.sent, answer.received, 0.0) for cut in self.cuts
+            )
         ]
         return {
             "registers": len({ack.number for ack in self.acknowledged}),
             "answers": len(self.answered),
-            "authoritative": len(fresh),
+            "authoritative": len(authoritative),
             "refreshes": sum(answer.refresh for answer in self.answered),
             "answers of servers that were cut off": len(in_cuts),
         }
 
-    def _stale(self, staleness_s: float) -> Iterator[str]:
-        newest = _Newest(self.acknowledged)
+    def _stale_answers(self, staleness_s: float) -> Iterator[str]:
+        newest = _HighWaterMark(self.acknowledged)
         for answer in self.answered:
             if not answer.authoritative:
                 continue
             bound = answer.sent if answer.refresh else answer.sent - staleness_s
-            wanted = newest.before(bound)
-            if answer.number < wanted:
+            expected = newest.before(bound)
+            if answer.number < expected:
                 kind = "a refresh" if answer.refresh else "an answer"
                 origin = f"{kind} of {answer.server} at {answer.sent:.3f}"
-                yield f"{origin}: {answer.number}, not {wanted}"
+                yield f"{origin}: {answer.number}, not {expected}"
 
-    def _gone_back(self) -> Iterator[str]:
+    def _non_monotonic_answers(self) -> Iterator[str]:
         """Find answers that are older than an earlier answer of the same server."""
         for server in {answer.server for answer in self.answered}:
             answers = [
                 answer for answer in self.answered if answer.server == server and answer.number
             ]
-            shown = _Newest(answers)
+            returned = _HighWaterMark(answers)
             for answer in answers:
-                if answer.number < shown.before(answer.sent):
+                if answer.number < returned.before(answer.sent):
                     yield f"{server} went back to {answer.number} at {answer.sent:.3f}"
 
     def _confirmed_without_quorum(self, bound_s: float) -> Iterator[str]:
         for cut in self.cuts:
             for answer in self.answered:
-                inside = cut.holds(answer.server, answer.sent, answer.received, bound_s)
-                if inside and answer.authoritative:
+                is_cut_off = cut.covers(answer.server, answer.sent, answer.received, bound_s)
+                if is_cut_off and answer.authoritative:
                     claim = f"sure of {answer.number} at {answer.sent:.3f}"
                     yield f"{answer.server} was cut off, and {claim}"
             for ack in self.acknowledged:
-                if cut.holds(ack.server, ack.sent, ack.received, bound_s):
+                if cut.covers(ack.server, ack.sent, ack.received, bound_s):
                     yield f"{ack.server} was cut off, and acknowledged {ack.number}"
 
 
-class _Newest:
+class _HighWaterMark:
     """Finds the highest number that any client had received before a given time."""
 
     def __init__(self, messages: Iterable[Acknowledged | Answered]) -> None:
-        self._steps: list[tuple[float, int]] = [(float("-inf"), 0)]
+        self._increases: list[tuple[float, int]] = [(float("-inf"), 0)]
         for message in sorted(messages, key=lambda message: message.received):
-            if message.number > self._steps[-1][1]:
-                self._steps.append((message.received, message.number))
-        assert all(earlier <= later for (earlier, _), (later, _) in pairwise(self._steps))
+            if message.number > self._increases[-1][1]:
+                self._increases.append((message.received, message.number))
+        assert all(earlier <= later for (earlier, _), (later, _) in pairwise(self._increases))
 
     def before(self, time: float) -> int:
         low = 0
-        high = len(self._steps)
+        high = len(self._increases)
         while high - low > 1:
             middle = (low + high) // 2
-            if self._steps[middle][0] < time:
+            if self._increases[middle][0] < time:
                 low = middle
             else:
                 high = middle
-        return self._steps[low][1]
+        return self._increases[low][1]

@@ -11,7 +11,7 @@ from wgmap_chaos.history.records import Call, Fault, Op, Sample, Vanished
 
 GRACE_S = 15.0  # a fault explains an exit for this long after its heal
 WARM_S = 30.0  # a process that has just started still grows
-MIN_SAMPLES = 6  # samples
+MIN_SAMPLES = 6  # Fewer samples of a process show no trend.
 # wireguard-go may grow this many times more. It has three queues of 1,024 buffers of 64 KiB, and Go
 # collects garbage when the heap has doubled, so its size varies by 400 MB without any leak.
 WIREGUARD_FACTOR = 8
@@ -19,15 +19,15 @@ WIREGUARD_FACTOR = 8
 
 def check(history: History) -> Result:
     """Check all processes; the exits that a fault declares are excused."""
-    broken = [*_vanished(history), *_logged(history), *_grown(history)]
-    return Result("health", len(history.samples), "samples of processes", tuple(broken))
+    violations = [*_unexpected_exits(history), *_tracebacks(history), *_leaks(history)]
+    return Result("health", len(history.samples), "samples of processes", tuple(violations))
 
 
-def _vanished(history: History) -> Iterator[str]:
+def _unexpected_exits(history: History) -> Iterator[str]:
     for process in history.vanished:
         explained = any(_explains(fault, process) for fault in history.faults)
         if not explained and not any(
-            _replaced(rotation, process) for rotation in history.of(Op.ROTATE)
+            _is_retired_device(rotation, process) for rotation in history.of(Op.ROTATE)
         ):
             when = f"between {process.seen:.1f} and {process.missed:.1f}"
             yield f"{process.host}: {process.role} ended by itself {when}"
@@ -38,21 +38,21 @@ def _explains(fault: Fault, process: Vanished) -> bool:
     return during and process.host in fault.targets and process.role.split()[0] in fault.roles
 
 
-def _replaced(rotation: Call, process: Vanished) -> bool:
+def _is_retired_device(rotation: Call, process: Vanished) -> bool:
     """Return whether the process was the device of a data key that a rotation retired."""
     ended = math.inf if rotation.ended is None else rotation.ended
     during = rotation.begun <= process.missed and process.seen <= ended + GRACE_S
     return during and process.host == rotation.key and process.role.startswith("wireguard dat")
 
 
-def _logged(history: History) -> Iterator[str]:
+def _tracebacks(history: History) -> Iterator[str]:
     for entry in history.logged:
         yield f"{entry.host}: {entry.text}"
 
 
-def _grown(history: History) -> Iterator[str]:
+def _leaks(history: History) -> Iterator[str]:
     run = history.run
-    for (host, role), samples in _lives(history).items():
+    for (host, role), samples in _longest_lived_samples(history).items():
         memory = _growth([sample.rss_mb for sample in samples])
         descriptors = _growth([float(sample.fds) for sample in samples])
         max_mb = run.grown_mb * (WIREGUARD_FACTOR if role.startswith("wireguard ") else 1)
@@ -63,13 +63,13 @@ def _grown(history: History) -> Iterator[str]:
             yield f"{host}: {role} has {descriptors:.0f} descriptors more, {max_fds} are allowed"
 
 
-def _lives(history: History) -> dict[tuple[str, str], list[Sample]]:
+def _longest_lived_samples(history: History) -> dict[tuple[str, str], list[Sample]]:
     """Return the samples of each role's longest-lived process, without its warm-up."""
-    lives: dict[tuple[str, str, int], list[Sample]] = defaultdict(list)
+    by_process: dict[tuple[str, str, int], list[Sample]] = defaultdict(list)
     for sample in history.samples:
-        lives[sample.host, sample.role, sample.pid].append(sample)
+        by_process[sample.host, sample.role, sample.pid].append(sample)
     longest: dict[tuple[str, str], list[Sample]] = {}
-    for (host, role, _), samples in lives.items():
+    for (host, role, _), samples in by_process.items():
         warm = [sample for sample in samples if sample.at >= samples[0].at + WARM_S]
         if len(warm) >= max(MIN_SAMPLES, len(longest.get((host, role), ()))):
             longest[host, role] = warm
@@ -77,5 +77,5 @@ def _lives(history: History) -> dict[tuple[str, str], list[Sample]]:
 
 
 def _growth(values: list[float]) -> float:
-    part = max(3, len(values) // 5)
-    return median(values[-part:]) - median(values[:part])
+    window = max(3, len(values) // 5)
+    return median(values[-window:]) - median(values[:window])

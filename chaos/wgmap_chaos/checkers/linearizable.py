@@ -114,9 +114,9 @@ class _Search(Generic[StateT, InT, OutT]):
     ) -> None:
         self._model = model
         by_begin = sorted(operations, key=lambda operation: operation.begun)
-        self._known = [operation for operation in by_begin if operation.ended is not None]
+        self._completed = [operation for operation in by_begin if operation.ended is not None]
         self._ends = [operation.ended for operation in by_begin if operation.ended is not None]
-        self._open = [operation for operation in by_begin if operation.ended is None]
+        self._uncertain = [operation for operation in by_begin if operation.ended is None]
         self._seen: dict[tuple[int, int, StateT], list[int]] = defaultdict(list)
         # The furthest node comes first. Among equals, the one that used the fewest operations of
         # unknown outcome does, because it makes the others redundant.
@@ -133,7 +133,7 @@ class _Search(Generic[StateT, InT, OutT]):
             if steps % _CLOCK_INTERVAL == 0 and now() > deadline:
                 return Result(Finding.UNDECIDED)
             node = heappop(self._heap)[-1]
-            if node.low == len(self._known):
+            if node.low == len(self._completed):
                 return Result(Finding.GOOD)
             last = self._advance(node)
             if node.low + node.mask.bit_count() > furthest:
@@ -144,42 +144,44 @@ class _Search(Generic[StateT, InT, OutT]):
     def _advance(self, node: _Node[StateT]) -> Operation[InT, OutT]:
         """Add every successor of a node; return the remaining operation that ends first."""
         first_end = float("inf")
-        first = self._known[node.low]
+        first = self._completed[node.low]
         number = node.low
         # An operation can be next only if it began before every remaining one had ended.
-        while number < len(self._known) and self._known[number].begun <= first_end:
+        while number < len(self._completed) and self._completed[number].begun <= first_end:
             if not node.mask >> (number - node.low) & 1:
-                operation = self._known[number]
+                operation = self._completed[number]
                 self._take(node, number, operation)
                 if self._ends[number] < first_end:
                     first_end = self._ends[number]
                     first = operation
             number += 1
-        for number, operation in enumerate(self._open):
+        for number, operation in enumerate(self._uncertain):
             if operation.begun > first_end:
                 break
             if not node.used >> number & 1:
-                self._use(node, number, operation)
+                self._take_uncertain(node, number, operation)
         return first
 
     def _take(self, node: _Node[StateT], number: int, operation: Operation[InT, OutT]) -> None:
-        fits, state = self._model.step(node.state, operation.input, operation.output)
-        if fits:
+        is_legal, state = self._model.step(node.state, operation.input, operation.output)
+        if is_legal:
             mask = node.mask | 1 << (number - node.low)
             ones = (~mask & (mask + 1)).bit_length() - 1  # the number of trailing 1 bits
             self._add(_Node(node.low + ones, mask >> ones, state, node.used))
 
-    def _use(self, node: _Node[StateT], number: int, operation: Operation[InT, OutT]) -> None:
-        fits, state = self._model.step(node.state, operation.input, None)
-        if fits and state != node.state:  # otherwise it is the same as never taking effect
+    def _take_uncertain(
+        self, node: _Node[StateT], number: int, operation: Operation[InT, OutT]
+    ) -> None:
+        is_legal, state = self._model.step(node.state, operation.input, None)
+        if is_legal and state != node.state:  # otherwise it is the same as never taking effect
             self._add(node._replace(state=state, used=node.used | 1 << number))
 
     def _add(self, node: _Node[StateT]) -> None:
         """Queue a node, unless an equal one used a subset of its operations of unknown outcome."""
-        known = self._seen[node.low, node.mask, node.state]
-        if any(used & node.used == used for used in known):
+        used_sets = self._seen[node.low, node.mask, node.state]
+        if any(used & node.used == used for used in used_sets):
             return
-        known.append(node.used)
+        used_sets.append(node.used)
         taken = node.low + node.mask.bit_count()
         entry = (-taken, node.used.bit_count(), next(self._serial), node)
         heappush(self._heap, entry)

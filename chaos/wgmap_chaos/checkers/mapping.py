@@ -48,14 +48,14 @@ def check(history: History, timeout_s: float = TIMEOUT_S) -> Result:
     """Check all EIDs of clients that register."""
     operations = list(_operations(history))
     results = check_each(Mapping(), operations, lambda operation: operation.input.key, timeout_s)
-    broken = tuple(
+    violations = tuple(
         f"{key}: no order explains what was seen; nothing explains {_describe(result.culprit)}"
         for key, result in results.items()
         if result.finding is Finding.BAD
     )
     undecided = sum(result.finding is Finding.UNDECIDED for result in results.values())
-    what = f"registers and refreshes of {len(results)} EIDs"
-    return Result("linearizability", len(operations), what, broken, undecided)
+    description = f"registers and refreshes of {len(results)} EIDs"
+    return Result("linearizability", len(operations), description, violations, undecided)
 
 
 def _operations(history: History) -> Iterator[Operation[Asked, int]]:

@@ -19,24 +19,26 @@ AFTER_S = 10.0  # tunnels and leases need this long to recover after a heal
 def check(history: History) -> Result:
     """Check every change in a calm period, for each client that subscribed in the same period."""
     notified = _Notified(history.of(Op.NOTIFIED))
-    asked: dict[str, list[Call]] = defaultdict(list)
+    lookups: dict[str, list[Call]] = defaultdict(list)
     for call in history.of(Op.LOOKUP, Outcome.OK):
         if call.authoritative and call.result:
-            asked[call.key].append(call)
-    calms = list(_calm_periods(history))
+            lookups[call.key].append(call)
+    calm_periods = list(_calm_periods(history))
     revoked = {call.key: call.begun for call in history.of(Op.REVOKE, Outcome.OK, Outcome.UNKNOWN)}
     count = 0
-    broken = []
+    violations = []
     for register in history.of(Op.REGISTER, Outcome.OK):
         deadline = (register.ended or 0.0) + history.run.push_s
-        for client, since in _subscribers(register, asked[register.key], calms, history.run.push_s):
+        for client, since in _subscribers(
+            register, lookups[register.key], calm_periods, history.run.push_s
+        ):
             if revoked.get(client, deadline) < deadline:
                 continue  # a revoked client gets no notifications
             count += 1
             if not notified.by(client, register.key, register.value or 0, deadline):
                 text = f"{client} asked for {register.key} at {since:.3f}, and was not told"
-                broken.append(f"{text} of {register.value}, registered at {register.ended:.3f}")
-    return Result("pushes", count, "changes for somebody who had asked", tuple(broken))
+                violations.append(f"{text} of {register.value}, registered at {register.ended:.3f}")
+    return Result("pushes", count, "changes for somebody who had asked", tuple(violations))
 
 
 def _calm_periods(history: History) -> Iterator[tuple[float, float]]:
@@ -53,18 +55,22 @@ def _calm_periods(history: History) -> Iterator[tuple[float, float]]:
 
 
 def _subscribers(
-    register: Call, asked: list[Call], calms: list[tuple[float, float]], push_s: float
+    register: Call, lookups: list[Call], calm_periods: list[tuple[float, float]], push_s: float
 ) -> Iterator[tuple[str, float]]:
     """Yield each client that looked the EID up before a change, and the time of its lookup."""
     ended = register.ended or 0.0
     calm = next(
-        (period for period in calms if period[0] <= register.begun and ended + push_s < period[1]),
+        (
+            period
+            for period in calm_periods
+            if period[0] <= register.begun and ended + push_s < period[1]
+        ),
         None,
     )
     if calm is None or register.result != register.value:
         return
     seen: set[str] = set()
-    for call in asked:
+    for call in lookups:
         before = calm[0] <= call.begun and (call.ended or call.begun) < register.begun
         if before and call.who != register.who and call.who not in seen:
             seen.add(call.who)
@@ -74,15 +80,15 @@ def _subscribers(
 class _Notified:
     """The highest number of which each client had been notified, over time."""
 
-    def __init__(self, pushes: list[Call]) -> None:
-        self._pushes: dict[tuple[str, str], list[tuple[float, int]]] = defaultdict(list)
-        for push in sorted(pushes, key=lambda push: push.begun):
-            timeline = self._pushes[push.who, push.key]
-            best = max(push.result or 0, timeline[-1][1] if timeline else 0)
-            timeline.append((push.begun, best))
+    def __init__(self, notifications: list[Call]) -> None:
+        self._timelines: dict[tuple[str, str], list[tuple[float, int]]] = defaultdict(list)
+        for notification in sorted(notifications, key=lambda notification: notification.begun):
+            timeline = self._timelines[notification.who, notification.key]
+            highest = max(notification.result or 0, timeline[-1][1] if timeline else 0)
+            timeline.append((notification.begun, highest))
 
     def by(self, client: str, key: str, number: int, time: float) -> bool:
         """Return whether a client was notified of this number, or a higher one, before ``time``."""
-        timeline = self._pushes[client, key]
+        timeline = self._timelines[client, key]
         before = bisect_left(timeline, (time, 0))
         return before > 0 and timeline[before - 1][1] >= number

@@ -10,8 +10,8 @@ class Result:
     checker: str
     checked: int
     what: str  # the things that ``checked`` counts
-    broken: tuple[str, ...] = ()
-    undecided: int = 0
+    broken: tuple[str, ...] = ()  # a description of each violation
+    undecided: int = 0  # checks that timed out
 
     @property
     def held(self) -> bool:

@@ -13,22 +13,26 @@ def check(history: History) -> Result:
         call.key: call.ended for call in history.of(Op.REVOKE, Outcome.OK) if call.ended is not None
     }
     eids: dict[str, set[str]] = defaultdict(set)
-    broken: list[str] = []
+    violations: list[str] = []
     owners: dict[str, str] = {}
     for call in history.of(Op.REGISTER):
         eids[call.who].add(call.key)
         owners[call.key] = call.who
         since = acknowledged.get(call.who)
         if since is not None and call.begun > since and call.outcome is Outcome.OK:
-            broken.append(f"{call.server} took a registration of {call.who} at {call.begun:.3f}")
-    asked = 0
+            violations.append(
+                f"{call.server} took a registration of {call.who} at {call.begun:.3f}"
+            )
+    checked = 0
     for call in (*history.of(Op.LOOKUP, Outcome.OK), *history.of(Op.REFRESH, Outcome.OK)):
         since = acknowledged.get(owners.get(call.key, ""))
         if since is None or call.begun <= since:
             continue
-        asked += 1
+        checked += 1
         if call.authoritative and call.result:
             late = call.begun - since
-            broken.append(f"{call.server} confirmed {call.key} {late:.3f} s after its revocation")
-    what = f"answers about {len(acknowledged)} revoked peers"
-    return Result("revocation", asked, what, tuple(broken))
+            violations.append(
+                f"{call.server} confirmed {call.key} {late:.3f} s after its revocation"
+            )
+    description = f"answers about {len(acknowledged)} revoked peers"
+    return Result("revocation", checked, description, tuple(violations))

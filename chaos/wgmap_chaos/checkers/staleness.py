@@ -11,7 +11,7 @@ from wgmap_chaos.history.records import Call, Op, Outcome
 def check(history: History) -> Result:
     """Check each EID by ``freshness``."""
     by_eid: dict[str, freshness.History] = defaultdict(freshness.History)
-    ends = _revocations(history)
+    revoked_at = _revocations(history)
     owners: dict[str, str] = {}
     for call in history.of(Op.REGISTER, Outcome.OK):
         owners[call.key] = call.who
@@ -22,13 +22,15 @@ def check(history: History) -> Result:
         )
     count = 0
     for call in (*history.of(Op.LOOKUP, Outcome.OK), *history.of(Op.REFRESH, Outcome.OK)):
-        until = ends.get(owners.get(call.key, ""), float("inf"))
+        until = revoked_at.get(owners.get(call.key, ""), float("inf"))
         if call.authoritative and (call.ended or call.begun) < until:
             by_eid[call.key].answered.append(_answered(call))
             count += 1
     bound = history.run.staleness_s
-    broken = [f"{eid}: {text}" for eid, answers in by_eid.items() for text in answers.broken(bound)]
-    return Result("staleness", count, "authoritative answers", tuple(broken))
+    violations = [
+        f"{eid}: {text}" for eid, answers in by_eid.items() for text in answers.broken(bound)
+    ]
+    return Result("staleness", count, "authoritative answers", tuple(violations))
 
 
 def _revocations(history: History) -> dict[str, float]:

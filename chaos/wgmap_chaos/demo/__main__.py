@@ -1,4 +1,4 @@
-"""``make demo``: the exit code is 0 only if every step held."""
+"""``make demo``: the exit code is 0 only if every step passed."""
 
 import os
 import sys

@@ -103,9 +103,9 @@ async def lose_power(lab: Lab, name: str, files: Sequence[str]) -> AsyncIterator
     await _power_off(lab, name)
     for file in files:
         _write(lab.agent(name).state_dir / file, b"")
-    if (
-        len(lab.new_keys) >= len(lab.server_names) - 1
-    ):  # Without its state it might know no current server key, as the last may be replaced next.
+    # Without its state, the agent knows only the server keys in its configuration. At most one of
+    # those is still valid here, and that server may be replaced next.
+    if len(lab.new_keys) >= len(lab.server_names) - 1:
         _update_server_keys(lab, lab.agent(name))
     await asyncio.to_thread(lab.start_agents, name)
     yield Effect((name,), (*AGENT_ROLES, WIREGUARD), data=True)

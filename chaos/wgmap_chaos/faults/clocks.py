@@ -33,13 +33,13 @@ def _jump(rng: Random) -> float:
 async def shifted(lab: Lab, jumps: Mapping[str, float]) -> AsyncIterator[Effect]:
     """Shift the wall clocks of servers during the block; ``jumps`` has seconds by name."""
     try:
-        await _set(lab, jumps)
+        await _set_offsets(lab, jumps)
         yield Effect(tuple(jumps))
     finally:
-        await _set(lab, dict.fromkeys(jumps, 0.0))
+        await _set_offsets(lab, dict.fromkeys(jumps, 0.0))
 
 
-async def _set(lab: Lab, jumps: Mapping[str, float]) -> None:
+async def _set_offsets(lab: Lab, jumps: Mapping[str, float]) -> None:
     """Set the clocks' offsets, and wait until the servers report them; raises LabError."""
     paths = lab.paths
     for name, seconds in jumps.items():

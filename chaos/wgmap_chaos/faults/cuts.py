@@ -45,13 +45,13 @@ async def dropped(netns: str, table: str) -> dict[str, int]:
         counts: dict[str, int] = {}
         for item in ruleset["nftables"]:
             if "rule" in item:
-                host, count = _counted(item["rule"])
+                host, count = _host_and_count(item["rule"])
                 counts[host] = counts.get(host, 0) + count
         return counts
     return {}
 
 
-def _counted(rule: dict[str, Any]) -> tuple[str, int]:
+def _host_and_count(rule: dict[str, Any]) -> tuple[str, int]:
     counters = [part["counter"]["packets"] for part in rule["expr"] if "counter" in part]
     return rule["comment"], counters[0]
 

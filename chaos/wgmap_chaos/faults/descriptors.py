@@ -48,9 +48,9 @@ def limited(pids: list[int], spare: int) -> Iterator[None]:
     before = {pid: resource.prlimit(pid, resource.RLIMIT_NOFILE) for pid in pids}
     try:
         for pid, (_, hard) in before.items():
-            # psutil has only the count
-            used = max(int(entry.name) for entry in Path(f"/proc/{pid}/fd").iterdir())
-            limit = used + _LOWEST_FREE + spare
+            # psutil reports only the number of descriptors, not the highest one.
+            highest = max(int(entry.name) for entry in Path(f"/proc/{pid}/fd").iterdir())
+            limit = highest + _LOWEST_FREE + spare
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, hard))
         yield
     finally:

@@ -24,7 +24,7 @@ _BATCH_MAGIC = b"WGB1"  # starts each batch in wgmap_cluster.log.raft.wal
 TRACED_S = (0.5, 2.0)  # how long writes are traced before the power is cut
 DETACH_TIMEOUT_S = 5.0
 _RESULT = re.compile(r"\) += (-?\d+)")
-_TRACED = "TracerPid:\t"
+_TRACER_FIELD = "TracerPid:\t"
 
 
 @asynccontextmanager
@@ -66,7 +66,7 @@ async def _detach(strace: asyncio.subprocess.Process) -> None:
 def _has_tracer(pid: int) -> bool:
     with suppress(OSError):
         status = Path(f"/proc/{pid}/status").read_text()
-        return status.partition(_TRACED)[2][:1] not in ("", "0")
+        return status.partition(_TRACER_FIELD)[2][:1] not in ("", "0")
     return False
 
 
@@ -104,8 +104,10 @@ async def _fail_calls(
 ) -> int:
     """Make system calls of a replica fail until it exits; return its pid."""
     pid = _replica_pid(lab, name)
-    only = ("-P", str(_wal_path(lab, name))) if log_only else ()
-    async with injected(pid, *only, "-e", f"trace={calls}", "-e", f"inject={calls}:error={error}"):
+    filters = ("-P", str(_wal_path(lab, name))) if log_only else ()
+    async with injected(
+        pid, *filters, "-e", f"trace={calls}", "-e", f"inject={calls}:error={error}"
+    ):
         await until_true(lambda: not removal.alive(pid), f"{name} ends where its disk fails")
     return pid
 
@@ -151,7 +153,7 @@ async def power_loss(lab: Lab, trace_s: float) -> AsyncIterator[Effect]:
     """Kill every server, and cut from each log the bytes that were written but not synced.
 
     A killed process loses none of its writes, but a machine without power does. strace records the
-    writes and syncs of the last ``trace_s`` seconds to find out which.
+    writes and syncs of the last ``trace_s`` seconds to find those bytes.
     """
     names = list(lab.server_names)
     traces = {name: lab.directory / f"{name}.trace" for name in names}
@@ -159,8 +161,8 @@ async def power_loss(lab: Lab, trace_s: float) -> AsyncIterator[Effect]:
     async with AsyncExitStack() as stack:
         for name, pid in pids.items():
             assert pid is not None, "the replica runs"
-            only = ("-P", str(_wal_path(lab, name)), "-e", f"trace={WRITES},{SYNCS}")
-            await stack.enter_async_context(traced(pid, traces[name], *only))
+            filters = ("-P", str(_wal_path(lab, name)), "-e", f"trace={WRITES},{SYNCS}")
+            await stack.enter_async_context(traced(pid, traces[name], *filters))
         await asyncio.sleep(trace_s)
         await processes.kill([pid for name in names for pid in lab.pids(name)])
     for name in names:

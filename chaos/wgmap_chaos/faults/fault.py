@@ -36,12 +36,12 @@ class FaultType:
     """An entry of the catalogue. Two faults of the same ``area`` never run at the same time."""
 
     name: str
-    area: str
+    area: str  # the part of the lab that it disturbs, such as "servers" or "underlay"
     inject: Inject
     servers: int = 3  # the smallest lab that it needs: servers, agents and NATs
     agents: int = 0
     nats: int = 0
-    also: str = ""  # a second area
+    also: str = ""  # a second area that it disturbs
     hold_s: float = 0.0  # its minimum duration, whatever the scenario says
     missing: Callable[[], str] = str  # names a feature that the machine lacks, or returns ""
 

@@ -1,4 +1,7 @@
-"""Changes that other programs make to the host of an agent or server, which must repair them."""
+"""Faults in which another program changes the network configuration of an agent or server.
+
+``fault`` explains the structure of a fault, and the fields of ``Effect`` and ``FaultType``.
+"""
 
 import asyncio
 import os
@@ -39,7 +42,8 @@ INTERFERENCES = (
     "wg set $1 listen-port 0 private-key /dev/null",
     "for x in $0 $1 $2; do sysctl -qw net.ipv4.conf.$x.rp_filter=1; done",
 )
-_LAST_RULES = f"for x in -4 -6; do ip $x rule show priority {RULE_PRIORITY + 1}; done"
+# Prints the last of the agent's policy rules, once for each address family.
+_SHOW_LAST_RULES = f"for x in -4 -6; do ip $x rule show priority {RULE_PRIORITY + 1}; done"
 # Prints the host's state, except for the parts that change as peers come and go.
 _SHOW_STATE = (
     "for x in $0 $1 $2; do ip -o link show $x; ip -o addr show $x; done; "
@@ -56,20 +60,20 @@ async def meddled(lab: Lab, name: str, scripts: Sequence[str]) -> AsyncIterator[
     The agent is paused meanwhile, because it would repair the damage before we could verify it.
     """
     agent = lab.agent(name)
-    before = await _sh(agent, _SHOW_STATE)
+    before = await _run_script(agent, _SHOW_STATE)
     pid = observation.agent_pid(agent.netns, agent.config)
     assert pid is not None, f"{agent.name} runs"
     await processes.stop([pid])
     try:
         for script in scripts:
-            await _sh(agent, script)
-        assert await _sh(agent, _SHOW_STATE) != before, "something is undone"
+            await _run_script(agent, script)
+        assert await _run_script(agent, _SHOW_STATE) != before, "something is undone"
     finally:
         await processes.resume([pid])
     yield Effect((agent.name,), data=True)
 
     async def is_repaired() -> bool:
-        return await _sh(agent, _SHOW_STATE) == before
+        return await _run_script(agent, _SHOW_STATE) == before
 
     await until(is_repaired, f"{agent.name} has set everything again")
 
@@ -82,7 +86,7 @@ async def remove_rules(lab: Lab, name: str) -> AsyncIterator[Effect]:
     assert pid is not None, f"{agent.name} runs"
 
     async def has_rules(count: int) -> bool:
-        return len(await _sh(agent, _LAST_RULES)) == count
+        return len(await _run_script(agent, _SHOW_LAST_RULES)) == count
 
     config = agent.config.read_text()
     agent.config.write_text(f"{config}\n[underlay]\nfwmark = {MARK}\n")
@@ -90,7 +94,7 @@ async def remove_rules(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await until(partial(has_rules, 2), f"{agent.name} has policy rules of both families")
     await processes.stop([pid])
     try:
-        await _sh(agent, f"for x in -4 -6; do ip $x rule flush protocol {PROTOCOL}; done")
+        await _run_script(agent, f"for x in -4 -6; do ip $x rule flush protocol {PROTOCOL}; done")
         assert await has_rules(0), "they are gone"
     finally:
         await processes.resume([pid])
@@ -106,28 +110,32 @@ async def foreign_routes(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Fill an agent's routing table as a routing daemon would, and empty it afterwards."""
     agent = lab.agent(name)
     lines = f"seq 0 {ROUTES - 1} | awk '{{ print int($1 / 256) \".\" $1 % 256 }}'"
-    await _sh(agent, f"{lines} | sed 's/.*/route add blackhole 172.20.& proto bgp/' | ip -batch -")
-    assert len(await _sh(agent, "ip route show proto bgp")) == ROUTES, "they are there"
+    await _run_script(
+        agent, f"{lines} | sed 's/.*/route add blackhole 172.20.& proto bgp/' | ip -batch -"
+    )
+    assert len(await _run_script(agent, "ip route show proto bgp")) == ROUTES, "they are there"
     yield Effect((agent.name,))
-    await _sh(agent, "ip route flush proto bgp")
+    await _run_script(agent, "ip route flush proto bgp")
 
 
 @asynccontextmanager
 async def containers(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Add Docker's bridge to an agent's host, and delete the agent's nft table like a reload."""
+    """Add Docker's bridge to a host, and delete the agent's nft table as a firewall reload does."""
     agent = lab.agent(name)
     table = f"table inet {table_name(agent.tun)}"
 
     async def has_chain() -> bool:
-        return any("chain containers" in line for line in await _sh(agent, "nft list chains"))
+        return any(
+            "chain containers" in line for line in await _run_script(agent, "nft list chains")
+        )
 
     bridge = "ip link add docker0 up type bridge; ip addr add 172.17.0.1/16 dev docker0"
-    await _sh(agent, bridge)
+    await _run_script(agent, bridge)
     await until(has_chain, f"{agent.name} has rules for containers")
-    await _sh(agent, f"nft delete {table}")
+    await _run_script(agent, f"nft delete {table}")
     yield Effect((agent.name,))
     await until(has_chain, f"{agent.name} has its rules for containers again")
-    await _sh(agent, "ip link delete docker0")
+    await _run_script(agent, "ip link delete docker0")
 
 
 @asynccontextmanager
@@ -136,40 +144,42 @@ async def strict_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
     agent = lab.agent(name)
     udp = f'iifname "{agent.underlay_port}" meta l4proto udp'
     rules = f"{udp} ct state established counter accept; {udp} drop"
-    hook = "type filter hook input priority 100"  # after the cuts, which count what they drop
-    await _sh(agent, f"nft 'table inet strict {{ chain input {{ {hook}; {rules}; }}; }}'")
+    # This runs after the rules of partitions (``cuts``), which must count the packets they drop.
+    hook = "type filter hook input priority 100"
+    await _run_script(agent, f"nft 'table inet strict {{ chain input {{ {hook}; {rules}; }}; }}'")
 
     async def has_seen_packets() -> bool:
         return not any(
-            "packets 0 " in line for line in await _sh(agent, "nft list table inet strict")
+            "packets 0 " in line for line in await _run_script(agent, "nft list table inet strict")
         )
 
     await until(has_seen_packets, f"the firewall of {agent.name} sees packets")
     yield Effect((agent.name,), data=True)
-    await _sh(agent, "nft delete table inet strict")
+    await _run_script(agent, "nft delete table inet strict")
 
 
 @asynccontextmanager
 async def unplugged(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Take an agent's only link down."""
     agent = lab.agent(name)
-    link = agent.underlay_port  # behind a NAT
-    defaults = await _sh(agent, "ip route show default")
-    await _sh(
+    link = agent.underlay_port
+    # The kernel deletes the default route with the link. Only an agent behind a NAT has one.
+    default_routes = await _run_script(agent, "ip route show default")
+    await _run_script(
         agent, f"sysctl -qw net.ipv6.conf.{link}.keep_addr_on_down=1; ip link set {link} down"
     )
-    assert not await _sh(agent, f"ip route show dev {link}"), "it has no network"
+    assert not await _run_script(agent, f"ip route show dev {link}"), "it has no network"
     yield Effect((agent.name,), data=True)
-    restored = (f"ip route add {route}" for route in defaults)
-    await _sh(agent, "; ".join((f"ip link set {link} up", *restored)))
+    add_routes = (f"ip route add {route}" for route in default_routes)
+    await _run_script(agent, "; ".join((f"ip link set {link} up", *add_routes)))
 
     async def is_back() -> bool:
-        return bool(await _sh(agent, f"ip route show dev {link}"))
+        return bool(await _run_script(agent, f"ip route show dev {link}"))
 
     await until(is_back, f"{agent.name} has a network again")
 
 
-async def _sh(agent: AgentEntry, script: str) -> list[str]:
+async def _run_script(agent: AgentEntry, script: str) -> list[str]:
     """Run a script on an agent's host and return its output lines, sorted. Raises LabError."""
     names = agent.tun, agent.data_interface, agent.control_interface
     argv = shell.inside(agent.netns, ["sh", "-c", script, *names])
@@ -182,14 +192,14 @@ async def flush_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
     server = lab.server(name)
 
     async def has_rules() -> bool:
-        tables = await _run(server, "nft", "list", "tables")
+        tables = await _run_on_server(server, "nft", "list", "tables")
         return all(table in tables for table in TABLES)
 
     supervisor = lab.pids(server.name, ("supervisor",))
     await until(has_rules, f"{server.name} has firewall rules")
     await processes.stop(supervisor)
     try:
-        await _run(server, "nft", "; ".join(f"delete table {table}" for table in TABLES))
+        await _run_on_server(server, "nft", "; ".join(f"delete table {table}" for table in TABLES))
         assert not await has_rules(), "they are gone"
     finally:
         await processes.resume(supervisor)
@@ -210,7 +220,7 @@ async def _move(lab: Lab, server: ServerEntry, old: IPAddress, new: IPAddress) -
     """Change a server's address, and wait until the cluster has learned it; raises LabError."""
     for verb, address in (("add", new), ("del", old)):
         interface = f"{address}/{UNDERLAY4.prefixlen}"
-        await _run(server, "ip", "address", verb, interface, "dev", server.underlay_port)
+        await _run_on_server(server, "ip", "address", verb, interface, "dev", server.underlay_port)
 
     async def is_known() -> bool:
         cluster = await lab.get(server.name, "/v1/servers") or {"servers": ()}
@@ -219,7 +229,7 @@ async def _move(lab: Lab, server: ServerEntry, old: IPAddress, new: IPAddress) -
     await until(is_known, f"the cluster knows {server.name} at {new}")
 
 
-async def _run(server: ServerEntry, *argv: str) -> str:
+async def _run_on_server(server: ServerEntry, *argv: str) -> str:
     return await asyncio.to_thread(shell.run, shell.inside(server.netns, argv))
 
 

@@ -26,13 +26,13 @@ PING_TIMEOUT_S = 1
 async def narrow(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Give a host's link the minimum MTU of IPv6 (RFC 8200, section 5) during the block."""
     try:
-        await _set(lab, name, NARROW_MTU)
+        await _set_mtu(lab, name, NARROW_MTU)
         yield Effect((name,))
     finally:
-        await _set(lab, name, DEFAULT_MTU)
+        await _set_mtu(lab, name, DEFAULT_MTU)
 
 
-async def _set(lab: Lab, name: str, mtu: int) -> None:
+async def _set_mtu(lab: Lab, name: str, mtu: int) -> None:
     """Set the MTU at both ends of a host's link, and verify it by ping; raises LabError."""
     host = next(host for host in lab.plan.hosts if host.name == name)
     outside = host.router.netns if host.router else lab.plan.netns
@@ -40,14 +40,14 @@ async def _set(lab: Lab, name: str, mtu: int) -> None:
         argv = ["ip", "-n", netns, "link", "set", "dev", interface, "mtu", str(mtu)]
         await asyncio.to_thread(shell.run, argv)
     if mtu == DEFAULT_MTU:
-        await until(lambda: _passes(lab, name, DEFAULT_MTU), f"{name} gets long frames again")
+        await until(lambda: _ping_passes(lab, name, DEFAULT_MTU), f"{name} gets long frames again")
         return
-    await until(lambda: _passes(lab, name, NARROW_MTU), f"{name} gets short frames")
-    if await _passes(lab, name, DEFAULT_MTU):
+    await until(lambda: _ping_passes(lab, name, NARROW_MTU), f"{name} gets short frames")
+    if await _ping_passes(lab, name, DEFAULT_MTU):
         raise LabError(f"{name} gets frames of {DEFAULT_MTU} bytes through a link for {NARROW_MTU}")
 
 
-async def _passes(lab: Lab, name: str, size: int) -> bool:
+async def _ping_passes(lab: Lab, name: str, size: int) -> bool:
     """Ping a server with one unfragmented packet. The host sends, as it may be behind a NAT."""
     other = next(server for server in lab.server_names if server != name)
     netns = lab.netns(name)

@@ -35,9 +35,8 @@ async def replaced(lab: Lab, name: str) -> AsyncIterator[Effect]:
         daemons.start(lab.paths, name, server.netns, "wgmap-server")
         await until(lambda: _answers(lab, name), f"the new {name} answers")
         await lab.change("POST", "/v1/servers", _body(server, keys), skip=name)
-        await asyncio.to_thread(
-            lab.start_servers, name
-        )  # It is running already; this waits until it knows a leader.
+        # The server is running already; this waits until it knows a leader.
+        await asyncio.to_thread(lab.start_servers, name)
 
 
 def _wipe(server: ServerEntry, others: ServerSetView) -> dict[str, str]:
@@ -52,8 +51,8 @@ def _wipe(server: ServerEntry, others: ServerSetView) -> dict[str, str]:
     document = tomllib.loads(server.config.read_text())
     known = {row["name"]: row for row in others["servers"]}
     for entry in document["bootstrap"]["server"]:
-        present = keys if entry["name"] == server.name else known[entry["name"]]
-        entry.update(mesh_key=present["mesh_key"], control_key=present["control_key"])
+        current = keys if entry["name"] == server.name else known[entry["name"]]
+        entry.update(mesh_key=current["mesh_key"], control_key=current["control_key"])
     server.config.write_text(tomli_w.dumps(document))
     return keys
 

@@ -14,7 +14,7 @@ from wgmap_chaos.lab.waiting import until
 
 ROOT = Path("/sys/fs/cgroup/memory")  # cgroup v1
 NO_LIMIT = "-1"
-LEFT_BYTES = 1 << 17  # its existing memory stays charged to its old cgroup
+LIMIT_BYTES = 1 << 17  # for new memory; existing memory stays charged to the old cgroup
 ROLES = ("replica", "responder", "admin")
 
 
@@ -28,7 +28,7 @@ class Group:
         """Create the cgroup with a tiny limit and move a process into it; raises LabError."""
         try:
             self._path.mkdir()
-            self._write("memory.limit_in_bytes", str(LEFT_BYTES))
+            self._write("memory.limit_in_bytes", str(LIMIT_BYTES))
             self._write("cgroup.procs", str(pid))
         except OSError as error:
             raise LabError(f"{self._path}: {error}") from error
@@ -44,9 +44,9 @@ class Group:
             for pid in self._read("cgroup.procs").split():
                 with suppress(ProcessLookupError):
                     (self._path.parent / "cgroup.procs").write_text(pid)
-            await until(self._gone, f"{self._path} ends")
+            await until(self._try_remove, f"{self._path} ends")
 
-    async def _gone(self) -> bool:
+    async def _try_remove(self) -> bool:
         with suppress(OSError):  # busy until a killed process has fully exited
             self._path.rmdir()
         return not self._path.exists()

@@ -69,20 +69,22 @@ async def replugged(agent: Node, old: Router, new: Router) -> AsyncIterator[None
 async def visiting(lab: Lab, visits: Mapping[str, str]) -> AsyncIterator[None]:
     """Move agents, all at once, to the networks of other agents, where they get new addresses.
 
-    ``visits``: visitor and visited agent by name, both behind NATs. Raises LabError.
+    ``visits`` maps each visitor to the visited agent. Both must be behind NATs. Raises LabError.
     """
     agents = {agent.name: agent for agent in lab.plan.agents}
     pairs = [(agents[visitor], agents[visited]) for visitor, visited in visits.items()]
-    await asyncio.gather(*(_carry(agent, agent.router, host.router, STEP) for agent, host in pairs))
+    await asyncio.gather(
+        *(_move_to_network(agent, agent.router, host.router, STEP) for agent, host in pairs)
+    )
     try:
         yield
     finally:
         await asyncio.gather(
-            *(_carry(agent, host.router, agent.router, 0) for agent, host in pairs)
+            *(_move_to_network(agent, host.router, agent.router, 0) for agent, host in pairs)
         )
 
 
-async def _carry(agent: Agent, old: Router | None, new: Router | None, step: int) -> None:
+async def _move_to_network(agent: Agent, old: Router | None, new: Router | None, step: int) -> None:
     if old is None or new is None:
         raise LabError(f"{agent.name} can only move from one NAT to another")
     port = f"dev {agent.port.host}"

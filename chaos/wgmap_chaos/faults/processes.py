@@ -19,7 +19,7 @@ def send(pids: Iterable[int | None], number: signal.Signals) -> None:
                 os.kill(pid, number)
 
 
-def standing_still(pid: int | None) -> bool:
+def is_stopped(pid: int | None) -> bool:
     """Return whether a process is stopped by a signal."""
     with suppress(psutil.Error):
         return pid is not None and psutil.Process(pid).status() == psutil.STATUS_STOPPED
@@ -35,10 +35,10 @@ async def kill(pids: Sequence[int]) -> None:
 async def stop(pids: Sequence[int]) -> None:
     """Send SIGSTOP, and wait until the processes are stopped; raises LabError."""
     send(pids, signal.SIGSTOP)
-    await until_true(lambda: all(map(standing_still, pids)), "SIGSTOP")
+    await until_true(lambda: all(map(is_stopped, pids)), "SIGSTOP")
 
 
 async def resume(pids: Sequence[int]) -> None:
     """Send SIGCONT, and wait until the processes run; raises LabError."""
     send(pids, signal.SIGCONT)
-    await until_true(lambda: not any(map(standing_still, pids)), "SIGCONT")
+    await until_true(lambda: not any(map(is_stopped, pids)), "SIGCONT")

@@ -12,7 +12,7 @@ from wgmap.errors import ConfigError
 
 PACKAGES = ("common", "cluster", "agent", "chaos")
 OTHER = f"{__version__}+other"  # the version that the other release reports
-DIRECTORY = "other"  # where the other release lies, inside the lab's directory
+DIRECTORY = "other"  # of the other release, inside the lab's directory
 _ROOT = Path(__file__).parents[3]
 _VERSION = re.compile(r'^__version__ = ".*"$', re.MULTILINE)
 
@@ -28,18 +28,18 @@ def make_other(directory: Path, reference: str = "") -> Path:
     else:
         for package in PACKAGES:
             shutil.copytree(_ROOT / package, directory / package)
-    stamp = directory / "common/wgmap/__init__.py"
-    stamp.write_text(_VERSION.sub(f'__version__ = "{OTHER}"', stamp.read_text()))
+    version_file = directory / "common/wgmap/__init__.py"
+    version_file.write_text(_VERSION.sub(f'__version__ = "{OTHER}"', version_file.read_text()))
     return directory
 
 
 def _unpack(reference: str, directory: Path) -> None:
     argv = ["git", "-C", str(_ROOT), "archive", reference, *PACKAGES]
-    done = subprocess.run(argv, capture_output=True, check=False)
-    if done.returncode:
-        raise ConfigError(f"no release {reference!r}: {done.stderr.decode().strip()}")
+    result = subprocess.run(argv, capture_output=True, check=False)
+    if result.returncode:
+        raise ConfigError(f"no release {reference!r}: {result.stderr.decode().strip()}")
     # Debian 12's tarfile has no extraction filters.
-    subprocess.run(["tar", "-x", "-C", str(directory)], input=done.stdout, check=True)
+    subprocess.run(["tar", "-x", "-C", str(directory)], input=result.stdout, check=True)
 
 
 def environment(release: Path | None) -> Mapping[str, str]:

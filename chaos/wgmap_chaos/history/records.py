@@ -59,7 +59,7 @@ class Call(_Record):
     """One call of a client or an operator."""
 
     kind: Literal["call"] = "call"
-    who: str
+    who: str  # the name of the caller
     op: Op
     key: str  # an EID, or a name
     outcome: Outcome
@@ -121,7 +121,7 @@ class Contact(_Record):
 
 
 class HostilePeer(_Record):
-    """What a hostile peer did between its enrolment and its revocation."""
+    """The activity of a hostile peer between its enrolment and its revocation."""
 
     kind: Literal["hostile"] = "hostile"
     name: str
@@ -194,7 +194,7 @@ class Settled(_Record):
     """The time from the last heal until one condition of convergence held."""
 
     kind: Literal["settled"] = "settled"
-    what: str
+    what: str  # the name of the condition
     duration_s: float | None  # None after a timeout
     detail: str = ""
 

@@ -74,20 +74,20 @@ def _bring_up(
     submit_all(daemons.wait_registered, topology.agents)()
     daemons.wait_mesh()
     return {
-        name: control_address(CONTROL_PREFIX, PublicKey.parse(printed["control_key"]))
-        for name, printed in keys.items()
+        name: control_address(CONTROL_PREFIX, PublicKey.parse(output["control_key"]))
+        for name, output in keys.items()
     }
 
 
 def _keygen(program: str, host: Server | Agent, topology: Topology) -> Keys:
     state = str(topology.paths.state(host.name))
     argv = [shell.program(program), "keygen", "--dir", state, "--json"]
-    printed = shell.run(shell.inside(host.netns, argv))
+    output = shell.run(shell.inside(host.netns, argv))
     try:
-        keys: Keys = json.loads(printed)
+        keys: Keys = json.loads(output)
         PublicKey.parse(keys["control_key"])
     except (ValueError, KeyError, TypeError) as error:
-        raise LabError(f"{program} keygen printed {printed!r}: {error}") from error
+        raise LabError(f"{program} keygen printed {output!r}: {error}") from error
     return keys
 
 
@@ -108,11 +108,11 @@ def _enrol(agent: Agent, control_key: str, topology: Topology) -> None:
         argv += ["--prefix", str(eid)]
     for network in (UNDERLAY4, UNDERLAY6):
         argv += ["--allowed-endpoint", str(network)]
-    printed = shell.run(shell.inside(server.netns, argv))
+    output = shell.run(shell.inside(server.netns, argv))
     try:
-        settings = agent_settings(topology, agent, printed)
+        settings = agent_settings(topology, agent, output)
     except tomllib.TOMLDecodeError as error:
-        raise LabError(f"wgmap peer add printed no TOML ({error}):\n{printed}") from error
+        raise LabError(f"wgmap peer add printed no TOML ({error}):\n{output}") from error
     _write(topology.paths.config(agent.name), settings)
 
 

@@ -116,9 +116,9 @@ def set_quality(
             "jitter_ms": jitter_ms,
         }
         given = {name: value for name, value in changes.items() if value is not None}
-        wanted = replace(underlay.quality(), **given)
-        underlay.set(wanted)
-    return wanted
+        quality = replace(underlay.quality(), **given)
+        underlay.set(quality)
+    return quality
 
 
 def relayed(directory: Path) -> Counters:
@@ -170,9 +170,9 @@ def start_agents(directory: Path, names: Sequence[str]) -> Inventory:
 
 
 def _update_inventory(topology: Topology, old: Inventory) -> Inventory:
-    fresh = discovery.take(topology, {agent.name: agent.control for agent in old.agents})
-    inventory.write(topology.paths.inventory, fresh)
-    return fresh
+    updated = discovery.take(topology, {agent.name: agent.control for agent in old.agents})
+    inventory.write(topology.paths.inventory, updated)
+    return updated
 
 
 @contextmanager

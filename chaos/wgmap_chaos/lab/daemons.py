@@ -54,7 +54,7 @@ class Daemons:
             self._wait(server, partial(self._serves, server), "all its processes run and answer")
 
     def wait_leader(self, servers: Iterable[Server]) -> None:
-        """Wait until each of these servers knows a leader, and its cluster is founded."""
+        """Wait until each of these servers knows a leader, and its cluster is bootstrapped."""
         for server in servers:
             self._wait(
                 server, partial(self._is_bootstrapped, server), "it has a leader and is founded"
@@ -111,11 +111,11 @@ class Daemons:
 
         def gone() -> bool:
             pids = observation.server_pids(server.netns, state).values()
-            left = [pid for pid in pids if pid is not None]
+            remaining = [pid for pid in pids if pid is not None]
             if not grace.remaining:
-                for pid in left:
+                for pid in remaining:
                     removal.send_signal(pid, {removal.netns_id(server.netns)}, signal.SIGKILL)
-            return not left
+            return not remaining
 
         self._wait(server, gone, "its processes end after their supervisor")
 

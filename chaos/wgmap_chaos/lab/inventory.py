@@ -118,6 +118,6 @@ def read(path: Path) -> Inventory:
 def write(path: Path, inventory: Inventory) -> None:
     """Replace ``lab.json`` atomically; raises OSError."""
     text = json.dumps(inventory.model_dump(mode="json"), indent=2)
-    fresh = path.with_suffix(".json.new")
-    fresh.write_text(f"{text}\n")
-    fresh.replace(path)
+    temporary = path.with_suffix(".json.new")
+    temporary.write_text(f"{text}\n")
+    temporary.replace(path)

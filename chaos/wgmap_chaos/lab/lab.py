@@ -1,5 +1,7 @@
 """``Lab``: the handle on a running lab that tests, benchmarks, faults and the demo share.
 
+A lab is a set of map servers and agents in network namespaces on this machine.
+
 Create a lab for the duration of a block::
 
     with Lab(servers=3, agents=2, delay_ms=20) as lab:
@@ -107,7 +109,7 @@ class Lab:
 
     @property
     def file(self) -> Inventory:
-        """The current content of ``lab.json``; its pids change when daemons are restarted."""
+        """The inventory, read from ``lab.json``; its pids change when daemons are restarted."""
         return inventory.read(self.paths.inventory)
 
     @cached_property
@@ -117,7 +119,7 @@ class Lab:
 
     @cached_property
     def movers(self) -> dict[str, Mover]:
-        """The mover of each agent, by name."""
+        """For each agent by name, the ``Mover`` that changes its underlay addresses."""
         return {agent.name: Mover(agent) for agent in self.file.agents}
 
     @property
@@ -223,7 +225,7 @@ class Lab:
         return first_reply_ms(source.netns, str(eid or target.eids[0]), wait_s)
 
     def forget(self, first: AgentEntry, second: AgentEntry) -> None:
-        """Make two agents forget each other, so that their next packet is a first packet."""
+        """Make two agents forget each other, so that their next packet must set up a tunnel."""
         forget(first, second)
 
     def agent_status(self, agent: AgentEntry) -> Any:
@@ -267,7 +269,7 @@ class Lab:
     async def change(
         self, method: str, path: str, body: Values | tuple[()] = (), skip: str = ""
     ) -> Any:
-        """Send a change to each server in turn, except ``skip``, until one has applied it."""
+        """Send an admin API request to each server but ``skip`` until one has applied it."""
         clients = [Client(self.paths.socket(name)) for name in self.server_names if name != skip]
         responses = []
 
@@ -303,11 +305,13 @@ class Lab:
         """Wait until a majority of the servers name the same leader, and return its name."""
 
         async def majority_leader() -> str | None:
-            views = await asyncio.gather(
+            statuses = await asyncio.gather(
                 *(self.get(name, "/v1/status") for name in self.server_names)
             )
-            votes = [view["leader"] for view in views if view is not None and view["leader"]]
-            return next((name for name in votes if votes.count(name) * 2 > len(views)), None)
+            votes = [
+                status["leader"] for status in statuses if status is not None and status["leader"]
+            ]
+            return next((name for name in votes if votes.count(name) * 2 > len(statuses)), None)
 
         return await until(majority_leader, "a leader")
 
@@ -327,10 +331,10 @@ class Lab:
     def _healthy_leader(self) -> str | None:
         leaders: set[str | None] = set()
         for name in self.server_names:
-            view = self._get(name, "/v1/status")
-            if view is None or not all(server["authoritative"] for server in view["servers"]):
+            status = self._get(name, "/v1/status")
+            if status is None or not all(server["authoritative"] for server in status["servers"]):
                 return None
-            leaders.add(view["leader"])
+            leaders.add(status["leader"])
         return leaders.pop() if len(leaders) == 1 else None
 
     def _reaches_all_servers(self, agent: AgentEntry) -> bool:
@@ -388,11 +392,11 @@ def forget(first: RunningAgent, second: RunningAgent, transit_s: float = 0.0) ->
     rounds, and must cover a notification that is still in transit.
     """
 
-    def were_strangers() -> bool:
+    def have_forgotten() -> bool:
         knew_peer = [
             request(agent.socket, {"op": "forget", "eid": str(peer.eids[0])})["found"]
             for agent, peer in ((first, second), (second, first))
         ]
         return not any(knew_peer)
 
-    Deadline(20.0).wait(were_strangers, lambda: "the agents have forgotten each other", transit_s)
+    Deadline(20.0).wait(have_forgotten, lambda: "the agents have forgotten each other", transit_s)

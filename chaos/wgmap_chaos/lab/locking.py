@@ -22,7 +22,7 @@ def locked(directory: Path) -> Iterator[int]:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         Deadline(WAIT_S).wait(
-            lambda: _try(descriptor),
+            lambda: _try_lock(descriptor),
             lambda: f"the end of another command on the lab in {directory}",
         )
         yield descriptor
@@ -30,7 +30,7 @@ def locked(directory: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _try(descriptor: int) -> bool:
+def _try_lock(descriptor: int) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

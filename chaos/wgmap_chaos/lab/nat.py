@@ -8,7 +8,7 @@ from typing import assert_never
 
 from wgmap_chaos.lab.topology import Agent, Nat, Router
 
-_CHANGED_PORTS = "30000-39999"  # ports
+_CHANGED_PORTS = "30000-39999"  # the outside ports of Nat.CHANGE
 
 
 def router_rules(router: Router) -> str:
@@ -20,11 +20,11 @@ def router_rules(router: Router) -> str:
   }}
   chain for_itself {{
     type filter hook input priority filter
-    {_answers_only(router.port.host)}
+    {_replies_only(router.port.host)}
   }}
   chain for_others {{
     type filter hook forward priority filter
-    {_answers_only(router.port.host)}
+    {_replies_only(router.port.host)}
   }}
 }}
 """
@@ -35,13 +35,13 @@ def firewall_rules(agent: Agent) -> str:
     return f"""table inet firewall {{
   chain in {{
     type filter hook input priority filter
-    {_answers_only(agent.port.host)}
+    {_replies_only(agent.port.host)}
   }}
 }}
 """
 
 
-def _answers_only(port: str) -> str:
+def _replies_only(port: str) -> str:
     return f'iifname "{port}" ct state new drop'
 
 

@@ -4,6 +4,7 @@
 in the namespace of the interfaces. Each pair is one direction, so a two-way link is ``A:B B:A``.
 All pairs share one ``Quality``; a ``Detour`` adds delay from one interface to one MAC address.
 ``RelayControl`` reads and changes both at run time. It exists because test kernels lack netem.
+The lab calls this process the *relay*. It is unrelated to the map servers' relay for NATs.
 
 Senders must have offloads turned off, since only complete frames with checksums can be forwarded. A
 pair queues at most QUEUE_FRAMES, and drops and counts further frames. A new delay applies to new
@@ -78,13 +79,13 @@ class Quality:
 
     @property
     def perfect(self) -> bool:
-        """Whether frames pass unharmed, once and at once."""
+        """Whether there is no delay, loss, duplication or jitter."""
         return self == Quality()
 
 
 @dataclass(frozen=True, slots=True)
 class Detour:
-    """Frames from one interface to one address take longer."""
+    """Extra delay for the frames from one interface to one MAC address."""
 
     source: str  # the interface that they are read from
     destination: str  # MAC address, aa:bb:cc:dd:ee:ff
@@ -124,12 +125,12 @@ class _QueuedFrame(NamedTuple):
 class Wire:
     """The queue of frames in transit. It does no I/O, and is given the time."""
 
-    def __init__(self, quality: Quality, pairs: int, chance: random.Random) -> None:
-        """Start empty; ``chance`` decides which frames are lost."""
+    def __init__(self, quality: Quality, pairs: int, rng: random.Random) -> None:
+        """Start empty; ``rng`` decides which frames are lost."""
         self.quality = quality
         self.counters = Counters()
         self.extra_ms: dict[tuple[int, bytes], float] = {}  # by pair and destination
-        self._chance = chance
+        self._rng = rng
         self._queued = [0] * pairs
         self._newest = [0] * pairs  # order of the newest frame that left
         self._heap: list[_QueuedFrame] = []
@@ -142,15 +143,15 @@ class Wire:
     def accept(self, now: float, pair: int, frame: bytes) -> None:
         """Queue or drop a frame that arrived at ``now`` (seconds)."""
         loss = self.quality.loss_percent
-        if loss and self._chance.random() * 100 < loss:
+        if loss and self._rng.random() * 100 < loss:
             self.counters.lost += 1
         elif self._queued[pair] >= QUEUE_FRAMES:
             self.counters.overflowed += 1
         else:
             self._push(now, pair, frame)
             duplicate_percent = self.quality.duplicate_percent
-            room = self._queued[pair] < QUEUE_FRAMES
-            if duplicate_percent and room and self._chance.random() * 100 < duplicate_percent:
+            has_room = self._queued[pair] < QUEUE_FRAMES
+            if duplicate_percent and has_room and self._rng.random() * 100 < duplicate_percent:
                 self.counters.duplicated += 1
                 self._push(now, pair, frame)
 
@@ -159,18 +160,18 @@ class Wire:
         self._order += 1
         extra_ms = self.extra_ms.get((pair, frame[:_MAC_BYTES]), 0.0)
         if jitter_ms := self.quality.jitter_ms:
-            extra_ms += self._chance.random() * jitter_ms
+            extra_ms += self._rng.random() * jitter_ms
         due = now + (self.quality.delay_ms + extra_ms) / 1000
         heapq.heappush(self._heap, _QueuedFrame(due, self._order, pair, frame))
 
     def due(self, now: float) -> Iterator[tuple[int, bytes]]:
         """Remove and yield the (pair, frame) entries that are due, earliest first."""
         while self._heap and self._heap[0].due <= now:
-            waiting = heapq.heappop(self._heap)
-            self._queued[waiting.pair] -= 1
-            self.counters.overtaken += waiting.order < self._newest[waiting.pair]
-            self._newest[waiting.pair] = max(waiting.order, self._newest[waiting.pair])
-            yield waiting.pair, waiting.frame
+            queued = heapq.heappop(self._heap)
+            self._queued[queued.pair] -= 1
+            self.counters.overtaken += queued.order < self._newest[queued.pair]
+            self._newest[queued.pair] = max(queued.order, self._newest[queued.pair])
+            yield queued.pair, queued.frame
 
     def next_due(self) -> float | None:
         """Return when the next frame is due; None when there is none."""
@@ -182,8 +183,8 @@ class Relay:
 
     def __init__(self, pairs: list[tuple[str, str]], control: Path, quality: Quality) -> None:
         """Open the sockets, the control socket last as a sign of readiness; raises RelayError."""
-        chance = random.Random()  # noqa: S311  # losses, not secrets
-        self.wire = Wire(quality, len(pairs), chance)
+        rng = random.Random()  # noqa: S311  # losses, not secrets
+        self.wire = Wire(quality, len(pairs), rng)
         self._numbers = {source: number for number, (source, _) in enumerate(pairs)}
         self._detours: tuple[Detour, ...] = ()
         self._poll = select.epoll()
@@ -247,13 +248,13 @@ class Relay:
 
     def _handle(self, request: bytes) -> dict[str, Any]:
         try:
-            wanted = json.loads(request)
-            if wanted == _STOP:
+            command = json.loads(request)
+            if command == _STOP:
                 self._stopping = True
-            elif "detours" in wanted:
-                self._divert(tuple(Detour(**detour) for detour in wanted["detours"]))
-            elif wanted:
-                self.wire.quality = Quality(**wanted)
+            elif "detours" in command:
+                self._divert(tuple(Detour(**detour) for detour in command["detours"]))
+            elif command:
+                self.wire.quality = Quality(**command)
         except (ValueError, TypeError, RelayError) as error:
             return {"error": str(error)}
         return {

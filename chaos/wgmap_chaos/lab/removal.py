@@ -39,7 +39,7 @@ def remove(lab: str, paths: Paths) -> None:
     Logs are kept. It is no error if nothing exists. Raises LabError if something cannot be removed.
     """
     names = namespaces(lab)
-    with _held(names) as ids:
+    with _keep_open(names) as ids:
         end_processes(ids)
         for name in names:
             delete_namespace(name)
@@ -115,15 +115,15 @@ def end_processes(ids: set[NamespaceId]) -> None:
         return
     grace = Deadline(GRACE_S, may_shrink=False)
     deadline = Deadline(KILL_S, may_shrink=False)
-    asked: set[int] = set()
+    terminated: set[int] = set()
 
     def gone() -> bool:
         remaining = processes(ids)
         for pid in remaining:
             if not grace.remaining:
                 send_signal(pid, ids, signal.SIGKILL)
-            elif pid not in asked:
-                asked.add(pid)
+            elif pid not in terminated:
+                terminated.add(pid)
                 send_signal(pid, ids, signal.SIGTERM)
         return not remaining
 
@@ -142,11 +142,11 @@ def send_signal(pid: int, ids: set[NamespaceId], number: signal.Signals) -> None
 
 
 @contextmanager
-def _held(names: list[str]) -> Iterator[set[NamespaceId]]:
+def _keep_open(names: list[str]) -> Iterator[set[NamespaceId]]:
     """Hold namespaces open, so that their identities cannot be reused."""
     with ExitStack() as stack:
-        held = [stack.enter_context((NETNS_ROOT / name).open("rb")) for name in names]
-        statuses = [os.fstat(file.fileno()) for file in held]
+        files = [stack.enter_context((NETNS_ROOT / name).open("rb")) for name in names]
+        statuses = [os.fstat(file.fileno()) for file in files]
         yield {NamespaceId(status.st_dev, status.st_ino) for status in statuses}
 
 
@@ -163,5 +163,5 @@ def _delete_links(lab: str) -> None:
     for name in links(lab):
         with suppress(LabError):  # deleting one end of a veth pair deletes both
             shell.run(["ip", "link", "delete", "dev", name])
-    if left := links(lab):
-        raise LabError(f"interfaces that cannot be deleted: {', '.join(left)}")
+    if remaining := links(lab):
+        raise LabError(f"interfaces that cannot be deleted: {', '.join(remaining)}")

@@ -6,7 +6,7 @@ from typing import Any
 
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY, Agent, Server, Topology
 
-Keys = Mapping[str, str]  # what keygen prints: name of the key -> base64
+Keys = Mapping[str, str]  # the output of keygen: base64 keys by name
 
 
 def server_settings(topology: Topology, server: Server, keys: Mapping[str, Keys]) -> dict[str, Any]:

@@ -17,7 +17,7 @@ _TAIL_BYTES = 8192
 
 
 def program(name: str) -> str:
-    """Return the path of one of wgmap's programs, which lies next to this interpreter."""
+    """Return the path of one of wgmap's programs, in the directory of this interpreter."""
     return str(Path(sys.executable).parent / name)
 
 
@@ -42,7 +42,7 @@ def run(
     """
     command = shlex.join(argv)
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             argv,
             input=text,
             capture_output=True,
@@ -56,10 +56,10 @@ def run(
         raise LabError(f"{command}: {error.strerror}") from error
     except subprocess.TimeoutExpired as error:
         raise LabError(f"{command}: no end after {error.timeout:.0f} s") from error
-    if check and done.returncode:
-        output = (done.stderr.strip() or done.stdout.strip())[-_TAIL_BYTES:]
-        raise LabError(f"{command}: exit code {done.returncode}\n{output}")
-    return done.stdout
+    if check and result.returncode:
+        output = (result.stderr.strip() or result.stdout.strip())[-_TAIL_BYTES:]
+        raise LabError(f"{command}: exit code {result.returncode}\n{output}")
+    return result.stdout
 
 
 class Daemon:

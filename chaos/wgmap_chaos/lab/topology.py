@@ -12,7 +12,7 @@ IPv4 address that its first agent would otherwise have. There is no IPv6 behind 
 
 Every name carries an id derived from the real path of the lab's directory, so a lab's resources
 can be found by name alone, and labs never collide. Interface names are unique on the whole machine,
-because the sockets of userspace WireGuard lie in one directory for all namespaces.
+because the sockets of userspace WireGuard are in one directory for all namespaces.
 """
 
 import base64
@@ -84,11 +84,11 @@ class NatGroup:
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """A host's place on the underlay: four interfaces, two veth pairs."""
+    """A host's connection to the underlay: four interfaces, two veth pairs."""
 
     host: str  # inside the host's namespace
     near: str  # its other end; on the bridge while delay and loss are 0
-    outer: str  # where the relay sends what it read from ``near``
+    outer: str  # where the relay sends the frames that it read from ``near``
     inner: str  # the other end of ``outer``; on the bridge while there is delay or loss
 
 
@@ -145,7 +145,7 @@ class Agent(Host):
 
 @dataclass(frozen=True, slots=True)
 class Paths:
-    """Where a lab keeps its files. Sockets lie under /run: their paths must stay short."""
+    """Where a lab keeps its files. Sockets are under /run: their paths must stay short."""
 
     directory: Path
     run: Path
@@ -249,16 +249,16 @@ def plan(
     numbers = {f"a{number}": number for number in range(1, agents + 1)}
     for name, count in Counter(name for group in nats for name in group.agents).items():
         if name not in numbers or count > 1:
-            why = "twice" if name in numbers else f"there are {agents} agents"
-            raise ConfigError(f"--nat {name}: {why}")
+            reason = "twice" if name in numbers else f"there are {agents} agents"
+            raise ConfigError(f"--nat {name}: {reason}")
     lab = lab_id(directory)
     routers: list[Router] = []
-    places: dict[int, tuple[Nat, Router | None]] = {}
+    nat_by_agent: dict[int, tuple[Nat, Router | None]] = {}
     for group in nats:
         members = [numbers[name] for name in group.agents]
         routers += _routers(lab, members[0], group.kind)
         router = None if group.kind is Nat.FIREWALL else routers[-1]
-        places |= dict.fromkeys(members, (group.kind, router))
+        nat_by_agent |= dict.fromkeys(members, (group.kind, router))
     return Topology(
         id=lab,
         paths=paths(directory),
@@ -266,7 +266,7 @@ def plan(
         bridge=f"{interface_prefix(lab)}br",
         servers=tuple(_server(lab, number) for number in range(1, servers + 1)),
         agents=tuple(
-            _agent(lab, name, number, *places.get(number, (None, None)))
+            _agent(lab, name, number, *nat_by_agent.get(number, (None, None)))
             for name, number in numbers.items()
         ),
         bare=tuple(
@@ -359,5 +359,5 @@ def _addresses(agent: int, router: Router | None) -> tuple[IPv4Interface | IPv6I
 
 def _interfaces(last: int) -> tuple[IPv4Interface | IPv6Interface, ...]:
     # IPv6 has the decimal digits of the IPv4 address: 192.0.2.11 is 2001:db8:6::11.
-    four = IPv4Interface((UNDERLAY4[last], UNDERLAY4.prefixlen))
-    return four, IPv6Interface(f"{UNDERLAY6.network_address}{last}/{UNDERLAY6.prefixlen}")
+    ipv4 = IPv4Interface((UNDERLAY4[last], UNDERLAY4.prefixlen))
+    return ipv4, IPv6Interface(f"{UNDERLAY6.network_address}{last}/{UNDERLAY6.prefixlen}")

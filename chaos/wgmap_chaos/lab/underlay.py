@@ -108,7 +108,7 @@ def attach_script(topology: Topology, *, relayed: bool) -> str:
 
 
 class Underlay:
-    """Makes and changes the underlay of one lab."""
+    """Creates and changes the underlay of one lab."""
 
     def __init__(self, topology: Topology, lock: int) -> None:
         """``lock`` is the descriptor of the lab's lock, which the caller holds."""
@@ -117,7 +117,7 @@ class Underlay:
         self._control = RelayControl(topology.paths.socket(RELAY_NAME))
 
     def make(self) -> None:
-        """Make everything but the relay; raises LabError."""
+        """Create everything but the relay; raises LabError."""
         topology = self._topology
         self._ip(["ip", "-batch", "-"], namespaces_script(topology))
         # If a test gives the bridge an address, its ports must not answer ARP for it.
@@ -145,7 +145,7 @@ class Underlay:
             return Quality()
 
     def set(self, quality: Quality) -> None:
-        """Change delay and loss; frames under way may be lost. Raises LabError."""
+        """Change delay and loss; frames in transit may be lost. Raises LabError."""
         if quality.perfect and not self.detours():
             self._remove_relay()
         else:
@@ -170,7 +170,7 @@ class Underlay:
         if extra_ms:
             others.append(Detour(*path, extra_ms))
             self._relay(self.quality())
-        if self._alive():
+        if self._is_relay_running():
             self._control.divert(others)
         if not others:
             self.set(self.quality())
@@ -181,18 +181,18 @@ class Underlay:
         return address
 
     def _relay(self, quality: Quality) -> None:
-        if self._alive():
+        if self._is_relay_running():
             self._control.set(quality)
         else:
             self._start_relay(quality)
         self._attach(relayed=True)
 
     def _remove_relay(self) -> None:
-        if self._alive():
+        if self._is_relay_running():
             self._control.set(Quality())
             self._drain()
         self._attach(relayed=False)
-        if self._alive():
+        if self._is_relay_running():
             self._control.stop()
 
     def _drain(self) -> None:
@@ -201,7 +201,7 @@ class Underlay:
         while self._control.status().queued and time.monotonic() < end:
             time.sleep(0.01)
 
-    def _alive(self) -> bool:
+    def _is_relay_running(self) -> bool:
         try:
             self._control.status()
         except RelayError:
@@ -223,15 +223,15 @@ class Underlay:
         log = topology.paths.log(RELAY_NAME)
         daemon = shell.Daemon(shell.inside(topology.netns, argv), log)
         Deadline(START_S).wait(
-            lambda: self._came_up(daemon), lambda: f"the relay answers\n{shell.tail(log)}"
+            lambda: self._has_started(daemon), lambda: f"the relay answers\n{shell.tail(log)}"
         )
         self._control.set(quality)
 
-    def _came_up(self, daemon: shell.Daemon) -> bool:
+    def _has_started(self, daemon: shell.Daemon) -> bool:
         if daemon.exit_code() is not None:
             log = self._topology.paths.log(RELAY_NAME)
             raise LabError(f"the relay ended at once\n{shell.tail(log)}")
-        return self._alive()
+        return self._is_relay_running()
 
     def _attach(self, *, relayed: bool) -> None:
         script = attach_script(self._topology, relayed=relayed)

@@ -56,7 +56,9 @@ def latencies(history: History) -> list[Latency]:
             (call.ended - call.begun) * 1e3 for call in calls if call.ended is not None
         )
         if durations:
-            quantiles = tuple(durations[math.ceil(q * len(durations)) - 1] for q in QUANTILES)
+            quantiles = tuple(
+                durations[math.ceil(quantile * len(durations)) - 1] for quantile in QUANTILES
+            )
             rows.append(Latency(op, len(calls), len(calls) - len(durations), quantiles))
     return rows
 
@@ -73,12 +75,12 @@ def rates(calls: Iterable[Call], begun: float, step_s: float) -> list[tuple[floa
 
 def gaps(history: History) -> list[Gap]:
     """Return the outages of each fault that ran alone; simultaneous ones cannot be told apart."""
-    answers = {op: sorted(_ends(history, op)) for op in CLIENT_OPS}
+    answers = {op: sorted(_answer_times(history, op)) for op in CLIENT_OPS}
     alone = [fault for fault in history.faults if _is_alone(fault, history.faults)]
     return [_gap(history, fault, answers) for fault in alone]
 
 
-def _ends(history: History, op: Op) -> Iterator[float]:
+def _answer_times(history: History, op: Op) -> Iterator[float]:
     """Yield the times of answers; only those to the probes, if the run had probes."""
     for call in history.of(op, Outcome.OK):
         if call.ended is not None and (call.who.startswith("p") or not history.run.probes):
@@ -99,26 +101,30 @@ def _gap(history: History, fault: Fault, answers: dict[Op, list[float]]) -> Gap:
     until = min(fault.healed + AFTER_S, *later, math.inf)
     begun = [event for event in history.contacts if since <= event.begun <= fault.healed]
     slowest = [math.inf if event.duration_s is None else event.duration_s for event in begun]
-    silences = [_silence(flow, since, until) for flow in history.flows]
+    silences = [_longest_loss_s(flow, since, until) for flow in history.flows]
     late = [event.by_s for event in history.lates if since <= event.at <= until]
     return Gap(
         fault.name,
         max(late, default=0.0),
-        _longest(answers[Op.LOOKUP], since, until),
-        _longest(answers[Op.REGISTER], since, until),
-        _longest(answers[Op.REFRESH], since, until),
+        _longest_outage_s(answers[Op.LOOKUP], since, until),
+        _longest_outage_s(answers[Op.REGISTER], since, until),
+        _longest_outage_s(answers[Op.REFRESH], since, until),
         max(slowest, default=None),
         max(silences, default=None),
     )
 
 
-def _longest(times: Sequence[float], since: float, until: float) -> float | None:
+def _longest_outage_s(times: Sequence[float], since: float, until: float) -> float | None:
     """Return the longest time without an answer that overlaps a span."""
-    spans = [b - a for a, b in itertools.pairwise(times) if b > since and a < until]
+    spans = [
+        following - earlier
+        for earlier, following in itertools.pairwise(times)
+        if following > since and earlier < until
+    ]
     return max(spans, default=None)
 
 
-def _silence(flow: Flow, since: float, until: float) -> float:
+def _longest_loss_s(flow: Flow, since: float, until: float) -> float:
     """Return the duration in seconds of the longest burst of losses that overlaps a span.
 
     The time between echoes would mislead, because the sender itself may be starved of CPU.
@@ -144,8 +150,8 @@ def summaries(all_gaps: Iterable[Gap]) -> list[Summary]:
 
 
 def _summary(name: str, occurrences: Sequence[Gap]) -> Summary:
-    summed: dict[str, tuple[float, float] | None] = {}
+    columns: dict[str, tuple[float, float] | None] = {}
     for column in ("late", "lookups", "registers", "refreshes", "contacts", "flows"):
         values = [value for gap in occurrences if (value := getattr(gap, column)) is not None]
-        summed[column] = (statistics.median(values), max(values)) if values else None
-    return Summary(name, len(occurrences), summed)
+        columns[column] = (statistics.median(values), max(values)) if values else None
+    return Summary(name, len(occurrences), columns)

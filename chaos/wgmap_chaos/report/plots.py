@@ -35,8 +35,10 @@ def _faults(history: History, axes: Axes, *, named: bool) -> None:
         axes.axvspan(since, until, color="tab:red" if fault.data else "tab:orange", alpha=0.18)
         if named and len(history.faults) <= _MAX_LABELS:
             height = 0.98 - 0.12 * (number % 2)
-            place = axes.get_xaxis_transform()
-            axes.text(since, height, fault.name, transform=place, rotation=90, va="top", fontsize=7)
+            transform = axes.get_xaxis_transform()
+            axes.text(
+                since, height, fault.name, transform=transform, rotation=90, va="top", fontsize=7
+            )
 
 
 def _rates(history: History, axes: Axes) -> None:
@@ -50,9 +52,9 @@ def _rates(history: History, axes: Axes) -> None:
 def _times(history: History, axes: Axes) -> None:
     for op, color in OPS.items():
         calls = [call for call in history.of(op, Outcome.OK) if call.ended is not None]
-        x = [call.begun - history.run.begun for call in calls]
-        y = [(call.ended - call.begun) * 1e3 for call in calls if call.ended is not None]
-        axes.plot(x, y, ".", markersize=2, color=color, label=op.value)
+        times = [call.begun - history.run.begun for call in calls]
+        latencies_ms = [(call.ended - call.begun) * 1e3 for call in calls if call.ended is not None]
+        axes.plot(times, latencies_ms, ".", markersize=2, color=color, label=op.value)
     axes.set_yscale("log")
     axes.set_ylabel("answered after (ms)")
 

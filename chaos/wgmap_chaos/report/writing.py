@@ -14,8 +14,8 @@ from wgmap_chaos.report.ledger import Entry
 PAGE = "report.html"
 SUMMARY = "summary.md"
 PLOT = "over-time.png"
-Table = Sequence[Sequence[str]]  # the first row is the head
-MAX_SHOWN = 20  # of one checker
+Table = Sequence[Sequence[str]]  # the first row is the header
+MAX_SHOWN = 20  # violations of one checker
 _STYLE = (
     "body{font:15px sans-serif;max-width:1200px;margin:2em auto;padding:0 1em}"
     "table{border-collapse:collapse;margin:1em 0}td,th{border:1px solid #bbb;padding:.3em .6em;"
@@ -26,7 +26,7 @@ _STYLE = (
 
 def write(history: History, results: Sequence[Result], out: Path) -> None:
     """Write page, summary and plot into a directory; raises OSError."""
-    from wgmap_chaos.report import plots  # noqa: PLC0415  # half a second that only this needs
+    from wgmap_chaos.report import plots  # noqa: PLC0415  # slow, and only needed here
 
     plots.over_time(history, out / PLOT)
     ledger.write(out / ledger.NAME, ledger.entry(history, results))
@@ -41,7 +41,7 @@ def gap_table(entries: Iterable[Entry]) -> str:
 
 def run_table(entries: Iterable[Entry]) -> str:
     """Return the parameters and verdict of each run, as a Markdown table."""
-    head = (
+    header = (
         "commit",
         "seed",
         "servers",
@@ -52,7 +52,7 @@ def run_table(entries: Iterable[Entry]) -> str:
         "calls",
         "verdict",
     )
-    return _as_markdown([head, *map(_run_row, entries)])
+    return _as_markdown([header, *map(_run_row, entries)])
 
 
 def _run_row(entry: Entry) -> Sequence[str]:
@@ -75,7 +75,7 @@ def _results(results: Sequence[Result]) -> Table:
 
 
 def _latencies(history: History) -> Table:
-    head = ("call", "calls", "unanswered", "median", "90 %", "99 %", "worst")
+    header = ("call", "calls", "unanswered", "median", "90 %", "99 %", "worst")
     rows = [
         (
             latency.op.value,
@@ -85,11 +85,11 @@ def _latencies(history: History) -> Table:
         )
         for latency in figures.latencies(history)
     ]
-    return [head, *rows]
+    return [header, *rows]
 
 
 def _gaps(gaps: Iterable[figures.Gap]) -> Table:
-    head = (
+    header = (
         "fault",
         "times",
         "client late",
@@ -103,10 +103,10 @@ def _gaps(gaps: Iterable[figures.Gap]) -> Table:
         (summary.fault, f"{summary.times}", *(_pair(value) for value in summary.gaps.values()))
         for summary in figures.summaries(gaps)
     ]
-    return [head, *rows]
+    return [header, *rows]
 
 
-def _broken(results: Sequence[Result]) -> list[str]:
+def _violations(results: Sequence[Result]) -> list[str]:
     return [f"{result.checker}: {text}" for result in results for text in result.broken[:MAX_SHOWN]]
 
 
@@ -120,27 +120,27 @@ def _ms(value: float) -> str:
     return f"{value:.0f} ms" if value < 1000 else f"{value / 1000:.1f} s"
 
 
-def _s(value: float) -> str:
+def _seconds(value: float) -> str:
     return "never" if math.isinf(value) else f"{value:.2f}"
 
 
 def _pair(value: tuple[float, float] | None) -> str:
-    return "" if value is None else f"{_s(value[0])} / {_s(value[1])}"
+    return "" if value is None else f"{_seconds(value[0])} / {_seconds(value[1])}"
 
 
-GAPS_MEAN = (
+GAPS_LEGEND = (
     "Faults that came alone, in seconds: median / worst. Lookups, registers, refreshes: the longest"
     " time without an answer to anybody that overlaps the fault; the probes call at fixed"
     " intervals, and how late they were themselves comes first. First contacts: the slowest that"
     " was begun in it. Data flows: the longest run of lost packets."
 )
 
-# Forms
+# Output formats
 
 
 def _as_markdown(table: Table) -> str:
-    head, *rows = table
-    lines = [_row(head), "|" + "---|" * len(head), *map(_row, rows)]
+    header, *rows = table
+    lines = [_row(header), "|" + "---|" * len(header), *map(_row, rows)]
     return "\n".join(lines) + "\n"
 
 
@@ -149,7 +149,7 @@ def _row(cells: Sequence[str]) -> str:
 
 
 def _markdown(history: History, results: Sequence[Result]) -> str:
-    broken = "".join(f"- {text}\n" for text in _broken(results))
+    broken = "".join(f"- {text}\n" for text in _violations(results))
     return "\n".join(
         [
             f"# {_title(history)}\n",
@@ -160,7 +160,7 @@ def _markdown(history: History, results: Sequence[Result]) -> str:
             "## Latencies\n",
             _as_markdown(_latencies(history)),
             "## Failover\n",
-            f"{GAPS_MEAN}\n",
+            f"{GAPS_LEGEND}\n",
             _as_markdown(_gaps(figures.gaps(history))),
         ]
     )
@@ -168,7 +168,7 @@ def _markdown(history: History, results: Sequence[Result]) -> str:
 
 def _page(history: History, results: Sequence[Result], picture: bytes) -> str:
     title = html.escape(_title(history))
-    broken = "".join(f"<li>{html.escape(text)}</li>" for text in _broken(results))
+    broken = "".join(f"<li>{html.escape(text)}</li>" for text in _violations(results))
     image = base64.b64encode(picture).decode()
     parts = [
         f"<!doctype html><meta charset=utf-8><title>{title}</title><style>{_STYLE}</style>",
@@ -178,15 +178,15 @@ def _page(history: History, results: Sequence[Result], picture: bytes) -> str:
         f'<img alt="over time" src="data:image/png;base64,{image}">',
         "<h2>Latencies</h2>",
         _as_html(_latencies(history)),
-        f"<h2>Failover</h2><p>{GAPS_MEAN}</p>",
+        f"<h2>Failover</h2><p>{GAPS_LEGEND}</p>",
         _as_html(_gaps(figures.gaps(history))),
     ]
     return "\n".join(parts) + "\n"
 
 
 def _as_html(table: Table) -> str:
-    head, *rows = table
-    lines = ["<tr>" + "".join(f"<th>{html.escape(cell)}</th>" for cell in head) + "</tr>"]
+    header, *rows = table
+    lines = ["<tr>" + "".join(f"<th>{html.escape(cell)}</th>" for cell in header) + "</tr>"]
     for row in rows:
         cells = "".join(
             f'<td class="{html.escape(cell) if cell in ("held", "BROKEN") else ""}">'

@@ -22,13 +22,13 @@ AUTHORITATIVE_TIMEOUT_S = 30.0  # for all EIDs together; a broken server would t
 
 
 async def settle(
-    lab: Lab, healed: float, promised_s: float, record: Callable[[Record], None]
+    lab: Lab, healed: float, converge_s: float, record: Callable[[Record], None]
 ) -> None:
     """Wait for each condition, and record how long after ``healed`` it became true."""
 
     async def wait(condition: str, find_problem: Callable[[], Awaitable[str]]) -> None:
         problem = "not looked at"
-        while now() - healed < WAIT_FACTOR * promised_s:
+        while now() - healed < WAIT_FACTOR * converge_s:
             problem = await find_problem()
             if not problem:
                 record(Settled(what=condition, duration_s=now() - healed))
@@ -42,12 +42,12 @@ async def settle(
 
 
 def _conditions(lab: Lab) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
-    """Yield each condition's name, and a function that describes a problem or returns none."""
+    """Yield each condition's name, and a function that describes its problem, if any."""
     yield "the servers are authoritative and hold the same", lambda: _compare_servers(lab)
     for name in lab.agent_names:
         yield f"{name} is known where it is", partial(lab.mapping_problem, name)
     for source, target in itertools.permutations(lab.agent_names, 2):
-        yield f"{source} reaches {target}", partial(_reaches, lab, source, target)
+        yield f"{source} reaches {target}", partial(_ping_problem, lab, source, target)
 
 
 async def _compare_servers(lab: Lab) -> str:
@@ -61,7 +61,7 @@ async def _compare_servers(lab: Lab) -> str:
     return "" if len(states) == 1 else f"states {states}"
 
 
-async def _reaches(lab: Lab, source: str, target: str) -> str:
+async def _ping_problem(lab: Lab, source: str, target: str) -> str:
     netns = lab.agent(source).netns
     eids = lab.agent(target).eids
     for eid in eids:
@@ -70,7 +70,7 @@ async def _reaches(lab: Lab, source: str, target: str) -> str:
     return ""
 
 
-async def finals(
+async def record_final_state(
     lab: Lab, client: SimulatedClient, eids: Sequence[IPAddress], record: Callable[[Record], None]
 ) -> None:
     """Record each server's state, and its responder's answer for each EID.
@@ -80,7 +80,7 @@ async def finals(
     answers = {}
     peers = {}
     for name in lab.server_names:
-        answers[name] = await _numbers(name, client, eids, record)
+        answers[name] = await _registration_numbers(name, client, eids, record)
         peers[name] = await lab.get(name, "/v1/peers")
         if peers[name] is None:
             raise LabError(f"{name} does not say who its peers are")
@@ -117,19 +117,19 @@ async def _final_digests(lab: Lab) -> dict[str, tuple[int, str]]:
     return digests
 
 
-async def _numbers(
+async def _registration_numbers(
     server: str,
     client: SimulatedClient,
     eids: Sequence[IPAddress],
     record: Callable[[Record], None],
 ) -> dict[str, int]:
     """Look every EID up at one server, retrying until the answer is authoritative."""
-    gate = asyncio.Semaphore(MAX_CONCURRENT)
+    semaphore = asyncio.Semaphore(MAX_CONCURRENT)
     end = now() + AUTHORITATIVE_TIMEOUT_S
 
     async def ask(eid: IPAddress) -> Call | None:
         for _ in range(MAX_ATTEMPTS):
-            async with gate:
+            async with semaphore:
                 if now() > end:
                     return None
                 call = await client.ask(eid, Op.LOOKUP, only=server)

@@ -1,4 +1,4 @@
-"""The course of one run: bring the lab up, start workloads, inject faults, record the recovery."""
+"""Runs a scenario: starts the lab and the workloads, injects faults, and records the recovery."""
 
 import asyncio
 import os
@@ -24,15 +24,15 @@ from wgmap_chaos.lab.topology import Nat
 from wgmap_chaos.run import convergence
 from wgmap_chaos.run.injector import Injector
 from wgmap_chaos.run.scenario import Scenario
-from wgmap_chaos.run.watch import Watch, logged
-from wgmap_chaos.workloads import agents, flow_process, place, probes
+from wgmap_chaos.run.watch import Watch, find_tracebacks
+from wgmap_chaos.workloads import agents, client_host, flow_process, probes
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
 from wgmap_chaos.workloads.hostile import HostilePeers
 from wgmap_chaos.workloads.operators import Operators
 from wgmap_chaos.workloads.replication import Digests, Writes
 
-STALENESS_S = 1.0  # the servers' default
+STALENESS_S = 1.0  # the servers' default staleness bound
 THREADS = 48  # most of them only wait for I/O
 
 
@@ -42,31 +42,31 @@ def run(scenario: Scenario, out: Path, command: str) -> Path:
     ``command`` is recorded as the way to repeat it. Raises ConfigError for an impossible scenario,
     and LabError if the run itself fails.
     """
-    _kinds(scenario)  # Reject an impossible scenario before the lab comes up.
+    _fault_types(scenario)  # Reject an impossible scenario before the lab comes up.
     out.mkdir(parents=True, exist_ok=True)
     with interruptible(), _lab(out, scenario) as lab:
-        netns = place.make(lab.plan)
+        netns = client_host.create(lab.plan)
         with file.Recorder(out / file.NAME) as recorder:
-            chaos = _Run(scenario, lab, netns, recorder)
+            chaos_run = _Run(scenario, lab, netns, recorder)
             try:
-                interruption.run(chaos.run(command))
+                interruption.run(chaos_run.run(command))
             except ExceptionGroup as group:
                 raise _merge_errors(group) from group
     return out / file.NAME
 
 
-def _kinds(scenario: Scenario) -> list[FaultType]:
-    sizes = scenario.run
-    nats = sum(group.kind is not Nat.FIREWALL for group in sizes.nat)
-    return catalogue.choose(scenario.faults.kinds, sizes.servers, sizes.agents, nats)
+def _fault_types(scenario: Scenario) -> list[FaultType]:
+    settings = scenario.run
+    nats = sum(group.kind is not Nat.FIREWALL for group in settings.nat)
+    return catalogue.choose(scenario.faults.kinds, settings.servers, settings.agents, nats)
 
 
 def _merge_errors(group: ExceptionGroup) -> Exception:
     """Merge a group of WgmapErrors into one; return any other group unchanged."""
-    readable, others = group.split(WgmapError)
-    if readable is None or others is not None:
+    expected, unexpected = group.split(WgmapError)
+    if expected is None or unexpected is not None:
         return group
-    return LabError("; ".join(str(error) for error in _leaves(readable)))
+    return LabError("; ".join(str(error) for error in _leaves(expected)))
 
 
 def _leaves(group: BaseExceptionGroup) -> Iterator[BaseException]:
@@ -79,16 +79,16 @@ def _leaves(group: BaseExceptionGroup) -> Iterator[BaseException]:
 
 @contextmanager
 def _lab(out: Path, scenario: Scenario) -> Iterator[Lab]:
-    """Run a lab with adjustable wall clocks and a second release; copy its logs to ``out``."""
-    sizes = scenario.run
+    """Run a lab with adjustable wall clocks and a release to upgrade to; copy logs to ``out``."""
+    settings = scenario.run
     with tempfile.TemporaryDirectory(prefix="wgmap-chaos-") as name:
         directory = Path(name)
-        releases.make_other(directory / releases.DIRECTORY, sizes.upgrade_from)
+        releases.make_other(directory / releases.DIRECTORY, settings.upgrade_from)
         lab = Lab(
             directory,
-            servers=sizes.servers,
-            agents=sizes.agents,
-            nats=sizes.nat,
+            servers=settings.servers,
+            agents=settings.agents,
+            nats=settings.nat,
             environments=wallclock.environments(wallclock.build(directory)),
         )
         try:
@@ -108,7 +108,7 @@ class _Run:
         self._recorder = recorder
         self._record = recorder.add
         self._lab = lab
-        self._servers = place.servers(self._lab.file)
+        self._servers = client_host.servers(self._lab.file)
         load = scenario.load
         rates = Rates(load.registers, load.lookups, load.refreshes, load.askers)
         self._fleet = Fleet(rates, self._rng("fleet"), self._record)
@@ -132,11 +132,11 @@ class _Run:
                 async with self._probing(), self._load():
                     await asyncio.sleep(self._scenario.run.warm_s)
                     await self._injector().run(self._scenario.run.minutes * 60)
-                    healed = now()
-                promised_s = self._scenario.bounds.converge_s
+                    healed_at = now()
+                converge_s = self._scenario.bounds.converge_s
                 await asyncio.gather(
-                    convergence.settle(self._lab, healed, promised_s, self._record),
-                    self._hostile.settle(promised_s),
+                    convergence.settle(self._lab, healed_at, converge_s, self._record),
+                    self._hostile.settle(converge_s),
                 )
         finally:
             watch.cancel()
@@ -144,8 +144,8 @@ class _Run:
         eids = [client.identity.eid for client in clients]
         if self._probes is not None:
             eids += [probe.eid for probe in probes.identities()]
-        await convergence.finals(self._lab, self._fleet.clients[0], eids, self._record)
-        for record in logged(self._lab):
+        await convergence.record_final_state(self._lab, self._fleet.clients[0], eids, self._record)
+        for record in find_tracebacks(self._lab):
             self._record(record)
         for client in clients:
             client.close()
@@ -169,10 +169,15 @@ class _Run:
         )
 
     def _injector(self) -> Injector:
-        kinds = _kinds(self._scenario)
+        fault_types = _fault_types(self._scenario)
         section = self._scenario.faults
         return Injector(
-            self._lab, kinds, section, self._rng("faults"), self._record, self._update_server_keys
+            self._lab,
+            fault_types,
+            section,
+            self._rng("faults"),
+            self._record,
+            self._update_server_keys,
         )
 
     def _client(self, number: int) -> SimulatedClient:
@@ -180,17 +185,17 @@ class _Run:
         return SimulatedClient(identity(number), self._netns, self._servers, rng, self._record)
 
     def _update_server_keys(self) -> None:
-        self._servers = place.servers(self._lab.file)
+        self._servers = client_host.servers(self._lab.file)
         for client in (*self._fleet.clients, *self._fleet.retired):
-            client.know(self._servers)
-        self._hostile.know(self._servers)
+            client.set_servers(self._servers)
+        self._hostile.set_servers(self._servers)
         if self._probes is not None:
-            self._probes.know(self._servers)
+            self._probes.set_servers(self._servers)
 
     async def _enrol(self) -> None:
         clients = [self._client(number) for number in range(self._scenario.load.clients)]
-        peers = [place.enrolment(client.identity) for client in clients]
-        await asyncio.to_thread(place.enrol, self._lab.file.servers[0], peers)
+        peers = [client_host.enrolment(client.identity) for client in clients]
+        await asyncio.to_thread(client_host.enrol, self._lab.file.servers[0], peers)
         for client in clients:
             self._fleet.add(client)
 
@@ -205,8 +210,8 @@ class _Run:
         plan = probes.Plan(self._netns, str(path), load.probes, self._scenario.run.seed)
         self._probes, peers = await probes.Probes.start(plan)
         try:
-            await asyncio.to_thread(place.enrol, self._lab.file.servers[0], peers)
-            self._probes.know(self._servers)
+            await asyncio.to_thread(client_host.enrol, self._lab.file.servers[0], peers)
+            self._probes.set_servers(self._servers)
             yield
         finally:
             await self._probes.end()
@@ -249,7 +254,7 @@ class _Run:
 def commit() -> str:
     """Return the commit of this checkout, marked if it has uncommitted changes."""
     argv = ["git", "describe", "--always", "--dirty", "--abbrev=9"]
-    done = subprocess.run(
+    result = subprocess.run(
         argv, cwd=Path(__file__).parent, capture_output=True, text=True, check=False
     )
-    return done.stdout.strip()
+    return result.stdout.strip()

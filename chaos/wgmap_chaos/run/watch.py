@@ -15,7 +15,7 @@ from wgmap_chaos.lab.lab import Lab
 POLL_INTERVAL_S = 1.0
 POLLS_PER_SAMPLE = 5
 _ERROR_MARKERS = ("Traceback (most recent call last)", "was never retrieved", "ResourceWarning")
-_MAX_LOGGED = 20  # of one log
+_MAX_LOGGED = 20  # tracebacks from one log
 
 
 class Watch:
@@ -71,25 +71,25 @@ class Watch:
         for (host, role), pid in pids.items():
             with suppress(psutil.Error):
                 process = psutil.Process(pid)
-                mb = process.memory_info().rss / 1e6
+                rss_mb = process.memory_info().rss / 1e6
                 fds = process.num_fds()
-                self._record(Sample(at=time, host=host, role=role, pid=pid, rss_mb=mb, fds=fds))
+                self._record(Sample(at=time, host=host, role=role, pid=pid, rss_mb=rss_mb, fds=fds))
 
 
-def logged(lab: Lab) -> Iterator[Logged]:
+def find_tracebacks(lab: Lab) -> Iterator[Logged]:
     """Yield every traceback in the daemons' logs, with its last line."""
     logs = lab.paths.logs
     for path in sorted(logs.glob("*.log")):
         lines = path.read_text(errors="replace").splitlines()
-        for number in [n for n, line in enumerate(lines) if _is_error(line)][:_MAX_LOGGED]:
-            yield Logged(host=path.stem, text=_ending(lines, number))
+        for number in [index for index, line in enumerate(lines) if _is_error(line)][:_MAX_LOGGED]:
+            yield Logged(host=path.stem, text=_summarize_traceback(lines, number))
 
 
 def _is_error(line: str) -> bool:
-    return any(word in line for word in _ERROR_MARKERS)
+    return any(marker in line for marker in _ERROR_MARKERS)
 
 
-def _ending(lines: list[str], number: int) -> str:
+def _summarize_traceback(lines: list[str], number: int) -> str:
     """Join the first line of a traceback with its last, which names the exception."""
     for line in lines[number + 1 :]:
         if line and not line.startswith(" "):

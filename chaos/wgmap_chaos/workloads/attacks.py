@@ -71,7 +71,7 @@ class Datagram(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Knowledge:
-    """What a hostile peer was enrolled with, and what it knows of others."""
+    """A hostile peer's own enrolment, and its knowledge of other hosts."""
 
     name: str
     control: IPv6Address
@@ -97,7 +97,7 @@ class Attacker:
         self._notifications = deque([MapNotify(0, ())], maxlen=REMEMBERED)
         self._nonce = 0  # of the last registration
         self._lookups = 0
-        self._hosts = 0  # addresses that it has registered
+        self._hosts = 0  # the number of addresses that it has registered
 
     def notified(self, notification: MapNotify) -> None:
         """Remember a Map-Notify, to acknowledge it later or to use its nonce."""
@@ -133,7 +133,7 @@ class Attacker:
         return self._pick(attacks)()
 
     def hide(self) -> Iterator[Datagram]:
-        """Register what makes the servers' view differ from the agents', to outlive revocation."""
+        """Try to outlive a revocation: register a mapping that differs from the agents' copy."""
         previous = self.key
         self.key = self._any_key()
         if self.key == previous:
@@ -239,9 +239,14 @@ class Attacker:
         return Locator(self.knowledge.underlay, port, self.key)
 
     def _odd_locator(self) -> Locator:
-        known = self.knowledge
-        others = (known.control, *known.foreign_endpoints, *known.victims, *ODD_ADDRESSES)
-        address = self._pick(others) if self._number(4) == 1 else known.underlay
+        knowledge = self.knowledge
+        others = (
+            knowledge.control,
+            *knowledge.foreign_endpoints,
+            *knowledge.victims,
+            *ODD_ADDRESSES,
+        )
+        address = self._pick(others) if self._number(4) == 1 else knowledge.underlay
         private = self._pick(others) if self._number(4) == 1 else None
         return Locator(
             address,
@@ -276,8 +281,8 @@ class Attacker:
         return ip_network((subnet[self._number(256)], length), strict=False)
 
     def _any_address(self) -> IPAddress:
-        known = self.knowledge
+        knowledge = self.knowledge
         if self._number(2):
-            own = known.subnets[0]
-            return self._pick((own[0], own[-1], known.control, *ODD_ADDRESSES))
-        return self._pick(known.victims)
+            own = knowledge.subnets[0]
+            return self._pick((own[0], own[-1], knowledge.control, *ODD_ADDRESSES))
+        return self._pick(knowledge.victims)

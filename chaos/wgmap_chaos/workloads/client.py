@@ -45,7 +45,7 @@ class Identity:
 
     name: str
     eid: IPAddress
-    place: IPAddress  # the underlay address that it registers
+    underlay: IPAddress  # the address that it registers
     key: PrivateKey = field(default_factory=PrivateKey.generate)
 
     @property
@@ -90,11 +90,11 @@ class SimulatedClient:
         self._socket = socket_in(netns, socket.AF_INET)
         self._socket.bind(("0.0.0.0", 0))
         self._tunnels: dict[tuple[str, int], Tunnel] = {}
-        self._waiting: dict[int, _Pending] = {}
+        self._pending: dict[int, _Pending] = {}
         nonces = itertools.count(NOTIFIES | rng.getrandbits(62))
         self._lisp = LispClient(identity.control, nonces, MAX_NUMBER)
-        self._last = 0
-        self.know(servers)
+        self._last_number = 0
+        self.set_servers(servers)
         asyncio.get_running_loop().add_reader(self._socket, self._on_datagrams)
 
     def close(self) -> None:
@@ -102,7 +102,7 @@ class SimulatedClient:
         asyncio.get_running_loop().remove_reader(self._socket)
         self._socket.close()
 
-    def know(self, servers: Iterable[ServerEndpoint]) -> None:
+    def set_servers(self, servers: Iterable[ServerEndpoint]) -> None:
         """Set the map servers; tunnels to unchanged servers are kept."""
         old = self._tunnels
         self._tunnels = {}
@@ -115,16 +115,16 @@ class SimulatedClient:
     def broadcast(self, data: bytes) -> None:
         """Send a datagram through each tunnel, after a handshake where one is due."""
         for tunnel in self._tunnels.values():
-            tunnel.say(data)
+            tunnel.send(data)
 
     # Calls
 
     async def register(self) -> Call:
         """Register the next number."""
-        self._last += 1
-        number = self._last
+        self._last_number += 1
+        number = self._last_number
         assert number <= MAX_NUMBER, "a port has 16 bits"
-        locator = Locator(self.identity.place, number, self._data_key)
+        locator = Locator(self.identity.underlay, number, self._data_key)
         request = self._lisp.register(number, [self.identity.prefix], [locator])
         begun = now()
         response = await self._request(number, request, REGISTER_S)
@@ -170,22 +170,22 @@ class SimulatedClient:
             tunnel for tunnel in self._tunnels.values() if only in (None, tunnel.server.name)
         ]
         self._rng.shuffle(tunnels)
-        waiting = _Pending(asyncio.get_running_loop().create_future())
-        self._waiting[nonce] = waiting
+        pending = _Pending(asyncio.get_running_loop().create_future())
+        self._pending[nonce] = pending
         end = now() + timeout_s
         try:
-            tunnels[0].say(data)
-            pause = self._hedge_s
-            while (left := end - now()) > 0:
+            tunnels[0].send(data)
+            pause_s = self._hedge_s
+            while (remaining_s := end - now()) > 0:
                 with suppress(TimeoutError):
-                    answer = asyncio.shield(waiting.answer)
-                    return await asyncio.wait_for(answer, min(pause, left))
+                    answer = asyncio.shield(pending.answer)
+                    return await asyncio.wait_for(answer, min(pause_s, remaining_s))
                 for tunnel in tunnels:
-                    tunnel.say(data)
-                pause = RETRY_S
+                    tunnel.send(data)
+                pause_s = RETRY_S
         finally:
-            del self._waiting[nonce]
-            waiting.answer.cancel()
+            del self._pending[nonce]
+            pending.answer.cancel()
         return None
 
     # Packets
@@ -203,21 +203,21 @@ class SimulatedClient:
             except OSError:
                 continue  # an ICMP error of something sent before
             tunnel = self._tunnels.get(source)
-            message = None if tunnel is None else tunnel.hear(data)
+            message = None if tunnel is None else tunnel.receive(data)
             if tunnel is not None and message is not None:
-                self._take(tunnel, message)
+                self._on_message(tunnel, message)
 
-    def _take(self, tunnel: Tunnel, data: bytes) -> None:
+    def _on_message(self, tunnel: Tunnel, data: bytes) -> None:
         with suppress(CodecError):
             message = self._lisp.receive(data)
             if isinstance(message, Notification):
-                tunnel.say(message.ack)
+                tunnel.send(message.ack)
                 self._record_notification(tunnel, message.records)
             elif isinstance(message, MapReply):
                 self._complete(message.nonce, tunnel, message)
             elif isinstance(message, MapNotify):
                 # The current registration also answers every older one.
-                for number in [n for n in self._waiting if n <= message.nonce]:
+                for number in [nonce for nonce in self._pending if nonce <= message.nonce]:
                     self._complete(number, tunnel, message)
 
     def _record_notification(self, tunnel: Tunnel, records: Sequence[Record]) -> None:
@@ -234,9 +234,9 @@ class SimulatedClient:
             )
 
     def _complete(self, nonce: int, tunnel: Tunnel, message: MapReply | MapNotify) -> None:
-        waiting = self._waiting.get(nonce)
-        if waiting is not None and not waiting.answer.done():
-            waiting.answer.set_result((tunnel.server.name, message))
+        pending = self._pending.get(nonce)
+        if pending is not None and not pending.answer.done():
+            pending.answer.set_result((tunnel.server.name, message))
 
 
 def shown(records: Sequence[Record]) -> int:

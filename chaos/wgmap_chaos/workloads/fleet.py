@@ -12,8 +12,8 @@ from wgmap_chaos.history.records import Call, Op
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 
 FIRST_EID = IPv4Address("10.66.128.0")  # above those of the lab's agents
-# a placeholder: no agent has a tunnel to a simulated client
-FIRST_PLACE = IPv4Address("192.0.2.11")
+# The registered endpoints are placeholders: no agent has a tunnel to a simulated client.
+FIRST_UNDERLAY = IPv4Address("192.0.2.11")
 HOT = 8  # this many clients get HOT_SHARE of all calls, which makes calls on one EID overlap
 HOT_SHARE = 0.5
 RETIRED_SHARE = 0.1  # of the calls concern clients that are revoked, or about to be
@@ -32,7 +32,7 @@ class Rates:
 
 def identity(number: int) -> Identity:
     """Return a new simulated client's identity; EIDs and names are not used twice in a run."""
-    return Identity(f"l{number}", FIRST_EID + number, FIRST_PLACE + number % 200)
+    return Identity(f"l{number}", FIRST_EID + number, FIRST_UNDERLAY + number % 200)
 
 
 class Fleet:

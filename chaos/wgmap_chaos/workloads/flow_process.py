@@ -45,7 +45,10 @@ class Course(NamedTuple):
 
 def pairs(agents: list[str]) -> list[Pair]:
     """Return up to four flows: from each agent to the next, alternating the address family."""
-    return [Pair(a, b, number % 2) for number, (a, b) in enumerate(itertools.pairwise(agents))][:4]
+    return [
+        Pair(source, target, number % 2)
+        for number, (source, target) in enumerate(itertools.pairwise(agents))
+    ][:4]
 
 
 @asynccontextmanager
@@ -77,7 +80,7 @@ async def _establish(lab: Lab, pair: Pair, port: int) -> Course:
     return Course(pair, (source.netns, target.netns), str(target.eids[pair.family]), port)
 
 
-# In the process
+# In the worker process
 
 
 async def work(
@@ -101,7 +104,7 @@ def to_record(pair: Pair, packets: FlowRecord, begun: float) -> records.Flow:
     """Summarize a flow for the history."""
     lost = tuple(at for number, at in enumerate(packets.sent) if number not in packets.returned)
     arrivals = sorted(packets.returned.values())
-    gaps = tuple((a, b) for a, b in itertools.pairwise(arrivals) if b - a > GAP_S)
+    gaps = tuple((start, end) for start, end in itertools.pairwise(arrivals) if end - start > GAP_S)
     return records.Flow(
         name=pair.name,
         source=pair.source,

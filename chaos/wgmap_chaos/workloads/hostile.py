@@ -1,7 +1,7 @@
 """Hostile peers, one after another: each is enrolled, attacks for a while, and is revoked.
 
 They have real control tunnels, and WireGuard sessions with the agents that carry no packets.
-Meanwhile the data devices of the agents are dumped, to record what they hold for these peers.
+Meanwhile the data devices of the agents are dumped, to record their entries for these peers.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.workloads import place
+from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.attacks import Attacker, Datagram, Knowledge
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
 from wgmap_chaos.workloads.lisp import NONCE, message_type
@@ -41,11 +41,11 @@ CONNECT_INTERVAL_S = 0.55  # a tunnel initiates at most twice a second
 DUMP_INTERVAL_S = 1.0
 DUMP_TIMEOUT_S = 3.0
 NONE = "(none)"  # an empty field of ``wg show dump``
-LAST_HANDSHAKE = 4  # a column there
+LAST_HANDSHAKE = 4  # a column of that output
 
 
 class HostileClient(SimulatedClient):
-    """A simulated client that sends what an attacker generates."""
+    """A simulated client that sends the datagrams of an ``Attacker``."""
 
     def __init__(
         self,
@@ -69,11 +69,11 @@ class HostileClient(SimulatedClient):
             if port == LISP_PORT and message_type(data) == TYPE_MAP_REGISTER:
                 self._registered.add(data[NONCE])
             for _ in range(copies):
-                tunnel.say(data, port)
+                tunnel.send(data, port)
             self.sent += copies
             await asyncio.sleep(1 / rate)
 
-    def _take(self, tunnel: Tunnel, data: bytes) -> None:  # noqa: ARG002  # it answers nothing
+    def _on_message(self, tunnel: Tunnel, data: bytes) -> None:  # noqa: ARG002  # it answers nothing
         if message_type(data) != TYPE_MAP_NOTIFY:
             return
         message = decode(data)
@@ -84,7 +84,7 @@ class HostileClient(SimulatedClient):
 
 
 class HostilePeers:
-    """The workload."""
+    """Runs one hostile peer after another, and dumps the agents' data devices."""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class HostilePeers:
         seed: int,
         record: Callable[[Record], None],
     ) -> None:
-        """``netns``: where simulated clients live."""
+        """``netns`` is the namespace of the simulated clients."""
         self._lab = lab
         self._netns = netns
         self._servers = servers
@@ -107,14 +107,14 @@ class HostilePeers:
         self._subnet_owners: dict[IPNetwork, str] = {}
         self._stopped = asyncio.Event()
 
-    def know(self, servers: Sequence[ServerEndpoint]) -> None:
+    def set_servers(self, servers: Sequence[ServerEndpoint]) -> None:
         """Set the map servers."""
         self._servers = servers
         if self._client is not None:
-            self._client.know(servers)
+            self._client.set_servers(servers)
 
     def stop(self) -> None:
-        """Revoke the present peer, and enrol no other; call it once all faults are healed."""
+        """Revoke the current peer, and enrol no other; call it once all faults are healed."""
         self._stopped.set()
 
     async def run(self, rate: float) -> None:
@@ -122,10 +122,10 @@ class HostilePeers:
         if not rate:
             return
         async with asyncio.TaskGroup() as tasks:
-            lives = tasks.create_task(self._run_peers(rate))
-            while not lives.done():
+            peers_task = tasks.create_task(self._run_peers(rate))
+            while not peers_task.done():
                 await self._dump_all()
-                await asyncio.wait([lives], timeout=DUMP_INTERVAL_S)
+                await asyncio.wait([peers_task], timeout=DUMP_INTERVAL_S)
 
     async def settle(self, converge_s: float) -> None:
         """Dump the devices until none holds a hostile peer, or for ``converge_s``."""
@@ -143,7 +143,7 @@ class HostilePeers:
             if self._stopped.is_set():
                 return
             # Each peer has its own generator: how much its predecessor sent depends on timing.
-            rng = Random(f"hostile {number} {self._seed}")  # noqa: S311  # to be repeated
+            rng = Random(f"hostile {number} {self._seed}")  # noqa: S311  # must be reproducible
             life_s = rng.uniform(*LIFE_S) if number else FIRST_LIFE_S
             client = self._client = self._new_client(number, rng)
             try:
@@ -154,12 +154,12 @@ class HostilePeers:
 
     def _new_client(self, number: int, rng: Random) -> HostileClient:
         subnets = SUBNETS4[number % len(SUBNETS4)], SUBNETS6[number % len(SUBNETS6)]
-        identity = Identity(f"x{number}", subnets[0][0], place.ADDRESS)
+        identity = Identity(f"x{number}", subnets[0][0], client_host.ADDRESS)
         agents = self._lab.file.agents
         knowledge = Knowledge(
             name=identity.name,
             control=identity.control,
-            underlay=identity.place,
+            underlay=identity.underlay,
             subnets=subnets,
             victims=tuple(agent.eids[0] for agent in agents),
             foreign_endpoints=tuple(agent.underlay[0] for agent in agents),
@@ -230,15 +230,17 @@ class HostilePeers:
     async def _dump(self, agent: AgentEntry) -> bool:
         argv = shell.inside(agent.netns, ["wg", "show", agent.data_interface, "dump"])
         at = now()
-        with suppress(LabError):  # a fault has taken the device away
+        with suppress(LabError):  # a fault has removed the device
             text = await asyncio.to_thread(shell.run, argv, timeout_s=DUMP_TIMEOUT_S)
             device, *peers = (line.split("\t") for line in text.splitlines())
             self._learn(agent, device)
-            held = self._held(peers)
+            prefix_counts = self._count_prefixes(peers)
             keys = [PublicKey.parse(peer[0]) for peer in peers if peer[LAST_HANDSHAKE] != "0"]
             sessions = tuple(self._key_owners[key] for key in keys if key in self._key_owners)
-            self._record(DeviceDump(agent=agent.name, at=at, prefixes=held, sessions=sessions))
-            return not held
+            self._record(
+                DeviceDump(agent=agent.name, at=at, prefixes=prefix_counts, sessions=sessions)
+            )
+            return not prefix_counts
         return False
 
     def _learn(self, agent: AgentEntry, device: Sequence[str]) -> None:
@@ -252,16 +254,18 @@ class HostilePeers:
         if key not in self._foreign_keys:
             self._foreign_keys.append(key)
 
-    def _held(self, peers: Iterable[Sequence[str]]) -> dict[str, int]:
+    def _count_prefixes(self, peers: Iterable[Sequence[str]]) -> dict[str, int]:
         """Count the allowed IPs of each hostile peer in the lines of ``wg show dump``.
 
         A WireGuard peer is recognised by its key or by its prefixes, because keys may be borrowed.
         """
-        held = Counter[str]()
+        prefix_counts = Counter[str]()
         for key, _, _, allowed_ips, *_ in peers:
             if owner := self._key_owners.get(PublicKey.parse(key)):
-                held[owner] += 0
+                prefix_counts[owner] += 0
             for text in allowed_ips.split(",") if allowed_ips != NONE else ():
                 address = ip_network(text).network_address
-                held.update(name for net, name in self._subnet_owners.items() if address in net)
-        return dict(held)
+                prefix_counts.update(
+                    name for net, name in self._subnet_owners.items() if address in net
+                )
+        return dict(prefix_counts)

@@ -154,8 +154,8 @@ class Handshake:
         self._state = _State(self.peer, ephemeral)
         shared = _exchange(self._ephemeral, self.peer)
         static = self._state.seal(shared, bytes(self.own.public))
-        stamp = self._state.seal(_exchange(self._static, self.peer), _tai64n(self.at))
-        head = struct.pack("<B3xI", INITIATION, self.index) + ephemeral + static + stamp
+        timestamp = self._state.seal(_exchange(self._static, self.peer), _tai64n(self.at))
+        head = struct.pack("<B3xI", INITIATION, self.index) + ephemeral + static + timestamp
         self.message = head + _mac(self.peer, head) + bytes(16)
 
     def finish(self, response: bytes) -> Session:
@@ -191,16 +191,16 @@ def answer(own: PrivateKey, initiation: bytes, index: int) -> Answered:
     if len(initiation) != INITIATION_BYTES or initiation[0] != INITIATION:
         raise NoiseError("no initiation")
     (peer_index,) = struct.unpack_from("<I", initiation, 4)
-    theirs = initiation[8:40]
+    peer_ephemeral = initiation[8:40]
     static = initiation[40:88]
-    stamp = initiation[88:116]
+    timestamp = initiation[88:116]
     private = X25519PrivateKey.from_private_bytes(own.reveal())
-    state = _State(own.public, theirs)
-    initiator = PublicKey(state.open(_exchange(private, theirs), static))
-    state.open(_exchange(private, initiator), stamp)
+    state = _State(own.public, peer_ephemeral)
+    initiator = PublicKey(state.open(_exchange(private, peer_ephemeral), static))
+    state.open(_exchange(private, initiator), timestamp)
     own_ephemeral = X25519PrivateKey.generate()
     ephemeral = own_ephemeral.public_key().public_bytes_raw()
-    shared = (_exchange(own_ephemeral, public) for public in (theirs, initiator))
+    shared = (_exchange(own_ephemeral, public) for public in (peer_ephemeral, initiator))
     empty = state.responded(ephemeral, *shared).encrypt(bytes(12), b"", state.hash)
     head = struct.pack("<B3xII", RESPONSE, index, peer_index) + ephemeral + empty
     receiving, sending = state.ends()

@@ -9,7 +9,7 @@ from wgmap.clock import now
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_chaos.history.records import Call, Op, Outcome
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.workloads import place
+from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet
 from wgmap_cluster.cli.client import Client
@@ -56,7 +56,7 @@ class Operators:
     async def _enrol(self) -> None:
         peer = self._new_client(self._next_number)
         self._next_number += 1
-        body = place.enrolment(peer.identity)
+        body = client_host.enrolment(peer.identity)
         outcome = await self._perform(
             Op.ENROL, peer.identity.name, lambda client: client.change("POST", "/v1/peers", body)
         )

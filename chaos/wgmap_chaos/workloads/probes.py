@@ -24,15 +24,15 @@ from wgmap.wg.keys import PublicKey
 from wgmap_chaos.history.file import Recorder
 from wgmap_chaos.history.records import Call, Late, Op, Record
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.workloads import place, worker
+from wgmap_chaos.workloads import client_host, worker
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
-from wgmap_chaos.workloads.fleet import FIRST_EID, FIRST_PLACE
+from wgmap_chaos.workloads.fleet import FIRST_EID, FIRST_UNDERLAY
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
-ASKERS = 2
-ASKED = 8
-REGISTRARS = 40
-OFFSET = 1 << 14  # of their EIDs to those of the other simulated clients
+ASKERS = 2  # clients that send lookups
+ASKED = 8  # clients that are looked up
+REGISTRARS = 40  # clients that register in turn
+OFFSET = 1 << 14  # from their EIDs to those of the other simulated clients
 HEDGE_S = 0.05  # about as early as an agent hedges
 LATE_S = 0.02  # smaller delays are not recorded
 WARM_TRIES = 20
@@ -42,7 +42,7 @@ class Plan(NamedTuple):
     """The worker's parameters."""
 
     netns: str
-    out: str  # where its history goes
+    out: str  # the path of its history file
     rate: float  # calls of each kind per second
     seed: int
 
@@ -52,18 +52,18 @@ class Probes:
 
     def __init__(self, running: worker.Worker, path: Path) -> None:
         """Use ``start``."""
-        self._part = running
+        self._worker = running
         self.path = path
 
     @classmethod
     async def start(cls, plan: Plan) -> tuple["Probes", list[dict[str, object]]]:
-        """Start it; return it and the clients to enrol. Raises LabError."""
+        """Start the worker, and return its handle and the clients to enrol. Raises LabError."""
         running, peers = await worker.Worker.start(__name__, plan)
         return cls(running, Path(plan.out)), peers
 
-    def know(self, servers: Iterable[ServerEndpoint]) -> None:
-        """Send it the map servers; the first call starts the probing."""
-        self._part.say(
+    def set_servers(self, servers: Iterable[ServerEndpoint]) -> None:
+        """Send the worker the map servers; the first call starts the probing."""
+        self._worker.send(
             [
                 [server.name, *server.endpoint, str(server.key), str(server.control)]
                 for server in servers
@@ -71,17 +71,17 @@ class Probes:
         )
 
     async def end(self) -> None:
-        """End it; its history is complete then. Raises LabError."""
-        await self._part.end()
+        """Stop the worker, which completes its history. Raises LabError."""
+        await self._worker.end()
 
 
-# In the process
+# In the worker process
 
 
 def identities() -> list[Identity]:
     """Return the probes with new keys: askers, then looked-up peers, then registrars."""
     return [
-        Identity(f"p{number}", FIRST_EID + OFFSET + number, FIRST_PLACE + number % 200)
+        Identity(f"p{number}", FIRST_EID + OFFSET + number, FIRST_UNDERLAY + number % 200)
         for number in range(ASKERS + ASKED + REGISTRARS)
     ]
 
@@ -91,7 +91,7 @@ class Metronome:
 
     def __init__(self, record: Callable[[Record], None]) -> None:
         self._record = record
-        self._out: set[asyncio.Task[None]] = set()
+        self._pending: set[asyncio.Task[None]] = set()
         self.stopped = asyncio.Event()
 
     async def run(
@@ -107,9 +107,9 @@ class Metronome:
             if (late := now() - due) > LATE_S:
                 self._record(Late(who=f"probe of {op}", at=due, by_s=late))
             task = asyncio.create_task(self._work(call))
-            self._out.add(task)
-            task.add_done_callback(self._out.discard)
-        await asyncio.gather(*self._out)
+            self._pending.add(task)
+            task.add_done_callback(self._pending.discard)
+        await asyncio.gather(*self._pending)
 
     async def _work(self, call: Callable[[], Awaitable[Call]]) -> None:
         self._record(await call())
@@ -119,17 +119,17 @@ async def work(plan: Plan, record: Callable[[Record], None]) -> None:
     """Run the probes until the worker's input is closed."""
     lines = await worker.read_updates()
     peers = identities()
-    worker.answer([place.enrolment(peer) for peer in peers])
+    worker.answer([client_host.enrolment(peer) for peer in peers])
     if not (line := await lines.readline()):
         return  # the run was aborted before it began
     servers = _servers(line)
     rng = Random(plan.seed)  # noqa: S311  # must be reproducible
     clients = [SimulatedClient(peer, plan.netns, servers, rng, record, HEDGE_S) for peer in peers]
     askers = clients[:ASKERS]
-    asked = clients[ASKERS : ASKERS + ASKED]
-    await _warm(asked, record)
+    targets = clients[ASKERS : ASKERS + ASKED]
+    await _register_targets(targets, record)
     metronome = Metronome(record)
-    eids = itertools.cycle([peer.identity.eid for peer in asked])
+    eids = itertools.cycle([peer.identity.eid for peer in targets])
     registrars = itertools.cycle(clients[ASKERS + ASKED :])
     async with asyncio.TaskGroup() as tasks:
         for op in (Op.LOOKUP, Op.REFRESH):
@@ -138,7 +138,7 @@ async def work(plan: Plan, record: Callable[[Record], None]) -> None:
         tasks.create_task(metronome.run(Op.REGISTER, plan.rate, registers))
         while line := await lines.readline():
             for client in clients:
-                client.know(_servers(line))
+                client.set_servers(_servers(line))
         metronome.stopped.set()
 
 
@@ -149,9 +149,11 @@ def _lookups(
         yield partial(asker.ask, eid, op)
 
 
-async def _warm(asked: Sequence[SimulatedClient], record: Callable[[Record], None]) -> None:
+async def _register_targets(
+    targets: Sequence[SimulatedClient], record: Callable[[Record], None]
+) -> None:
     """Register the peers that will be looked up; raises LabError."""
-    for client in asked:
+    for client in targets:
         for _ in range(WARM_TRIES):
             call = await client.register()
             record(call)
@@ -162,10 +164,10 @@ async def _warm(asked: Sequence[SimulatedClient], record: Callable[[Record], Non
 
 
 def _servers(line: bytes) -> list[ServerEndpoint]:
-    told: list[Any] = json.loads(line)
+    entries: list[Any] = json.loads(line)
     return [
         ServerEndpoint(name, (host, port), PublicKey.parse(key), IPv6Address(control))
-        for name, host, port, key, control in told
+        for name, host, port, key, control in entries
     ]
 
 

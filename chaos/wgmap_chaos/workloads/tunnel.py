@@ -15,7 +15,7 @@ from wgmap_chaos.workloads.noise import INITIATION, RESPONSE, Handshake, NoiseEr
 REKEY_S = 110.0  # a session is good for 120 s at most (section 6.2)
 SILENT_S = 1.0  # without a reply for this long, the server may have rebooted
 RETRY_S = 0.5  # between two initiations
-MAX_HELD = 8  # packets that wait for the handshake; the oldest is dropped
+MAX_QUEUED = 8  # packets that wait for the handshake; the oldest is dropped
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,33 +39,34 @@ class Tunnel:
         send: Callable[[bytes, tuple[str, int]], None],
     ) -> None:
         self.server = server
-        self._own = own
+        self._private_key = own
         self._address = address
         self._send = send
         self._session: Session | None = None
         self._handshake: Handshake | None = None
-        self._since = self._initiated = float("-inf")
-        self._unanswered: float | None = None  # the time of the oldest unanswered packet
-        self._held: deque[bytes] = deque(maxlen=MAX_HELD)
+        self._established_at = float("-inf")
+        self._initiated_at = float("-inf")
+        self._unanswered_since: float | None = None  # the time of the oldest unanswered packet
+        self._queued: deque[bytes] = deque(maxlen=MAX_QUEUED)
 
-    def say(self, data: bytes, port: int = LISP_PORT) -> None:
+    def send(self, data: bytes, port: int = LISP_PORT) -> None:
         """Send a datagram to a port of the server, after a handshake where one is due."""
         packet = inner.datagram(self._address, self.server.control, (LISP_PORT, port), data)
         if self._session is None or self._needs_handshake():
-            self._held.append(packet)
+            self._queued.append(packet)
             self._initiate()
             return
         self._transmit(packet)
 
     def keep_alive(self) -> None:
-        """Send an empty packet, as WireGuard's keepalive is; first a handshake where one is due."""
+        """Send a keepalive, or start a handshake if one is due."""
         if self._session is None or self._needs_handshake():
             self._initiate()
         else:
             self._send(self._session.seal(b""), self.server.endpoint)
 
-    def hear(self, datagram: bytes) -> bytes | None:
-        """Take a datagram from the server's endpoint; return the LISP message in it, if any."""
+    def receive(self, datagram: bytes) -> bytes | None:
+        """Process a datagram from the server's endpoint; return the LISP message in it, if any."""
         try:
             if datagram[:1] == bytes([RESPONSE]):
                 self._finish(datagram)
@@ -78,43 +79,43 @@ class Tunnel:
             packet = self._session.open(datagram)
         except NoiseError:
             return None
-        self._unanswered = None
+        self._unanswered_since = None
         payload = inner.payload(packet)
         return payload[1] if payload is not None and payload[0] == LISP_PORT else None
 
     def _needs_handshake(self) -> bool:
         time = now()
-        silent = self._unanswered is not None and time - self._unanswered > SILENT_S
-        return silent or time - self._since > REKEY_S
+        silent = self._unanswered_since is not None and time - self._unanswered_since > SILENT_S
+        return silent or time - self._established_at > REKEY_S
 
     def _initiate(self) -> None:
-        if now() - self._initiated < RETRY_S:
+        if now() - self._initiated_at < RETRY_S:
             return
-        self._initiated = now()
-        self._handshake = Handshake(self._own, self.server.key, self._initiated)
+        self._initiated_at = now()
+        self._handshake = Handshake(self._private_key, self.server.key, self._initiated_at)
         self._send(self._handshake.message, self.server.endpoint)
 
     def _finish(self, datagram: bytes) -> None:
         if self._handshake is None:
             return
         self._establish(self._handshake.finish(datagram))
-        while self._held:
-            self._transmit(self._held.popleft())
+        while self._queued:
+            self._transmit(self._queued.popleft())
 
     def _answer(self, initiation: bytes) -> None:
         """Answer a handshake from the server, which has rebooted or whose session has expired."""
-        answered = answer(self._own, initiation, int.from_bytes(os.urandom(4)))
+        answered = answer(self._private_key, initiation, int.from_bytes(os.urandom(4)))
         self._establish(answered.session)
         self._send(answered.response, self.server.endpoint)
 
     def _establish(self, session: Session) -> None:
         self._session = session
         self._handshake = None
-        self._since = now()
-        self._unanswered = None
+        self._established_at = now()
+        self._unanswered_since = None
 
     def _transmit(self, packet: bytes) -> None:
         assert self._session is not None, "asked before"
-        if self._unanswered is None:
-            self._unanswered = now()
+        if self._unanswered_since is None:
+            self._unanswered_since = now()
         self._send(self._session.seal(packet), self.server.endpoint)

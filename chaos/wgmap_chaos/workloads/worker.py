@@ -39,7 +39,7 @@ class Worker:
             start_new_session=True,  # with autogroups, priority applies to a whole session
         )
         worker = cls(module, process)
-        worker.say(plan)
+        worker.send(plan)
         assert process.stdout is not None, "a pipe"
         with suppress(TimeoutError, ValueError):
             async with asyncio.timeout(START_S):
@@ -48,8 +48,8 @@ class Worker:
             await worker.end()
         raise LabError(f"{module} does not start")
 
-    def say(self, value: object) -> None:
-        """Send it one JSON value."""
+    def send(self, value: object) -> None:
+        """Send the worker one JSON value."""
         assert self._process.stdin is not None, "a pipe"
         self._process.stdin.write(json.dumps(value).encode() + b"\n")
 
@@ -66,7 +66,7 @@ class Worker:
             raise LabError(f"{self._module} ended with {code}")
 
 
-# In the process
+# In the worker process
 
 
 def begin() -> Any:

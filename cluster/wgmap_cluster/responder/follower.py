@@ -67,7 +67,8 @@ def _collect_mapping_effects(
 def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects: Effects) -> None:
     if new is None or new.revoked:
         effects.removed_peers[number] = None
-    # An enrolled prefix is a hole in the mappings around it, so their records change with it.
+    # An enrolled prefix is cut out of other peers' wider mappings (a *hole*, see ``answers``), so
+    # their records change with it.
     for place in _enrolled_prefixes(tables.peers.get(number)) ^ _enrolled_prefixes(new):
         effects.changed |= {mapping.peer: None for mapping in tables.covering_mappings(place)}
 
@@ -140,7 +141,7 @@ class Follower:
 
     def apply(self, frame: Frame) -> Effects:
         """Apply the rows of a frame and return their effects, which are empty for a snapshot."""
-        if frame.begins:
+        if frame.begins:  # the first frame of a snapshot
             if self._loading is not None:
                 self.retire(self._loading)
             self._loading = Tables()
@@ -153,7 +154,7 @@ class Follower:
         tables.index = frame.index
         for peer in effects.changed:
             self.answers.invalidate(peer)
-        if frame.ends:
+        if frame.ends:  # the last frame of a snapshot
             self.tables = tables
             self.answers = Answers(tables, self._relay)
             self.has_tables = True

@@ -68,10 +68,10 @@ class Joining:
             if pending.command.control_key == command.control_key:  # a retransmission
                 self._pending[number] = pending._replace(source=source)
                 return
-        of_invitation = sum(
+        invitation_joins = sum(
             pending.command.invitation == invitation for pending in self._pending.values()
         )
-        if len(self._pending) >= MAX_IN_FLIGHT or of_invitation >= MAX_IN_FLIGHT_PER_INVITATION:
+        if len(self._pending) >= MAX_IN_FLIGHT or invitation_joins >= MAX_IN_FLIGHT_PER_INVITATION:
             raise RefusedError("join_overload")
         self._last_number -= 1
         self._pending[self._last_number] = PendingJoin(command, source, now)

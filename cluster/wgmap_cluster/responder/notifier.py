@@ -1,6 +1,7 @@
 """Decides which agents are notified about which subjects (RFC 9437, sections 5 and 6).
 
-An agent gets a Map-Notify for four reasons:
+A *subject* is a peer, the set of map servers, or the list of revocations. An agent gets a
+Map-Notify for four reasons:
 
 - A peer has looked it up (``on_lookup``). This one is sent together with the Map-Reply.
 - A subject to which it is subscribed has changed (``on_changes``).
@@ -110,7 +111,8 @@ class Notifier:
         """Subscribe a requester to the peer that it looked up, and notify that peer if required.
 
         The NOTIFIES bit of the Map-Request's ``nonce`` asks for the notification, which carries
-        the same nonce and subscribes the destination to the requester in turn.
+        the same nonce and subscribes the destination to the requester in turn. It is skipped if the
+        requester has overdrawn its budget (see ``limits``).
         """
         if requester.number == destination:
             return []

@@ -45,7 +45,7 @@ LOOKUP_ATTEMPTS = 8  # about 6 s, after which the initiator has asked again
 CHANGE_ATTEMPTS = 20  # about 42 s
 FIRST_RETRY_S = 0.05
 MAX_RETRY_S = 3.0  # RFC 9301, section 5.7
-STALE_LOOKUP_S = 1.0  # Once the retry interval exceeds this, the lookup is older than this too.
+STALE_LOOKUP_S = 1.0  # Retries at longer intervals no longer ask for a new WireGuard session.
 TRACE_TIMEOUT_S = 1.0  # The next attempt after this time reports a trace as unacknowledged.
 
 MAX_IN_FLIGHT = 128  # to one agent; further changes are parked, because its socket buffer is small
@@ -143,7 +143,7 @@ class NotifyEncoder:
         if self._current_number != last:
             self._current_number = last
             self._current_token = self._incarnation + last.to_bytes(4)
-        # Bytes 16 to 19 are skipped, because agents use the field ``since`` for other purposes.
+        # Bytes 16 to 19 are skipped: in an agent's token they mark registrations and traces.
         is_current = token[:16] + token[20:] == self._current_token
         if is_current or not self._follower.is_authoritative(now):
             return None
@@ -181,13 +181,14 @@ class NotifyEncoder:
             # The peer may still have mappings, if other peers' prefixes cover them entirely.
             last = next(iter(tables.mappings_of(notification.subject)), notification.withdrawn)
             return [answers.encode_withdrawal(last)] if last and last.peer in tables.peers else []
-        # A change gets no P bit, because the pieces that the agent got earlier may be wrong now.
+        # The P (partial) bit makes an agent keep its earlier records of this peer. A change gets
+        # no P bit, because those records may be wrong now.
         return mark_partial(records) if truncated and not notification.is_change else records
 
     def _revocation_batch(self, since: int, instance: int) -> tuple[int, bytes]:
         """Return the record count and the body for the next revocations after number ``since``.
 
-        The body ends with our sync token. An agent gets only the token if it holds no mappings, or
+        The body ends with our sync token. An agent gets only the token if its cache is empty, or
         if it is ahead of us because the cluster was restored from a backup.
         """
         last = self._last_revocation()
@@ -331,7 +332,8 @@ class Outboxes:
             notification.since = since
             notification.is_change = True
             catch_up = self.send(notification, now)
-            # The next batch needs this batch's acknowledgement, so that account sets the pace.
+            # The next batch waits for this one's acknowledgement, so charging the budget for
+            # acknowledgements limits the rate of batches.
             size = sum(len(action.datagram) for action in catch_up if isinstance(action, Send))
             self._budget.acks.charge(agent.number, now, catch_up_price(size))
             actions += catch_up

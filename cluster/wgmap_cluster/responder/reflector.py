@@ -59,7 +59,7 @@ class Reflector:
             self._counters["probe.answered"] += 1
 
     def _admit(self, source: IPAddress) -> bool:
-        """Charge a probe to its source's limit, and to the total only if the source is within."""
+        """Charge a probe to its source's limit and, if that allows it, to the total limit."""
         time_s = now()
         network = source.packed[:8]  # An IPv6 host can send from a whole /64.
         return self._source_limit.allows(network, time_s) and self._total_limit.allows(None, time_s)

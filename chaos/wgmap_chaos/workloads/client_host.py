@@ -1,7 +1,7 @@
-"""The namespace of the simulated clients on the lab's underlay, and their enrolment.
+"""The host on which all simulated clients run, and their enrolment.
 
-Its name carries the lab's id, so ``lab down`` removes it too. The lab's relay delays packets to
-this namespace, but not those from it.
+The host is a namespace on the lab's underlay. Its name carries the lab's id, so ``lab down``
+removes it too. The network emulator (``lab.netem``) delays packets to it, but not packets from it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,12 +16,12 @@ from wgmap_chaos.workloads.tunnel import ServerEndpoint
 from wgmap_cluster.cli.client import Client
 
 CONTROL_PORT = 51822
-ADDRESS = UNDERLAY4[10]  # between the servers' and the agents'
-BATCH = 100  # peers in one command
+ADDRESS = UNDERLAY4[10]  # between the addresses of the servers and those of the agents
+BATCH = 100  # peers in one import request
 
 
-def make(lab: Topology) -> str:
-    """Make the namespace and put it on the bridge; return its name. Raises LabError."""
+def create(lab: Topology) -> str:
+    """Create the namespace, connect it to the bridge, and return its name. Raises LabError."""
     netns = f"{topology.netns_prefix(lab.id)}lt"
     inside, outside = (f"{topology.interface_prefix(lab.id)}lt-{end}" for end in ("eth", "prt"))
     _ip("netns", "add", netns)
@@ -46,7 +46,7 @@ def _endpoint(server: ServerEntry) -> ServerEndpoint:
 
 
 def enrol(server: ServerEntry, peers: Sequence[Mapping[str, object]]) -> None:
-    """Enrol simulated clients, many at once; raises WgmapError."""
+    """Enrol simulated clients in batches; raises WgmapError."""
     client = Client(server.admin_socket)
     for start in range(0, len(peers), BATCH):
         client.change("POST", "/v1/imports", {"peers": peers[start : start + BATCH]})
