@@ -39,6 +39,10 @@ def invite(state: State, command: commands.Invite) -> Applied:
         raise RefusedError(Reason.INVALID, detail)
     if command.id in state.invitations:
         raise RefusedError(Reason.CHANGED, f"there is an invitation {command.id}")
+    families = len(_pool(state, command.instance))
+    if not spec.prefixes and spec.effective_limit < families:
+        detail = f"a host gets {families} addresses; raise --limit, or give --prefix"
+        raise RefusedError(Reason.LIMIT, detail)
     peers.check_conflicts(state, Peer(0, name, b"", b"", command.instance, spec))
     invitation = Invitation(
         id=command.id,
@@ -147,15 +151,20 @@ def _expand_name(state: State, pattern: str, host: str, number: int) -> str:
     return name if is_free or "{" not in pattern else f"{name}-{number}"
 
 
+def _pool(state: State, instance: int) -> Prefixes:
+    """Return the prefixes from which joining hosts get addresses: the first of each family."""
+    row = state.instances.get(instance)
+    prefixes = (row.pool if row else ()) or state.overlay(instance)
+    return tuple({len(prefix): prefix for prefix in reversed(prefixes)}.values())
+
+
 def _find_free_addresses(state: State, instance: int) -> tuple[Prefixes, int]:
     """Return one free address of each family, and the host number that they have in common.
 
     The search starts after the last allocation, so a freed address is reused only after all others.
     Raises RefusedError if no address is free.
     """
-    row = state.instances.get(instance)
-    prefixes = (row.pool if row else ()) or state.overlay(instance)
-    pool = {len(prefix): prefix for prefix in reversed(prefixes)}.values()  # first of each family
+    pool = _pool(state, instance)
     host_bits = min((8 * (len(prefix) - 1) - prefix[0] for prefix in pool), default=0)
     highest = (1 << host_bits) - 2  # The address after it is IPv4's broadcast address.
     start = state.allocations.get(instance, Allocation(instance, 0)).last

@@ -123,6 +123,14 @@ def test_an_operator_gives_any_name_and_any_addresses(driver: Driver) -> None:
     assert driver.refused(invite("b", 2, uses=2)) is Reason.INVALID
 
 
+def test_an_invitation_is_refused_if_its_limit_would_let_no_host_join(driver: Driver) -> None:
+    assert "a host gets 2 addresses" in refusal(driver, invite(spec=PeerSpec(limit=1)))
+    driver.done(invite(spec=PeerSpec(limit=2)))
+    driver.done(join(1))
+    driver.done(invite("b", 2, spec=PeerSpec((prefix("10.66.200.1/32"),), limit=1)))
+    driver.done(join(2, invitation=2))
+
+
 def test_a_new_machine_takes_the_place_of_an_old_one(driver: Driver) -> None:
     driver.done(enrol("db", 1, "10.66.9.9/32"))
     driver.registered(register(1, 7, "10.66.9.9/32"))
