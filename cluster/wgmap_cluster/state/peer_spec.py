@@ -40,9 +40,9 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
             raise ValueError("not a prefix")
         check_tag_keys(self.tags)
 
-    def has_tag(self, wanted: str) -> bool:
-        """Return whether the peer has a tag. A bare KEY also matches every KEY=VALUE."""
-        return any(wanted in (tag, _tag_key(tag)) for tag in self.tags)
+    def has_tags(self, wanted: Iterable[str]) -> bool:
+        """Return whether the peer has all these tags. A bare KEY also matches every KEY=VALUE."""
+        return {*self.tags, *map(_tag_key, self.tags)}.issuperset(wanted)
 
     def normalize(self) -> Self:
         """Sort the lists and remove duplicates, so that equal settings compare equal."""

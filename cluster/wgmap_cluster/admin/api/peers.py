@@ -347,7 +347,7 @@ class Peers:
             return (
                 instance in (None, peer.instance)
                 and (state is None or _peer_state(peer, self._machine.state) == state)
-                and all(map(peer.spec.has_tag, tag))
+                and (not tag or peer.spec.has_tags(tag))
                 and term.matches(words, peer.spec.prefixes, peer.control_key, addresses)
             )
 

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -11,6 +12,7 @@ from msgspec.structs import force_setattr
 from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
 from wgmap_cluster import agent_config
+from wgmap_cluster.state import peer_spec
 from wgmap_cluster.state.commands import Join, Reason
 
 TAGS = {"a1": ["web", "env=prod"], "a2": ["db", "env=prod"], "a3": ["web", "environment"]}
@@ -104,6 +106,14 @@ async def test_filter_and_search(cluster: Cluster) -> None:
         _, peers = await request(cluster, "GET", f"/v1/peers?{query}")
         assert [peer["name"] for peer in peers] == names, query
     assert (await request(cluster, "GET", "/v1/peers?tag=a%20b"))[0] == 400
+
+
+async def test_a_long_filter_reads_each_tag_only_once(cluster: Cluster) -> None:
+    query = "&".join(["tag=web"] * peer_spec.MAX_TAGS)
+    with patch.object(peer_spec, "_tag_key", wraps=peer_spec._tag_key) as tag_key:
+        _, peers = await request(cluster, "GET", f"/v1/peers?{query}")
+    assert [peer["name"] for peer in peers] == ["a1", "a3"]
+    assert tag_key.call_count <= sum(map(len, TAGS.values()))
 
 
 async def test_a_host_gets_the_tags_of_its_invitation_and_is_not_told(cluster: Cluster) -> None:
