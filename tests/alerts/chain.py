@@ -26,7 +26,8 @@ from support.processes.monitoring import ALERTMANAGER, play
 from support.waiting import wait_until
 from wgmap_chaos.lab import shell
 
-PROMETHEUS, WEBHOOK = "127.0.0.1:9090", ("127.0.0.1", 9099)
+PROMETHEUS = "127.0.0.1:9090"
+WEBHOOK = ("127.0.0.1", 9099)
 # Debian's Alertmanager reads its templates from /usr/share, where they are not installed.
 MOUNT = 'mount --bind "$0" /usr/share && exec "$@"'
 WITH_DATA = "unshare", "--mount", "sh", "-c", MOUNT, str(PROGRAMS.parent / "share")
@@ -45,7 +46,7 @@ class Chain(HTTPServer):
         self.alerts: dict[str, Any] = {}  # the last notification of each, by fingerprint
 
     def firing(self, name: str = "", host: str = "") -> list[Any]:
-        """Return what was received and not resolved: of one alert, about one host, or all."""
+        """Return the unresolved alerts that were received, optionally filtered by name and host."""
         return [
             alert
             for alert in list(self.alerts.values())
@@ -80,22 +81,24 @@ def silence(name: str) -> None:
         "createdBy": "test",
         "comment": "forgotten after maintenance",
     }
-    url, headers = f"http://{ALERTMANAGER}/api/v2/silences", {"Content-Type": "application/json"}
+    url = f"http://{ALERTMANAGER}/api/v2/silences"
+    headers = {"Content-Type": "application/json"}
     urlopen(Request(url, json.dumps(body).encode(), headers)).close()
 
 
 @contextmanager
 def watching(lab: Lab, directory: Path) -> Iterator[Chain]:
     """Monitor all servers, and the agents that are not behind a NAT."""
-    servers = {one.name: f"{one.underlay}:9342" for one in lab.file.servers}
-    agents = {one.name: f"{one.underlay[0]}:9343" for one in lab.file.agents if not one.nat}
+    servers = {server.name: f"{server.underlay}:9342" for server in lab.file.servers}
+    agents = {agent.name: f"{agent.underlay[0]}:9343" for agent in lab.file.agents if not agent.nat}
     _export_metrics(lab, servers | agents)
     _join_underlay(lab)
     _configure(directory, servers, agents)
     programs = {
         "prometheus": (f"--web.listen-address={PROMETHEUS}", "--storage.tsdb.path=samples"),
         "prometheus-alertmanager": (
-            *(f"--web.listen-address={ALERTMANAGER}", "--storage.path=alerts"),
+            f"--web.listen-address={ALERTMANAGER}",
+            "--storage.path=alerts",
             "--cluster.listen-address=",
         ),
     }
@@ -124,7 +127,7 @@ def _scraped() -> int:
 
 def _export_metrics(lab: Lab, addresses: dict[str, str]) -> None:
     with stopped(lab, *addresses):
-        for host in (one for one in lab.file.members if one.name in addresses):
+        for host in (member for member in lab.file.members if member.name in addresses):
             config = tomllib.loads(host.config.read_text())
             config["metrics"] = {"listen": addresses[host.name]}
             if "mesh" in config:

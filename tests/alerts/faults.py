@@ -36,7 +36,7 @@ for sent, address in enumerate(itertools.cycle(ipaddress.ip_network(sys.argv[1])
 @contextmanager
 def stopped(lab: Lab, *names: str) -> Iterator[None]:
     """Stop daemons as systemd does."""
-    hosts = [one.pids for one in lab.file.members if one.name in names]
+    hosts = [member.pids for member in lab.file.members if member.name in names]
     pids = [pid for host in hosts if (pid := host.get("supervisor") or host.get("agent"))]
     processes.send(pids, signal.SIGTERM)
     wait_until(lambda: not any(map(removal.alive, pids)), f"{names} stop", TIMEOUT_S)
@@ -49,8 +49,8 @@ def stopped(lab: Lab, *names: str) -> Iterator[None]:
 
 @contextmanager
 def blocked(lab: Lab, name: str, match: str) -> Iterator[None]:
-    """Let the firewall of a host drop incoming packets."""
-    netns = next(one.netns for one in lab.file.members if one.name == name)
+    """Make a host's firewall drop incoming packets."""
+    netns = next(member.netns for member in lab.file.members if member.name == name)
     chain = f"chain c {{ type filter hook input priority 0; {match} drop; }}"
     lab.run(netns, "nft", f"table inet fault {{ {chain}; }}")
     try:
@@ -87,7 +87,7 @@ def stalling_leaders(lab: Lab) -> Iterator[None]:
 
     def stall() -> None:
         leader = wait_until(lambda: lab.status()["leader"], "a leader")
-        other = next(one for one in lab.file.servers if one.name != leader)
+        other = next(server for server in lab.file.servers if server.name != leader)
         pids = [lab.file.server(leader).pids["replica"]]
         processes.send(pids, signal.SIGSTOP)
         try:
@@ -102,7 +102,8 @@ def stalling_leaders(lab: Lab) -> Iterator[None]:
 @contextmanager
 def full_disk(lab: Lab) -> Iterator[None]:
     """Move the state of ms3 to a small file system, and fill that."""
-    state, copy = lab.file.server("ms3").state_dir, lab.directory / "moved"
+    state = lab.file.server("ms3").state_dir
+    copy = lab.directory / "moved"
     with stopped(lab, "ms3"):
         shell.run(["cp", "-aT", str(state), str(copy)])
         shell.run(["mount", "-t", "tmpfs", "-o", "size=300m", "tmpfs", str(state)])
@@ -142,7 +143,7 @@ def slowed(lab: Lab, role: str, calls: str, delay_ms: int) -> Iterator[None]:
 
 @contextmanager
 def flooded(lab: Lab) -> Iterator[None]:
-    """Let a1 send more lookups than a slow ms3 can answer."""
+    """Make a1 send more lookups than a slow ms3 can answer."""
     flood = "-m", "support.processes.flood", str(lab.directory / "lab.json"), "a1", "ms3", "lookups"
     with slowed(lab, "responder", "sendto,sendmsg,sendmmsg", 5), _running(sys.executable, *flood):
         yield
@@ -159,7 +160,8 @@ def other_version(lab: Lab) -> Iterator[None]:
 @contextmanager
 def wrong_clock(lab: Lab) -> Iterator[None]:
     """Set the clock of ms3 an hour ahead."""
-    clock, library = wallclock.WallClock(lab.directory / "clock"), wallclock.build(lab.directory)
+    clock = wallclock.WallClock(lab.directory / "clock")
+    library = wallclock.build(lab.directory)
     clock.make()
     with _environment(lab, LD_PRELOAD=str(library), WGMAP_WALL_CLOCK=str(clock.path)):
         clock.jump(3600)
@@ -168,7 +170,7 @@ def wrong_clock(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def congested(lab: Lab) -> Iterator[None]:
-    """Delay what a2 sends by over a second, while a1 sets up tunnels to it."""
+    """Delay a2's packets by over a second, while a1 sets up tunnels to it."""
     a1, a2, *_ = lab.file.agents
 
     def set_up() -> None:
@@ -189,7 +191,7 @@ def congested(lab: Lab) -> Iterator[None]:
 
 @contextmanager
 def sending(lab: Lab, name: str, prefix: str) -> Iterator[None]:
-    """Let an agent's host send a megabyte per second."""
+    """Make an agent's host send a megabyte per second."""
     with _running(*shell.inside(lab.file.agent(name).netns, [sys.executable, "-c", SEND, prefix])):
         yield
 
@@ -219,7 +221,8 @@ def tunnel_without_quorum(lab: Lab) -> Iterator[None]:
 def cloned(lab: Lab) -> Iterator[None]:
     """Give the host of a2 the identity of a1."""
     a1, a2, *_ = lab.file.agents
-    own, state = a2.config.read_text(), lab.directory / "clone"
+    own = a2.config.read_text()
+    state = lab.directory / "clone"
     config = tomllib.loads(own)
     config["agent"] = tomllib.loads(a1.config.read_text())["agent"]
     config["agent"].update(state_dir=str(state), socket=str(a2.socket))

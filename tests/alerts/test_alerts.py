@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 class Case(NamedTuple):
-    """A fault, and what the person on call sees of it."""
+    """A fault, and the symptoms that the person on call sees."""
 
     fault: Callable[[Lab], AbstractContextManager[None]]
     alerts: dict[str, str]  # each with the host that its summary names
@@ -82,7 +82,7 @@ CASES = {
         {"WgmapAgentLimitReached": "a1"},
         {},
     ),
-    # The last one: servers report a clone for a quarter of an hour.
+    # This case runs last, because servers report a clone for a quarter of an hour.
     "host cloned": Case(
         faults.cloned,
         {"WgmapAgentProblem": "a1"},
@@ -94,9 +94,11 @@ CASES = {
 def expect_status(lab: Lab, host: str, pattern: str) -> None:
     """Wait until the first line of a host's status matches; all of it must fit a screen."""
     if host.startswith("ms"):
-        name, socket = "wgmap", lab.file.server(host).admin_socket
+        name = "wgmap"
+        socket = lab.file.server(host).admin_socket
     else:
-        name, socket = "wgmap-agent", lab.file.agent(host).socket
+        name = "wgmap-agent"
+        socket = lab.file.agent(host).socket
 
     def matching() -> str | None:
         done = execute(program(name), "--socket", str(socket), "status")
@@ -119,7 +121,7 @@ def test_a_fault_alerts_until_it_is_fixed(lab: Lab, chain: Chain, case: Case) ->
         return [bool(chain.firing(alert, host)) for alert, host in case.alerts.items()]
 
     def is_quiet() -> bool:  # a busy machine is really slow
-        others = (one for one in chain.firing() if "Slow" not in one["labels"]["alertname"])
+        others = (alert for alert in chain.firing() if "Slow" not in alert["labels"]["alertname"])
         return not any(others) and not any(received())
 
     wait_until(is_quiet, "no alert fires without a fault", TIMEOUT_S)
@@ -127,7 +129,7 @@ def test_a_fault_alerts_until_it_is_fixed(lab: Lab, chain: Chain, case: Case) ->
         expect_status(lab, host, "^healthy")
     with case.fault(lab):
         wait_until(lambda: all(received()), f"{case.alerts} are received", TIMEOUT_S)
-        log.info("received: %s", [one["annotations"]["summary"] for one in chain.firing()])
+        log.info("received: %s", [alert["annotations"]["summary"] for alert in chain.firing()])
         for host, pattern in case.status.items():
             expect_status(lab, host, pattern)
     wait_until(lambda: not any(received()), f"{case.alerts} are resolved", TIMEOUT_S)
@@ -138,12 +140,17 @@ def test_every_query_of_the_dashboard_has_shown_a_number(chain: Chain) -> None:
     panels = json.loads((chain.directory / "wgmap/wgmap.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel.get("targets", [])]
     assert len(queries) > 30
-    assert [one for one in queries if not query(f"max_over_time(({one})[1h:2s]) >= 0")] == []
+    assert [
+        expression
+        for expression in queries
+        if not query(f"max_over_time(({expression})[1h:2s]) >= 0")
+    ] == []
 
 
 def test_the_test_alert_arrives_or_says_where_it_stopped(lab: Lab, chain: Chain) -> None:
     def send(*options: str) -> tuple[int, str]:
-        socket, url = str(lab.file.server("ms2").admin_socket), f"http://{ALERTMANAGER}"
+        socket = str(lab.file.server("ms2").admin_socket)
+        url = f"http://{ALERTMANAGER}"
         done = execute(
             program("wgmap"), "--socket", socket, "test-alert", "--alertmanager", url, *options
         )

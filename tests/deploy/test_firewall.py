@@ -1,4 +1,4 @@
-"""The rules for wgmap's own interfaces, as the rollout writes them."""
+"""The firewall rules that Ansible writes for wgmap's own interfaces."""
 
 from pathlib import Path
 

@@ -1,7 +1,7 @@
-"""A managed host that lies in its modules' results gets nothing that belongs to another one.
+"""A managed host that forges module results gets nothing that belongs to another host.
 
-Both hosts are this machine. The server's ``wgmap`` is a script that notes what it is asked. The
-agent's Python is a script that runs no module and returns a result with facts of its choice.
+Both hosts are this machine. The server's ``wgmap`` is a script that records its arguments. The
+agent's Python is a script that runs no module and returns forged facts.
 """
 
 import json

@@ -1,6 +1,6 @@
-"""A wrong inventory stops a playbook in its first seconds, before any host is asked anything.
+"""An invalid inventory stops a playbook within seconds, before any host is contacted.
 
-The hosts of these inventories cannot be reached: a playbook that asked one would say so.
+The hosts of these inventories are unreachable, so a playbook that contacted one would report it.
 """
 
 from pathlib import Path
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
 
 
 def good(control: ControlHost) -> dict[str, Any]:
-    """Return an inventory with nothing wrong; each address is this machine's."""
+    """Return a valid inventory in which every address belongs to this machine."""
     agents = {f"a{n}": {"agent_prefixes": [f"10.66.{n}.1/32"]} for n in (1, 2)}
     return {
         "all": {
@@ -65,7 +65,7 @@ def test_virtual_networks_may_have_the_same_prefixes(control: ControlHost) -> No
 
 
 def wrong(path: str, value: Any) -> Any:
-    """Name a change of the good inventory; None takes the variable away."""
+    """Name a change to the valid inventory; None removes the variable."""
     return pytest.param(path, value, id=f"{path.rpartition('.')[2]}={value}")
 
 

@@ -1,7 +1,7 @@
-"""Which WireGuard a host gets, and what its units say then: the kernel's, or wireguard-go.
+"""The choice between kernel WireGuard and wireguard-go, and the units that result from it.
 
-The host is this machine, its ``modprobe`` a script. The play runs with ``--check``, and writes the
-units alone, into a directory of the test's own.
+The host is this machine, with a script for ``modprobe``. The play runs with ``--check`` and writes
+only the units, into a temporary directory.
 """
 
 import json
@@ -13,14 +13,15 @@ import pytest
 from support.processes.ansible import ControlHost, Done, needs_ansible
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
-AGENT, SERVER = "wgmap-agent.service", "wgmap-server.service"
+AGENT = "wgmap-agent.service"
+SERVER = "wgmap-server.service"
 AT_BOOT = "Load the kernel module at boot"
 ROLE = "wgmap.rollout.common"
 ROLES = Path(__file__).parents[2] / "deploy/ansible/roles"
 
 
 def play(directory: Path, wireguard: str, modprobe: int) -> Done:
-    """Have the role choose, and write the units that follow from it."""
+    """Run the role so that it chooses an implementation and writes the units."""
     (directory / "bin").mkdir()
     script = directory / "bin/modprobe"
     script.write_text(f"#!/bin/sh\necho asked >{directory}/asked\nexit {modprobe}\n")
@@ -60,7 +61,7 @@ def play(directory: Path, wireguard: str, modprobe: int) -> Done:
 
 
 def of_task(played: Done, name: str) -> str:
-    """Return what was printed of one task."""
+    """Return the output of one task."""
     return played.output.partition(f" : {name}]")[2].partition("TASK [")[0]
 
 

@@ -1,4 +1,4 @@
-"""What hosts are installed from names everything that the package needs."""
+"""The lock file from which hosts are installed lists every dependency of the package."""
 
 import re
 import tomllib
@@ -9,7 +9,9 @@ REPOSITORY = Path(__file__).parents[2]
 
 def test_the_lock_pins_every_dependency_with_hashes() -> None:
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
-    wanted = {_normal(re.split(r"[<>=]", one)[0]) for one in project["dependencies"]}
+    wanted = {
+        _normal(re.split(r"[<>=]", requirement)[0]) for requirement in project["dependencies"]
+    }
     lock = (REPOSITORY / "deploy/requirements.lock").read_text()
     entries = re.findall(r"^(\S+)==\S+ \\\n((?:    --hash=\S+(?: \\)?\n)+)", lock, re.MULTILINE)
     assert wanted <= {_normal(name) for name, _ in entries}

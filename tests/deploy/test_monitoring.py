@@ -16,8 +16,10 @@ from wgmap_cluster.log.raft import node
 from wgmap_cluster.log.raft.settings import Settings as RaftSettings
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible, needs_root]
-SERVERS, AGENTS = {"ms1": "192.0.2.1:9342"}, {"a1": "192.0.2.11:9343", "a2": "/run/metrics.sock"}
-S, A = "wgmap_server_", "wgmap_agent_"
+SERVERS = {"ms1": "192.0.2.1:9342"}
+AGENTS = {"a1": "192.0.2.11:9343", "a2": "/run/metrics.sock"}
+S = "wgmap_server_"
+A = "wgmap_agent_"
 
 
 def slow(histogram: str, bound: float, fast: int) -> dict[str, tuple[str, str]]:
@@ -96,7 +98,8 @@ def test_the_play_stops_if_nobody_would_be_alerted(tmp_path: Path) -> None:
 
 
 def test_an_edited_configuration_of_prometheus_is_kept(tmp_path: Path) -> None:
-    control, own = ControlHost(tmp_path), tmp_path / "prometheus.yml"
+    control = ControlHost(tmp_path)
+    own = tmp_path / "prometheus.yml"
     control.make()
     own.write_text("global: {}\n")
     done = play(control, {}, {}, monitoring_alerting=False)

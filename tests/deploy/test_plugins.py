@@ -1,4 +1,4 @@
-"""The collection's filters and tests, as plain functions: what a play decides by."""
+"""The Ansible collection's filter and test plugins, called as plain functions."""
 
 import importlib.util
 import ipaddress
@@ -26,9 +26,11 @@ def load(kind: str, name: str) -> ModuleType:
     return module
 
 
-CLUSTER, ENROLMENT = load("filter", "cluster"), load("filter", "enrolment")
+CLUSTER = load("filter", "cluster")
+ENROLMENT = load("filter", "enrolment")
 MONITORING = load("filter", "monitoring")
-DERIVED, SETTINGS = load("filter", "addresses"), load("filter", "settings")
+DERIVED = load("filter", "addresses")
+SETTINGS = load("filter", "settings")
 
 
 def server(name: str, **changes: Any) -> dict[str, Any]:
@@ -122,7 +124,7 @@ PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False}
 def test_who_is_enrolled_and_how(known: list[dict[str, Any]], todo: dict[str, Any]) -> None:
     found = ENROLMENT.enrolment([AGENT], json.dumps(known))
     assert found["invitations"].get("a1") == todo.get("a1")
-    assert [one["arguments"] for one in found["changed"]] == (
+    assert [entry["arguments"] for entry in found["changed"]] == (
         [todo["changed"]] if "changed" in todo else []
     )
     assert len(found["refused"]) == ("refused" in todo)
@@ -290,4 +292,4 @@ def test_what_no_two_may_share_is_named(name: str, other: str) -> None:
 
 def test_all_that_is_wrong_is_said_at_once() -> None:
     found = SETTINGS.wrong_settings({name: values[0] for name, values in WRONG.items()})
-    assert [one.partition(":")[0] for one in found] == list(WRONG)
+    assert [entry.partition(":")[0] for entry in found] == list(WRONG)

@@ -1,6 +1,6 @@
-"""An agent is started: what is reported where it does not get ready, and whether it uses its files.
+"""Starting an agent: the report if it does not become ready, and whether it uses its files.
 
-The host is this machine, its ``systemctl`` and ``wgmap-agent`` are scripts.
+The host is this machine, with scripts for ``systemctl`` and ``wgmap-agent``.
 """
 
 import json
@@ -13,7 +13,7 @@ from support.processes.ansible import ControlHost, Done, needs_ansible
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
 STARTED = 1_700_000_000
-# As systemd: who does not say --no-block waits until the agent is ready.
+# Like the real systemctl, the script waits until the agent is ready unless --no-block is given.
 SYSTEMCTL = f"""#!/bin/sh
 case "$*" in
 *ExecMainStartTimestamp*) echo @{STARTED} ;;

@@ -1,7 +1,7 @@
-"""A map server that cannot be reached stops nothing that another one can do.
+"""Playbooks use another map server when one is unreachable.
 
-The servers are this machine, but for the first one, and their ``wgmap`` is a script that notes what
-it is asked.
+All servers except the first are this machine, and their ``wgmap`` is a script that records its
+arguments.
 """
 
 import os
@@ -55,4 +55,4 @@ def test_a_backup_is_where_it_was_to_be(tmp_path: Path, inventory: dict[str, Any
     control.make()
     played = control.play(inventory, "backup", "-e", "backup_dir=backups backup_without_keys=true")
     assert played.code == 4, played.output  # ms1
-    assert {one.name for one in (tmp_path / "backups").iterdir()} == {"ms2.wgmap", "ms3.wgmap"}
+    assert {path.name for path in (tmp_path / "backups").iterdir()} == {"ms2.wgmap", "ms3.wgmap"}

@@ -1,14 +1,14 @@
-"""Commands of this machine."""
+"""Running commands on the machine that hosts the tests."""
 
 import subprocess
 
 
 class SiteError(Exception):
-    """The machines cannot be had, or a command on them failed."""
+    """The machines cannot be created, or a command on them failed."""
 
 
 def run(*command: object, check: bool = True, timeout_s: float = 120) -> str:
-    """Run a command and return what it printed; raises SiteError with both outputs."""
+    """Run a command and return its output; raise SiteError with stdout and stderr."""
     words = [str(word) for word in command]
     done = subprocess.run(words, capture_output=True, text=True, timeout=timeout_s, check=False)
     if check and done.returncode:

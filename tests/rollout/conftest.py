@@ -1,7 +1,7 @@
-"""One set of machines for all tests of the rollout, which go from empty machines to none.
+"""The machines that all rollout tests share, from the first deployment to the removal.
 
-They take their turns on the same machines, in the order of their files: each begins with what the
-one before it left. ``make test-long SUITE=rollout`` runs them; `make test` does not.
+The tests run in the order of their files, and each starts from the state that the previous test
+left. ``make test-long SUITE=rollout`` runs them; ``make test`` does not.
 """
 
 import logging
@@ -24,15 +24,15 @@ collect_ignore_glob = [] if os.environ.get("WGMAP_ROLLOUT") else ["test_*.py"]
 
 @pytest.fixture(scope="session")
 def wheelhouses(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """Return a release, and the one after it."""
+    """Return the wheelhouses of two consecutive releases."""
     directory = tmp_path_factory.mktemp("releases")
-    now, after = (releases.build(one, directory) for one in (__version__, releases.NEXT))
+    now, after = (releases.build(version, directory) for version in (__version__, releases.NEXT))
     return now, after
 
 
 @pytest.fixture(scope="session")
 def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
-    """Boot the machines; what playbooks took is printed at the end."""
+    """Boot the machines, and print the durations of the playbooks at the end."""
     began = time.monotonic()
     with Site() as site:
         fleet = Fleet(site, wheelhouses[0])
@@ -46,7 +46,7 @@ def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Keep what became of a test where its fixtures find it."""
+    """Store a test's result where its fixtures can read it."""
     report = yield
     if report.when == "call":
         item.stash[FAILED] = report.failed
@@ -55,7 +55,7 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(autouse=True)
 def left_in_order(request: pytest.FixtureRequest, fleet: Fleet) -> Iterator[None]:
-    """Start again what a test that failed has left stopped, so that the next ones say something."""
+    """Restart anything that a failed test left stopped, so that later tests stay meaningful."""
     yield
     if request.node.stash.get(FAILED, False):
         fleet.mend()

@@ -1,4 +1,4 @@
-"""The machines of a rollout as an operator has them: an inventory, playbooks, what daemons say."""
+"""The operator's view of the rollout machines: inventory, playbooks and daemon status."""
 
 import contextlib
 import json
@@ -19,7 +19,9 @@ from wgmap_agent.host.control_client import request
 SERVERS = ("ms1", "ms2", "ms3")
 SPARE = "ms4"
 AGENTS = ("a1", "a2", "a3")
-FIRST_SERVER, FIRST_AGENT = 11, 21  # last bytes of addresses
+# The last bytes of the addresses.
+FIRST_SERVER = 11
+FIRST_AGENT = 21
 PROGRAMS = ("wgmap", "wgmap-agent", "wgmap-server")
 OVERLAY = ["10.66.0.0/16", "fd66::/32"]
 # a1 has no prefixes in the inventory, so it gets the first address of the overlay.
@@ -44,7 +46,7 @@ class Fleet:
         self.site = site
         self.wheelhouse = wheelhouse
         self.servers = [name for name in servers if name != SPARE]
-        self.agents = list(AGENTS)  # those that are enrolled
+        self.agents = list(AGENTS)  # the enrolled agents
         self.recaps: list[Recap] = []
         for number, name in enumerate(servers, FIRST_SERVER):
             site.add(name, number)
@@ -52,7 +54,7 @@ class Fleet:
             site.add(name, number)
         site.boot()
 
-    # -- what an operator does ---------------------------------------------------------------
+    # -- operator actions --------------------------------------------------------------------
 
     def inventory(self) -> dict[str, Any]:
         """Return the inventory as it is now."""
@@ -86,20 +88,20 @@ class Fleet:
         return recap
 
     def try_play(self, name: str, *arguments: str) -> Recap:
-        """Run a playbook, whatever comes of it."""
+        """Run a playbook that is allowed to fail."""
         recap = self.begin(name, *arguments).wait()
         self.recaps.append(recap)
         return recap
 
     def begin(self, name: str, *arguments: str) -> Play:
-        """Begin a playbook."""
+        """Start a playbook without waiting for it."""
         self.site.write_inventory(self.inventory())
         return self.site.play(name, *arguments)
 
-    # -- what the machines say ---------------------------------------------------------------
+    # -- machine status ----------------------------------------------------------------------
 
     def on(self, name: str, command: str, *, check: bool = True) -> str:
-        """Run a shell command on a machine and return what it printed, stripped."""
+        """Run a shell command on a machine and return its stripped output."""
         return self.site.on(name, command, check=check).strip()
 
     def status(self, server: str | None = None) -> dict[str, Any]:
@@ -110,8 +112,8 @@ class Fleet:
         return answer
 
     def running(self, server: str | None = None) -> dict[str, str | None]:
-        """Return the releases that the map servers run, by their names, as one of them says."""
-        return {one["name"]: one["version"] for one in self.status(server)["servers"]}
+        """Return the release of each map server by name, as reported by one server."""
+        return {entry["name"]: entry["version"] for entry in self.status(server)["servers"]}
 
     def peers(self) -> dict[str, dict[str, Any]]:
         """Return the enrolled peers by name."""
@@ -131,7 +133,7 @@ class Fleet:
         return self.on(name, f"systemctl show -P {what} {unit}")
 
     def version(self, name: str) -> str:
-        """Return the release that a machine's programs are of."""
+        """Return the release that is installed on a machine."""
         return self.on(name, "wgmap-agent --version").split()[-1]
 
     def watch(self, source: str = "a1", target: str = "a2", asker: str = "a3") -> Watching:
@@ -144,7 +146,7 @@ class Fleet:
         return watching(near, far, eid(target), self.socket(asker))
 
     def completed(self, name: str, *words: str) -> list[str]:
-        """Return what a shell of a machine makes of words, the last of which is begun."""
+        """Return the completions that a machine's shell offers for the last word."""
         program = words[0]
         function = f"_{program.replace('-', '_')}_completion"
         script = (
@@ -164,9 +166,9 @@ class Fleet:
     # -- waiting -----------------------------------------------------------------------------
 
     def until(self, condition: Callable[[], T], what: str, deadline_s: float = SETTLED_S) -> T:
-        """Wait until something is true and return it; AssertionError after the deadline.
+        """Return a condition's value once it is true; raise AssertionError after the deadline.
 
-        A machine or daemon that does not answer is a condition that does not hold yet.
+        The condition counts as false while a machine or daemon does not answer.
         """
         end = time.monotonic() + deadline_s
         while True:
@@ -179,14 +181,14 @@ class Fleet:
             time.sleep(POLL_S)
 
     def settle(self) -> None:
-        """Wait until every server is in step and every agent is connected to each of them."""
+        """Wait until every server has caught up and every agent is connected to all servers."""
         self.until(self._well, "all servers authoritative, with all agents")
         for name in self.agents:
             self.until(lambda name=name: self.agent(name)["registered"], f"{name} registered")  # type: ignore[misc]
 
     def mend(self) -> None:
-        """Boot and start what is off, and wait until all is well, or for long enough."""
-        off = [name for name, one in self.site.machines.items() if one.process is None]
+        """Start stopped machines and daemons, and wait a limited time for them to recover."""
+        off = [name for name, machine in self.site.machines.items() if machine.process is None]
         self.site.boot(off)
         for names, unit in ((self.servers, "wgmap-server"), (self.agents, "wgmap-agent")):
             for name in names:
@@ -197,9 +199,9 @@ class Fleet:
     def _well(self) -> bool:
         servers = self.status()["servers"]
         return (
-            sorted(one["name"] for one in servers) == sorted(self.servers)
-            and all(one["authoritative"] for one in servers)
-            and all(one["reachable_agents"] == len(self.agents) for one in servers)
+            sorted(entry["name"] for entry in servers) == sorted(self.servers)
+            and all(entry["authoritative"] for entry in servers)
+            and all(entry["reachable_agents"] == len(self.agents) for entry in servers)
         )
 
     def _host(self, name: str) -> dict[str, str]:
@@ -212,5 +214,5 @@ def eid(name: str) -> str:
 
 
 def changed(recap: Recap, names: Iterable[str]) -> dict[str, int]:
-    """Return what a playbook changed on some machines."""
+    """Return the changes that a playbook made on some machines."""
     return {name: recap.changed[name] for name in names}

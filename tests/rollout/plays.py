@@ -1,4 +1,4 @@
-"""A playbook that runs, and what it ends with."""
+"""Running a playbook and parsing its result."""
 
 import os
 import re
@@ -13,7 +13,7 @@ PLAY_S = 1800.0
 
 @dataclass(frozen=True)
 class Recap:
-    """What a playbook ended with."""
+    """The result of a playbook."""
 
     name: str
     code: int
@@ -51,21 +51,23 @@ class Recap:
 
 
 class Play:
-    """A playbook, from its beginning; its output goes to the end of a log."""
+    """A running playbook whose output is appended to a log."""
 
     def __init__(
         self, name: str, command: list[str], environment: dict[str, str], log: Path
     ) -> None:
-        """Begin it."""
-        self._name, self._log = name, log
-        self._start, self._began = log.stat().st_size, time.monotonic()
+        """Start the playbook."""
+        self._name = name
+        self._log = log
+        self._start = log.stat().st_size
+        self._began = time.monotonic()
         with log.open("ab") as out:
             self._process = subprocess.Popen(
                 command, env=environment, stdin=subprocess.DEVNULL, stdout=out, stderr=out
             )
 
     def wait(self) -> Recap:
-        """Wait for its end."""
+        """Wait for the playbook to finish."""
         try:
             code = self._process.wait(PLAY_S)
         except subprocess.TimeoutExpired:
@@ -77,7 +79,7 @@ class Play:
             return Recap(self._name, code, log.read().decode(), took)
 
     def kill(self) -> None:
-        """End the control host's part of it at once, as a loss of power does."""
+        """Kill the playbook's processes on the control host, as a power failure would."""
         for pid in descendants(self._process.pid):
             try:
                 os.kill(pid, signal.SIGKILL)
@@ -87,11 +89,11 @@ class Play:
 
 
 def descendants(pid: int) -> list[int]:
-    """Return a process and all that it has begun."""
+    """Return a process and all of its descendants."""
     found = [pid]
-    for one in found:
+    for parent in found:
         try:
-            children = Path(f"/proc/{one}/task/{one}/children").read_text()
+            children = Path(f"/proc/{parent}/task/{parent}/children").read_text()
         except FileNotFoundError:
             continue
         found += [int(child) for child in children.split()]

@@ -1,4 +1,4 @@
-"""Releases to roll out: wheelhouses, really built from the tree, each with a version of its own."""
+"""Releases to roll out: wheelhouses built from the source tree, each with its own version."""
 
 import shutil
 from pathlib import Path
@@ -8,8 +8,15 @@ from rollout.site import REPOSITORY
 from wgmap import __version__
 
 PARTS = (
-    *("agent", "chaos", "cluster", "common", "deploy", "scripts"),
-    *("pyproject.toml", "README.md", "LICENSE"),
+    "agent",
+    "chaos",
+    "cluster",
+    "common",
+    "deploy",
+    "scripts",
+    "pyproject.toml",
+    "README.md",
+    "LICENSE",
 )
 NEXT = f"{__version__}.post1"
 BUILD_S = 900

@@ -1,7 +1,7 @@
-"""Machines for a rollout: booted systemd containers on a bridge of their own, reached by ssh.
+"""Machines for a rollout: booted systemd containers on a private bridge, reached by ssh.
 
-Everything lies in one directory and in namespaces with one prefix; ``close`` removes all of it.
-The root file system is made once and kept in a cache outside of the tree.
+All files are in one directory and all namespaces share a prefix; ``close`` removes them. The root
+file system is built once and cached outside the source tree.
 """
 
 import json
@@ -25,7 +25,7 @@ from rollout.plays import Play, descendants
 NETWORK = "10.77.0"
 CONTROL_HOST = 1
 BOOT_S = 60.0
-# The hierarchy that systemd needs, whatever this machine has; seen in one mount namespace only.
+# systemd needs this cgroup hierarchy, whatever the host uses. Only one mount namespace sees it.
 OWN_CGROUPS = (
     "mount --make-rprivate / && umount -l /sys/fs/cgroup && mount -t cgroup2 none /sys/fs/cgroup"
 )
@@ -48,7 +48,7 @@ class Site:
     """Containers, and the host that Ansible runs on."""
 
     def __init__(self) -> None:
-        """Nothing is there yet; see ``open``."""
+        """Create nothing yet; see ``open``."""
         self.directory = Path(tempfile.mkdtemp(prefix="wgmap-rollout-"))
         self.prefix = f"wr{secrets.token_hex(3)}"
         self.machines: dict[str, Machine] = {}
@@ -69,7 +69,7 @@ class Site:
     # -- machines ----------------------------------------------------------------------------
 
     def add(self, name: str, number: int) -> Machine:
-        """Make a machine with the address NETWORK.number, not booted."""
+        """Create a machine with the address NETWORK.number, without booting it."""
         folder = self.directory / name
         for part in ("upper", "work", "root"):
             (folder / part).mkdir(parents=True)
@@ -86,7 +86,7 @@ class Site:
         return machine
 
     def boot(self, names: Iterable[str] | None = None) -> None:
-        """Boot machines and wait until they take commands."""
+        """Boot machines and wait until they accept commands."""
         chosen = [self.machines[name] for name in (self.machines if names is None else names)]
         for machine in chosen:
             machine.process = self._nspawn(machine)
@@ -94,7 +94,7 @@ class Site:
             self._await_ssh(machine)
 
     def kill(self, name: str) -> None:
-        """Take the power from a machine: everything on it ends at once."""
+        """Kill all processes of a machine at once, as a power failure would."""
         machine = self.machines[name]
         if machine.process is None:
             return
@@ -107,7 +107,7 @@ class Site:
         machine.process = None
 
     def init_pid(self, name: str) -> int:
-        """Return the process 1 of a machine, as seen from here; raises SiteError: it is off."""
+        """Return the host's PID for a machine's init; raise SiteError if the machine is off."""
         process = self.machines[name].process
         children = [] if process is None else descendants(process.pid)[1:]
         if not children:
@@ -115,7 +115,7 @@ class Site:
         return children[0]
 
     def wipe(self, name: str) -> None:
-        """Give a machine that is off an empty disk, as a new one has."""
+        """Replace the disk of a stopped machine with a fresh one."""
         machine = self.machines[name]
         run("umount", machine.root)
         for part in ("upper", "work"):
@@ -126,20 +126,34 @@ class Site:
     def on(self, name: str, *command: str, check: bool = True, timeout_s: float = 300) -> str:
         """Run a command on a machine, over ssh as root."""
         words = [
-            *("ip", "netns", "exec", self.bridge, "ssh", "-i", self.key, *self._ssh_options()),
-            *(f"root@{self.machines[name].address}", "--", *command),
+            "ip",
+            "netns",
+            "exec",
+            self.bridge,
+            "ssh",
+            "-i",
+            self.key,
+            *self._ssh_options(),
+            f"root@{self.machines[name].address}",
+            "--",
+            *command,
         ]
         return run(*words, check=check, timeout_s=timeout_s)
 
     # -- Ansible -----------------------------------------------------------------------------
 
     def play(self, name: str, *arguments: str) -> Play:
-        """Begin a playbook of the collection against the site's inventory; its output is logged."""
+        """Start a playbook of the collection against the site's inventory, and log its output."""
         command = [
-            *("ip", "netns", "exec", self.bridge),
+            "ip",
+            "netns",
+            "exec",
+            self.bridge,
             str(REPOSITORY / ".venv-rollout/bin/ansible-playbook"),
-            *("-i", str(self.directory / "inventory.yml")),
-            *(f"wgmap.rollout.{name}", *arguments),
+            "-i",
+            str(self.directory / "inventory.yml"),
+            f"wgmap.rollout.{name}",
+            *arguments,
         ]
         with self.log.open("a") as log:
             print(f"== {name} {' '.join(arguments)}", file=log)
@@ -161,7 +175,7 @@ class Site:
         """Write the inventory (JSON is YAML)."""
         (self.directory / "inventory.yml").write_text(json.dumps(inventory, indent=1))
 
-    # -- inside ------------------------------------------------------------------------------
+    # -- internals ---------------------------------------------------------------------------
 
     @property
     def bridge(self) -> str:
@@ -170,7 +184,7 @@ class Site:
 
     def _open(self) -> None:
         suites.CHOSEN.make()
-        # As udev makes it; whoever runs the tests may have one for root alone.
+        # Create the device as udev does, because the host's may be accessible only to root.
         os.mknod(self.directory / "tun", 0o666 | stat.S_IFCHR, os.makedev(10, 200))
         (self.directory / "tun").chmod(0o666)
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.key)
@@ -194,8 +208,19 @@ class Site:
         run("ip", "netns", "add", machine.netns)
         end = f"{self.prefix}v{number}"
         run(
-            *("ip", "link", "add", end, "netns", self.bridge, "type", "veth"),
-            *("peer", "name", "eth0", "netns", machine.netns),
+            "ip",
+            "link",
+            "add",
+            end,
+            "netns",
+            self.bridge,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            machine.netns,
         )
         run("ip", "-n", self.bridge, "link", "set", end, "master", "br0", "up")
         inside = ("ip", "-n", machine.netns)
@@ -204,7 +229,7 @@ class Site:
         run(*inside, "addr", "add", f"{machine.address}/24", "dev", "eth0")
 
     def _nspawn(self, machine: Machine) -> subprocess.Popen[bytes]:
-        # Docker sets forwarding: as on a machine, /proc/sys/net can be written to.
+        # Docker enables forwarding, so /proc/sys/net must be writable, as on a real machine.
         script = (
             f"export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network && {OWN_CGROUPS}"
             f" && mkdir -p {machine.scope} && echo $$ > {machine.scope}/cgroup.procs"
@@ -238,13 +263,22 @@ class Site:
 
     def _ssh_options(self) -> Sequence[str]:
         return (
-            *("-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null"),
-            *("-o", "LogLevel=ERROR", "-o", "ConnectTimeout=5", "-o", "ControlMaster=auto"),
-            *("-o", f"ControlPath={self.directory}/ssh-%h"),
+            "-o",
+            "StrictHostKeyChecking=no",
+            "-o",
+            "UserKnownHostsFile=/dev/null",
+            "-o",
+            "LogLevel=ERROR",
+            "-o",
+            "ConnectTimeout=5",
+            "-o",
+            "ControlMaster=auto",
+            "-o",
+            f"ControlPath={self.directory}/ssh-%h",
         )
 
     def close(self) -> None:
-        """End everything and remove it."""
+        """Stop all machines and remove their files and namespaces."""
         for name in self.machines:
             self.kill(name)
         for machine in self.machines.values():

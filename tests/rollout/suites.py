@@ -1,4 +1,4 @@
-"""The distributions that machines are made of: ``WGMAP_ROLLOUT_SUITE`` chooses one."""
+"""The distributions that the machines can run; ``WGMAP_ROLLOUT_SUITE`` selects one."""
 
 import hashlib
 import os
@@ -14,10 +14,27 @@ from rollout.commands import SiteError, run
 
 CACHE = Path(os.environ.get("WGMAP_ROLLOUT_CACHE", "/var/cache/wgmap-rollout"))
 PACKAGES = (
-    *("systemd-sysv", "dbus", "libpam-systemd", "python3", "python3-venv", "openssh-server"),
-    *("iproute2", "iputils-ping", "wireguard-go", "wireguard-tools", "nftables", "procps"),
-    *("ca-certificates", "kmod", "bash-completion", "zsh"),
-    *("firewalld", "ufw", "docker.io", "systemd-resolved", "cloud-init"),
+    "systemd-sysv",
+    "dbus",
+    "libpam-systemd",
+    "python3",
+    "python3-venv",
+    "openssh-server",
+    "iproute2",
+    "iputils-ping",
+    "wireguard-go",
+    "wireguard-tools",
+    "nftables",
+    "procps",
+    "ca-certificates",
+    "kmod",
+    "bash-completion",
+    "zsh",
+    "firewalld",
+    "ufw",
+    "docker.io",
+    "systemd-resolved",
+    "cloud-init",
 )
 OFF = ("firewalld", "ufw", "docker", "docker.socket", "containerd")  # until a test needs them
 STUB_RESOLVER = "/run/systemd/resolve/stub-resolv.conf"
@@ -33,7 +50,7 @@ class Suite:
 
     name: str
     python: str
-    mirror: str | None = None  # None: the one that this machine has
+    mirror: str | None = None  # None: use this machine's mirror
     options: tuple[str, ...] = ()
 
     @property
@@ -43,11 +60,11 @@ class Suite:
 
     @property
     def is_ours(self) -> bool:
-        """Whether what is compiled on this machine runs there."""
+        """Whether binaries compiled on this machine run on the suite."""
         return self.python == _own_python()
 
     def make(self) -> None:
-        """Make the root file system, where it is not there yet."""
+        """Build the root file system unless it exists."""
         packages = (*PACKAGES, *self._compiler())
         done = CACHE / f"made-{self.name}-{_hash_of(packages)}"
         if done.exists():
@@ -56,11 +73,18 @@ class Suite:
         shutil.rmtree(self.base, ignore_errors=True)
         with _keys(self) as keys:
             run(
-                *("mmdebstrap", "--quiet", "--variant=minbase", f"--include={','.join(packages)}"),
+                "mmdebstrap",
+                "--quiet",
+                "--variant=minbase",
+                f"--include={','.join(packages)}",
                 f'--customize-hook=chroot "$1" systemctl disable {" ".join(OFF)}',
                 '--customize-hook=touch "$1/etc/cloud/cloud-init.disabled"',
                 f'--customize-hook=ln -sf {STUB_RESOLVER} "$1/etc/resolv.conf"',
-                *(*self.options, *keys, self.name, self.base, *([self.mirror] * bool(self.mirror))),
+                *self.options,
+                *keys,
+                self.name,
+                self.base,
+                *([self.mirror] * bool(self.mirror)),
                 timeout_s=900,
             )
         done.touch()
@@ -75,25 +99,40 @@ class Suite:
             return self._build_inside(tree, directory, Path(folder), timeout_s)
 
     def _build_inside(self, tree: Path, directory: Path, folder: Path, timeout_s: float) -> Path:
-        """Fetch the sources here; compile them there, where nothing is fetched."""
+        """Download the sources on the host, and compile them offline inside the suite."""
         sources = folder / "sources"
         for lock in ("requirements.lock", "requirements-build.lock"):
             run(
-                *("python3", "-m", "pip", "--quiet", "download", "--no-deps", "--require-hashes"),
-                *("--python-version", self.python, "--implementation", "cp"),
-                *(f"--platform={one}" for one in _platforms()),
-                *("--dest", sources, "-r", tree / "deploy" / lock),
+                "python3",
+                "-m",
+                "pip",
+                "--quiet",
+                "download",
+                "--no-deps",
+                "--require-hashes",
+                "--python-version",
+                self.python,
+                "--implementation",
+                "cp",
+                *(f"--platform={tag}" for tag in _platforms()),
+                "--dest",
+                sources,
+                "-r",
+                tree / "deploy" / lock,
                 timeout_s=timeout_s,
             )
         root = folder / "root"
         with _view(self.base, folder, root, {"tree": tree, "sources": sources, "out": directory}):
             printed = run(
-                *("chroot", root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root"),
-                *(
-                    "PIP_NO_INDEX=1",
-                    "PIP_FIND_LINKS=/mnt/sources",
-                    "/mnt/tree/scripts/wheelhouse.sh",
-                ),
+                "chroot",
+                root,
+                "env",
+                "-i",
+                "PATH=/usr/sbin:/usr/bin:/sbin:/bin",
+                "HOME=/root",
+                "PIP_NO_INDEX=1",
+                "PIP_FIND_LINKS=/mnt/sources",
+                "/mnt/tree/scripts/wheelhouse.sh",
                 "/mnt/out",
                 timeout_s=timeout_s,
             )
@@ -107,8 +146,15 @@ class Suite:
             root = Path(folder, "root")
             with _view(self.base, Path(folder), root, bound):
                 run(
-                    *("chroot", root, "env", "-i", "PATH=/usr/bin", "python3"),
-                    *("/mnt/tree/scripts/package.py", f"/mnt/in/{wheelhouse.name}", "/mnt/out"),
+                    "chroot",
+                    root,
+                    "env",
+                    "-i",
+                    "PATH=/usr/bin",
+                    "python3",
+                    "/mnt/tree/scripts/package.py",
+                    f"/mnt/in/{wheelhouse.name}",
+                    "/mnt/out",
                     timeout_s=600,
                 )
 
@@ -117,8 +163,8 @@ class Suite:
 
 
 SUITES = {
-    one.name: one
-    for one in (
+    suite.name: suite
+    for suite in (
         Suite("bookworm", "3.11"),
         Suite("noble", "3.12", UBUNTU, ("--components=main,universe",)),
     )
@@ -132,15 +178,15 @@ def _own_python() -> str:
 
 
 def _platforms() -> list[str]:
-    """Return the platforms whose wheels a glibc of 2.39 takes."""
+    """Return the wheel platforms that glibc 2.39 supports."""
     machine = os.uname().machine
-    old = [f"manylinux{one}_{machine}" for one in ("1", "2010", "2014")]
+    old = [f"manylinux{year}_{machine}" for year in ("1", "2010", "2014")]
     return old + [f"manylinux_2_{minor}_{machine}" for minor in range(5, 40)]
 
 
 @contextmanager
 def _keys(suite: Suite) -> Iterator[list[str]]:
-    """Yield the option that names Ubuntu's keys, which Debian has no package of."""
+    """Yield the option that names Ubuntu's keyring, which Debian does not package."""
     if suite.mirror is None:
         yield []
         return
@@ -157,7 +203,7 @@ def _keys(suite: Suite) -> Iterator[list[str]]:
 
 @contextmanager
 def _view(base: Path, folder: Path, root: Path, bound: dict[str, Path]) -> Iterator[None]:
-    """Mount a copy of ``base`` that can be written to, with directories in its /mnt."""
+    """Mount a writable copy of ``base``, with directories in its /mnt."""
     for part in ("upper", "work", "root"):
         (folder / part).mkdir()
     layers = f"lowerdir={base},upperdir={folder}/upper,workdir={folder}/work"

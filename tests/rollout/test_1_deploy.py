@@ -1,4 +1,4 @@
-"""From empty machines to agents that reach each other; and again, which changes nothing."""
+"""Deployment to empty machines connects the agents, and a second run changes nothing."""
 
 import itertools
 import json

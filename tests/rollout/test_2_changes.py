@@ -1,4 +1,4 @@
-"""Another release, other servers: while packets flow and lookups continue."""
+"""Upgrades and changes to the set of servers, while packets flow and lookups continue."""
 
 import logging
 import shlex
@@ -14,7 +14,7 @@ LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 INSTALLS = "wgmap-install.service"
 BROKEN = Path("/etc/systemd/system/wgmap-server.service.d/99-broken.conf")
-# Names what pip noted as a release's and is not there, or not as long as noted.
+# Lists the files that pip recorded for a release and that are missing or have another size.
 DAMAGED = """
 import importlib.metadata, pathlib, sys
 for lib in pathlib.Path("/opt/wgmap/releases", sys.argv[1], "lib").glob("python3*/site-packages"):
@@ -29,12 +29,12 @@ for lib in pathlib.Path("/opt/wgmap/releases", sys.argv[1], "lib").glob("python3
 def test_a_play_that_is_killed_in_the_middle_of_pip_is_repeated_at_once(
     fleet: Fleet, wheelhouses: tuple[Path, Path]
 ) -> None:
-    """What it began on the hosts continues without it, and must not get into the next one's way."""
+    """The killed play's tasks keep running on the hosts, and must not disturb the next play."""
     fleet.wheelhouse = wheelhouses[1]
     before = fleet.running()
     first = fleet.begin("deploy", "--tags", "servers")
     fleet.until(lambda: all(installs(fleet, name) for name in fleet.servers), "pip runs")
-    fleet.on("ms1", f"systemctl kill -s STOP {INSTALLS}")  # it takes for ever there
+    fleet.on("ms1", f"systemctl kill -s STOP {INSTALLS}")  # pip never finishes there
     first.kill()
     assert installs(fleet, "ms1"), "it continues without the play"
     fleet.play("deploy", "--tags", "servers")
@@ -47,7 +47,7 @@ def test_a_play_that_is_killed_in_the_middle_of_pip_is_repeated_at_once(
 
 
 def test_an_upgrade_stops_at_the_first_doubt(fleet: Fleet) -> None:
-    """The first follower does not come up again: the other ones stay as they are."""
+    """The first follower fails to restart, so the other servers are left unchanged."""
     leader = fleet.status()["leader"]
     bad, other = (name for name in fleet.servers if name != leader)
     fleet.on(
@@ -70,7 +70,7 @@ def test_an_upgrade_stops_at_the_first_doubt(fleet: Fleet) -> None:
     assert after == before | {bad: None}
     LOG.info("%s", watched)
     assert watched.unhurt, watched
-    # As if the play had been broken off between the change of what is in use and the restart.
+    # Simulate a play that was interrupted between switching the release and restarting.
     for link, release in (("previous", __version__), ("current", releases.NEXT)):
         fleet.on(other, f"ln -sfn /opt/wgmap/releases/{release} /opt/wgmap/{link}")
 
@@ -205,7 +205,7 @@ def test_a_machine_that_boots_comes_back_by_itself(fleet: Fleet) -> None:
 
 
 def test_a_server_more_after_a_run_that_was_broken_off(fleet: Fleet) -> None:
-    """Half a release is there, as after a lost connection: it is made whole."""
+    """A half-installed release, as after a lost connection, is completed."""
     half = f"/opt/wgmap/releases/{__version__}"
     fleet.on(SPARE, f"mkdir -p {half}/bin && touch {half}/bin/pip")
     fleet.servers.append(SPARE)

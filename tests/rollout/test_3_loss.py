@@ -1,4 +1,4 @@
-"""All servers are lost at once, and come back from their backups with their keys."""
+"""All servers are lost at once, and are restored from their backups with their keys."""
 
 import logging
 import os
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
 
 @pytest.fixture(scope="module")
 def backup(fleet: Fleet, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
-    """Take a backup; returns its directory and the file of the key that opens it."""
+    """Take a backup; return its directory and the file with its decryption key."""
     folder = tmp_path_factory.mktemp("backup")
     key = PrivateKey.generate()
     secret = folder / "operator.key"
@@ -69,8 +69,8 @@ def test_all_servers_are_lost_and_agents_come_back(fleet: Fleet, backup: tuple[P
     assert not watched.lost, watched
     after = fleet.peers()
     kept = ("name", "control_key", "control_address", "prefixes")
-    assert {n: [one[k] for k in kept] for n, one in after.items()} == {
-        n: [one[k] for k in kept] for n, one in before.items()
+    assert {n: [peer[k] for k in kept] for n, peer in after.items()} == {
+        n: [peer[k] for k in kept] for n, peer in before.items()
     }
     assert set(fleet.play("deploy").changed.values()) == {0}
 

@@ -1,4 +1,4 @@
-"""What the units promise: ready means ready, what hangs is started again, tunnels stay."""
+"""The systemd units: accurate readiness, restarts of hung daemons, and surviving tunnels."""
 
 import json
 import logging
@@ -11,14 +11,15 @@ from rollout.watching import Watched
 
 LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
-SERVER, AGENT = "wgmap-server.service", "wgmap-agent.service"
+SERVER = "wgmap-server.service"
+AGENT = "wgmap-agent.service"
 DAEMONS = [("ms1", SERVER), ("a1", AGENT)]
 INTERFACES = {"ms1": ("wgm-mesh", "wgm-ctl"), "a1": ("wgm-ctl", "wgm-data")}
 OTHERS = [("a1", "wgmap-wg@wgm-data.service"), ("ms1", "wgmap-firewall.service")]
 NEXT_KEY = "/var/lib/wgmap-agent/data-next.key"  # until it is in use
 EXPOSURE = 2.0  # of 10, as systemd-analyze rates
 WATCHDOG_S = 30
-TIMED_OUT = "124"  # as `timeout` says it
+TIMED_OUT = "124"  # the exit code of `timeout`
 
 
 @pytest.mark.parametrize(("machine", "unit"), DAEMONS)
@@ -47,7 +48,7 @@ def test_a_unit_may_do_little(fleet: Fleet, machine: str, unit: str) -> None:
 
 def test_an_agent_reaches_nothing_of_a_server_but_its_answers(fleet: Fleet) -> None:
     listed = json.loads(fleet.on("ms1", "wgmap --json server list"))["servers"]
-    [inside] = [one["control_address"] for one in listed if one["name"] == "ms1"]
+    [inside] = [entry["control_address"] for entry in listed if entry["name"] == "ms1"]
     reach = f"timeout 3 bash -c '</dev/tcp/{inside}/22'; echo $?"  # sshd listens everywhere
     assert fleet.on("ms1", reach) == "0"
     assert fleet.on("a1", reach) == TIMED_OUT
@@ -81,7 +82,7 @@ def test_a_server_is_ready_when_it_answers_authoritatively(fleet: Fleet) -> None
     assert fleet.property("ms1", SERVER, "ActiveState") == "activating"
     fleet.on(others[0], f"systemctl start --no-block {SERVER}")
     is_active(fleet, "ms1", SERVER)
-    own = next(one for one in fleet.status("ms1")["servers"] if one["name"] == "ms1")
+    own = next(server for server in fleet.status("ms1")["servers"] if server["name"] == "ms1")
     assert own["authoritative"]
     fleet.on(others[1], f"systemctl start {SERVER}")
     fleet.settle()
@@ -159,7 +160,7 @@ def test_a_changed_unit_comes_into_use_by_a_restart_that_nobody_notices(fleet: F
     with fleet.watch() as watched:
         recap = fleet.play("deploy", "--tags", "servers")
     assert set(recap.changed_in("Restart the service")) == {leader, changed}
-    assert len(recap.changed_in("Transfer leadership")) in (1, 2)  # it may be handed on to both
+    assert len(recap.changed_in("Transfer leadership")) in (1, 2)  # leadership may move twice
     after = {name: fleet.property(name, SERVER, "InvocationID") for name in fleet.servers}
     assert {name for name in fleet.servers if before[name] != after[name]} == {leader, changed}
     fleet.settle()
@@ -170,7 +171,7 @@ def test_stopping_an_agent_leaves_its_tunnels(fleet: Fleet) -> None:
     with fleet.watch() as watched:
         fleet.on("a1", f"systemctl stop {AGENT}")
         assert fleet.property("a1", AGENT, "ActiveState") == "inactive"
-        fleet.on("a1", "sleep 3")  # how long it is away
+        fleet.on("a1", "sleep 3")  # the downtime
         fleet.on("a1", f"systemctl start {AGENT}")
     fleet.settle()
     noticed_nothing(watched)
@@ -180,7 +181,7 @@ def test_stopping_the_servers_leaves_all_tunnels(fleet: Fleet) -> None:
     with fleet.watch() as watched:
         for name in fleet.servers:
             fleet.on(name, f"systemctl stop {SERVER}")
-        fleet.on("a1", "sleep 3")  # how long they are away
+        fleet.on("a1", "sleep 3")  # the downtime
         for name in fleet.servers:
             fleet.on(name, f"systemctl start --no-block {SERVER}")
         fleet.settle()
@@ -190,7 +191,7 @@ def test_stopping_the_servers_leaves_all_tunnels(fleet: Fleet) -> None:
 @pytest.mark.parametrize("change", ["delete wgm-data", "set wgm-data down name other0"])
 def test_an_interface_that_others_take_comes_back_in_its_unit(fleet: Fleet, change: str) -> None:
     unit = "wgmap-wg@wgm-data.service"
-    before = [fleet.property("a1", one, "MainPID") for one in (AGENT, unit)]
+    before = [fleet.property("a1", service, "MainPID") for service in (AGENT, unit)]
     back = "until ip address show wgm-data up | grep -q inet; do sleep 0.01; done"
     script = f'date +%s.%N && ip link {change} && timeout 60 sh -c "{back}" && date +%s.%N'
     times = fleet.on("a1", script)
@@ -222,7 +223,7 @@ def test_a_key_rotation_restarts_no_unit(fleet: Fleet) -> None:
 
 
 def pids(fleet: Fleet, name: str) -> dict[str, int]:
-    """Return the processes of a map server, by what they are."""
+    """Return the processes of a map server by role."""
     found: dict[str, int] = json.loads(fleet.on(name, "cat /var/lib/wgmap/pids.json"))
     return found
 
@@ -230,7 +231,7 @@ def pids(fleet: Fleet, name: str) -> dict[str, int]:
 def test_the_responder_comes_first_and_the_admin_process_last(fleet: Fleet) -> None:
     found = pids(fleet, "ms1")
     names = "responder", "replica", "admin"
-    first, second, last = (int(fleet.on("ms1", f"ps -o ni= -p {found[one]}")) for one in names)
+    first, second, last = (int(fleet.on("ms1", f"ps -o ni= -p {found[name]}")) for name in names)
     assert second < last
     if not fleet.on("ms1", "prlimit --nice=25 echo allowed", check=False):
         pytest.skip("without CAP_SYS_RESOURCE systemd cannot apply LimitNICE")
@@ -238,7 +239,7 @@ def test_the_responder_comes_first_and_the_admin_process_last(fleet: Fleet) -> N
 
 
 def is_starting(fleet: Fleet, machine: str, unit: str) -> None:
-    """Wait until a unit is on its way."""
+    """Wait until a unit is starting."""
     fleet.until(
         lambda: fleet.property(machine, unit, "ActiveState") == "activating", f"{unit} is starting"
     )
@@ -250,6 +251,6 @@ def is_active(fleet: Fleet, machine: str, unit: str) -> None:
 
 
 def noticed_nothing(watched: Watched) -> None:
-    """A flow and lookups continued as if nothing had happened."""
+    """Assert that a flow and lookups continued undisturbed."""
     LOG.info("%s", watched)
     assert watched.unhurt, watched

@@ -1,4 +1,4 @@
-"""A real Prometheus with the role's files asks the machines, and every panel shows something."""
+"""A real Prometheus with the role's files scrapes the machines, and every panel has data."""
 
 import json
 import shutil
@@ -24,7 +24,7 @@ ASK = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).rea
 
 @pytest.fixture(scope="module", autouse=True)
 def prometheus(fleet: Fleet) -> None:
-    """Give the machine Debian's Prometheus and our files."""
+    """Install Debian's Prometheus and our files on the machine."""
     root = fleet.site.machines[SPARE].root
     for program in ("prometheus", "promtool"):
         shutil.copy(REPOSITORY / ".venv-rollout/bin" / program, root / "usr/bin" / program)
@@ -34,7 +34,7 @@ def prometheus(fleet: Fleet) -> None:
 
 
 def ask(fleet: Fleet, path: str, **query: str) -> Any:
-    """Ask the machine's Prometheus."""
+    """Query the machine's Prometheus."""
     url = f"http://127.0.0.1:9090/api/v1/{path}?{urllib.parse.urlencode(query)}"
     answer = json.loads(fleet.on(SPARE, f"python3 -c '{ASK}' '{url}'"))
     assert answer["status"] == "success", answer
@@ -44,7 +44,9 @@ def ask(fleet: Fleet, path: str, **query: str) -> Any:
 def test_all_daemons_are_asked_and_answer(fleet: Fleet) -> None:
     def up() -> bool:
         targets = ask(fleet, "targets")["activeTargets"]
-        names = sorted(one["labels"]["instance"] for one in targets if one["health"] == "up")
+        names = sorted(
+            target["labels"]["instance"] for target in targets if target["health"] == "up"
+        )
         return names == sorted([*fleet.servers, *AGENTS, "127.0.0.1:9090"])
 
     fleet.until(up, "every daemon answers Prometheus")
@@ -54,19 +56,19 @@ def test_no_alert_is_raised_while_all_is_well(fleet: Fleet) -> None:
     rules = ask(fleet, "rules")["groups"][0]["rules"]
     assert len(rules) > 10
     fleet.until(
-        lambda: {one["health"] for one in ask(fleet, "rules")["groups"][0]["rules"]} == {"ok"},
+        lambda: {rule["health"] for rule in ask(fleet, "rules")["groups"][0]["rules"]} == {"ok"},
         "all rules are evaluated",
     )
-    assert [one["name"] for one in rules if one["state"] == "firing"] == []
+    assert [rule["name"] for rule in rules if rule["state"] == "firing"] == []
 
 
 def test_every_panel_shows_something(fleet: Fleet) -> None:
     text = fleet.on(SPARE, "cat /etc/prometheus/wgmap/wgmap.json")
     panels = [panel for panel in json.loads(text)["panels"] if panel["type"] != "row"]
-    queries = [(panel["title"], one["expr"]) for panel in panels for one in panel["targets"]]
+    queries = [(panel["title"], target["expr"]) for panel in panels for target in panel["targets"]]
     assert len(queries) > 20
     for title, query in queries:
-        if "shed" in query or query.endswith("> 0"):  # of what is wrong, and nothing is
+        if "shed" in query or query.endswith("> 0"):  # empty unless something is wrong
             ask(fleet, "query", query=query)
             continue
         fleet.until(

@@ -20,7 +20,8 @@ from wgmap import __version__
 
 LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
-AGENT, SERVER = "wgmap-agent", "wgmap-server"
+AGENT = "wgmap-agent"
+SERVER = "wgmap-server"
 SERVER_CONFIG = """
 [server]
 name = "ms1"
@@ -74,7 +75,8 @@ def addresses(fleet: Fleet, machine: str, name: str) -> set[str]:
 def test_a_map_server_starts_from_its_package(fleet: Fleet) -> None:
     keygen = "wgmap-server keygen --dir /var/lib/wgmap"
     assert keygen in install(fleet, "ms1", SERVER)
-    keys, address = fleet.on("ms1", keygen), fleet.site.machines["ms1"].address
+    keys = fleet.on("ms1", keygen)
+    address = fleet.site.machines["ms1"].address
     config = SERVER_CONFIG.format(overlay=json.dumps(OVERLAY), keys=keys, address=address)
     write(fleet, "ms1", "/etc/wgmap/server.toml", config)
     fleet.on("ms1", "systemctl enable --now wgmap-server")

@@ -10,13 +10,15 @@ from wgmap_chaos.lab.ping import first_reply_ms
 
 LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
-# How each is switched on and off. None is configured for wgmap; ssh is what the tests come in by.
+# The commands that enable and disable each firewall. None is configured for wgmap, but the tests
+# need ssh.
 NEIGHBOURS = {
     "firewalld": ("systemctl start firewalld", "systemctl stop firewalld"),
     "ufw": ("ufw allow ssh && ufw --force enable", "ufw --force reset"),
     "docker": ("systemctl start docker", "systemctl stop docker docker.socket containerd"),
 }
-HOST, PEER = "a1", "a2"
+HOST = "a1"
+PEER = "a2"
 COUNT_RULES = "nft --terse list ruleset | wc -l"
 MEGABYTES = 20
 SERVE = (
@@ -28,7 +30,8 @@ FETCH = (
     f" print(len(urlopen('http://{eid(PEER)}:8000/big', timeout=60).read()))\""
 )
 
-# A namespace on Docker's bridge, as a container has it: the machines have no registry for images.
+# A namespace on Docker's bridge stands in for a container, because the machines have no image
+# registry.
 INSIDE = "nsenter --net --target $(systemctl show --value -p MainPID box)"
 CONTAINER = (
     "systemd-run --unit=box -p Type=exec -p PrivateNetwork=yes sleep infinity"
@@ -41,7 +44,7 @@ CONTAINER = (
 
 @pytest.mark.parametrize("neighbour", NEIGHBOURS)
 def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
-    """First packets each way, a long transfer, a restart of the agent meanwhile."""
+    """Check first packets in both directions, and a long transfer across an agent restart."""
     begin, end = NEIGHBOURS[neighbour]
     rules = int(fleet.on(HOST, COUNT_RULES))
     fleet.on(HOST, begin)
@@ -51,8 +54,8 @@ def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
         fleet.until(lambda: int(fleet.on(HOST, COUNT_RULES)) > rules, f"{neighbour} adds rules")
         fleet.until(lambda: fleet.on(PEER, "ss -Hltn sport = 8000"), "the web server listens")
         for source, target in ((HOST, PEER), (PEER, HOST)):
-            for one, other in ((source, target), (target, source)):
-                request(fleet.socket(one), {"op": "forget", "eid": eid(other)})
+            for sender, other in ((source, target), (target, source)):
+                request(fleet.socket(sender), {"op": "forget", "eid": eid(other)})
             reply = first_reply_ms(fleet.site.machines[source].netns, eid(target), 5.0)
             LOG.info("%s, first reply from %s: %s ms", neighbour, target, reply)
             assert reply is not None
@@ -75,8 +78,8 @@ def check_container(fleet: Fleet) -> None:
     assert '"docker0"' in fleet.on(HOST, "nft list table inet wgmap_wgm-tun")
     try:
         fleet.on(HOST, CONTAINER)
-        for one, other in ((HOST, PEER), (PEER, HOST)):
-            request(fleet.socket(one), {"op": "forget", "eid": eid(other)})
+        for sender, other in ((HOST, PEER), (PEER, HOST)):
+            request(fleet.socket(sender), {"op": "forget", "eid": eid(other)})
         ping = f"{INSIDE} ping -nq -i 0.02 -W 5 {eid(PEER)}"
         assert " 50 received" in fleet.on(HOST, f"{ping} -c 50")
         assert fleet.on(HOST, f"{INSIDE} {FETCH}") == str(MEGABYTES << 20)

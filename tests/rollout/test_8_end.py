@@ -1,4 +1,4 @@
-"""An agent is stolen; then everything is removed."""
+"""Revoking a stolen agent, and then uninstalling everything."""
 
 import pytest
 

@@ -1,7 +1,6 @@
-"""What users of the network notice while a playbook works: a flow between agents, and lookups.
+"""Measures a flow between agents, and lookups, while a playbook runs.
 
-Both run in a process of their own: the playbooks take the processor, and a measurement must not
-wait for them.
+Both measurements run in a separate process, so that the playbook's CPU load does not delay them.
 """
 
 import asyncio
@@ -29,20 +28,20 @@ LOOKUP_PAUSE_S = 0.02
 
 @dataclass
 class Watched:
-    """What became of a flow of 100 packets per second, and of lookups one after another."""
+    """The results of a flow of 100 packets per second and of sequential lookups."""
 
     sent: int = 0
     lost: int = 0
     longest_gap_s: float = 0.0
     asked: int = 0
-    failed: Counter[str] = field(default_factory=Counter)  # by what the agent reported
+    failed: Counter[str] = field(default_factory=Counter)  # by the agent's error message
     slowest_s: float = 0.0
-    away: int = 0  # asked while the asking agent itself was not there
+    away: int = 0  # lookups while the asking agent was down
     non_authoritative: int = 0
 
     @property
     def unhurt(self) -> bool:
-        """Whether nobody noticed anything: every packet came, every lookup was answered."""
+        """Whether every packet arrived and every lookup was answered."""
         return self.sent > 0 and not self.lost and self.asked > self.away and not self.failed
 
 
@@ -51,9 +50,9 @@ Watching: TypeAlias = AbstractContextManager[Watched]
 
 @contextmanager
 def watching(source: str, target: str, eid: str, socket: Path) -> Iterator[Watched]:
-    """Watch a flow between two namespaces and lookups through an agent's socket.
+    """Watch a flow between two namespaces, and lookups through an agent's socket.
 
-    What is yielded is filled in when the block ends.
+    The yielded result is filled in when the block ends.
     """
     watched = Watched()
     command = [sys.executable, "-m", "rollout.watching", source, target, eid, str(socket)]
@@ -78,7 +77,8 @@ def watching(source: str, target: str, eid: str, socket: Path) -> Iterator[Watch
 
 
 async def _watch(source: str, target: str, eid: str, socket: Path) -> Watched:
-    watched, ended = Watched(), asyncio.Event()
+    watched = Watched()
+    ended = asyncio.Event()
     asyncio.get_running_loop().add_reader(sys.stdin, ended.set)
     async with Flow(source, target, ipaddress.ip_address(eid)) as flow:
         lookups = asyncio.create_task(_look_up(socket, eid, watched))
@@ -89,7 +89,8 @@ async def _watch(source: str, target: str, eid: str, socket: Path) -> Watched:
         with suppress(asyncio.CancelledError):
             await lookups
     record = flow.record
-    watched.sent, watched.lost = len(record.sent), len(record.lost)
+    watched.sent = len(record.sent)
+    watched.lost = len(record.lost)
     watched.longest_gap_s = record.longest_gap_s
     return watched
 
@@ -102,7 +103,7 @@ async def _look_up(socket: Path, eid: str, watched: Watched) -> None:
             answer = await asyncio.to_thread(request, socket, {"op": "resolve", "eid": eid})
         except UnavailableError:
             watched.away += 1
-        except WgmapError as error:  # what the agent reported: no server answered, hedged or not
+        except WgmapError as error:  # no server answered, even with hedging
             if str(error).startswith("the agent has not started yet"):
                 watched.away += 1
             else:

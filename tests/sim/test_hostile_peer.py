@@ -228,7 +228,8 @@ def test_a_peer_cannot_keep_a_prefix_by_registering_what_agents_reject() -> None
 
 def test_a_key_that_a_host_gave_up_does_not_lead_to_its_tunnel() -> None:
     fleet = Fleet()
-    victim, observer = fleet.hosts[1], fleet.hosts[2]
+    victim = fleet.hosts[1]
+    observer = fleet.hosts[2]
     assert fleet.is_answered(observer, victim.eid)
     former_key = victim.wg.key
     fleet.disconnect(2)

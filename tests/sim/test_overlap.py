@@ -1,8 +1,8 @@
-"""Prefixes inside others' prefixes: an agent's core against the real map server logic.
+"""Nested prefixes: an agent's core against the real map server logic.
 
-Prefixes of one small space are enrolled, registered and taken away in any order, while the agent
-sends packets to it and so holds some of them, whole or in pieces. What it holds must always be what
-the tables say.
+Prefixes of a small address space are enrolled, registered and removed in any order. Meanwhile the
+agent sends packets into that space, and so caches some prefixes, whole or in pieces. Its cache must
+always agree with the server's tables.
 """
 
 import ipaddress
@@ -70,7 +70,7 @@ class Overlay:
         assert self.held(prefix[0]) == self.served(prefix[0])
 
     def served(self, address: IPv4Address) -> bytes | None:
-        """Return the key of the peer that has an address, by the tables."""
+        """Return the key of the peer that owns an address according to the tables."""
         mapping = self.cluster.state.match((0, b"\x20" + address.packed))
         return None if mapping is None else mapping.data_key
 

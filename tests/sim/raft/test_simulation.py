@@ -37,6 +37,7 @@ def test_one_and_two_servers_lose_nothing(count: int) -> None:
 
 
 def test_a_seed_always_gives_the_same_run() -> None:
-    first, second = simulate(7, steps=300), simulate(7, steps=300)
+    first = simulate(7, steps=300)
+    second = simulate(7, steps=300)
     assert first.counts == second.counts
     assert first.applied == second.applied

@@ -1,4 +1,4 @@
-"""Each checker passes what is good, notices what is broken, and says when there was nothing."""
+"""Each checker accepts a valid history, detects a violation, and reports an empty check."""
 
 from pathlib import Path
 from typing import Any
@@ -71,17 +71,30 @@ def register(value: int, begun: float, took: float | None = 0.1, result: int = 0
     ended = None if took is None else begun + took
     outcome = Outcome.UNKNOWN if took is None else Outcome.OK
     return Call(
-        who="l1", op=Op.REGISTER, key=EID, value=value, begun=begun, ended=ended,
-        outcome=outcome, result=(result or value) if took else None, server="ms1",
-    )  # fmt: skip
+        who="l1",
+        op=Op.REGISTER,
+        key=EID,
+        value=value,
+        begun=begun,
+        ended=ended,
+        outcome=outcome,
+        result=(result or value) if took else None,
+        server="ms1",
+    )
 
 
 def shown(number: int, begun: float, op: Op = Op.LOOKUP, **more: Any) -> Call:
     given: dict[str, Any] = {"authoritative": True, "server": "ms2", **more}
     return Call(
-        who="l2", op=op, key=EID, result=number, begun=begun, ended=begun + 0.1,
-        outcome=Outcome.OK, **given,
-    )  # fmt: skip
+        who="l2",
+        op=op,
+        key=EID,
+        result=number,
+        begun=begun,
+        ended=begun + 0.1,
+        outcome=Outcome.OK,
+        **given,
+    )
 
 
 def operated(op: Op, name: str, begun: float, outcome: Outcome = Outcome.OK) -> Call:
@@ -95,9 +108,15 @@ def final(server: str, number: int, *, revoked: bool = False, digest: str = "d")
 
 def fault(name: str, begun: float, *, data: bool = False, roles: tuple[str, ...] = ()) -> Fault:
     return Fault(
-        name=name, targets=("ms1",), roles=roles, data=data, begun=begun,
-        effective=begun + 1, healing=begun + 2, healed=begun + 3,
-    )  # fmt: skip
+        name=name,
+        targets=("ms1",),
+        roles=roles,
+        data=data,
+        begun=begun,
+        effective=begun + 1,
+        healing=begun + 2,
+        healed=begun + 3,
+    )
 
 
 # ------------------------------------------------------------------------------ linearizability
@@ -105,10 +124,15 @@ def fault(name: str, begun: float, *, data: bool = False, roles: tuple[str, ...]
 
 def test_registers_in_the_order_of_their_numbers() -> None:
     history = told(
-        register(2, 1.0), register(1, 2.0, result=2), shown(2, 3.0, Op.REFRESH),
-        register(4, 4.0, None), shown(2, 5.0, Op.REFRESH), shown(4, 6.0, Op.REFRESH),
-        operated(Op.REVOKE, "l1", 7.0), shown(0, 8.0, Op.REFRESH),
-    )  # fmt: skip
+        register(2, 1.0),
+        register(1, 2.0, result=2),
+        shown(2, 3.0, Op.REFRESH),
+        register(4, 4.0, None),
+        shown(2, 5.0, Op.REFRESH),
+        shown(4, 6.0, Op.REFRESH),
+        operated(Op.REVOKE, "l1", 7.0),
+        shown(0, 8.0, Op.REFRESH),
+    )
     assert mapping.check(history).held
 
 
@@ -131,15 +155,18 @@ def test_what_no_order_explains(wrong: tuple[Call, ...]) -> None:
 
 
 def test_a_registration_that_was_sent_twice_may_be_answered_with_a_later_one() -> None:
-    """Its first copy was seen by a refresh, its second came when the later one was in force."""
-    first, later = register(1, 0.0, took=3.0, result=2), register(2, 1.5, took=1.0)
+    """A refresh saw the first copy; the second arrived when the later registration was in force."""
+    first = register(1, 0.0, took=3.0, result=2)
+    later = register(2, 1.5, took=1.0)
     seen = shown(1, 1.0, Op.REFRESH)
     assert mapping.check(told(first, seen, later)).held
-    assert not mapping.check(told(first, seen)).held  # nobody registered what it is answered with
+    assert not mapping.check(told(first, seen)).held  # the answer was never registered
 
 
 def test_nothing_was_tested_where_nothing_was_done() -> None:
-    assert [one.word for one in checkers.check(told())] == ["not tested"] * len(checkers.CHECKERS)
+    assert [verdict.word for verdict in checkers.check(told())] == ["not tested"] * len(
+        checkers.CHECKERS
+    )
 
 
 # ----------------------------------------------------------------------------------- durability
@@ -147,9 +174,13 @@ def test_nothing_was_tested_where_nothing_was_done() -> None:
 
 def test_all_that_was_acknowledged_is_there() -> None:
     history = told(
-        operated(Op.ENROL, "l1", 0.1), register(1, 1.0), register(2, 2.0, None),
-        operated(Op.ENROL, "lost", 3.0, Outcome.UNKNOWN), final("ms1", 2), final("ms2", 1),
-    )  # fmt: skip
+        operated(Op.ENROL, "l1", 0.1),
+        register(1, 1.0),
+        register(2, 2.0, None),
+        operated(Op.ENROL, "lost", 3.0, Outcome.UNKNOWN),
+        final("ms1", 2),
+        final("ms2", 1),
+    )
     assert durability.check(history).held
 
 
@@ -210,9 +241,12 @@ def test_what_nobody_registered() -> None:
 
 def test_a_revoked_key_may_be_shown_non_authoritatively() -> None:
     history = told(
-        register(1, 0.0), operated(Op.REVOKE, "l1", 1.0), shown(1, 1.2),
-        shown(1, 2.0, authoritative=False), shown(0, 2.0),
-    )  # fmt: skip
+        register(1, 0.0),
+        operated(Op.REVOKE, "l1", 1.0),
+        shown(1, 1.2),
+        shown(1, 2.0, authoritative=False),
+        shown(0, 2.0),
+    )
     assert revocation.check(history).held
 
 
@@ -363,7 +397,7 @@ def test_a_moment_of_silence_while_the_key_of_one_end_rotates(who: str) -> None:
     lost = tuple(41.0 + number / 20 for number in range(9))
     history = told(flow(*lost), rotated(who, 40.9, 42.0), fault("kill", 50.0))
     assert dataflow.check(history).held
-    history.calls[0] = rotated(who, 40.9, None)  # nobody knows when it was over
+    history.calls[0] = rotated(who, 40.9, None)  # the end time is unknown
     assert dataflow.check(history).held
     history.calls[0] = rotated(who, 40.5, 40.8)  # the peer's handshake comes after that
     assert dataflow.check(history).held
@@ -382,7 +416,7 @@ def test_a_silence_that_no_rotation_excuses(turn: Call, packets: int) -> None:
 
 @pytest.mark.parametrize(("who", "held"), [("a2", True), ("a1", False), ("a3", False)])
 def test_a_key_that_the_other_agent_could_not_learn(who: str, held: bool) -> None:
-    """A killed agent learns it when it runs again; its own flow has no excuse by its own key."""
+    """A killed agent learns the key after its restart; its own rotation excuses no loss."""
     lost = tuple(41.0 + number / 20 for number in range(40))
     killed = fault("kill", 40.5, roles=("agent",)).model_copy(update={"targets": ("a1",)})
     assert dataflow.check(told(flow(*lost), rotated(who, 40.9, 41.2), killed)).held is held
@@ -473,10 +507,10 @@ def test_a_traceback_and_what_grows() -> None:
 
 def test_the_buffers_of_wireguard_go_are_no_leak() -> None:
     grown = [sample(at, 30.0 + at) for at in range(130)]
-    wireguard = [one.model_copy(update={"role": "wireguard ctl"}) for one in grown]
+    wireguard = [sample.model_copy(update={"role": "wireguard ctl"}) for sample in grown]
     assert health.check(told(*wireguard)).held
     assert not health.check(told(*grown)).held
-    leaking = [one.model_copy(update={"rss_mb": one.rss_mb * 8}) for one in wireguard]
+    leaking = [sample.model_copy(update={"rss_mb": sample.rss_mb * 8}) for sample in wireguard]
     assert not health.check(told(*leaking)).held
 
 

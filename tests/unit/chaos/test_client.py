@@ -19,7 +19,7 @@ def test_a_notify_with_a_registration_s_number_answers_it(number: int) -> None:
     assert client().receive(encode(MapNotify(number, ()))) == MapNotify(number, ())
 
 
-# The nonce of a push as seen: it was taken for a registration that nobody had made.
+# This nonce of a real push was once mistaken for that of a registration.
 @pytest.mark.parametrize("nonce", [223764209203838, MAX_NUMBER + 1, (1 << 64) - 1])
 def test_any_other_nonce_is_a_notification(nonce: int) -> None:
     assert isinstance(client().receive(encode(MapNotify(nonce, ()))), Notification)

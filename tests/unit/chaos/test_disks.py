@@ -1,4 +1,4 @@
-"""What a trace of system calls says of bytes that were not synced, and the end of a trace."""
+"""Finding unsynced bytes in a system call trace, and ending the trace."""
 
 import asyncio
 import os
@@ -37,7 +37,7 @@ def test_what_was_written_after_the_last_sync_is_counted() -> None:
 async def test_a_trace_ends_though_strace_does_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Stopped, it does not hear that it is to end, as it does not where it waits for ever."""
+    """A stopped strace ignores the request to exit, like an strace that is blocked forever."""
     monkeypatch.setattr(disks, "DETACH_TIMEOUT_S", 0.2)
     script = "import time\nwhile True: time.sleep(0.01)"
     traced_one = await asyncio.create_subprocess_exec(sys.executable, "-c", script)

@@ -1,4 +1,4 @@
-"""What daemons of a lab find in their environment, and the releases that they run by it."""
+"""The environment of a lab's daemons, and the release that it selects."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ def test_what_is_added_stays_until_it_is_changed(tmp_path: Path) -> None:
 
 
 def runs(release: Path | None) -> list[str]:
-    """Return which version a program of a release is of, and where its server is from."""
+    """Return the version of a release's program, and the location of its server."""
     asked = "import wgmap, wgmap_cluster; print(wgmap.__version__, wgmap_cluster.__file__)"
     argv = [sys.executable, "-c", asked]
     added = releases.environment(release)

@@ -1,4 +1,4 @@
-"""The checker of freshness notices every promise that is broken."""
+"""The freshness checker detects every violation of the freshness guarantees."""
 
 from wgmap_chaos.checkers.freshness import Acknowledged, Answered, Cut, History
 
@@ -6,9 +6,9 @@ S = 1.0
 
 
 def history(*answered: Answered, acknowledged: tuple[Acknowledged, ...] = ()) -> History:
-    one = Acknowledged(1, "ms1", 9.9, 10.0)
-    two = Acknowledged(2, "ms1", 19.9, 20.0)
-    return History([one, two, *acknowledged], list(answered))
+    first = Acknowledged(1, "ms1", 9.9, 10.0)
+    second = Acknowledged(2, "ms1", 19.9, 20.0)
+    return History([first, second, *acknowledged], list(answered))
 
 
 def test_a_good_history_is_good() -> None:
@@ -16,7 +16,7 @@ def test_a_good_history_is_good() -> None:
         Answered(1, "ms2", 20.5, 20.6, authoritative=True),  # within the bound
         Answered(2, "ms2", 20.7, 20.8, authoritative=True),
         Answered(2, "ms2", 25.0, 29.0, authoritative=True),
-        Answered(1, "ms3", 30.0, 30.1, authoritative=False),  # says itself that it may be old
+        Answered(1, "ms3", 30.0, 30.1, authoritative=False),  # marked as possibly stale
         Answered(2, "ms1", 20.0, 20.1, authoritative=True, refresh=True),
     )
     good.cuts.append(Cut(frozenset({"ms3"}), 28.0, 40.0))
@@ -54,7 +54,7 @@ def test_a_server_that_says_something_while_it_is_cut_off() -> None:
         "ms3 was cut off, and sure of 2 at 31.100",
         "ms3 was cut off, and acknowledged 2",
     ]
-    # Before its bound is over it may continue, and after the cut as well.
+    # A server may keep answering until its bound expires, and again after the partition.
     in_time = Acknowledged(2, "ms3", 30.9, 31.5)
     good = history(Answered(2, "ms3", 31.0, 31.2, authoritative=True), acknowledged=(in_time,))
     good.cuts.append(cut)

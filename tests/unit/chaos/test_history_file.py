@@ -10,7 +10,8 @@ import pytest
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Logged
 
-THREADS, EACH = 8, 4000
+THREADS = 8
+EACH = 4000
 
 
 @pytest.fixture
@@ -33,5 +34,5 @@ def test_what_threads_write_at_once_is_read_back_whole(tmp_path: Path) -> None:
         list(threads.map(add, range(THREADS)))
     logged = file.read(path).logged
     for thread in range(THREADS):
-        numbers = [int(one.text.split()[0]) for one in logged if one.host == f"ms{thread}"]
+        numbers = [int(entry.text.split()[0]) for entry in logged if entry.host == f"ms{thread}"]
         assert numbers == list(range(EACH))

@@ -1,4 +1,4 @@
-"""Signals end a lab command where it looks for them, and nowhere else."""
+"""Signals interrupt a lab command only at the points where it checks for them."""
 
 import asyncio
 import signal
@@ -15,7 +15,7 @@ def test_a_signal_becomes_an_error_only_where_the_work_checks(number: signal.Sig
     before = signal.getsignal(number)
     with interruption.interruptible():
         interruption.check()
-        signal.raise_signal(number)  # an error out of this line could leave any lock taken
+        signal.raise_signal(number)  # raising here could leave a lock held
         with pytest.raises(LabError, match=f"interrupted by {number.name}"):
             interruption.check()
     interruption.check()  # the next command starts afresh
@@ -39,7 +39,7 @@ def test_a_signal_cancels_the_work_and_a_second_one_spares_its_cleaning_up() -> 
             await asyncio.Event().wait()
         finally:
             signal.raise_signal(signal.SIGTERM)
-            await asyncio.sleep(3 * POLL_S)  # a cleaning up that outlasts the polling
+            await asyncio.sleep(3 * POLL_S)  # a cleanup that outlasts the polling
             cleaned.append(True)
 
     with pytest.raises(LabError, match="SIGTERM"):

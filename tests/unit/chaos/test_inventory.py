@@ -15,7 +15,7 @@ CONTROL = ipaddress.IPv6Address("fd77:676d:6170::abcd")
 
 @pytest.fixture
 def planned(tmp_path: Path) -> Inventory:
-    """A lab of which nothing runs: every pid is null."""
+    """A lab that is not running: every pid is null."""
     nats = [NatGroup(Nat.KEEP, ("a2",))]
     return discovery.take(plan(tmp_path, 3, 2, nats, 1), {"a1": CONTROL, "a2": CONTROL})
 
@@ -26,7 +26,7 @@ def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_pat
     document = json.loads(path.read_text())
     assert set(document) == {"servers", "agents", "nats", "hosts", "underlay_bridge"}
     host = {"name", "netns", "underlay", "state_dir"}
-    assert [set(one) for one in document["hosts"]] == [host]
+    assert [set(host) for host in document["hosts"]] == [host]
     assert set(document["underlay_bridge"]) == {"netns", "name"}
     server = document["servers"][0]
     lab = plan(tmp_path, 3, 2)

@@ -1,4 +1,4 @@
-"""The checker of linearizability: histories that are known, and all small ones by brute force."""
+"""The linearizability checker, on known histories and against brute force on small ones."""
 
 from collections.abc import Sequence
 from itertools import permutations
@@ -14,7 +14,7 @@ Op: TypeAlias = Operation[Asked, int]
 
 
 class Register:
-    """A variable that begins with 0; a swap answers 1 where the old value was there, else 0."""
+    """A register that starts at 0; a swap returns 1 if the old value matched, otherwise 0."""
 
     initial = 0
 
@@ -29,9 +29,9 @@ class Register:
 
 
 def history(text: str) -> list[Op]:
-    """Read lines such as ``w1 .---.`` (write), ``r1 ..--`` (read), ``s12+`` (swap 1 for 2).
+    """Parse lines such as ``w1 .---.`` (write), ``r1 ..--`` (read), ``s12+`` (swap 1 for 2).
 
-    Dashes are the time that it takes; ``>`` at the end: its outcome is not known.
+    Dashes mark the duration of an operation, and a final ``>`` marks an unknown outcome.
     """
     return [_read(line.strip()) for line in text.strip().splitlines()]
 
@@ -114,12 +114,12 @@ def test_histories_that_are_bad(name: str) -> None:
 
 
 def by_brute_force(operations: Sequence[Op]) -> bool:
-    """Try every order of every choice of those whose outcome is not known."""
+    """Try every order of the operations, with every subset of those with unknown outcomes."""
     model = Register()
-    known = [one for one in operations if one.ended is not None]
-    open_ones = [one for one in operations if one.ended is None]
+    known = [operation for operation in operations if operation.ended is not None]
+    open_ones = [operation for operation in operations if operation.ended is None]
     for choice in range(1 << len(open_ones)):
-        chosen = known + [one for i, one in enumerate(open_ones) if choice >> i & 1]
+        chosen = known + [operation for i, operation in enumerate(open_ones) if choice >> i & 1]
         for order in permutations(chosen):
             if _in_time(order) and _possible(model, order):
                 return True
@@ -136,8 +136,10 @@ def _in_time(order: Sequence[Op]) -> bool:
 
 def _possible(model: Register, order: Sequence[Op]) -> bool:
     state = model.initial
-    for one in order:
-        fits, state = model.step(state, one.input, None if one.ended is None else one.output)
+    for operation in order:
+        fits, state = model.step(
+            state, operation.input, None if operation.ended is None else operation.output
+        )
         if not fits:
             return False
     return True
@@ -169,7 +171,7 @@ def test_small_random_histories_as_brute_force_finds_them() -> None:
 
 
 def played(rng: Random, size: int, clients: int = 5) -> list[Op]:
-    """Play clients on a real register, one instant each; some never hear what came of it."""
+    """Simulate clients of an atomic register; some never learn their operation's outcome."""
     free = [0.0] * clients
     plan = []
     for number in range(size):
@@ -201,11 +203,17 @@ def test_long_histories_of_a_real_register(seed: int) -> None:
 def test_one_wrong_read_in_a_long_history(seed: int) -> None:
     rng = Random(seed)
     operations = played(rng, 160)
-    reads = [i for i, one in enumerate(operations) if one.input[0] == "read" and i > 110]
+    reads = [
+        i for i, operation in enumerate(operations) if operation.input[0] == "read" and i > 110
+    ]
     at = rng.choice(reads)
     wrong = operations[at]
     # The first write is long over by then; nothing writes this value again.
-    first = next(one for one in operations if one.input[0] == "write" and one.ended is not None)
+    first = next(
+        operation
+        for operation in operations
+        if operation.input[0] == "write" and operation.ended is not None
+    )
     operations[at] = Operation(wrong.input, first.input[1], wrong.begun, wrong.ended)
     assert check(Register(), operations).finding is Finding.BAD
 
@@ -218,8 +226,12 @@ def test_objects_are_judged_apart() -> None:
         Operation(("read", 0), 2, 4.0, 5.0),
     ]
     keys = {(0.0, 1): "a", (0.0, 2): "b", (2.0, 0): "a", (4.0, 0): "b"}
-    apart = check_each(Register(), operations, lambda one: keys[one.begun, one.input[1]])
-    assert {key: one.finding for key, one in apart.items()} == dict.fromkeys("ab", Finding.GOOD)
+    apart = check_each(
+        Register(), operations, lambda operation: keys[operation.begun, operation.input[1]]
+    )
+    assert {key: verdict.finding for key, verdict in apart.items()} == dict.fromkeys(
+        "ab", Finding.GOOD
+    )
     together = check_each(Register(), operations, lambda _: "both")
     assert together["both"].finding is Finding.BAD
 

@@ -1,7 +1,4 @@
-"""What travels inside a simulated client's tunnel.
-
-The handshake is tested against the real thing.
-"""
+"""The packets inside a simulated client's tunnel. Other tests check the handshake."""
 
 from ipaddress import IPv6Address
 
@@ -12,7 +9,8 @@ from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.workloads import inner
 from wgmap_chaos.workloads.noise import Handshake, NoiseError, Session, answer
 
-ONE, TWO = IPv6Address("fd77::1"), IPv6Address("fd77::2")
+ONE = IPv6Address("fd77::1")
+TWO = IPv6Address("fd77::2")
 
 
 def test_a_datagram_and_back() -> None:
@@ -34,9 +32,11 @@ def test_the_checksum_is_what_receivers_verify() -> None:
 
 
 def test_sessions_count_and_refuse_what_is_not_theirs() -> None:
-    one, two = (ChaCha20Poly1305(bytes([n]) * 32) for n in (1, 2))
-    ours, theirs = Session(5, 9, one, two), Session(9, 5, two, one)
-    first, second = ours.seal(b"packet"), ours.seal(b"packet")
+    first_cipher, second_cipher = (ChaCha20Poly1305(bytes([n]) * 32) for n in (1, 2))
+    ours = Session(5, 9, first_cipher, second_cipher)
+    theirs = Session(9, 5, second_cipher, first_cipher)
+    first = ours.seal(b"packet")
+    second = ours.seal(b"packet")
     assert first != second
     assert theirs.open(second).rstrip(b"\0") == theirs.open(first).rstrip(b"\0") == b"packet"
     for wrong in (b"", first[:-1], first[:20] + b"x" + first[21:], theirs.seal(b"")):
@@ -45,7 +45,8 @@ def test_sessions_count_and_refuse_what_is_not_theirs() -> None:
 
 
 def test_an_initiation_has_its_form_and_a_wrong_response_is_refused() -> None:
-    own, peer = PrivateKey.generate(), PrivateKey.generate()
+    own = PrivateKey.generate()
+    peer = PrivateKey.generate()
     handshake = Handshake(own, peer.public, 1.5)
     assert len(handshake.message) == 148
     assert handshake.message[:4] == b"\1\0\0\0"
@@ -55,17 +56,19 @@ def test_an_initiation_has_its_form_and_a_wrong_response_is_refused() -> None:
 
 
 def test_both_sides_of_a_handshake_have_one_session() -> None:
-    own, peer = PrivateKey.generate(), PrivateKey.generate()
+    own = PrivateKey.generate()
+    peer = PrivateKey.generate()
     handshake = Handshake(own, peer.public, 1.5)
     answered = answer(peer, handshake.message, 77)
     assert answered.initiator == own.public
     ours = handshake.finish(answered.response)
-    for one, other in ((ours, answered.session), (answered.session, ours)):
-        assert other.open(one.seal(b"packet")).rstrip(b"\0") == b"packet"
+    for sender, other in ((ours, answered.session), (answered.session, ours)):
+        assert other.open(sender.seal(b"packet")).rstrip(b"\0") == b"packet"
 
 
 def test_an_initiation_for_another_or_not_genuine_is_not_answered() -> None:
-    own, peer = PrivateKey.generate(), PrivateKey.generate()
+    own = PrivateKey.generate()
+    peer = PrivateKey.generate()
     message = Handshake(own, peer.public, 1.5).message
     with pytest.raises(NoiseError):
         answer(PrivateKey.generate(), message, 1)
@@ -78,7 +81,8 @@ def test_an_initiation_for_another_or_not_genuine_is_not_answered() -> None:
 
 
 def test_a_wrong_response_does_not_end_a_handshake() -> None:
-    own, peer = PrivateKey.generate(), PrivateKey.generate()
+    own = PrivateKey.generate()
+    peer = PrivateKey.generate()
     handshake = Handshake(own, peer.public, 1.5)
     right = answer(peer, handshake.message, 77).response
     with pytest.raises(NoiseError):

@@ -1,4 +1,4 @@
-"""Probes begin their calls by the clock, whatever becomes of those before."""
+"""Probes start their calls on schedule, even if earlier calls are slow or fail."""
 
 import asyncio
 import itertools
@@ -32,7 +32,7 @@ async def test_a_call_that_hangs_holds_nobody_up() -> None:
     async with asyncio.timeout(TIMEOUT_S):
         await metronome.run(Op.LOOKUP, RATE, itertools.repeat(hang))
     assert len(begun) >= 10
-    assert sum(isinstance(one, Call) for one in recorded) == len(begun)
+    assert sum(isinstance(call, Call) for call in recorded) == len(begun)
 
 
 async def test_who_is_late_says_so_and_comes_up_again() -> None:
@@ -44,7 +44,7 @@ async def test_who_is_late_says_so_and_comes_up_again() -> None:
         nonlocal count
         count += 1
         if count == 3:
-            end = now() + 0.2  # the loop is held up, as by a processor that others have
+            end = now() + 0.2  # block the loop, as a busy CPU would
             while now() < end:
                 pass
         if count == 30:
@@ -54,12 +54,12 @@ async def test_who_is_late_says_so_and_comes_up_again() -> None:
     begun = now()
     async with asyncio.timeout(TIMEOUT_S):
         await metronome.run(Op.LOOKUP, RATE, itertools.repeat(busy))
-    late = [one.by_s for one in recorded if isinstance(one, Late)]
+    late = [call.by_s for call in recorded if isinstance(call, Late)]
     assert 0.1 < max(late) < 5.0
-    assert now() - begun < count / RATE + 5.0  # it did not begin to count again
+    assert now() - begun < count / RATE + 5.0  # the schedule did not restart
 
 
 def test_nobody_is_two_of_them() -> None:
     everybody = identities()
-    assert len({one.eid for one in everybody}) == len({one.name for one in everybody})
-    assert all(one.name.startswith("p") for one in everybody)
+    assert len({call.eid for call in everybody}) == len({call.name for call in everybody})
+    assert all(call.name.startswith("p") for call in everybody)

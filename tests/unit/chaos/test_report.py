@@ -1,4 +1,4 @@
-"""Figures of a history, and the forms in which they are written."""
+"""The statistics of a history, and the report formats."""
 
 import math
 from pathlib import Path

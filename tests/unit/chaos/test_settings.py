@@ -55,7 +55,7 @@ def test_an_agent_accepts_what_the_lab_makes_of_the_printed_configuration(tmp_pa
     config = parse(tomli_w.dumps(settings).encode(), AgentConfig, "test")
     assert (config.tun.interface, config.data.interface) == (agent.tun, agent.data_interface)
     assert config.control.interface == agent.control_interface
-    assert config.control.keepalive_s == 7  # what is not the lab's business stays
+    assert config.control.keepalive_s == 7  # other settings are preserved
     assert config.agent.state_dir == lab.paths.state("a2")
     assert config.agent.socket == lab.paths.socket("a2")
     assert len(config.server) == 1

@@ -49,10 +49,11 @@ def test_every_name_begins_with_what_removal_looks_for(largest: Topology) -> Non
 
 
 def test_names_differ_between_directories(tmp_path: Path) -> None:
-    one, two = plan(tmp_path / "one", 3, 4), plan(tmp_path / "two", 3, 4)
-    assert not set(interfaces(one)) & set(interfaces(two))
-    assert not set(one.namespaces) & set(two.namespaces)
-    assert one.paths.run != two.paths.run
+    first = plan(tmp_path / "one", 3, 4)
+    second = plan(tmp_path / "two", 3, 4)
+    assert not set(interfaces(first)) & set(interfaces(second))
+    assert not set(first.namespaces) & set(second.namespaces)
+    assert first.paths.run != second.paths.run
 
 
 def test_the_id_is_that_of_the_real_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,7 +82,7 @@ def test_addresses_of_the_usual_lab(tmp_path: Path) -> None:
     assert str(lab.servers[1].control) == "fd77:676d:6170::2"
     assert str(lab.servers[1].mesh) == "fd77:676d:6d65::2"
     last = lab.agents[3]
-    assert [str(one) for one in last.underlay] == ["192.0.2.14/24", "2001:db8:6::14/64"]
+    assert [str(address) for address in last.underlay] == ["192.0.2.14/24", "2001:db8:6::14/64"]
     assert last.eids == (ip_network("10.66.4.1/32"), ip_network("fd66::4/128"))
     assert [host.name for host in lab.hosts] == ["ms1", "ms2", "ms3", "a1", "a2", "a3", "a4"]
 
@@ -111,7 +112,7 @@ def test_numbers_out_of_bounds_are_refused(tmp_path: Path, servers: int, agents:
 def test_a_router_has_the_address_of_the_first_agent_behind_it(tmp_path: Path) -> None:
     groups = [NatGroup(Nat.KEEP, ("a2", "a1")), NatGroup(Nat.CGNAT, ("a3",))]
     lab = plan(tmp_path, 1, 4, groups)
-    assert [[str(one) for one in agent.underlay] for agent in lab.agents] == [
+    assert [[str(address) for address in agent.underlay] for agent in lab.agents] == [
         ["192.168.1.11/24"],
         ["192.168.1.12/24"],
         ["192.168.1.13/24"],

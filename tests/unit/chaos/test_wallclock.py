@@ -1,4 +1,4 @@
-"""A wall clock that jumps for one process, and nothing else that changes."""
+"""The wall clock of one process jumps, while other clocks and timeouts are unaffected."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from wgmap_chaos.faults import wallclock
 from wgmap_chaos.faults.wallclock import WallClock
 from wgmap_chaos.lab import topology
 
-# Says what all clocks and a short wait say, whenever it is given a line.
+# For each line of input, this program prints all clocks and the duration of a short wait.
 TELLER = """
 import datetime, json, sys, threading, time
 for line in sys.stdin:
@@ -36,9 +36,13 @@ def test_it_jumps_at_once_and_back(tmp_path: Path, jump_s: float) -> None:
     added = wallclock.environments(library)(plan, plan.servers[0])
     clock = wallclock.of(plan.paths, "ms1")
     with subprocess.Popen(
-        [sys.executable, "-c", TELLER], env={**os.environ, **added}, text=True, bufsize=1,
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-    ) as process:  # fmt: skip
+        [sys.executable, "-c", TELLER],
+        env={**os.environ, **added},
+        text=True,
+        bufsize=1,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    ) as process:
         for wanted in (0.0, jump_s, 0.0):
             clock.jump(wanted)
             told, (monotonic, boot, waited) = ask(process)

@@ -5,7 +5,8 @@ import ipaddress
 from wgmap.addresses import control_address, relay_address, relay_prefix
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
-SERVER, AGENT = bytes(32), bytes(range(32))
+SERVER = bytes(32)
+AGENT = bytes(range(32))
 
 
 def test_a_relay_address_is_in_the_servers_prefix_and_ends_as_the_control_address() -> None:

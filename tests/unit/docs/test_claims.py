@@ -1,4 +1,4 @@
-"""The claims of documents name the tests that show them, and those tests exist."""
+"""Each claim in the documents names the tests that prove it, and those tests exist."""
 
 import ast
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
-# Each has more claims than this number.
+# Each document has more claims than this number.
 DOCUMENTS = {"docs/failure-modes.md": 10, "docs/security.md": 15, "docs/test-results.md": 30}
 _ROW = re.compile(r"^\| (?P<claim>[^|]+) \| (?P<tests>[^|]+) \|$", re.MULTILINE)
 _TEST = re.compile(r"`(?P<file>tests/[\w/]+\.py)::(?P<name>test_\w+)`")
@@ -19,7 +19,7 @@ def claims() -> dict[str, list[tuple[str, str]]]:
     found = {}
     for document in DOCUMENTS:
         for row in rows(document):
-            named = [(one["file"], one["name"]) for one in _TEST.finditer(row["tests"])]
+            named = [(match["file"], match["name"]) for match in _TEST.finditer(row["tests"])]
             found[f"{document}: {row['claim']}"] = named
     return found
 

@@ -1,4 +1,4 @@
-"""Commands that the documents tell people to give are commands, with options that there are."""
+"""The commands and options that the documents show exist."""
 
 import re
 import subprocess
@@ -26,7 +26,7 @@ _MAKE = re.compile(r"`make ([a-z-]+)|^(?:\$ )?make ([a-z-]+)", re.M)
 
 
 def commands(path: Path) -> Iterator[tuple[str, list[str]]]:
-    """Yield what is in code: program and words."""
+    """Yield the program and arguments of each command that is formatted as code."""
     text = re.sub(r"\$\([^)]*\)", "VALUE", path.read_text().replace("\\\n", " "))
     fenced = re.findall(r"```(\w*)\n(.*?)```", text, re.S)
     blocks = "\n".join(code for language, code in fenced if language != "console")

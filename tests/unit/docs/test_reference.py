@@ -1,4 +1,4 @@
-"""The references are made from the code, and the code has no number that they do not know."""
+"""The references are generated from the code, and list every counter that the code uses."""
 
 import ast
 import subprocess
@@ -22,7 +22,7 @@ def test_the_references_are_what_the_code_says() -> None:
 
 
 def names_of(expression: ast.expr) -> Iterator[str]:
-    """Yield the names that an expression can have; what is not known of them is a ``*``."""
+    """Yield the names that an expression can have, with ``*`` for unknown parts."""
     match expression:
         case ast.Constant(str() as text):
             yield text
@@ -67,7 +67,7 @@ def test_every_counter_of_a_server_is_described(
 ) -> None:
     counted = counted_in(*(ROOT / "cluster/wgmap_cluster" / folder).glob("*.py"))
     assert len(counted) >= least
-    if "registration.*" in counted:  # what became of a registration
+    if "registration.*" in counted:  # the outcomes of a registration
         counted = counted - {"registration.*"} | {"registration.outdated", "registration.unchanged"}
     check(counted, catalogue)
 

@@ -13,7 +13,8 @@ from wgmap_agent.cli.join import set_control_port
     ["", "[tun]\nmtu = 1300", "[agent]  # ours\ncontrol_port = 53\nttl_minutes = 5\n[tun]\n"],
 )
 def test_other_settings_stay(tmp_path: Path, before: str) -> None:
-    path, expected = tmp_path / "agent.toml", tomllib.loads(before)
+    path = tmp_path / "agent.toml"
+    expected = tomllib.loads(before)
     if before:
         path.write_text(before)
     set_control_port(path, 443)

@@ -170,6 +170,6 @@ def test_durations_as_wireguard_writes_them() -> None:
 
 
 def test_a_request_of_brackets_is_refused() -> None:
-    """An error that nobody expects ends the agent."""
+    """An unexpected exception would terminate the agent."""
     with pytest.raises(ConfigError, match="JSON object"):
         parse(b"[" * 4000)

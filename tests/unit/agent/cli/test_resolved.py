@@ -44,7 +44,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_short_names_are_left_to_a_host_that_has_a_search_domain(
     folder: Path, domains: str, own: str
 ) -> None:
-    """It first learns that no other names are ours, for the first answer wins."""
+    """The resolver is first told that no other names are ours, because the first answer wins."""
     (folder / "domains").write_text(domains)
     (folder / "resolvectl").write_text(RESOLVECTL)
     (folder / "resolvectl").chmod(0o755)

@@ -74,7 +74,8 @@ def test_a_new_identity_that_the_file_would_override_is_not_asked_for(path: Path
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to give a directory to another user")
 def test_joining_follows_no_link_of_the_agents_user(tmp_path: Path) -> None:
-    directory, victim = tmp_path / "state", tmp_path / "shadow"
+    directory = tmp_path / "state"
+    victim = tmp_path / "shadow"
     directory.mkdir()
     os.chown(directory, 4242, 4242)
     victim.write_text("root's")

@@ -15,7 +15,7 @@ from wgmap_agent.host.kernel import Kernel
 
 @pytest.fixture
 def kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kernel]:
-    """A host whose /proc/sys is read-only, as in many containers, and whose links obey."""
+    """A host with a read-only /proc/sys, as in many containers, and with working links."""
 
     def refuse(*path: str, value: int | str) -> None:
         raise NetworkError(f"{path} = {value}", errno.EROFS)

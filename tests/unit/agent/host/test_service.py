@@ -83,7 +83,7 @@ async def test_a_clock_behind_the_last_run_is_waited_for_and_status_says_so(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """WireGuard peers reject handshakes from an earlier time than the last one."""
-    (waiting.config.agent.state_dir / store.STATE).touch()  # its time is that of the last run
+    (waiting.config.agent.state_dir / store.STATE).touch()  # its mtime marks the last run
     monkeypatch.setattr(service, "wall_time", lambda: store.wall_time() - 1000)
     running = asyncio.create_task(waiting.run())
     await asyncio.sleep(0)
@@ -171,7 +171,7 @@ async def test_a_problem_is_logged_when_it_begins_and_when_it_ends(
 
 
 class NoTun(FileIO):
-    """A TUN that no packet comes out of."""
+    """A TUN device that never delivers a packet."""
 
     def __init__(self, _: str) -> None:
         super().__init__(os.eventfd(0, os.EFD_NONBLOCK))
@@ -183,7 +183,9 @@ class NoDevices(Loop):
 
     async def open(self, stack: AsyncExitStack) -> None:
         own = PrivateKey.generate()
-        self._saved, self._data_ports, self._counters = Saved(), {}, Counter()
+        self._saved = Saved()
+        self._data_ports = {}
+        self._counters = Counter()
         self._control = stack.enter_context(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
         names = desired.names(self._config)
         self._kernel = stack.enter_context(closing(Kernel(names, self._config.table)))
@@ -220,7 +222,7 @@ async def test_an_agent_that_starts_takes_a_new_configuration_and_ends(
 
 @pytest.mark.usefixtures("alone")
 async def test_nothing_is_left_of_an_agent_that_ended(waiting: Service) -> None:
-    """Each reload makes another one."""
+    """Each reload creates a new agent."""
     handler = asyncio.get_running_loop().get_exception_handler()
     running = asyncio.create_task(waiting.run())
     await eventually(lambda: waiting.loop is not None)
@@ -232,13 +234,14 @@ async def test_nothing_is_left_of_an_agent_that_ended(waiting: Service) -> None:
 async def test_an_interface_that_others_made_again_ends_the_agents_sockets(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They stay bound to the former one, whatever the new one is called."""
+    """Sockets stay bound to the old interface, even if the new interface has the same name."""
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
         loop = NoDevices(waiting.config, waiting.store, tun)
         await loop.open(stack)
         monkeypatch.setattr(loop, "_compute_base", lambda: ((), State()), raising=False)
-        loop._underlay, loop._base = (), State()
+        loop._underlay = ()
+        loop._base = State()
         name = waiting.config.control.interface
         for index, is_lost in ((7, False), (7, False), (8, True)):
             links = [Link(index, name, IFF_UP, 1420)]
@@ -253,7 +256,8 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
 ) -> None:
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
-        loop, began = NoDevices(waiting.config, waiting.store, tun), now()
+        loop = NoDevices(waiting.config, waiting.store, tun)
+        began = now()
         await loop.open(stack)
         read = list[int]()
 
@@ -262,7 +266,8 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
             return State()
 
         monkeypatch.setattr(loop, "_compute_base", lambda: ((), State()), raising=False)
-        loop._underlay, loop._base = (), State()
+        loop._underlay = ()
+        loop._base = State()
         for second in range(25, 200, 25):
             monkeypatch.setattr("wgmap_agent.host.loop.now", partial(float, began + second))
             monkeypatch.setattr(loop._kernel, "read", partial(note, second))
@@ -272,7 +277,7 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
 
 
 async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Service) -> None:
-    """It still delivers what peers sent, and the kernel may answer that at once."""
+    """The agent still delivers packets from peers, and the kernel may answer them at once."""
     ours, kernels = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
     ours.setblocking(False)
     async with AsyncExitStack() as stack:
@@ -292,8 +297,9 @@ async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Se
 async def test_a_route_that_waits_for_the_device_is_not_set_once_its_session_is_lost(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would lead to a device that drops the packets, and the core would not know of it."""
-    route, applied = RouteEntry(Interface.DATA, None), list[StateChange]()
+    """The route would lead to a device that drops the packets, without the core knowing."""
+    route = RouteEntry(Interface.DATA, None)
+    applied = list[StateChange]()
     lost, kept = (StateChange(Kind.ROUTE, ip_network(f"10.66.{n}.1"), None, route) for n in (2, 3))
     removal = lost._replace(old=route, new=None)
     effects = Effects([StateChange(Kind.PEER, "another peer", None, None)], routes=[lost, kept])
@@ -316,7 +322,7 @@ async def test_a_route_that_waits_for_the_device_is_not_set_once_its_session_is_
 async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A reset that is decided meanwhile is not on the device: its old session would count."""
+    """A reset decided during the dump is not in it, so the old session would count as live."""
     times = dict[str, float]()
     effects = Effects([StateChange(Kind.PEER, "a peer", None, None)], poll={Interface.DATA: None})
 
@@ -327,7 +333,8 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
         tun: Any = stack.enter_context(NoTun(""))
         loop = NoDevices(waiting.config, waiting.store, tun)
         await loop.open(stack)
-        loop._servers, devices = (), {Interface.DATA: SimpleNamespace(read=AsyncMock())}
+        loop._servers = ()
+        devices = {Interface.DATA: SimpleNamespace(read=AsyncMock())}
         wireguard = SimpleNamespace(apply=meanwhile, devices=devices)
         monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)
         monkeypatch.setattr(loop, "flush", lambda: None)
@@ -341,12 +348,13 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
 async def test_a_key_made_while_the_agent_reloads_is_given_to_the_new_one(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The disk may take a while."""
+    """Writing the key to disk may take a while."""
     rotating = list[Loop]()
     monkeypatch.setattr(NoDevices, "rotate", lambda rotated, _: rotating.append(rotated))
     running = asyncio.create_task(waiting.run())
     await eventually(lambda: waiting.loop is not None)
-    before, loop = waiting.loop, asyncio.get_running_loop()
+    before = waiting.loop
+    loop = asyncio.get_running_loop()
 
     async def reload() -> None:
         waiting.reload()
@@ -366,7 +374,7 @@ async def test_a_key_made_while_the_agent_reloads_is_given_to_the_new_one(
 async def test_a_service_manager_that_has_too_much_to_read_is_notified_again(
     waiting: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would wait for READY=1 for ever."""
+    """Otherwise the service manager would wait forever for READY=1."""
     monkeypatch.setattr(service, "RETRY_S", 0.01)
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK

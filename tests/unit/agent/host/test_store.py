@@ -157,7 +157,7 @@ async def test_a_rotation_that_the_disk_could_not_finish_blocks_no_other(
 async def test_a_key_that_cannot_be_read_at_this_time_is_kept(
     opened: Store, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
-    """Another one would end all sessions. The age of a key is looked at on a disk that fails."""
+    """A new key would end all sessions. Here the disk fails while the key's age is checked."""
     key = opened.data_key()
 
     def fail(*_: object, **__: object) -> None:
@@ -174,7 +174,7 @@ async def test_a_key_that_cannot_be_read_at_this_time_is_kept(
 
 
 async def test_a_folder_that_cannot_be_had_may_come(tmp_path: Path) -> None:
-    """A service manager starts no agent again whose configuration is wrong."""
+    """A service manager does not restart an agent that reports a configuration error."""
     (tmp_path / "file").touch()
     with pytest.raises(UnavailableError, match="Not a directory"):
         Store(tmp_path / "file" / "state", Problems())

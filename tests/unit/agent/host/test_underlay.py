@@ -16,7 +16,8 @@ LINKS = {
     )
 }
 INSIDE = (ipaddress.ip_network("10.66.0.0/16"), ipaddress.ip_network("fd77::/64"))
-TENTATIVE, DEPRECATED = 0x40, 0x20
+TENTATIVE = 0x40
+DEPRECATED = 0x20
 
 
 def at(text: str, index: int = 2, scope: int = 0, flags: int = 0x80) -> Address:

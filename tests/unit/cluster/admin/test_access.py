@@ -1,6 +1,6 @@
-"""Who may do what: every path of the router, every method and role, against a table by hand.
+"""Authorization: every route, method and role is compared with a handwritten table.
 
-A new route fails these tests until somebody writes down here who may use it.
+A new route fails these tests until its permitted roles are added to the table.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ FILES = (
     "/ /index.html /style.css /api.js /app.js /charts.js /cluster.js /contacts.js /dom.js"
     " /panel.js /retry.js /rows.js /tables.js /timeline.js"
 )
-# Who is allowed, and the status that they get. Requests have no body, so those that need one get
-# 400 from the operation; a1 is a peer, but neither a server nor an invitation.
+# The permitted roles, and the status that they get. Requests have no body, so routes that need one
+# answer 400; a1 is a peer, but neither a server nor an invitation.
 ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int]] = {
     **{("GET", path): (ANYBODY, 200) for path in FILES.split()},
     ("GET", "/v1/audit"): (READERS, 200),
@@ -81,7 +81,7 @@ async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 def routed(opened: Opened) -> set[tuple[str, str]]:
-    """Return method and path of all that the router knows, whoever added it."""
+    """Return the method and path of every route in the router."""
     router = make_app(opened.cluster.api.routes(), "ms1").router
     return {(route.method, route.resource.canonical) for route in router.routes() if route.resource}
 

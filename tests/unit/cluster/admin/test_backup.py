@@ -1,4 +1,4 @@
-"""The bytes of a backup, its sealed keys, and what a restore makes of its rows."""
+"""The backup format, its sealed keys, and the rows that a restore produces."""
 
 from collections.abc import Iterator
 
@@ -107,7 +107,8 @@ def test_a_picture_of_the_moment() -> None:
 
 
 def test_only_the_operators_key_opens_them() -> None:
-    operator, other = PrivateKey.generate(), PrivateKey.generate()
+    operator = PrivateKey.generate()
+    other = PrivateKey.generate()
     keys = {"control.key": b"k" * 32}
     sealed = backup.seal(keys, operator.public, CLUSTER, "ms1")
     assert backup.unseal(sealed, operator, CLUSTER, "ms1") == keys
@@ -127,7 +128,7 @@ def test_only_the_operators_key_opens_them() -> None:
         backup.seal(keys, PublicKey(bytes(32)), CLUSTER, "ms1")
 
 
-# Numbers that must not go back.
+# Numbers that must never decrease.
 
 
 @settings(max_examples=500)
@@ -137,7 +138,7 @@ def test_only_the_operators_key_opens_them() -> None:
 def test_versions_are_newer_than_all_that_can_have_been_served(
     version: int, later: int, earlier: int
 ) -> None:
-    """``later`` changes that the backup missed, agents that hold one ``earlier`` than it has."""
+    """The backup misses ``later`` changes; agents hold a version ``earlier`` than the backup's."""
     restored = ahead(version)
     assert 1 <= restored <= 4095
     served = version
@@ -157,7 +158,8 @@ def restored(driver: Driver, *revoked: str) -> tuple[RowConverter, dict[tuple[ty
 
 def test_rows_come_back_with_numbers_that_continue() -> None:
     driver = cluster()
-    state, (_, table) = driver.machine.state, restored(driver)
+    state = driver.machine.state
+    (_, table) = restored(driver)
     place = 0, prefix("10.66.1.1/32")
     assert table[Mapping, place] == replace(state.mappings[place], version=1025)
     registration = table[Registration, 1]
@@ -172,7 +174,8 @@ def test_rows_come_back_with_numbers_that_continue() -> None:
 
 
 def test_the_new_cluster_keeps_its_id_and_its_clock() -> None:
-    old, new = cluster(), Driver()
+    old = cluster()
+    new = Driver()
     own = replace(new.machine.state.cluster, id=b"n" * 16, clock=7.0)
     new.machine.state.put(own)
     (data,) = pack(restored(old)[1].values(), 1 << 20)
@@ -185,7 +188,9 @@ def test_the_new_cluster_keeps_its_id_and_its_clock() -> None:
 
 
 def test_a_server_that_is_added_meanwhile_stays_in_the_audit_trail() -> None:
-    converter, new, digest = RowConverter(0.0, ()), Driver(), b"d" * 32
+    converter = RowConverter(0.0, ())
+    new = Driver()
+    digest = b"d" * 32
     new.done(RestoreBegin(digest, new.machine.state.cluster.control_prefix, ORIGIN))
     first, *others = pack(converter.convert(rows(pieces(cluster()))), 100)
     new.done(RestoreRows(digest, 1, first))
@@ -195,12 +200,13 @@ def test_a_server_that_is_added_meanwhile_stays_in_the_audit_trail() -> None:
         new.done(RestoreRows(digest, number, data))
     new.done(RestoreEnd(digest, 1 + len(others), "", ORIGIN))
     actions = [row.action for _, row in sorted(new.machine.state.audit.items())]
-    assert actions == [*("bootstrap", "enrol", "enrol", "enrol", "revoke"), "set server", "restore"]
+    assert actions == ["bootstrap", "enrol", "enrol", "enrol", "revoke", "set server", "restore"]
 
 
 def test_who_was_revoked_since_does_not_come_back() -> None:
     driver = cluster()
-    state, (converter, table) = driver.machine.state, restored(driver, "a2", "a3", "a9")
+    state = driver.machine.state
+    (converter, table) = restored(driver, "a2", "a3", "a9")
     assert converter.revoked_names == {"a2", "a3"}
     assert table[Peer, 2] == replace(state.peers[2], revoked=True, revision=2)
     assert (Mapping, (0, prefix("10.66.2.2/32"))) not in table

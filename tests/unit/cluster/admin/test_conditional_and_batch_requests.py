@@ -1,4 +1,4 @@
-"""The admin API of operators' work: conditions, positions, bad input, streams."""
+"""The admin API's conditional requests, batches, log positions and streamed responses."""
 
 import asyncio
 import io
@@ -95,15 +95,16 @@ async def test_a_peer_that_took_over_the_name_keeps_its_own_key_and_prefixes(
 async def test_an_instance_is_changed_where_its_values_are_those_that_were_seen(http: Http) -> None:
     path = "/v1/instances/7"
     async with http.get(path) as response:
-        first, view = response.headers["ETag"], await response.json()
+        first = response.headers["ETag"]
+        view = await response.json()
     assert first == f'"{view["etag"]}"'
-    for status in (200, 412):  # of two who saw the same
+    for status in (200, 412):  # two clients read the same revision
         async with http.patch(
             path, json={"max_mappings": status}, headers={"If-Match": first}
         ) as response:
             assert response.status == status
     async with http.get("/v1/instances") as response:
-        (seven,) = [one for one in await response.json() if one["instance"] == 7]
+        (seven,) = [entry for entry in await response.json() if entry["instance"] == 7]
     assert seven["max_mappings"] == 200
     assert f'"{seven["etag"]}"' != first
     async with http.patch(path, json={"max_mappings": 0}, headers={"If-Match": "*"}) as response:
@@ -111,7 +112,8 @@ async def test_an_instance_is_changed_where_its_values_are_those_that_were_seen(
 
 
 async def test_of_two_who_revoke_one_revision_the_one_that_was_changed_stays(http: Http) -> None:
-    path, tag = "/v1/peers/a1/revoke", {"If-Match": '"1"'}
+    path = "/v1/peers/a1/revoke"
+    tag = {"If-Match": '"1"'}
     async with http.patch("/v1/peers/a1", json={"limit": 7}) as response:
         assert response.status == 200
     async with http.post(path, headers=tag) as response:
@@ -119,7 +121,7 @@ async def test_of_two_who_revoke_one_revision_the_one_that_was_changed_stays(htt
         assert (await response.json())["detail"].endswith("a1 is at revision 2")
     async with http.get("/v1/peers/a1") as response:
         assert (await response.json())["revoked"] is False
-    for _ in range(2):  # the same again changes nothing, and is no failure
+    for _ in range(2):  # repeating the request is harmless
         async with http.post(path, headers={"If-Match": '"2"'}) as response:
             assert response.status == 200
 
@@ -248,11 +250,11 @@ async def test_a_client_that_does_not_read_is_dropped_and_told(
 async def test_a_client_that_reads_nothing_is_cut_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It gets no whole answer that lacks rows, and its connection is not kept for it."""
+    """The client never gets a truncated answer that looks complete, and is disconnected."""
     monkeypatch.setattr("wgmap_cluster.admin.http.routing.WRITE_S", 0.05)
     for first in range(0, 5000, 500):
         new = (state_machine.new(f"b{n}", 1, instance=n) for n in range(first, first + 500))
-        peers = (replace(one, control_key=sha256(one.name.encode()).digest()) for one in new)
+        peers = (replace(entry, control_key=sha256(entry.name.encode()).digest()) for entry in new)
         await cluster.apply(Enrol(tuple(peers), state_machine.ORIGIN))
     tasks = len(asyncio.all_tasks())
     reader, writer = await asyncio.open_unix_connection(cluster.socket, limit=1000)

@@ -1,4 +1,4 @@
-"""Shares of the API over TCP: neither strangers nor one token can use up what a token needs."""
+"""Connection limits of the TCP API: anonymous clients or one token cannot starve a token."""
 
 import asyncio
 import gc
@@ -42,7 +42,7 @@ class Client:
         return int(head.split()[1])
 
     async def rest(self) -> bytes:
-        """Return what arrives until the server closes the connection."""
+        """Return the bytes that arrive until the server closes the connection."""
         return await asyncio.wait_for(self.reader.read(), TIMEOUT_S)
 
     def is_closed(self) -> bool:
@@ -72,7 +72,7 @@ class Site:
 
 @pytest.fixture
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    # No deadline may make the room that the limits must make.
+    # Only the limits, and no timeout, may free a connection in these tests.
     monkeypatch.setattr(connections, "AUTH_TIMEOUT_S", 3600.0)
     monkeypatch.setattr("wgmap_cluster.admin.http.server.KEEPALIVE_S", 3600.0)
     async with opening(tmp_path) as opened:
@@ -86,7 +86,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 async def stall(site: Site, source: str, phase: str) -> Client:
-    """Open a connection that stops in a phase, and never shows a token."""
+    """Open a connection that stalls in a given phase and never sends a token."""
     client = await site.connect(source, has_tls=phase == "request")
     client.writer.write({"tcp": b"", "tls": b"\x16\x03\x01", "request": b"GET /v1/st"}[phase])
     return client

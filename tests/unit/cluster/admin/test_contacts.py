@@ -8,11 +8,12 @@ from wgmap_cluster.stream.messages import Contact
 
 
 def server(*contacts: Contact) -> tuple[ClusterLog, Contacts, Responders]:
-    """Return ms1, whose responders know these."""
+    """Return ms1, whose responders report the given contacts."""
     driver = Driver()
     for number in (1, 2, 3):
         driver.done(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
-    log, responders = ClusterLog(driver.machine), Responders(*contacts)
+    log = ClusterLog(driver.machine)
+    responders = Responders(*contacts)
     log.neighbours["ms1"] = responders.contacts
     return log, Contacts("ms1", driver.machine, log), responders
 
@@ -25,15 +26,16 @@ async def test_each_server_knows_its_own_and_together_they_know_all() -> None:
     log.hear("ms3", 1)
     view = await contacts.list_contacts(limit=10)
     assert (view["servers"], view["unreachable_servers"]) == (["ms1", "ms2"], ["ms3"])
-    pairs = [(one["peer"], one["notified_about"]) for one in view["contacts"]]
+    pairs = [(contact["peer"], contact["notified_about"]) for contact in view["contacts"]]
     assert pairs == [("a1", "a2"), ("a3", "a1")]
     both = [
-        (one["server"], one["age_s"], one["state"]) for one in view["contacts"][0]["notifications"]
+        (notification["server"], notification["age_s"], notification["state"])
+        for notification in view["contacts"][0]["notifications"]
     ]
     assert both == [("ms2", 2.0, "pending"), ("ms1", 5.0, "acknowledged")]
     assert len((await contacts.list_contacts(limit=1))["contacts"]) == 1
     between = await contacts.list_contacts("a3", "a1")
-    assert [one["peer"] for one in between["contacts"]] == ["a3"]
+    assert [contact["peer"] for contact in between["contacts"]] == ["a3"]
     assert (await contacts.list_contacts("a9"))["contacts"] == [], "there is no such peer"
 
 

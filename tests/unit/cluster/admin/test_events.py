@@ -1,4 +1,4 @@
-"""Events: what they tell of, and what becomes of clients that do not read."""
+"""The event stream: its contents, and the handling of clients that do not read."""
 
 import asyncio
 import json
@@ -87,10 +87,10 @@ async def test_streams_are_limited_for_each_caller_and_in_all(cluster: Cluster) 
         for number in range(MAX_CLIENTS // MAX_PER_CALLER):
             caller = Origin("ms1", f"token {number}", "")
             for _ in range(MAX_PER_CALLER):
-                one = await held.enter_async_context(
+                first = await held.enter_async_context(
                     aclosing(hub.stream_events(caller, follow=True))
                 )
-                assert await anext(one) == b""
+                assert await anext(first) == b""
             with pytest.raises(UnavailableError, match="close one"):
                 await anext(hub.stream_events(caller, follow=True))
         with pytest.raises(UnavailableError, match=f"{MAX_CLIENTS} clients"):

@@ -1,4 +1,4 @@
-"""What status says of servers; tests/alerts causes the faults on real ones."""
+"""The problems that status reports for servers; tests/alerts causes them on real servers."""
 
 from typing import Any
 
@@ -46,7 +46,10 @@ def test_the_summary_names_the_problem(seen: ClusterFacts, text: str) -> None:
 
 def test_the_last_note_of_a_lost_server_counts_for_its_disk_but_not_its_clock() -> None:
     problems = HealthMonitor(cluster).find_problems(cluster("unreachable", free_bytes=0, wall_s=0))
-    assert [one["what"] for one in problems] == ["ms5 is unreachable", "the disk of ms5 is full"]
+    assert [problem["what"] for problem in problems] == [
+        "ms5 is unreachable",
+        "the disk of ms5 is full",
+    ]
 
 
 def test_a_problem_ages_until_it_is_solved() -> None:

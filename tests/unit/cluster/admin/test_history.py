@@ -1,4 +1,4 @@
-"""The samples of a server's last hour: differences of counters, and what nothing is known of."""
+"""A server's samples of the last hour: counter differences, and gaps without data."""
 
 from itertools import count
 from pathlib import Path
@@ -19,7 +19,7 @@ def _five_seconds_between_looks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Counting:
-    """A server that has counted what the test says."""
+    """A server whose counters the test sets."""
 
     def __init__(self) -> None:
         self.took = Histogram((0.01, 0.02, 0.05))
@@ -56,11 +56,11 @@ def test_a_responder_that_was_restarted_counts_from_nothing() -> None:
     history.take_sample()
     counting.values = {"lookup.received": 10}
     history.take_sample()
-    assert [one["lookups_per_s"] for one in history.list_samples()] == [200.0, 2.0]
+    assert [sample["lookups_per_s"] for sample in history.list_samples()] == [200.0, 2.0]
 
 
 def test_a_responder_is_not_counted_again_with_each_replica() -> None:
-    """One that was started knows nothing of it until it reports, a second later."""
+    """A new replica knows nothing about the responder until its first report, a second later."""
     replica = Replica(Path("none"))
     history = History(replica.counters)
     reports: list[list[dict[str, int]]]
@@ -71,7 +71,7 @@ def test_a_responder_is_not_counted_again_with_each_replica() -> None:
         history.take_sample()
         replica.last_status = None  # its connection ended
         history.take_sample()
-    rates = [one["lookups_per_s"] for one in history.list_samples()]
+    rates = [sample["lookups_per_s"] for sample in history.list_samples()]
     assert rates == [200.0, 0.0, 0.0, 0.0, 0.0, 0.0, 2.0, 0.0]
 
 
@@ -87,8 +87,8 @@ def test_only_what_came_since_is_reported() -> None:
     assert history.list_samples(7) == []
     for _ in range(3):
         history.take_sample()
-    numbers = [one["number"] for one in history.list_samples()]
+    numbers = [sample["number"] for sample in history.list_samples()]
     assert numbers == [15_000, 20_000, 25_000]
-    assert [one["number"] for one in history.list_samples(15_000)] == numbers[1:]
+    assert [sample["number"] for sample in history.list_samples(15_000)] == numbers[1:]
     assert history.list_samples(25_000) == []
     assert history.list_samples(25_001) == history.list_samples(), "the host was booted"

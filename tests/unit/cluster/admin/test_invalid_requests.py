@@ -1,4 +1,4 @@
-"""Whatever a route is given that makes no sense: a problem that says so, and nothing is done."""
+"""Every route answers invalid input with a problem document, and changes nothing."""
 
 import re
 from collections.abc import AsyncIterator
@@ -26,7 +26,7 @@ BODIES = {
     "an unknown key": b'{"frobnicate": 1}',
     "too much": b" " * (1 << 17),
 }
-# What none of the routes has; of a path everything but the name is known.
+# Input that no route accepts; in a path, only the name is unknown.
 WRONG_VALUES = ("x=1", "instance=x", "limit=-1", "since=1e3", "follow=2", "encrypt_to=x")
 
 
@@ -65,7 +65,7 @@ async def test_every_body_that_makes_no_sense(
     cluster: Cluster, http: aiohttp.ClientSession, body: bytes
 ) -> None:
     routes = cluster.api.routes()
-    wanting = [one for one in routes if one.hints.keys() & {"body", "pieces"}]
+    wanting = [route for route in routes if route.hints.keys() & {"body", "pieces"}]
     assert len(wanting) >= 6
     for route in wanting:
         # A restore is a line of JSON, and then the backup.

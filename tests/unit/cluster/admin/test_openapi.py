@@ -1,4 +1,4 @@
-"""The API's description is the API's: every route is in it, and it is a valid document."""
+"""The OpenAPI description is a valid document and contains every route."""
 
 import re
 from pathlib import Path

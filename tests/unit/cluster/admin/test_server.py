@@ -41,7 +41,7 @@ async def http(cluster: Cluster) -> AsyncIterator[aiohttp.ClientSession]:
 
 
 async def check_problem(response: aiohttp.ClientResponse, status: int, detail: str) -> None:
-    """An error is a whole RFC 9457 object."""
+    """Assert that an error is a complete RFC 9457 object."""
     assert response.status == status
     assert response.content_type == "application/problem+json"
     body = await response.json()
@@ -71,7 +71,7 @@ async def test_a_log_that_stops_is_reported_and_not_logged_again(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A full disk, say: the server is about to end, and another one has the answer."""
+    """With a full disk, for example, the server is about to exit and another server can answer."""
 
     async def full(*_: object, **__: object) -> NoReturn:
         raise LogError("raft.wal: cannot write: No space left on device")

@@ -1,4 +1,4 @@
-"""The set of servers as operators change it, on a log in memory."""
+"""Adding and removing servers through the admin API, on an in-memory log."""
 
 import pytest
 
@@ -29,8 +29,9 @@ control_address = "fd77:676d:6170::1"
 
 
 async def test_nobody_joins_a_server_that_got_its_mesh_later() -> None:
-    """Its log names an address that no other reaches: two such servers never have a quorum."""
-    machine, done = Machine(), list[Command]()
+    """Its log holds an address that no other server can reach, so two servers have no quorum."""
+    machine = Machine()
+    done = list[Command]()
     log = MemoryLog(machine)
 
     async def do(command: Command) -> Done:

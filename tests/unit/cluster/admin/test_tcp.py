@@ -1,4 +1,4 @@
-"""The admin API over TCP: TLS, tokens, roles, limits; and nothing of it by default."""
+"""The admin API over TCP: TLS, tokens, roles and limits. It is disabled by default."""
 
 import asyncio
 import ssl
@@ -48,7 +48,7 @@ async def test_a_stream_of_events_ends_when_its_token_is_revoked(opened: Opened)
             request = session.get("/v1/events?follow=true", headers=headers)
             streams[name] = await responses.enter_async_context(request)
         lines = opened.file.read_text().splitlines(keepends=True)
-        opened.file.write_text("".join(one for one in lines if not one.startswith("read")))
+        opened.file.write_text("".join(line for line in lines if not line.startswith("read")))
         with pytest.raises(aiohttp.ClientPayloadError):
             await asyncio.wait_for(streams["read"].read(), TIMEOUT_S)
         await opened.ask("POST", "/v1/peers", opened.tokens["admin"], json=A1)
@@ -65,7 +65,8 @@ async def test_unauthenticated_clients_get_nothing(opened: Opened) -> None:
         status, answer = await opened.ask("GET", "/v1/peers", token)
         assert (status, answer["title"]) == (401, "Unauthorized")
         assert opened.headers["WWW-Authenticate"].startswith("Bearer")
-    assert (await opened.ask("GET", "/no/such/path", None))[0] == 401  # not even what exists
+    # Routes are not revealed either.
+    assert (await opened.ask("GET", "/no/such/path", None))[0] == 401
     assert (await opened.ask("GET", "/no/such/path", good))[0] == 404
 
 
@@ -80,7 +81,7 @@ async def test_a_line_taken_out_shuts_its_token_out(opened: Opened) -> None:
     lines = opened.file.read_text().splitlines()
     opened.file.write_text("\n".join(line for line in lines if not line.startswith("read ")))
     assert (await opened.ask("GET", "/v1/status", token))[0] == 401
-    opened.file.write_text("nonsense\n")  # nobody is let in on a guess
+    opened.file.write_text("nonsense\n")  # an invalid file admits nobody
     assert (await opened.ask("GET", "/v1/status", opened.tokens["admin"]))[0] == 503
 
 
@@ -116,7 +117,8 @@ async def test_no_plain_text_and_no_old_tls(opened: Opened) -> None:
         async with aiohttp.ClientSession() as session, session.get(opened.url):
             pass
     old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    old.check_hostname, old.verify_mode = False, ssl.CERT_NONE
+    old.check_hostname = False
+    old.verify_mode = ssl.CERT_NONE
     old.set_ciphers("ALL:@SECLEVEL=0")
     with pytest.warns(DeprecationWarning, match="TLS"):
         old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_1
@@ -142,7 +144,7 @@ async def test_a_port_that_is_taken_and_files_that_are_not_there(tmp_path: Path)
         server = AdminServer(cluster.api, cluster.socket, section(tmp_path, files, port))
         with pytest.raises(ConfigError, match=str(port)):
             await server.start()
-        assert not cluster.socket.exists()  # nothing is left of it
+        assert not cluster.socket.exists()  # the socket was removed
         for bad in (tls.Files(tmp_path / "none", files.key), tls.Files(files.key, files.key)):
             server = AdminServer(cluster.api, cluster.socket, section(tmp_path, bad, 1))
             with pytest.raises(ConfigError, match="certificate"):
@@ -150,7 +152,8 @@ async def test_a_port_that_is_taken_and_files_that_are_not_there(tmp_path: Path)
 
 
 async def test_it_listens_at_an_address_that_comes_later(tmp_path: Path) -> None:
-    cluster, files = await found(tmp_path / "admin.sock"), tls.make(tmp_path)
+    cluster = await found(tmp_path / "admin.sock")
+    files = tls.make(tmp_path)
     (tmp_path / "tokens").touch(0o600)
     later = section(tmp_path, files, 1).model_copy(
         update={"listen": Endpoint.parse("192.0.2.77:8443")}
@@ -173,7 +176,7 @@ async def test_without_the_section_nothing_but_the_socket_listens(tmp_path: Path
 
 
 def _listening() -> set[str]:
-    """Return this process' TCP sockets that listen, by their inode."""
+    """Return the inodes of this process's listening TCP sockets."""
     inodes = {
         line.split()[9]
         for table in ("tcp", "tcp6")
@@ -200,13 +203,14 @@ def test_a_token_is_nowhere_but_on_the_terminal(tmp_path: Path) -> None:
 
 
 def test_while_the_file_cannot_be_read_nobody_is_let_in(tmp_path: Path) -> None:
-    """A token may have been taken out of it meanwhile."""
+    """A token may have been removed from the file in the meantime."""
     path = tmp_path / "tokens"
     with pytest.raises(ConfigError, match="tokens"):
         tokens.TokenFile(path)
     token, holder = tokens.make("ops", Role.OPERATE)
     tokens.add(path, holder)
-    file, good = tokens.TokenFile(path), path.read_bytes()
+    file = tokens.TokenFile(path)
+    good = path.read_bytes()
     for spoil in (path.unlink, lambda: path.write_bytes(b"\xff")):
         assert file.check(token) == holder
         spoil()
@@ -229,7 +233,7 @@ def test_a_bad_line_is_named_and_not_shown(text: str) -> None:
 async def test_a_file_of_the_ui_is_not_cut_off_after_its_headers(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """A browser asks again only where nothing of the answer has come."""
+    """A browser retries only if no part of the response has arrived."""
 
     async def time_is_up(request: web.Request, _: web.StreamResponse) -> None:
         assert request.transport is not None

@@ -46,8 +46,18 @@ def check_refused(ended: Ended, code: int, text: str) -> None:
 
 async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> None:
     view = await good(
-        *(cluster, "peer", "set", "a1", "--prefix", "fd66::1/128", "--name", "b1"),
-        *("--limit", "4", "--allowed-endpoint", "192.0.2.0/24"),
+        cluster,
+        "peer",
+        "set",
+        "a1",
+        "--prefix",
+        "fd66::1/128",
+        "--name",
+        "b1",
+        "--limit",
+        "4",
+        "--allowed-endpoint",
+        "192.0.2.0/24",
     )
     assert (view["name"], view["prefixes"], view["limit"]) == ("b1", ["fd66::1/128"], 4)
     assert (view["revision"], view["changed"]) == (2, True)
@@ -154,7 +164,7 @@ async def test_the_largest_peers_fit_their_batches(cluster: Cluster, tmp_path: P
 
 
 async def test_lines_without_a_space_fit_their_batches(cluster: Cluster, tmp_path: Path) -> None:
-    """What sends them must not encode them again: the batches are as long as the lines."""
+    """The client must not re-encode the lines, because batches are sized by line length."""
     file = tmp_path / "peers.jsonl"
     allow = [f"{n + 101}.100.100.0/24" for n in range(64)]
     peers = ({**peer, "allowed_endpoints": allow} for peer in lines(200))
@@ -218,8 +228,16 @@ async def test_instances_with_overlays_of_their_own(cluster: Cluster) -> None:
     ]
     key = str(PublicKey(state_machine.key(2)))
     added = await wgmap(
-        *(cluster, "peer", "add", "b1", "--prefix", "172.16.1.1/32", "--instance", "7"),
-        *("--control-key", key),
+        cluster,
+        "peer",
+        "add",
+        "b1",
+        "--prefix",
+        "172.16.1.1/32",
+        "--instance",
+        "7",
+        "--control-key",
+        key,
     )
     assert tomllib.loads(added.out)["agent"]["overlay"] == ["172.16.0.0/12", "fd07::/16"]
     old = await wgmap(cluster, "instance", "set", "7", "--no-overlay", "--if-match", "1")
@@ -252,7 +270,10 @@ async def test_events_of_before_and_those_that_come(cluster: Cluster) -> None:
     ]
 
     process = await asyncio.create_subprocess_exec(
-        *(WGMAP, "events", "--follow", "--json"),
+        WGMAP,
+        "events",
+        "--follow",
+        "--json",
         env={"WGMAP_SOCKET": str(cluster.socket)},
         stdout=asyncio.subprocess.PIPE,
     )
@@ -291,7 +312,8 @@ async def test_a_backup_comes_back_in_an_empty_cluster(cluster: Cluster, tmp_pat
         assert "is not known here" in restored.err
         view = json.loads(restored.out)
         assert (view["peers"], view["mappings"], view["servers_missing"]) == (1, 2, [])
-        state, old = other.machine.state, cluster.machine.state
+        state = other.machine.state
+        old = cluster.machine.state
         assert state.peers[1] == replace(
             old.peers[1], spec=replace(old.peers[1].spec, limit=0), revision=1
         )
@@ -305,7 +327,8 @@ async def test_a_backup_comes_back_in_an_empty_cluster(cluster: Cluster, tmp_pat
 
 
 async def test_who_was_revoked_since_stays_out(cluster: Cluster, tmp_path: Path) -> None:
-    file, names = tmp_path / "wgmap.backup", tmp_path / "revoked"
+    file = tmp_path / "wgmap.backup"
+    names = tmp_path / "revoked"
     await wgmap(cluster, "backup", str(file))
     names.write_text("# by the help desk\na1  stolen\na9\n")
     async with serving(tmp_path / "new.sock") as other:
@@ -352,7 +375,8 @@ async def test_a_restore_that_was_broken_off_continues(cluster: Cluster, tmp_pat
         check_refused(await wgmap(other, "restore", str(file)), 1, "no quorum")
         assert other.machine.state.cluster.restoring
         assert (await good(other, "status"))["restoring"]
-        other.log.propose, other.log.quorum = propose, True  # type: ignore[method-assign]
+        other.log.propose = propose  # type: ignore[method-assign]
+        other.log.quorum = True
         assert (await good(other, "restore", str(file)))["peers"] == 1001
         assert other.machine.state.peers == cluster.machine.state.peers
 
@@ -374,7 +398,8 @@ async def test_a_backup_needs_a_quorum_and_leaves_the_old_one(
 
 async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:
     operator = PrivateKey.generate()
-    state, opkey = tmp_path / "state", tmp_path / "operator.key"
+    state = tmp_path / "state"
+    opkey = tmp_path / "operator.key"
     opkey.write_text(operator.encode() + "\n")
     opkey.chmod(0o600)
     async with serving(tmp_path / "admin.sock", state_dir=state) as cluster:
@@ -398,7 +423,9 @@ async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:
 async def test_a_forged_backup_writes_nothing_outside_the_keys_directory(
     cluster: Cluster, tmp_path: Path, server: str, name: str
 ) -> None:
-    opkey, file, state = tmp_path / "operator.key", tmp_path / "b", cluster.machine.state
+    opkey = tmp_path / "operator.key"
+    file = tmp_path / "b"
+    state = cluster.machine.state
     operator = keyfile.load_or_create(opkey, PrivateKey.generate())
     sealed = backup.seal({name: operator.reveal()}, operator.public, state.cluster.id, server)
     file.write_bytes(b"".join(backup.write(state, 1, "", "ms1", backup.Keys(server, sealed))))

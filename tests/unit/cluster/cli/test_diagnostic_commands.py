@@ -121,7 +121,8 @@ async def test_a_trace_names_the_owner_among_many(cluster: Cluster) -> None:
 async def test_a_trace_from_a_peer(cluster: Cluster) -> None:
     before = {"source": True, "enrolled": True, "mapping": True, "quorum": True}
     assert await traced(cluster, "10.66.2.9", "--from", "a1") == (
-        *(0, before | {"lookup": None, "notification": None}),
+        0,
+        before | {"lookup": None, "notification": None},
     )
     cluster.responders.tell(1, 2, 7.0)
     cluster.responders.tell(2, 1, 7.0, "pending")
@@ -208,7 +209,9 @@ async def test_doctor_finds_what_is_wrong_with_a_server(tmp_path: Path) -> None:
     asked = ("--config", str(config), "--socket", str(tmp_path / "none.sock"))
     code, found = await findings(None, *asked)
     assert (code, found["state"]["verdict"], found["admin socket"]["verdict"]) == (
-        *(1, "fail", "fail"),
+        1,
+        "fail",
+        "fail",
     )
     make_keys(tmp_path / "state")
     (tmp_path / "state").chmod(0o755)

@@ -41,7 +41,14 @@ async def test_who_joined_is_listed_and_nobody_joins_after_a_withdrawal(cluster:
     await cluster.apply(Join(invitation, state_machine.key(1), "web1", state_machine.ORIGIN))
     ended = await wgmap(cluster, "invitation", "withdraw", invitation)
     assert ended.out.splitlines()[1].split() == [
-        *(invitation, "{host}", "1", "of", "-", "web1", "withdrawn", "-")
+        invitation,
+        "{host}",
+        "1",
+        "of",
+        "-",
+        "web1",
+        "withdrawn",
+        "-",
     ]
     ended = await wgmap(cluster, "invitation", "withdraw", "nobody")
     assert (ended.code, ended.err) == (1, "wgmap: no such invitation: nobody\n")

@@ -22,10 +22,19 @@ from wgmap_cluster.cli.servers import describe_joining
 
 KEY = str(PublicKey(state_machine.key(1)))
 ADDED = (
-    *("--mesh-key", KEY, "--control-key", KEY, "--endpoint", "192.0.2.4"),
-    *("--mesh-address", "fd77::4", "--control-address", "fd77:1::4"),
+    "--mesh-key",
+    KEY,
+    "--control-key",
+    KEY,
+    "--endpoint",
+    "192.0.2.4",
+    "--mesh-address",
+    "fd77::4",
+    "--control-address",
+    "fd77:1::4",
 )
-# Each command with what it takes ("FILE" is a backup, "PEERS" a list of peers), and what it says.
+# Each command with its arguments ("FILE" is a backup, "PEERS" a list of peers) and its progress
+# text.
 COMMANDS = {
     "status": ("", "waiting for the server"),
     "resolve": ("10.66.1.1", "waiting for the server"),
@@ -94,7 +103,9 @@ def test_every_command_is_looked_at() -> None:
 async def test_each_command_says_what_it_waits_for_and_leaves_nothing(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    backup, many, deaf = tmp_path / "backup", tmp_path / "peers", tmp_path / "deaf.sock"
+    backup = tmp_path / "backup"
+    many = tmp_path / "peers"
+    deaf = tmp_path / "deaf.sock"
     assert (await wgmap(cluster, "backup", str(backup))).code == 0
     many.write_text(peers(1))
     places = {"FILE": str(backup), "OUT": str(tmp_path / "out"), "PEERS": str(many)}
@@ -188,7 +199,13 @@ async def test_elsewhere_nothing_is_drawn(cluster: Cluster, tmp_path: Path, wher
 
 async def test_with_its_standard_error_shut_a_command_works(cluster: Cluster) -> None:
     process = await asyncio.create_subprocess_exec(
-        *("sh", "-c", 'exec "$0" "$@" 2>&-', str(WGMAP), "peer", "list", "--json"),
+        "sh",
+        "-c",
+        'exec "$0" "$@" 2>&-',
+        str(WGMAP),
+        "peer",
+        "list",
+        "--json",
         env={**os.environ, "WGMAP_SOCKET": str(cluster.socket)},
         stdout=asyncio.subprocess.PIPE,
     )

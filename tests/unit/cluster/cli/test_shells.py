@@ -9,7 +9,7 @@ import pytest
 from support.builders.admin_cluster import WGMAP
 from wgmap.cli.program import SHELLS
 
-# Each prints what the shell offers for a line. zsh completes only on a terminal.
+# Each script prints the shell's completions for a line. zsh completes only on a terminal.
 COMPLETE = {
     "bash": """source _{program}; COMP_WORDS=({line}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
         $(complete -p {program} | grep -o '_[a-z_]*_completion') {program}

@@ -321,7 +321,10 @@ async def test_an_output_that_takes_nothing_is_one_line(cluster: Cluster) -> Non
     full = os.open("/dev/full", os.O_WRONLY)
     try:
         process = await asyncio.create_subprocess_exec(
-            *(WGMAP, "--socket", cluster.socket, "status"),
+            WGMAP,
+            "--socket",
+            cluster.socket,
+            "status",
             stdout=full,
             stderr=asyncio.subprocess.PIPE,
         )

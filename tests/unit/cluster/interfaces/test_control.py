@@ -46,7 +46,7 @@ def address(number: int) -> IPv6Address:
 
 
 def row(number: int, *, revoked: bool = False, key_of: int = 0) -> Peer:
-    """Return a peer's row; its key and its address are of the same number unless others are."""
+    """Return a peer's row; by default its key and address derive from the same number."""
     of = key_of or number
     return Peer(
         number, f"p{number}", bytes(key(of)), address(of).packed, 0, PeerSpec(), revoked=revoked
@@ -54,28 +54,31 @@ def row(number: int, *, revoked: bool = False, key_of: int = 0) -> Peer:
 
 
 def called(number: int) -> tuple[PeerConfig, PeerConfig]:
-    """Return what starts a handshake with a peer at home."""
+    """Return the change that starts a handshake with a peer at the endpoint HOME."""
     allowed = (host_prefix(address(number)),)
     again = PeerConfig(key(number), HOME, allowed, RESET_KEEPALIVE_S)
     return PeerConfig(key(number), remove=True), again
 
 
-# As the state machine has it: two peers never share a key.
+# As in the state machine, two peers never share a key.
 changes = st.lists(
     st.builds(
         lambda number, revoked, is_new: row(number, revoked=revoked, key_of=number + 10 * is_new),
-        *(st.integers(1, 9), st.booleans(), st.booleans()),
+        st.integers(1, 9),
+        st.booleans(),
+        st.booleans(),
     ),
     max_size=30,
 )
-lost = st.sets(st.integers(1, 9))  # what a table that was restored lacks
+lost = st.sets(st.integers(1, 9))  # the rows missing after a restore
 
 
 @given(st.lists(st.tuples(changes, lost), min_size=1, max_size=4), st.sets(st.integers(1, 12)))
 async def test_the_device_ends_with_what_the_table_says(
     rounds: list[tuple[list[Peer], set[int]]], stale: set[int]
 ) -> None:
-    device, plan = MemoryDevice(), ControlPlan()
+    device = MemoryDevice()
+    plan = ControlPlan()
     for number in stale:
         await device.configure(DeviceConfig(peers=(PeerConfig(key(number), allowed_ips=()),)))
     plan.compare(await device.read(), {})
@@ -98,13 +101,14 @@ async def test_the_device_ends_with_what_the_table_says(
 
 
 async def test_a_server_that_relays_has_a_second_address_for_each_peer() -> None:
-    server, device = key(77), MemoryDevice()
+    server = key(77)
+    device = MemoryDevice()
     plan = ControlPlan(server)
     plan.put(row(1))
     await device.configure(DeviceConfig(peers=plan.pop_changes()))
     allowed = tuple(map(host_prefix, (address(1), relay_address(server, address(1)))))
     assert device.peers[key(1)].allowed_ips == allowed
-    for kept in (allowed, allowed[::-1]):  # devices have an order of their own
+    for kept in (allowed, allowed[::-1]):  # devices use their own order
         device.peers[key(1)] = replace(device.peers[key(1)], allowed_ips=kept)
         plan.compare(await device.read(), {})
         assert plan.pop_changes() == ()
@@ -117,9 +121,11 @@ def test_plain_clients_are_no_wireguard_peers() -> None:
 
 
 async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> None:
-    """Whatever its clock: one that was used forgets who used it, and nobody is called."""
-    device, plan = MemoryDevice(), ControlPlan()
-    keys, addresses = (bytes(key(7)),), (address(7).packed,)
+    """A used tunnel forgets its host, whatever that host's clock says, and starts no handshake."""
+    device = MemoryDevice()
+    plan = ControlPlan()
+    keys = (bytes(key(7)),)
+    addresses = (address(7).packed,)
     invitation = Invitation("i1", "{host}", 0, PeerSpec(), keys, addresses, 60.0, 1, replaces=0)
     plan.replace([row(1), invitation])
     await device.configure(DeviceConfig(peers=plan.pop_changes()))
@@ -141,10 +147,12 @@ async def test_tunnels_of_an_invitation_are_for_one_host_after_the_other() -> No
 
 
 class Rig:
-    """What keeps the peers of a device, with a table and a clock."""
+    """The control interface under test, with its device, table and clock."""
 
     def __init__(self, folder: Path) -> None:
-        self.device, self.machine, self.now = MemoryDevice(), Copy(), 1000.0
+        self.device = MemoryDevice()
+        self.machine = Copy()
+        self.now = 1000.0
         self.saved = folder / "control-endpoints"
         self.peers = ControlPeers(self.device.open, self.machine, self.saved)
 
@@ -154,12 +162,12 @@ class Rig:
     def restore(self, *rows: Peer) -> None:
         """Replace the whole table."""
         self.machine.state = State()
-        for one in rows:
-            self.machine.state.put(one)
+        for peer in rows:
+            self.machine.state.put(peer)
         self.machine.changes.restart(self.machine.index + 1)
 
     def seen(self, number: int, handshake: float = 1.0) -> None:
-        """Have a peer at home, with a handshake."""
+        """Give a peer the endpoint HOME and a handshake."""
         known = self.device.peers[key(number)]
         self.device.peers[key(number)] = replace(
             known, endpoint=HOME, last_handshake=handshake, rx_bytes=known.rx_bytes + 148
@@ -167,7 +175,7 @@ class Rig:
 
     @contextlib.asynccontextmanager
     async def running(self, *numbers: int) -> AsyncIterator[None]:
-        """Run with these peers; yields when the device has them, and no others."""
+        """Run with these peers; yield once the device has exactly these peers."""
         self.put(*map(row, numbers))
         task = asyncio.create_task(self.peers.run())
         try:
@@ -224,7 +232,7 @@ async def test_a_refusal_is_no_end(rig: Rig) -> None:
 async def test_revoked_peers_are_removed_from_a_device_that_takes_no_more(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """wireguard-go has room for 65,536 peers; a request ends with the first one too many."""
+    """wireguard-go holds 65,536 peers, and aborts a request at the first peer beyond that."""
     monkeypatch.setattr(control, "MAX_BATCH_PEERS", 5)
     apply = rig.device._apply
 
@@ -309,7 +317,8 @@ class TestAfterReboot:
         async with rig.running(1):
             pass
         rig.saved.write_text(f"{key(1)} {HOME}\n")
-        reads, rig.device.log = rig.device.reads, []
+        reads = rig.device.reads
+        rig.device.log = []
         rig.peers = ControlPeers(rig.device.open, rig.machine, rig.saved)
         async with rig.running(1):
             await eventually(lambda: rig.device.reads > reads)

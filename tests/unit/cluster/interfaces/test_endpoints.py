@@ -1,4 +1,4 @@
-"""Where control tunnels come from, by looks at the device that all who ask share."""
+"""The endpoints of control tunnels, read from device dumps that all callers share."""
 
 import asyncio
 import errno
@@ -45,7 +45,7 @@ async def test_a_look_that_is_underway_says_yes_but_never_no() -> None:
     device.read_s = 0.05
     first = asyncio.create_task(tunnels.locate(ONE, {HOME}))
     await eventually(lambda: device.reads == 1)
-    await move(device, TWO, AWAY)  # the look has passed it
+    await move(device, TWO, AWAY)  # the dump has already passed it
     assert await tunnels.locate(ONE, {HOME}) == HOME
     assert device.reads == 1
     moved, lie = await asyncio.gather(tunnels.locate(TWO, {AWAY}), tunnels.locate(TWO, {ELSEWHERE}))
@@ -68,7 +68,8 @@ async def test_who_repeats_itself_is_seen_where_the_last_look_saw_it() -> None:
 async def test_looks_take_at_most_half_of_the_time() -> None:
     device = MemoryDevice()
     device.read_s = 0.02
-    tunnels, loop = ControlTunnels(device.open), asyncio.get_running_loop()
+    tunnels = ControlTunnels(device.open)
+    loop = asyncio.get_running_loop()
     began = loop.time()
     for _ in range(3):
         await tunnels.locate(ONE, {HOME})

@@ -1,4 +1,4 @@
-"""What is decided about the tunnels between servers."""
+"""Decisions about the mesh tunnels between servers."""
 
 import ipaddress
 from dataclasses import replace
@@ -18,7 +18,8 @@ from wgmap_cluster.interfaces.mesh import (
 )
 from wgmap_cluster.state.rows import Server
 
-LOW, HIGH = PublicKey(bytes([1]) * 32), PublicKey(bytes([9]) * 32)
+LOW = PublicKey(bytes([1]) * 32)
+HIGH = PublicKey(bytes([9]) * 32)
 ROAMED = Endpoint(ipaddress.ip_address("198.51.100.7"), 7)
 
 
@@ -36,7 +37,8 @@ def server(key: PublicKey, underlay: str) -> Server:
 
 
 SERVERS = {"low": server(LOW, "192.0.2.1"), "high": server(HIGH, "192.0.2.9")}
-TO_LOW, TO_HIGH = peer_config(SERVERS["low"]), peer_config(SERVERS["high"])
+TO_LOW = peer_config(SERVERS["low"])
+TO_HIGH = peer_config(SERVERS["high"])
 
 
 class Side:
@@ -54,7 +56,7 @@ class Side:
         return changes
 
     def hears(self, rx_bytes: int, endpoint: Endpoint | None = None) -> None:
-        """Have packets of the other come in."""
+        """Simulate packets arriving from the other server."""
         known = self.device.peers[self.other]
         at = endpoint or known.endpoint or TO_LOW.endpoint
         state = replace(known, last_handshake=1e9, rx_bytes=rx_bytes, endpoint=at)
@@ -62,7 +64,7 @@ class Side:
 
 
 async def established(own: PublicKey) -> Side:
-    """Return a side that has a tunnel since 1 s."""
+    """Return a side whose tunnel was established at 1 s."""
     side = Side(own)
     await side.step(0)
     side.hears(148)
@@ -100,7 +102,8 @@ async def test_a_handshake_in_time_spares_that() -> None:
 
 
 async def test_the_lower_key_repeats_a_handshake_ever_more_slowly() -> None:
-    side, repeated = Side(LOW), []
+    side = Side(LOW)
+    repeated = []
     await side.step(0)
     for tenth in range(1, 1300):
         if changes := await side.step(tenth / 10):

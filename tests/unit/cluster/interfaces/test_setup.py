@@ -1,4 +1,4 @@
-"""Interfaces are kept whatever happens to them."""
+"""A server's interfaces are restored after any failure."""
 
 import asyncio
 
@@ -13,9 +13,10 @@ from wgmap_cluster.interfaces import setup
 async def test_a_server_without_wireguard_for_a_moment_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As while the package of wireguard-go is upgraded: its tunnels are up all the time."""
+    """This happens during an upgrade of the wireguard-go package; the tunnels stay up."""
     monkeypatch.setattr(setup, "RETRY_S", 0.01)
-    has_wireguard, kept = iter((False, True)), asyncio.Event()
+    has_wireguard = iter((False, True))
+    kept = asyncio.Event()
 
     async def opened() -> Device:
         if not next(has_wireguard):

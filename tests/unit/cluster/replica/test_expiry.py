@@ -48,7 +48,7 @@ def test_the_clock_continues_where_the_last_leader_left_it() -> None:
 
 
 def ticked(clock: LeaderClock, driver: Driver, start: float, for_s: int) -> None:
-    """Let a leader of term 3 tick every 5 s, and apply what it proposes; nobody may expire."""
+    """Let a leader of term 3 tick every 5 s, and apply its proposals; nothing may expire."""
     for passed in range(0, for_s, 5):
         command = clock.tick(start + passed, 3, driver.machine.state)
         assert command is not None
@@ -60,7 +60,7 @@ def test_a_leader_that_was_stopped_for_longer_than_the_grace_expires_nobody() ->
     driver = founded()
     clock = LeaderClock()
     ticked(clock, driver, 1000.0, 100)
-    # An hour later it continues where it was, in the same term: nobody has led meanwhile.
+    # An hour later the leader resumes in the same term, so no other server has led meanwhile.
     ticked(clock, driver, 4600.0, 175)
     assert driver.machine.state.cluster.clock < 300.0, "what it slept does not count"
     assert driver.machine.state.mappings

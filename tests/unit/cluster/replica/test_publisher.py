@@ -126,11 +126,11 @@ async def test_a_command_is_not_proposed_for_ever(bench: Bench, client: Client) 
 async def test_a_command_that_another_server_does_not_read_yet_is_not_proposed(
     bench: Bench, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would stop that server; the agent hears nothing and tries again."""
+    """The command would stop that server. The agent gets no answer and retries."""
     monkeypatch.setattr(commands, "VERSION", 2)
     monkeypatch.setattr(Register, "SINCE", 2)
     proposed = len(bench.log.commands)
-    bench.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # its note has never come
+    bench.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
     assert not (await client.propose(register(1, 1, PREFIX))).applied
     assert bench.counted()["registration.needs_upgrade"] == 1
     assert len(bench.log.commands) == proposed
@@ -263,7 +263,7 @@ async def test_changes_during_a_copy_are_neither_lost_nor_undone(
 
 
 class Busy:
-    """The link to a responder that has room for one message; what it gets is put into ``state``."""
+    """A link to a responder with room for one message; messages are applied to ``state``."""
 
     def __init__(self, meanwhile: Callable[[State], Awaitable[None]]) -> None:
         self.state = State()

@@ -1,4 +1,4 @@
-"""The replica as a whole, on a log in memory and a device in memory."""
+"""The whole replica, with an in-memory log and an in-memory device."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -53,7 +53,7 @@ UNKNOWN_KEY = PublicKey(key(77))
 
 
 class Whole:
-    """A replica with what is around it."""
+    """A replica with its fake environment."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -67,7 +67,7 @@ class Whole:
         self.replica = Replica(self.config, self.machine, self.log, tunnels)
 
     def before(self, *earlier: commands.Command) -> None:
-        """Have these in the log when it starts."""
+        """Put these commands into the log before the replica starts."""
         self.log.commands += [commands.encode(each) for each in earlier]
 
     @asynccontextmanager
@@ -153,7 +153,7 @@ async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_y
     monkeypatch.setattr(commands, "VERSION", 2)
     monkeypatch.setattr(commands.Expire, "SINCE", 2)
     whole.before(bootstrap())
-    whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # its note has never come
+    whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
     async with whole.running():
         await eventually(lambda: whole.replica.note().authoritative)
         proposed = len(whole.log.commands)
@@ -194,7 +194,7 @@ async def test_the_leader_moves_the_clock_and_ends_registrations(
 
 @asynccontextmanager
 async def followed(whole: Whole) -> AsyncIterator[Remote]:
-    """Have the admin process's end connected."""
+    """Connect the admin process's end of the link."""
     remote = Remote(whole.directory / SOCKET_NAME)
     task = asyncio.create_task(remote.run())
     try:
@@ -255,7 +255,7 @@ async def test_who_waits_for_a_replica_that_ends_is_notified(whole: Whole) -> No
 async def followed_while_it_runs(
     whole: Whole,
 ) -> AsyncIterator[tuple[Remote, Callable[[], object]]]:
-    """Like ``followed``; what comes second ends the replica."""
+    """Like ``followed``, and also provide a way to stop the replica."""
     running = asyncio.create_task(whole.replica.run())
     async with followed(whole) as remote:
         yield remote, running.cancel

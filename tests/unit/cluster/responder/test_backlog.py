@@ -1,4 +1,4 @@
-"""What is served first, and what is shed, when more comes in than can be served."""
+"""The order in which an overloaded responder serves and sheds requests."""
 
 from collections import Counter
 from itertools import islice
@@ -15,7 +15,8 @@ from wgmap_cluster.responder.backlog import (
     is_lookup,
 )
 
-A1, A2 = ("fd77:676d:6170::1", 4342), ("fd77:676d:6170::2", 4342)
+A1 = ("fd77:676d:6170::1", 4342)
+A2 = ("fd77:676d:6170::2", 4342)
 LOOKUP = request("10.66.2.1/32")
 REFRESH = request("10.66.2.1/32", refresh=True)
 REGISTER = encode(MapRegister(5, ()))

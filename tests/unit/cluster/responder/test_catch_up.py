@@ -1,4 +1,4 @@
-"""What agents missed: a new responder, and revocations while they were away."""
+"""Agents catch up after a responder restart, and on revocations that they missed."""
 
 import ipaddress
 
@@ -75,7 +75,7 @@ def token_of(notify: MapNotify) -> SyncToken:
 
 
 def introduced(network: Network) -> SyncToken:
-    """Have a1 hear of everything; returns the sync token of an agent that missed nothing."""
+    """Bring a1 up to date, and return the sync token of an agent that missed nothing."""
     (notify,) = catch_up(network.send("a1", lookup(SyncToken(UNKNOWN, NOTHING_HELD))))
     token = token_of(notify)._replace(since=0)
     network.send("a1", acknowledgement(notify, token))
@@ -98,7 +98,7 @@ def test_who_missed_nothing_is_not_notified() -> None:
     network = Network(*ROWS, gone(1))
     token = introduced(network)
     assert catch_up(network.send("a1", lookup(token))) == []
-    # One that is not ours, or of an earlier version.
+    # The token is foreign, or has an earlier format.
     actions = network.send("a1", request("10.66.2.1/32"))
     assert (len(actions), catch_up(actions)) == (2, [])
 
@@ -121,7 +121,7 @@ def test_a_registration_has_a_sync_token_but_for_a_signed_one() -> None:
 
 
 def test_a_revocation_that_came_before_older_ones_is_reported() -> None:
-    """As it does where a peer is revoked while a responder gets all rows."""
+    """This happens when a peer is revoked while a responder receives a full copy of the tables."""
     network = Network(*ROWS, gone(3), gone(1), gone(2))
     token = introduced(network)
     assert token.number == 3
@@ -172,7 +172,7 @@ def test_catch_up_notifications_are_repeated_but_never_twice_at_a_time() -> None
     assert len(catch_up(network.send("a1", lookup(token)))) == 1
     assert catch_up(network.send("a1", lookup(token))) == []
     assert len(catch_up(network.tick(0.2))) == 2
-    network.tick(60)  # given up
+    network.tick(60)  # the retries are exhausted
     network.lease(1)
     assert len(catch_up(network.send("a1", lookup(token)))) == 1
 
@@ -206,7 +206,7 @@ def test_a_gap_in_the_numbers_costs_no_turns() -> None:
     (notify,) = catch_up(network.change(gone(after)))
     assert (token_of(notify).since, token_of(notify).number) == (3, after)
     network.send("a1", acknowledgement(notify, token._replace(number=after)))
-    # And so for an agent that was away.
+    # The same holds for an agent that was offline.
     (notify,) = catch_up(network.send("a1", lookup(token._replace(number=1))))
     assert (token_of(notify).since, token_of(notify).number) == (1, after)
     assert revoked_ids(notify) == {3, after}

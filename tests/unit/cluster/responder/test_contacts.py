@@ -10,8 +10,12 @@ from wgmap_cluster.responder.outbox import LOOKUP_ATTEMPTS
 from wgmap_cluster.stream.messages import Contact, ContactsReply, PeerQuery
 
 THREE = (
-    *(enrolled("a1"), enrolled("a2"), enrolled("a3")),
-    *(mapped("a1", "10.66.1.1/32"), mapped("a2", "10.66.2.1/32"), mapped("a3", "10.66.3.1/32")),
+    enrolled("a1"),
+    enrolled("a2"),
+    enrolled("a3"),
+    mapped("a1", "10.66.1.1/32"),
+    mapped("a2", "10.66.2.1/32"),
+    mapped("a3", "10.66.3.1/32"),
 )
 
 
@@ -25,7 +29,7 @@ def known(network: Network, peer: int = 0, other: int = 0, most: int = 100) -> l
 
 
 def states(contacts: list[Contact]) -> dict[tuple[int, int], str]:
-    return {(one.agent, one.subject): one.state for one in contacts}
+    return {(contact.agent, contact.subject): contact.state for contact in contacts}
 
 
 def test_the_initiator_counts_as_notified_and_the_destination_once_it_acknowledges() -> None:
@@ -35,7 +39,7 @@ def test_the_initiator_counts_as_notified_and_the_destination_once_it_acknowledg
     network.acknowledge(pushed)
     network.now += 3
     assert states(known(network)) == {(1, 2): "acknowledged", (2, 1): "acknowledged"}
-    assert {one.at for one in known(network)} == {network.now - 3}
+    assert {contact.at for contact in known(network)} == {network.now - 3}
 
 
 def test_who_never_acknowledged_did_not_hear_until_it_asks_itself() -> None:

@@ -1,4 +1,4 @@
-"""Names of peers in DNS: who is found, who may ask, and how often."""
+"""DNS names of peers: resolution, access control and rate limits."""
 
 import socket
 from collections import Counter
@@ -35,7 +35,7 @@ class Server:
         assert len(answer) <= MAX_BYTES
         message = dns.message.from_wire(answer)
         assert dns.message.from_wire(query).is_response(message)
-        return message.rcode(), [str(one) for found in message.answer for one in found]
+        return message.rcode(), [str(record) for found in message.answer for record in found]
 
 
 def named(name: str, peer: Peer) -> Peer:
@@ -63,7 +63,8 @@ def test_a_peer_has_its_enrolled_addresses_whether_it_is_registered_or_not(
 
 @pytest.mark.parametrize("name", ["a9.wgmap", "a2.wgmap", "a3.wgmap", "9.1.77.10.in-addr.arpa"])
 def test_peers_that_are_revoked_or_of_other_instances_have_no_name(name: str) -> None:
-    elsewhere, revoked = enrolled("a2", instance=7), enrolled("a3", revoked=True)
+    elsewhere = enrolled("a2", instance=7)
+    revoked = enrolled("a3", revoked=True)
     assert Server(A1, elsewhere, revoked).ask(name) == (NXDOMAIN, [])
 
 
@@ -87,11 +88,12 @@ def test_an_answer_needs_no_tcp_however_many_addresses_there_are() -> None:
 
 
 def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:
-    server, query = Server(A1, enrolled("a2")), dns.message.make_query("a1.wgmap", "A").to_wire()
+    server = Server(A1, enrolled("a2"))
+    query = dns.message.make_query("a1.wgmap", "A").to_wire()
     assert SETTINGS.requests
     burst = SETTINGS.requests[1] // QUERY_PRICE
     answers = [server.names.answer(query, control("a1"), 0.0) for _ in range(2 * burst)]
-    answered = sum(one is not None for one in answers)
+    answered = sum(answer is not None for answer in answers)
     assert answered == pytest.approx(burst, abs=1)
     assert server.ask("a1.wgmap", who="a2") == (NOERROR, ["10.66.1.1"])
     assert server.names.answer(query, control("a3"), 0.0) is None, "it is no peer"
@@ -106,7 +108,7 @@ def test_nothing_that_a_peer_sends_raises(data: bytes, is_query: bool) -> None:
 
 
 def test_of_a_query_only_one_name_is_read() -> None:
-    """What follows it may be made to take long; here it is not even valid."""
+    """The rest of a query can be crafted to parse slowly; here it is not even valid."""
     server = Server(A1)
     query = dns.message.make_query("a1.wgmap", "A", use_edns=0).to_wire()
     answer = server.names.answer(query[:-3], control("a1"), 0.0)

@@ -1,4 +1,4 @@
-"""Requests of the usual shape are read without the codec, and to the same result."""
+"""The fast path parses common requests without the codec, and gets the same result."""
 
 import ipaddress
 from dataclasses import replace

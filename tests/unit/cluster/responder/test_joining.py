@@ -42,7 +42,7 @@ def answer(actions: list[Action]) -> Answer:
 
 
 def committed(made: Network, proposed: Propose) -> list[Action]:
-    """Have the log take a command, as replica and state machine do."""
+    """Commit a command, as the replica and the state machine do."""
     assert isinstance(proposed.command, Join)
     made.change(*invitations.join(made.service.follower.tables, proposed.command).rows)
     return made.service.on_replica_message(ProposeResult(proposed.number, applied=True), made.now)
@@ -57,7 +57,7 @@ def test_a_host_learns_who_it_is_once_the_log_has_it() -> None:
     assert joined.status is Status.JOINED
     identity = parse(joined.text.encode(), Identity, "answer")
     assert identity.agent.name == "web1"
-    assert [str(one) for one in identity.agent.prefixes] == ["10.66.0.1/32", "fd66::1/128"]
+    assert [str(prefix) for prefix in identity.agent.prefixes] == ["10.66.0.1/32", "fd66::1/128"]
     assert answer(ask(made)) == joined, "asked again: the same, without the log"
 
 

@@ -1,6 +1,6 @@
-"""A peer costs a responder no more than its share, and cannot spend the share of another.
+"""A peer costs a responder no more than its share, and cannot spend another peer's share.
 
-Time stands still unless a test moves it, so what is served is a peer's burst.
+Time stands still unless a test advances it, so a peer is served exactly its burst.
 """
 
 import ipaddress
@@ -72,7 +72,7 @@ def is_answered(network: Network, name: str, datagram: bytes) -> bool:
 
 
 def acknowledge(network: Network, actions: list[Action]) -> list[Action]:
-    """Acknowledge every notification without decoding it; return what follows."""
+    """Acknowledge every notification without decoding it; return the resulting actions."""
     following: list[Action] = []
     for send in of_type(actions, TYPE_MAP_NOTIFY):
         ack = acknowledgement(send.datagram)
@@ -146,7 +146,7 @@ def test_anything_counts(data: bytes) -> None:
 
 @pytest.mark.parametrize("prefixes", [1, 64])
 def test_registrations_are_limited_by_the_mappings_that_they_touch(prefixes: int) -> None:
-    """Each may be an entry of the log. A short one of a router withdraws its other prefixes."""
+    """Each may cost a log entry, and a router's short registration withdraws other prefixes."""
     network = Network(*router("a1"))
     data = map_register(1, *(f"10.66.200.{n}/32" for n in range(prefixes)))
     for _ in range(1000):

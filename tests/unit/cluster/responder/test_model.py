@@ -1,4 +1,4 @@
-"""Answers against a plain model of the tables."""
+"""The responder's answers, compared with a simple model of the tables."""
 
 import ipaddress
 from dataclasses import replace
@@ -23,13 +23,22 @@ from wgmap_cluster.state.rows import Mapping
 PEERS = ("a1", "a2", "a3")
 HOSTS = ("10.66.1.1/32", "10.66.1.200/32", "10.66.2.1/32", "fd66::1/128", "fd66::2/128")
 EIDS = (
-    *("10.66.1.1", "10.66.1.200", "10.66.1.201", "10.66.2.1", "10.66.9.9", "192.0.2.1"),
-    *("fd66::1", "fd66::2", "fd66::3", "2001:db8::1", "fd77:676d:6170::1001"),
+    "10.66.1.1",
+    "10.66.1.200",
+    "10.66.1.201",
+    "10.66.2.1",
+    "10.66.9.9",
+    "192.0.2.1",
+    "fd66::1",
+    "fd66::2",
+    "fd66::3",
+    "2001:db8::1",
+    "fd77:676d:6170::1001",
 )
 
 
 def expected(rows: dict[str, Mapping], eid: str) -> list[Record] | None:
-    """Return the records of the peer with the longest match; None where nothing lies around."""
+    """Return the records of the peer with the longest match, or None if no prefix matches."""
     address = ipaddress.ip_address(eid)
     around = [p for p in rows if address in ipaddress.ip_network(p)]
     best = max(around, key=lambda p: ipaddress.ip_network(p).prefixlen, default=None)
@@ -76,15 +85,18 @@ def test_hosts_are_answered_with_all_records_of_their_peer(
 
 def test_an_acknowledgement_that_is_not_its_push_to_the_byte_is_unknown() -> None:
     network = Network(
-        *(enrolled("a1"), enrolled("a2"), enrolled("a3")),
-        *(mapped("a1", "10.66.1.1/32"), mapped("a2", "10.66.2.1/32")),
+        enrolled("a1"),
+        enrolled("a2"),
+        enrolled("a3"),
+        mapped("a1", "10.66.1.1/32"),
+        mapped("a2", "10.66.2.1/32"),
     )
     (push,) = [
         s for s in sent(network.ask("a1", "10.66.2.1/32")) if s.destination[0] == control("a2")
     ]
     ack = b"\x50" + push.datagram[1:]
     counters = network.service.counters
-    network.send("a3", ack)  # nothing is out to that one
+    network.send("a3", ack)  # no notification is pending for a3
     network.send("a2", ack[:-1])
     network.send("a2", ack + b"\0")
     assert counters["notification.unknown_ack"] == 3

@@ -54,7 +54,7 @@ RLOC = "192.0.2.99"
 
 
 def told(actions: list[Action], name: str) -> list[MapNotify]:
-    """Return what an agent was pushed."""
+    """Return the notifications that were pushed to an agent."""
     return [notify for address, notify in notifies(actions) if address == control(name)]
 
 
@@ -231,7 +231,7 @@ def test_a_change_is_pushed_at_once_to_who_asked_and_to_who_was_pushed() -> None
     assert push.records[0].version == 2
     assert told(actions, "a3") == told(actions, "a2") == []
     actions = network.change(mapped("a1", "10.66.1.1/32", version=2, rloc="192.0.2.98"))
-    (push,) = told(actions, "a2")  # it holds the requester, though it never asked
+    (push,) = told(actions, "a2")  # it caches the requester, though it never asked
     assert prefixes(push) == {"10.66.1.1/32", "fd66::1/128"}
     repeated = told(network.tick(60), "a2")
     assert len(repeated) == CHANGE_ATTEMPTS - 1
@@ -274,7 +274,7 @@ def test_a_router_with_many_hosts_of_others_in_its_prefix_is_notified_of_as_any_
     network.acknowledge(actions)
     moved = structs.replace(mapped("a1", "10.66.1.0/24", rloc=RLOC), version=router.version + 1)
     (push,) = told(network.change(moved), "a2")
-    assert {str(one.locators[0].address) for one in push.records} == {RLOC}
+    assert {str(record.locators[0].address) for record in push.records} == {RLOC}
     assert not push.records[0].partial, "earlier pieces may be wrong now"
 
 
@@ -340,12 +340,12 @@ def test_a_plain_client_is_notified_of_the_change_of_a_prefix_by_an_address_in_i
     network.ask("a5", "10.66.40.1/32")
     actions = network.change(mapped("a2", "10.66.32.0/20", version=2))
     solicited = [decode(s.datagram) for s in sent(actions) if s.destination[0] == control("a5")]
-    sources = [one.source_eid for one in solicited if isinstance(one, MapRequest)]
+    sources = [message.source_eid for message in solicited if isinstance(message, MapRequest)]
     assert Eid(ipaddress.ip_network("10.66.32.0/32")) in sources
 
 
 def test_a_plain_client_is_notified_of_a_mapping_that_is_gone() -> None:
-    """It would send to the former place for up to an hour."""
+    """Otherwise the client would send to the old locator for up to an hour."""
     network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
     network.ask("a5", "10.66.2.1/32")
     actions = network.change(unmapped("10.66.2.1/32"))
@@ -428,9 +428,9 @@ def test_what_is_due_for_one_unreachable_agent_is_bounded(monkeypatch: pytest.Mo
 
 
 def waiting(network: Network) -> int:
-    """Return how many notifications the responder says are not acknowledged."""
+    """Return the responder's count of unacknowledged notifications."""
     messages = tells(network.tick(1.0))
-    return [one for one in messages if isinstance(one, ResponderNote)][-1].counters[
+    return [message for message in messages if isinstance(message, ResponderNote)][-1].counters[
         "notifications_pending"
     ]
 
@@ -478,12 +478,13 @@ def test_a_revocation_is_pushed_to_all_agents_and_repeated_long() -> None:
 
 
 def test_a_revocation_says_so_also_where_the_mapping_is_the_whole_prefix() -> None:
-    """What is withdrawn at the same place, now or before, does not take its place."""
+    """An earlier or simultaneous withdrawal of the same prefix must not replace the revocation."""
     for before in ((), (unmapped("10.66.2.1/32"),)):
         network = settled()
         network.change(*before)
         changes = (
-            *(enrolled("a2", revoked=True), unmapped("10.66.2.1/32")),
+            enrolled("a2", revoked=True),
+            unmapped("10.66.2.1/32"),
             revocation(2, "a2", "10.66.2.1/32"),
         )
         (push,) = told(network.change(*changes), "a3")
@@ -523,7 +524,8 @@ def test_a_plain_client_is_asked_to_look_a_revoked_peer_up_again() -> None:
 
 
 def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
-    network, agent = Network(*THREE), enrolled("a1")
+    network = Network(*THREE)
+    agent = enrolled("a1")
     for number in range(100, 100_100):
         asking = structs.replace(agent, number=number)
         network.service._notifier.on_lookup(asking, 2, 60, 0, network.now)
@@ -531,8 +533,10 @@ def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
 
 
 def test_many_revocations_while_many_agents_are_off_hinder_no_contact() -> None:
-    """Whoever is off is owed one message, not one for each revocation."""
-    live, revoked_ones, off = range(1, 4), range(100, 300), range(300, 800)
+    """An offline agent is owed one message, not one for each revocation."""
+    live = range(1, 4)
+    revoked_ones = range(100, 300)
+    off = range(300, 800)
     rows = [
         row
         for n in (*live, *revoked_ones, *off)
@@ -544,10 +548,10 @@ def test_many_revocations_while_many_agents_are_off_hinder_no_contact() -> None:
         where = f"10.66.{n >> 8}.{n & 255}/32"
         gone = enrolled(f"a{n}", revoked=True), unmapped(where), revocation(count, f"a{n}", where)
         sends = sent([*network.change(*gone), *network.tick(0.01)])
-        actions += [one for one in sends if one.destination[0] == control("a3")]
+        actions += [send for send in sends if send.destination[0] == control("a3")]
     assert told(network.ask("a1", "10.66.0.2/32"), "a2")
     assert network.service.counters["notification.queue_full"] == 0
-    learnt = {one.eid.prefix for push in told(actions, "a3") for one in push.records}
+    learnt = {record.eid.prefix for push in told(actions, "a3") for record in push.records}
     assert len(learnt) == MAX_REVOCATION_RECORDS, "the next ones come with its acknowledgement"
 
 
@@ -558,10 +562,11 @@ def test_agents_that_are_off_keep_no_other_waiting_for_a_revocation(
     names = [f"a{number}" for number in range(10, 310)]
     network = settled(*(row for name in names for row in (enrolled(name), version(1, name))))
     there = {control(name) for name in names[::3]}
-    actions, left = revoked(network, "a2"), set(there)
+    actions = revoked(network, "a2")
+    left = set(there)
     for _ in range(1000):
-        answering = [one for one in sent(actions) if one.destination[0] in there]
-        left -= {one.destination[0] for one in answering}
+        answering = [message for message in sent(actions) if message.destination[0] in there]
+        left -= {message.destination[0] for message in answering}
         network.acknowledge(list(answering))
         actions = network.tick(0.01)
     assert not left

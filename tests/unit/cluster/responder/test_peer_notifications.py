@@ -1,4 +1,4 @@
-"""How long until the other side has heard who asked for it: who is timed, from when, who is not."""
+"""The latency metric of peer notifications: which are timed, and from which moment."""
 
 from dataclasses import replace
 
@@ -28,12 +28,16 @@ THREE = (
     mapped("a2", "10.66.2.1/32"),
     mapped("a3", "10.66.3.1/32"),
 )
-GIVEN_UP_S = 10.0  # by then no peer notification is out any more
+GIVEN_UP_S = 10.0  # all peer notifications have expired by then
 
 
 def next_note(network: Network) -> ResponderNote:
-    """Return what the responder tells its replica next."""
-    notes = [one for one in told(network.tick(1.0)) if isinstance(one, ResponderNote)]
+    """Return the responder's next note to its replica."""
+    notes = [
+        notification
+        for notification in told(network.tick(1.0))
+        if isinstance(notification, ResponderNote)
+    ]
     return notes[-1]
 
 
@@ -42,7 +46,7 @@ def noted(network: Network) -> dict[str, int]:
 
 
 def measured(network: Network) -> tuple[int, float]:
-    """Return how many peer notifications were timed, and their seconds together."""
+    """Return the number of timed peer notifications, and their total seconds."""
     buckets = next_note(network).histograms["peer_notification"]
     return total(buckets), round(buckets["sum_s"], 6)
 

@@ -40,7 +40,7 @@ from wgmap_cluster.stream.messages import (
 
 
 def at(peer: Peer, address: str) -> Peer:
-    """Give a peer an address of loopback."""
+    """Give a peer a loopback address."""
     return replace(peer, control_address=packed(address))
 
 
@@ -65,7 +65,7 @@ class Agent:
         self.sock.sendto(data, self.server)
 
     async def receive(self) -> bytes:
-        """Return the next datagram but for the announcement, which may have been repeated."""
+        """Return the next datagram, skipping repeats of the announcement."""
         while isinstance(message := decode(data := await self.receive_any()), MapNotify):
             if message.xtr is None or message.records:
                 break
@@ -86,7 +86,8 @@ class Rig:
     """The process, its UDP socket and the replica's end of its link."""
 
     def __init__(self, folder: Path, came: asyncio.Queue[Responder]) -> None:
-        self.folder, self._came = folder, came
+        self.folder = folder
+        self._came = came
         self.udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.udp.bind(("127.0.0.10", 0))
         self.ready, self._ready_write = os.pipe()
@@ -152,21 +153,22 @@ async def _until_ready(rig: Rig) -> None:
 async def test_it_answers_pushes_registers_and_survives_its_replica(rig: Rig) -> None:
     assert await rig.attached() == Attach(0, b"")
     assert rig.link
-    one, two = rig.agent("127.0.0.11"), rig.agent("127.0.0.12")
-    with one.sock, two.sock:
+    first = rig.agent("127.0.0.11")
+    second = rig.agent("127.0.0.12")
+    with first.sock, second.sock:
         await fill(rig.link, ROWS, 5, 60.0)
         await _until_ready(rig)
-        await _announced(one)
-        await _announced(two)
-        reply = await one.ask("10.66.2.1/32")
+        await _announced(first)
+        await _announced(second)
+        reply = await first.ask("10.66.2.1/32")
         assert reply.records[0].authoritative
         assert reply.records[0].locators[0].key == key("a2")
-        await _pushed_until_acknowledged(two)
+        await _pushed_until_acknowledged(second)
 
-        await _registered(rig, one)
-        await _refreshed(rig, one)
+        await _registered(rig, first)
+        await _refreshed(rig, first)
 
-        one.send(b"\xff garbage")
+        first.send(b"\xff garbage")
         note = await rig.told(
             lambda m: isinstance(m, ResponderNote) and "rejected.malformed" in m.counters
         )
@@ -174,7 +176,7 @@ async def test_it_answers_pushes_registers_and_survives_its_replica(rig: Rig) ->
         assert note.counters["index"] == 7
 
         await rig.link.close()  # the replica dies: answers continue, and the index is offered again
-        assert (await one.ask("10.66.2.1/32")).records[0].authoritative
+        assert (await first.ask("10.66.2.1/32")).records[0].authoritative
         assert await rig.attached() == Attach(7, CLUSTER.id)
         assert rig.process.poll() is None
 
@@ -189,7 +191,8 @@ async def _announced(agent: Agent) -> None:
 
 
 async def _pushed_until_acknowledged(agent: Agent) -> None:
-    first, second = decode(await agent.receive()), decode(await agent.receive())
+    first = decode(await agent.receive())
+    second = decode(await agent.receive())
     assert isinstance(first, MapNotify)
     assert first == second
     assert first.records[0].locators[0].key == key("a1")
@@ -246,7 +249,8 @@ async def test_an_error_with_one_datagram_leaves_the_next_ones_to_be_served(
 async def test_buffered_changes_leave_turns_for_lookups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock, fed = count(0.0, runner.SLICE_S / 4), list[object]()
+    clock = count(0.0, runner.SLICE_S / 4)
+    fed = list[object]()
     monkeypatch.setattr(runner, "now", lambda: next(clock))
 
     class Buffered:
@@ -259,7 +263,7 @@ async def test_buffered_changes_leave_turns_for_lookups(
         responder = runner.Responder(Network(*ROWS).service, udp, tmp_path)
         responder._is_reading = responder._is_ready = True
         task = asyncio.create_task(responder._read_link(link))
-        await asyncio.sleep(0)  # it runs until it lets others have a turn
+        await asyncio.sleep(0)  # let it run until it yields
         task.cancel()
     assert 1 < len(fed) < 10
 

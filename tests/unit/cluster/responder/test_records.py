@@ -1,4 +1,4 @@
-"""Records written from rows are to the byte those of the codec."""
+"""Records encoded directly from rows are byte for byte those of the codec."""
 
 import ipaddress
 from dataclasses import replace
@@ -60,7 +60,7 @@ def test_what_is_read_of_a_record_is_what_was_written(mapping: Mapping) -> None:
 
 @given(st.lists(mappings, max_size=4))
 def test_the_bit_of_authority_is_taken_away_and_nothing_else(several: list[Mapping]) -> None:
-    records = [replace(record(one), authoritative=False) for one in several]
+    records = [replace(record(entry), authoritative=False) for entry in several]
     assert join_records(map(encode_mapping, several), authoritative=False) == b"".join(
         map(encode_record, records)
     )

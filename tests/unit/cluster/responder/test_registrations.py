@@ -1,4 +1,4 @@
-"""Map-Registers at a responder with a log behind it: what is taken, answered, refused, counted."""
+"""Map-Registers at a responder with a log: acceptance, answers, refusals and counters."""
 
 import ipaddress
 from dataclasses import replace
@@ -92,7 +92,7 @@ def test_what_is_not_committed_is_not_acknowledged(server: Registering) -> None:
         end = ProposeResult(server.held[-1].number, applied=False)
         assert server.do(server.service.on_replica_message(end, server.now)) == []
     assert server.counted("registration.not_committed") == 2
-    # The replica forgets it: it is given up, and the next one has its turn.
+    # The replica loses the proposal, so it times out and the next registration proceeds.
     assert server.send(register(3, "10.66.1.0/24")) == []
     assert server.tick(PROPOSAL_TIMEOUT_S) == []
     assert server.counted("registration.not_committed") == 3
@@ -177,7 +177,7 @@ def test_a_clone_is_reported_to_the_replica(server: Registering) -> None:
 
 
 def test_nobody_fills_the_audit_trail_with_clones(server: Registering) -> None:
-    """The replica notes each that it hears of before the first note is committed."""
+    """The replica records every clone that it hears of until the first record is committed."""
     server.register(register(9, "10.66.1.0/24"))
     message = decode(register(9, "10.66.1.0/24"))
     assert isinstance(message, MapRegister)
@@ -214,7 +214,7 @@ def test_a_flood_of_one_peer_is_coalesced(server: Registering) -> None:
     assert [answer.nonce for answer in answers if isinstance(answer, MapNotify)] == [1, 9]
 
 
-# Refusals: each with a counter, none with an answer.
+# Refusals: each is counted, and none is answered.
 
 
 def with_locators(*locators: Locator, ttl: int = 60) -> bytes:
@@ -295,7 +295,7 @@ def test_locators_elsewhere_are_dropped_unless_enrolled(server: Registering) -> 
 def test_others_learn_a_private_address_only_if_it_can_be_one(
     server: Registering, inside: str
 ) -> None:
-    """Not a public one, nor one in the overlay, which would lead the tunnel into itself."""
+    """It must be neither public nor in the overlay, which would route the tunnel into itself."""
     hidden = replace(OWN, private_address=ipaddress.ip_address(inside))
     [stored] = server.register(with_locators(hidden)).records[0].locators
     assert stored.private_address == (hidden.private_address if inside == "100.65.0.9" else None)
@@ -317,7 +317,7 @@ def test_an_agent_behind_a_nat_is_registered_without_a_locator_that_counts(
     assert gone.records[0].ttl_minutes == 0
 
 
-# Where the control tunnel comes from.
+# The endpoint of the control tunnel.
 
 
 def test_who_moves_is_looked_at_and_who_repeats_itself_is_not(server: Registering) -> None:
@@ -325,7 +325,8 @@ def test_who_moves_is_looked_at_and_who_repeats_itself_is_not(server: Registerin
     server.register(home)
     server.register(home)
     assert server.looks == 0, "it was seen there"
-    server.tunnels.seen_at, server.tunnels.at = OUTER, ipaddress.ip_address("198.51.100.1")
+    server.tunnels.seen_at = OUTER
+    server.tunnels.at = ipaddress.ip_address("198.51.100.1")
     server.register(home)
     assert server.looks == 0, "a look from before the move is believed"
     server.register(register(2, "10.66.1.0/24", at="198.51.100.1"))

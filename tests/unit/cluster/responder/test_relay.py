@@ -1,4 +1,4 @@
-"""Where a map server relays to a peer: one locator more, for peers that a NAT may hide."""
+"""A map server adds a relay locator for peers that may be behind a NAT."""
 
 import ipaddress
 from dataclasses import replace as changed
@@ -44,7 +44,8 @@ def test_both_ends_learn_where_the_server_relays_to_a_host_behind_a_nat() -> Non
         hidden("a2", "10.66.2.1/32"),
     )
     actions = Network(*rows, settings=RELAYING).ask("a1", "10.66.2.1/32")
-    [reply], [(to, notify)] = replies(actions), notifies(actions)
+    [reply] = replies(actions)
+    [(to, notify)] = notifies(actions)
     assert to == control("a2")
     for message, peer in ((reply, "a2"), (notify, "a1")):
         relay = last_locator(message)

@@ -1,4 +1,4 @@
-"""Map-Requests: who is answered, with what."""
+"""Map-Requests: which senders are answered, and with which records."""
 
 import ipaddress
 import json
@@ -275,12 +275,12 @@ def test_many_pieces_with_many_endpoints_fit_a_datagram() -> None:
     at = [replace(wide[0].locators[0], address=packed(f"2001:db8::{n}")) for n in range(1, 9)]
     holes = [f"10.66.{n}.77/32" for n in (128, 153, 178, 203, 228)]
     holes += [f"fd66::1:{n}/128" for n in ("3333", "6666", "9999", "cccc")]
-    ours = (replace(one, locators=tuple(at)) for one in wide)
+    ours = (replace(wide_prefix, locators=tuple(at)) for wide_prefix in wide)
     network = Network(*TWO, *ours, enrolled("a3", *holes))
     records = [
-        one for reply in replies(network.ask("a1", "10.66.128.1/32")) for one in reply.records
+        record for reply in replies(network.ask("a1", "10.66.128.1/32")) for record in reply.records
     ]
-    assert any(ipaddress.ip_address("10.66.128.1") in one.eid.prefix for one in records)
+    assert any(ipaddress.ip_address("10.66.128.1") in record.eid.prefix for record in records)
     assert len(records) > 100
     assert [len(record.locators) for record in records[3:5]] == [8, 1]
     assert len(encode(MapReply(1, tuple(records)))) < 28_000
@@ -367,7 +367,7 @@ def test_an_empty_responder_answers_nobody() -> None:
 
 
 def test_what_is_answered_leaves_nothing_behind() -> None:
-    """A responder lives for months: a thousand answers more must not show in its memory."""
+    """A responder runs for months, so a thousand more answers must not increase its memory."""
     network = Network(*TWO)
 
     def grown(count: int) -> int:
@@ -379,14 +379,14 @@ def test_what_is_answered_leaves_nothing_behind() -> None:
 
     tracemalloc.start()
     try:
-        grown(500)  # what is kept for all of them is made
+        grown(500)  # warm up the shared caches
         assert grown(1000) < 500_000  # bytes: some caches of a few thousand values still fill
     finally:
         tracemalloc.stop()
 
 
 def test_a_lookup_is_answered_at_any_time() -> None:
-    """From outside it is hardly seen where one ends the responder: the next starts at once."""
+    """A crash would be hard to notice from outside, because the next responder starts at once."""
     network = Network(*TWO)
     for _ in range(600):
         assert only_reply(network.ask("a1", "10.66.2.1/32")).records[0].authoritative

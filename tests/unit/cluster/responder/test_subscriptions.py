@@ -6,7 +6,7 @@ CAPACITY = 10_000
 
 
 class Watched(Subscriptions):
-    """Counts what is looked at."""
+    """Counts how many subscriptions are checked for expiry."""
 
     checked = 0
 
@@ -25,18 +25,19 @@ def test_renewals_cost_a_few_looks_each_and_what_is_over_does_not_stay() -> None
             before = subscriptions.checked
             subscriptions.add(number, 1, float(turn), 100.0 + turn)
             worst = max(worst, subscriptions.checked - before)
-            longest = max(longest, len(subscriptions._age_queue))  # that it is bounded is the point
+            longest = max(longest, len(subscriptions._age_queue))  # the queue must stay bounded
     assert len(subscriptions) == 500
     assert 0 < worst <= COMPACTION_STEPS
     assert longest < 3 * 500
 
 
 def test_those_that_are_over_at_the_end_of_the_order_are_found_as_well() -> None:
-    subscriptions, busy = Watched(CAPACITY, CAPACITY), 999
+    subscriptions = Watched(CAPACITY, CAPACITY)
+    busy = 999
     for number in range(1, 401):
         subscriptions.add(number, 1, 0.0, 1e9)
     longest = 0
-    for turn in range(5000):  # one that is renewed again and again, behind many that stay
+    for turn in range(5000):  # renew one subscription repeatedly, behind many others
         subscriptions.add(busy, 1, float(turn), 1e6 + turn)
         longest = max(longest, len(subscriptions._age_queue))
     assert longest < 3 * 400

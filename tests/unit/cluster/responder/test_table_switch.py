@@ -1,4 +1,4 @@
-"""Tables that are no longer answered from are compared and let go of in pieces, and do go."""
+"""Replaced tables are compared and released in small steps, and their memory is freed."""
 
 import gc
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ COUNT = 3 * CHUNK_SIZE
 
 
 class Watched(str):  # noqa: SLOT000  # weak references need that
-    """The name in a row, which shows whether the row is still there."""
+    """A row's name, used to detect whether the row has been freed."""
 
 
 THERE = WeakValueDictionary[int, Watched]()
@@ -25,7 +25,7 @@ THERE = WeakValueDictionary[int, Watched]()
 
 @pytest.fixture(autouse=True)
 def _uncollected() -> Iterator[None]:
-    """Have the interpreter collect nothing, as in a responder whose tables are frozen."""
+    """Disable garbage collection, as in a responder whose tables are frozen."""
     gc.collect()
     gc.disable()
     yield
@@ -37,9 +37,9 @@ def peers() -> int:
 
 
 def watched(peer: Peer) -> Peer:
-    one = Watched(peer.name)
-    THERE[id(one)] = one
-    return replace(peer, name=one)
+    watched_name = Watched(peer.name)
+    THERE[id(watched_name)] = watched_name
+    return replace(peer, name=watched_name)
 
 
 def name(number: int) -> str:
@@ -87,9 +87,13 @@ def test_who_was_notified_of_the_former_tables_is_notified_of_what_is_new_piece_
     pushed = first
     while pushed:
         there.acknowledge(pushed)
-        told |= {str(record.eid.prefix) for _, one in notifies(pushed) for record in one.records}
+        told |= {
+            str(record.eid.prefix) for _, notify in notifies(pushed) for record in notify.records
+        }
         pushed = there.tick(0.05)
-        assert all(record.version == 8 for _, one in notifies(pushed) for record in one.records)
+        assert all(
+            record.version == 8 for _, notify in notifies(pushed) for record in notify.records
+        )
     assert told == {host(number) for number in range(1, COUNT)}
 
 
@@ -100,9 +104,9 @@ def test_a_revocation_that_came_with_new_tables_is_notified_once() -> None:
     pushed = there.copy(8, CLUSTER, *network(1), revocation(1, "a9000", "10.67.0.0/32"))
     told: list[str] = []
     while pushed:
-        told += [to for to, one in notifies(pushed) if one.xtr]
+        told += [to for to, notify in notifies(pushed) if notify.xtr]
         there.acknowledge(pushed)
-        pushed = there.tick(0.04)  # less than before a repetition
+        pushed = there.tick(0.04)  # shorter than the retransmission interval
     assert len(told) == len(set(told)) == COUNT - 1, "of all that registered"
 
 
@@ -122,7 +126,7 @@ def test_nothing_is_left_that_would_go_at_once() -> None:
 
 
 def steps(count: int) -> int:
-    """Return how many steps it takes to let go of so many tables."""
+    """Return the number of steps needed to release this many tables."""
     follower = Follower(relay=None)
     for _ in range(count):
         follower.retire(tables())

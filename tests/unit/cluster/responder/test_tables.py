@@ -1,4 +1,4 @@
-"""The copy of the tables, against plain models, and how it follows the replica."""
+"""The responder's copy of the tables: comparison with simple models, and replication."""
 
 import ipaddress
 
@@ -32,7 +32,7 @@ from wgmap_cluster.state.prefixes import host
 from wgmap_cluster.state.rows import Instance, Mapping, tombstone
 from wgmap_cluster.stream.messages import Attach, Barrier, Frame, ResponderNote
 
-# A small corner of the address space, so that prefixes often lie in one another.
+# A small corner of the address space, so that prefixes are often nested.
 prefixes = st.builds(
     lambda address, length: prefix(
         str(ipaddress.ip_network((address << (32 - length) & 0xFFFFFFFF, length), strict=False))
@@ -306,19 +306,20 @@ def test_a_requester_that_is_revoked_while_it_waits_gets_nothing() -> None:
 
 def test_subscriptions_drop_the_oldest_and_count_it() -> None:
     subscriptions = Subscriptions(max_per_subject=3, max_total=5)
-    one, other = 8, 9
+    first = 8
+    other = 9
     for agent in range(1, 5):
-        subscriptions.add(one, agent, 0.0, 10.0)
-    assert subscriptions.subscribers(one, 1.0) == [2, 3, 4]
+        subscriptions.add(first, agent, 0.0, 10.0)
+    assert subscriptions.subscribers(first, 1.0) == [2, 3, 4]
     for agent in range(1, 4):
         subscriptions.add(other, agent, 1.0, 20.0)
     assert (len(subscriptions), subscriptions.evicted) == (5, 2)
-    assert subscriptions.subscribers(one, 1.0) == [3, 4]
-    subscriptions.add(one, 3, 2.0, 30.0)  # renewed: it is the youngest now
+    assert subscriptions.subscribers(first, 1.0) == [3, 4]
+    subscriptions.add(first, 3, 2.0, 30.0)  # renewed: it is the youngest now
     subscriptions.sweep(15.0, 10)
-    assert subscriptions.subscribers(one, 15.0) == [3]
+    assert subscriptions.subscribers(first, 15.0) == [3]
     assert subscriptions.subscribers(other, 25.0) == []
-    assert subscriptions.subjects() == [one]
+    assert subscriptions.subjects() == [first]
 
 
 def test_a_limit_lets_the_burst_through_and_then_the_rate() -> None:
@@ -342,7 +343,11 @@ def test_a_full_limit_is_not_swept_for_each_new_name() -> None:
 def test_the_replica_gets_counters_and_sizes_every_second() -> None:
     network = Network(*TWO)
     network.ask("a1", "10.66.2.1/32")
-    notes = [one for one in told(network.tick(3.0)) if isinstance(one, ResponderNote)]
+    notes = [
+        notification
+        for notification in told(network.tick(3.0))
+        if isinstance(notification, ResponderNote)
+    ]
     assert 3 <= len(notes) <= 4
     counters = notes[-1].counters
     assert counters["answer.authoritative"] == 1
@@ -356,7 +361,11 @@ def test_agents_count_as_reachable_for_half_a_minute_to_a_minute() -> None:
     network.ask("a1", "10.66.2.1/32")
     counts = []
     for seconds in (25.0, 1.0, 34.0, 30.0):
-        notes = [one for one in told(network.tick(seconds)) if isinstance(one, ResponderNote)]
+        notes = [
+            notification
+            for notification in told(network.tick(seconds))
+            if isinstance(notification, ResponderNote)
+        ]
         counts.append(notes[-1].counters["reachable_agents"])
         if len(counts) == 1:
             network.ask("a2", "10.66.1.1/32")

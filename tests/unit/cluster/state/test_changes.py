@@ -1,4 +1,4 @@
-"""The newest changes, read by index: all of them in order, or the word that some are gone."""
+"""Recent changes are read by index: all in order, or with a report that some are gone."""
 
 import tracemalloc
 from collections.abc import Sequence
@@ -53,7 +53,8 @@ def test_the_oldest_go_and_who_needs_them_is_notified(monkeypatch: pytest.Monkey
 
 
 def test_who_waits_is_called_once() -> None:
-    changes, called = Changes(), []
+    changes = Changes()
+    called = []
     changes.once(lambda: called.append(changes.index))
     changes.add(1, ())
     changes.add(2, ())
@@ -98,7 +99,8 @@ def test_a_walk_during_a_restore_finds_the_rows_of_peers_that_come_later(peers: 
 
 
 def test_a_walk_that_is_stuck_holds_no_copy_of_a_large_table() -> None:
-    state, count = State(), 5000
+    state = State()
+    count = 5000
     for number in range(1, count + 1):
         address = number.to_bytes(4)
         state.put(Peer(number, f"p{number}", b"", address, 0, PeerSpec()))

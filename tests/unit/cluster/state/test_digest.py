@@ -1,4 +1,4 @@
-"""The digest of a state: the same for the same rows, another one for any other."""
+"""The digest of a state is equal for equal rows, and differs otherwise."""
 
 from support.builders.state_machine import Driver, enrol, register
 from wgmap_cluster.state.commands import Command, Expire

@@ -1,4 +1,4 @@
-"""Invitations: who may join by them, and which name and addresses a host gets."""
+"""Invitations: which hosts may join, and which name and addresses they get."""
 
 from collections import Counter
 
@@ -155,7 +155,7 @@ def test_the_peer_that_was_meant_is_replaced_whatever_it_is_called_now(driver: D
 
 
 def test_the_key_of_an_invitation_is_no_peers(driver: Driver) -> None:
-    """Its holder has the private key, and a server would have one tunnel for two rows."""
+    """The invitation's holder has the private key, and two rows would share one tunnel."""
     driver.done(invite())
     assert refusal(driver, join(1001)) == "the control key is taken: by an invitation"
     assert driver.refused(enrol("a1", 1001, "10.66.1.1/32")) is Reason.KEY_TAKEN
@@ -210,15 +210,17 @@ def test_invitations_that_are_over_make_room(
     assert [*driver.machine.state.invitations] == ["i1", "i3", "i4"]
 
 
-NUMBERS, LINES = st.integers(1, 6), st.integers(1, 4)
+NUMBERS = st.integers(1, 6)
+LINES = st.integers(1, 4)
 
 
 class AnyOrder(RuleBasedStateMachine):
-    """Whatever happens in whatever order; a second server starts from a snapshot at times."""
+    """Commands in arbitrary order; a second server sometimes starts from a snapshot."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.driver, self.other = Driver(), Machine()
+        self.driver = Driver()
+        self.other = Machine()
         self.other.apply(1, self.driver.log[0])
         self.driver.done(SetInstance(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
         self.other.apply(2, self.driver.log[1])
@@ -255,8 +257,8 @@ class AnyOrder(RuleBasedStateMachine):
     @invariant()
     def holds(self) -> None:
         state = self.driver.machine.state
-        there = (one for one in state.peers.values() if not one.revoked)
-        owned = Counter(each for one in there for each in one.spec.prefixes)
+        there = (peer for peer in state.peers.values() if not peer.revoked)
+        owned = Counter(each for peer in there for each in peer.spec.prefixes)
         assert set(owned.values()) <= {1}
         assert all(not row.uses or row.joined <= row.uses for row in state.invitations.values())
         assert {*state.invited.values()} == {*state.invitations}

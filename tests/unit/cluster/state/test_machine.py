@@ -112,9 +112,18 @@ def test_a_server_cannot_have_the_key_of_a_peer(driver: Driver, field: str) -> N
 @pytest.mark.parametrize(
     "text",
     [
-        *("fd77:676d:6170::/48", "fd77:676d:6170:0:1::/80", "fd77:6d65::99/128", "::/0"),
-        *("0.0.0.0/0", "224.0.1.0/24", "127.0.0.1/32", "169.254.1.0/24", "255.255.255.255/32"),
-        *("fe80::1/128", "ff02::/16", "::1/128"),
+        "fd77:676d:6170::/48",
+        "fd77:676d:6170:0:1::/80",
+        "fd77:6d65::99/128",
+        "::/0",
+        "0.0.0.0/0",
+        "224.0.1.0/24",
+        "127.0.0.1/32",
+        "169.254.1.0/24",
+        "255.255.255.255/32",
+        "fe80::1/128",
+        "ff02::/16",
+        "::1/128",
     ],
 )
 def test_prefixes_of_the_cluster_and_not_unicast_are_refused(driver: Driver, text: str) -> None:
@@ -189,11 +198,11 @@ def test_revocation_removes_and_reserves(driver: Driver) -> None:
 
 
 def test_a_revocation_on_condition_is_decided_where_it_is_applied(driver: Driver) -> None:
-    driver.done(set_peer(driver.machine, "a1", limit=3))  # somebody else was faster
+    driver.done(set_peer(driver.machine, "a1", limit=3))  # another client was faster
     assert driver.refused(Revoke("a1", ORIGIN, if_match=1)) is Reason.CHANGED
     assert not driver.machine.state.revocations
     assert driver.done(Revoke("a1", ORIGIN, if_match=2)).count
-    for revision in (2, 3, 9):  # repeated, it is no failure: what was wanted is so
+    for revision in (2, 3, 9):  # a repeat succeeds, since the peer is already revoked
         assert not driver.done(Revoke("a1", ORIGIN, if_match=revision)).count
 
 
@@ -219,7 +228,8 @@ def test_only_an_agent_is_registered_without_a_locator(driver: Driver) -> None:
     """A relay reaches it by its control tunnel, which a plain LISP client does not have."""
     nowhere = (Offer(prefix("10.66.1.0/24"), (), 60),)
     driver.registered(replace(register(1, 1, "10.66.1.0/24"), offers=nowhere))
-    address, own = b"\x0a\0\0\1", (prefix("10.66.5.0/24"),)
+    address = b"\x0a\0\0\1"
+    own = (prefix("10.66.5.0/24"),)
     client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", lisp_auth=1), control_address=address)
     driver.done(Enrol((client,), ORIGIN))
     bare = Register(address, 1, 0, b"", (Offer(own[0], (), 60),))
@@ -278,14 +288,14 @@ def test_plain_clients_register_prefix_by_prefix_in_any_nonce_order(driver: Driv
     client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", lisp_auth=1), control_address=address)
     driver.done(Enrol((client,), ORIGIN))
 
-    def one(nonce: int, each: bytes, at: str = "192.0.2.50") -> Register:
+    def registration(nonce: int, each: bytes, at: str = "192.0.2.50") -> Register:
         return Register(address, nonce, 0, b"", (Offer(each, (locator(at),), 10),))
 
-    assert driver.registered(one(900, own[0])).effect is Effect.APPLIED
-    assert driver.registered(one(3, own[1])).effect is Effect.APPLIED
+    assert driver.registered(registration(900, own[0])).effect is Effect.APPLIED
+    assert driver.registered(registration(3, own[1])).effect is Effect.APPLIED
     assert len(driver.machine.state.mappings) == 2
-    assert driver.registered(one(2, own[0])).effect is Effect.UNCHANGED
-    assert driver.registered(one(1, own[0], "192.0.2.51")).effect is Effect.APPLIED
+    assert driver.registered(registration(2, own[0])).effect is Effect.UNCHANGED
+    assert driver.registered(registration(1, own[0], "192.0.2.51")).effect is Effect.APPLIED
     assert versions(driver) == {"10.66.5.0/24": 2, "10.66.6.0/24": 1}
 
 

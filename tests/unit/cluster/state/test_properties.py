@@ -84,8 +84,8 @@ def some_rows(number: int, prefixes: list[str], version: int) -> Iterator[Row]:
     """Yield rows of a peer as a backup has them."""
     wide = tuple(sorted(map(prefix, prefixes)))
     yield Cluster(version_floor=version, last_peer=number)
-    for one in wide:
-        yield Mapping(0, one, number, key(9), (locator(),), 1, version)
+    for network in wide:
+        yield Mapping(0, network, number, key(9), (locator(),), 1, version)
     yield Peer(number, f"p{number}", key(number), address_of(key(number)), 0, PeerSpec(wide))
 
 
@@ -107,11 +107,15 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     ),
     st.builds(
         lambda ns, p: Enrol(tuple(new(f"p{n}", n, *p) for n in ns), ORIGIN),
-        *(st.lists(PEERS, max_size=3), SOME_PREFIXES),
+        st.lists(PEERS, max_size=3),
+        SOME_PREFIXES,
     ),
     st.builds(
         lambda n, p, *values: SetInstance(n, ORIGIN, tuple(map(prefix, p)), *values),
-        *(st.integers(0, 1), SOME_PREFIXES, st.integers(0, 2), st.none() | st.booleans()),
+        st.integers(0, 1),
+        SOME_PREFIXES,
+        st.integers(0, 2),
+        st.none() | st.booleans(),
         st.none() | st.just(tag(Instance(0))),
     ),
     st.builds(lambda: RestoreBegin(b"d" * 32, prefix("fd77:676d:6170::/64"), ORIGIN)),
@@ -119,12 +123,19 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         lambda number, n, p, version: RestoreRows(
             b"d" * 32, number, b"".join(pack(some_rows(n, p, version), 1 << 16))
         ),
-        *(st.integers(1, 3), PEERS, SOME_PREFIXES, st.integers(1, 4095)),
+        st.integers(1, 3),
+        PEERS,
+        SOME_PREFIXES,
+        st.integers(1, 4095),
     ),
     st.builds(lambda n: RestoreEnd(b"d" * 32, n, "", ORIGIN), st.integers(0, 2)),
     st.builds(
         lambda n, nonce, p, t, a: register(n, nonce, *p, ttl=t, at=a),
-        *(PEERS, st.integers(0, 5), SOME_PREFIXES, TTLS, ADDRESSES),
+        PEERS,
+        st.integers(0, 5),
+        SOME_PREFIXES,
+        TTLS,
+        ADDRESSES,
     ),
     st.builds(lambda peers: Renew(tuple(peers)), st.lists(PEERS)),
     st.builds(lambda c: Expire(c, (1, 2, 3, 4)), st.floats(0, 1000)),
@@ -146,7 +157,8 @@ def snapshot(machine: Machine) -> list[bytes]:
 def test_same_commands_same_rows_and_snapshot_and_a_restore_anywhere(
     history: list[bytes], cut: int
 ) -> None:
-    whole, other = Machine(), Machine()
+    whole = Machine()
+    other = Machine()
     for index, command in enumerate(history, 1):
         result = whole.apply(index, command)
         assert other.apply(index, command) == result
@@ -162,7 +174,8 @@ def test_same_commands_same_rows_and_snapshot_and_a_restore_anywhere(
 @settings(max_examples=60, deadline=None)
 @given(HISTORIES)
 def test_a_copy_kept_from_changes_equals_the_tables(history: list[bytes]) -> None:
-    driver, copy = Driver(founded=False), State()
+    driver = Driver(founded=False)
+    copy = State()
     for command in history:
         driver.apply_bytes(command)
         for row in driver.changed():
@@ -195,7 +208,7 @@ def test_damaged_commands_change_nothing_or_are_commands(data: bytes, draw: st.D
 
 
 def raw(number: int, *fields: object) -> bytes:
-    """Write what should be a command of version 1."""
+    """Encode a value that claims to be a command of version 1."""
     return b"\x01" + msgspec.msgpack.encode([number, *fields])
 
 
@@ -289,12 +302,12 @@ def test_rows_larger_than_a_piece_travel_alone() -> None:
 
 
 @given(st.integers(1, 4095), st.integers(1, 4095))
-def test_version_order_is_total_and_circular(one: int, other: int) -> None:
-    assert is_newer(one, other) + is_newer(other, one) == (one != other)
-    assert is_newer(next_version(one), one)
-    assert 1 <= next_version(one) <= 4095
-    assert is_newer(one, 0)
-    assert not is_newer(0, one)
+def test_version_order_is_total_and_circular(version: int, other: int) -> None:
+    assert is_newer(version, other) + is_newer(other, version) == (version != other)
+    assert is_newer(next_version(version), version)
+    assert 1 <= next_version(version) <= 4095
+    assert is_newer(version, 0)
+    assert not is_newer(0, version)
 
 
 @dataclass
@@ -306,8 +319,9 @@ class ModelPeer:
     revoked: bool = False
 
 
-def inside(one: str, wide: str) -> bool:
-    first, second = ipaddress.ip_network(one), ipaddress.ip_network(wide)
+def inside(narrow: str, wide: str) -> bool:
+    first = ipaddress.ip_network(narrow)
+    second = ipaddress.ip_network(wide)
     return first.version == second.version and first.subnet_of(second)  # type: ignore[arg-type]
 
 
@@ -351,10 +365,15 @@ class Registry(RuleBasedStateMachine):
 
     @rule(number=PEERS, prefixes=SOME_PREFIXES)
     def change(self, number: int, prefixes: list[str]) -> None:
-        peer, own = self.peers.get(f"p{number}"), tuple(map(prefix, prefixes))
+        peer = self.peers.get(f"p{number}")
+        own = tuple(map(prefix, prefixes))
         result = self.driver.apply(set_peer(self.driver.machine, f"p{number}", prefixes=own))
-        others = (one for one in self.peers.values() if one is not peer and not one.revoked)
-        taken = {p for one in others for p in one.prefixes}
+        others = (
+            candidate
+            for candidate in self.peers.values()
+            if candidate is not peer and not candidate.revoked
+        )
+        taken = {p for peer in others for p in peer.prefixes}
         is_free = peer is not None and not peer.revoked and not taken & set(prefixes)
         assert isinstance(result, Done) == is_free
         if peer is not None and is_free:
@@ -385,7 +404,8 @@ class Registry(RuleBasedStateMachine):
         if peer.nonce is not None and (nonce, content) != (peer.nonce, peer.content):
             assert is_older == (nonce <= peer.nonce)
         if not is_older:
-            peer.nonce, peer.content = nonce, content
+            peer.nonce = nonce
+            peer.content = content
             self.mappings = {p: m for p, m in self.mappings.items() if m[0] != name}
             self.mappings |= dict.fromkeys(prefixes, (name, at))
         state = self.driver.machine.state
@@ -422,7 +442,7 @@ class Registry(RuleBasedStateMachine):
     def indexes_follow_from_the_tables(self) -> None:
         state = self.driver.machine.state
         held = [mapping for number in state.peers for mapping in sorted_mappings(state, number)]
-        assert sorted(one.key for one in held) == sorted(state.mappings)
+        assert sorted(mapping.key for mapping in held) == sorted(state.mappings)
         for number, peer in state.peers.items():
             assert state.addresses[peer.control_address] == state.names[peer.name] == number
         registered = state.registrations.items()

@@ -1,4 +1,4 @@
-"""The supervisor's parts, and the program around it."""
+"""The supervisor's child processes, its state directory and its command line."""
 
 import asyncio
 import json
@@ -84,7 +84,8 @@ def test_a_server_has_a_mesh_and_a_control_tunnel_at_its_bootstrap_addresses(
 ) -> None:
     public = make_keys(tmp_path)
     found = config(tmp_path, entry(public))
-    mesh, control = mesh_tunnel(found), control_tunnel(found)
+    mesh = mesh_tunnel(found)
+    control = control_tunnel(found)
     assert mesh
     assert control
     assert (mesh.interface, str(mesh.address), mesh.port) == ("wgm-mesh", "fd78::1", 51821)
@@ -121,7 +122,7 @@ def test_keys_that_are_missing_or_not_those_of_the_bootstrap_are_named(tmp_path:
 
 
 def test_what_two_servers_cannot_share_is_named(tmp_path: Path) -> None:
-    """A cluster is not founded with it, and would wait for that without a word."""
+    """No cluster can be founded with this configuration, and the servers would wait silently."""
     public = make_keys(tmp_path)
     first = entry(public)
     second = first[first.index("[[") :].replace("ms1", "ms2")
@@ -155,7 +156,7 @@ def test_what_the_processes_would_refuse_is_not_taken_over(tmp_path: Path) -> No
 def test_a_reload_signals_nobody_where_the_server_was_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it left behind names a process that is another one by now: here this one."""
+    """The stale PID may belong to another process by now; here it is the test's own."""
     (tmp_path / "pids.json").write_text(json.dumps({"supervisor": os.getpid()}))
     (tmp_path / "lock").write_text(f"{os.getpid()}\n")
     monkeypatch.setattr("wgmap_cluster.supervisor.supervisor.RELOAD_TIMEOUT_S", 0.0)
@@ -170,11 +171,13 @@ def test_a_reload_signals_nobody_where_the_server_was_killed(
 
 
 async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> None:
-    """The file may have changed since the first one began."""
-    path, outcome = written(tmp_path, FREE), tmp_path / RELOAD_RESULT_FILE
+    """The file may have changed since the first reload began."""
+    path = written(tmp_path, FREE)
+    outcome = tmp_path / RELOAD_RESULT_FILE
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         supervisor = Supervisor(path, load(path, ServerConfig), [udp], "none")
-        responder, admin = supervisor._responder.ready, supervisor._admin.ready
+        responder = supervisor._responder.ready
+        admin = supervisor._admin.ready
         responder.set()
         admin.set()
         serving = asyncio.create_task(supervisor._reload_on_signal())

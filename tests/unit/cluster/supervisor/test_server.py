@@ -1,4 +1,4 @@
-"""A whole server, nothing of it replaced: supervisor, replica, responder, operator."""
+"""A whole server without fakes: supervisor, replica, responder and admin process."""
 
 import ipaddress
 import os
@@ -57,7 +57,7 @@ class Peer:
         return message
 
     def register(self, nonce: int, name: str) -> None:
-        """Repeat it, as agents do: a responder knows a peer a moment after its enrolment."""
+        """Register with retries, because a responder learns of a peer shortly after enrolment."""
         locator = Locator(ipaddress.ip_address(self.address), key=key(name))
         record = Record(Eid(self.prefix), (locator,), ttl_minutes=60)
 
@@ -90,20 +90,21 @@ def test_a_server_serves_survives_its_parts_and_keeps_what_it_acknowledged(
 ) -> None:
     server.ready()
     admin = ["--socket", str(server.config.parent / "admin.sock")]
-    one, two = Peer(server, 1), Peer(server, 2)
-    with one.sock, two.sock:
-        for peer in (one, two):
+    first = Peer(server, 1)
+    second = Peer(server, 2)
+    with first.sock, second.sock:
+        for peer in (first, second):
             peer.enrol(admin)
             peer.register(5, peer.name)
-        assert one.ask("10.66.2.1/32").records[0].locators[0].key == key("a2")
+        assert first.ask("10.66.2.1/32").records[0].locators[0].key == key("a2")
 
         for role in ("replica", "responder"):
             before = server.pids()[role]
             os.kill(before, signal.SIGKILL)
             wait_until(lambda r=role, b=before: server.pids()[r] not in (None, b), role)  # type: ignore[misc]
-            assert one.ask("10.66.2.1/32").records[0].locators[0].key == key("a2")
-        two.register(6, "moved")
-        reply = one.ask("10.66.2.1/32", refresh=True)
+            assert first.ask("10.66.2.1/32").records[0].locators[0].key == key("a2")
+        second.register(6, "moved")
+        reply = first.ask("10.66.2.1/32", refresh=True)
         assert reply.records[0].locators[0].key == key("moved")
 
         server.process.terminate()
@@ -114,7 +115,7 @@ def test_a_server_serves_survives_its_parts_and_keeps_what_it_acknowledged(
         server.told(b"STOPPING=1")
         server.process = server.start()
         server.ready()
-        assert one.ask("10.66.2.1/32").records[0].locators[0].key == key("moved")
+        assert first.ask("10.66.2.1/32").records[0].locators[0].key == key("moved")
 
 
 @pytest.mark.slow

@@ -121,7 +121,7 @@ def test_a_child_that_keeps_ending_is_started_ever_more_slowly(server: Server) -
     (server.state / "fail").write_text("1")
     os.kill(server.pids()["replica"], signal.SIGKILL)
     wait_until(lambda: server.output().count("replica exited") >= 4, "several ends")
-    assert server.answers()  # from what the responder has
+    assert server.answers()  # from the responder's own tables
     (server.state / "fail").unlink()
     wait_until(lambda: server.output().count("attached") >= 2, "the replica is back")
 

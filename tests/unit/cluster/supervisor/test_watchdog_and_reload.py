@@ -1,4 +1,4 @@
-"""Children that hang, and a configuration that is taken over by a running server."""
+"""The watchdog for hung children, and configuration reloads on a running server."""
 
 import asyncio
 import contextlib
@@ -58,7 +58,7 @@ async def test_a_process_that_hangs_is_killed_and_started_again(
 async def test_one_that_served_is_started_again_where_it_refuses_its_configuration(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A certificate that is gone must not end those that serve agents."""
+    """A missing certificate must not stop the processes that serve agents."""
     monkeypatch.setenv("PYTHONPATH", TESTS, prepend=os.pathsep)
     starts: list[int] = []
     child = Child("it", "support.fakes.refusing_child")
@@ -74,8 +74,9 @@ async def test_one_that_served_is_started_again_where_it_refuses_its_configurati
 async def test_one_that_served_is_started_again_when_the_machine_has_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It was ended for want of memory, say, and so there is none yet for another one."""
-    start, failures = asyncio.create_subprocess_exec, [errno.ENOMEM]
+    """If a child was killed for lack of memory, there may be none yet for its replacement."""
+    start = asyncio.create_subprocess_exec
+    failures = [errno.ENOMEM]
 
     async def start_if_there_is_room(*command: str, **options: Any) -> Process:
         if failures:
@@ -94,11 +95,15 @@ async def test_one_that_served_is_started_again_when_the_machine_has_room(
 
 
 async def test_a_child_that_lives_is_left_alone(server: Server) -> None:
-    """The real responder beats: a timeout that is shorter than its life does not kill it."""
+    """The real responder sends heartbeats, so it outlives the watchdog's timeout."""
     server.ready()
     responder = Path(f"/proc/{server.pids()['responder']}")
     environment = (responder / "environ").read_bytes().split(b"\0")
-    [number] = [one.split(b"=")[1] for one in environment if one.startswith(b"WGMAP_LIFE_FD=")]
+    [number] = [
+        variable.split(b"=")[1]
+        for variable in environment
+        if variable.startswith(b"WGMAP_LIFE_FD=")
+    ]
     written = responder / "fdinfo" / number.decode()
     assert written.exists()
     reads = _writes(responder)
@@ -164,7 +169,7 @@ def test_a_reload_without_a_server_says_so(server: Server) -> None:
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 def test_a_server_starts_where_its_unit_forbids_privileged_calls(tmp_path: Path) -> None:
-    """SystemCallFilter answers so (deploy/ansible/roles/common/templates/hardening.conf.j2)."""
+    """SystemCallFilter causes this (deploy/ansible/roles/common/templates/hardening.conf.j2)."""
     calls = "capset,setpriority,setrlimit,sched_setscheduler,chown,setuid,mount"
     forbidden = (
         "strace",

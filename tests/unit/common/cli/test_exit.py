@@ -1,4 +1,4 @@
-"""How programs end."""
+"""How programs exit."""
 
 import subprocess
 import sys

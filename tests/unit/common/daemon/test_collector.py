@@ -17,8 +17,10 @@ class Node:
 
 
 def cycle() -> Node:
-    first, other = Node(), Node()
-    first.other, other.other = other, first
+    first = Node()
+    other = Node()
+    first.other = other
+    other.other = first
     return first
 
 

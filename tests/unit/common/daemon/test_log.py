@@ -14,7 +14,8 @@ from wgmap.wg.keys import PrivateKey
 @pytest.fixture(autouse=True)
 def _restore_root() -> Iterator[None]:
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     yield
     root.handlers[:] = handlers
     root.setLevel(level)

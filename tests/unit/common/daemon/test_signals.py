@@ -46,7 +46,7 @@ def test_the_first_signal_ends_it_and_no_other_disturbs(first: str, again: str) 
 
 
 def test_asyncio_alone_complains_when_a_signal_finds_its_pipe_closed() -> None:
-    """What ``ending`` is for; once asyncio takes its handlers away first, it can be simpler."""
+    """This is the reason for ``ending``, which can be simplified once asyncio is fixed."""
     program = dedent(PROGRAM).replace(
         "from wgmap.daemon.signals import on_shutdown_signal",
         "from contextlib import contextmanager\n"

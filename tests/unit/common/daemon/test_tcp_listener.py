@@ -12,7 +12,8 @@ import pytest
 from support.waiting import wait_until
 from wgmap_chaos.faults.descriptors import limited
 
-# Serves a unix socket as asyncio does by itself ("plain"), or as we do; says what it logs.
+# This program serves a unix socket with stock asyncio ("plain") or with our listener, and prints
+# its log.
 SERVER = """
 import asyncio, socket, sys
 from pathlib import Path
@@ -35,7 +36,8 @@ async def main(path, how):
 log.setup("test")
 asyncio.run(main(*sys.argv[1:]))
 """
-CLIENTS, SERVED = 12, 3
+CLIENTS = 12
+SERVED = 3
 SAYS = {"plain": "Traceback", "ours": "a client cannot be accepted"}
 MAX_LINES = 5  # one a second
 
@@ -44,13 +46,14 @@ MAX_LINES = 5  # one a second
 def test_it_is_reported_in_a_few_lines_and_all_are_served_in_the_end(
     tmp_path: Path, how: str
 ) -> None:
-    path, log = tmp_path / "socket", tmp_path / "log"
+    path = tmp_path / "socket"
+    log = tmp_path / "log"
     with serving(path, log, how) as pid, contextlib.ExitStack() as clients:
         with limited([pid], spare=SERVED):
             connected = [clients.enter_context(connect(path)) for _ in range(CLIENTS)]
             assert [answered(client) for client in connected[:SERVED]] == [True] * SERVED
             wait_until(lambda: SAYS[how] in log.read_text(), "it says so")
-            if how == "plain":  # so it is worth the trouble: else asyncio has been fixed
+            if how == "plain":  # if this fails, asyncio has been fixed
                 wait_until(lambda: log.read_text().count(SAYS[how]) > 50, "it says so too often")
         assert all(answered(client) for client in connected[SERVED:])  # none was turned away
     if how == "ours":

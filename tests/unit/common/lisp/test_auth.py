@@ -58,7 +58,7 @@ def test_signed_passes_and_every_change_is_seen(
         try:
             assert not passes(bytes(changed)), position
         except ValueError:
-            continue  # no message any more
+            continue  # no longer a valid message
 
 
 def test_type_is_covered() -> None:

@@ -1,4 +1,4 @@
-"""Limits, and values that cannot be written."""
+"""The LISP codec's limits, and values that cannot be encoded."""
 
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address

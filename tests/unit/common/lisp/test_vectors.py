@@ -37,7 +37,7 @@ def load(name: str, part: str) -> list[Any]:
 
 
 def facts(message: Message) -> dict[str, object]:
-    """Say in the vectors' words what a message means."""
+    """Describe a message in the vocabulary of the test vectors."""
     found: dict[str, object] = {"type": TYPES[type(message).__name__]}
     if isinstance(message, Encapsulated):
         inner = {f"inner_{key}": value for key, value in facts(message.message).items()}

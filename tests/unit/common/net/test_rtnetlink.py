@@ -13,7 +13,8 @@ from wgmap.net import netlink, rtnetlink
 from wgmap.net.routes import Route
 from wgmap.net.rtnetlink import delete_route, replace_route
 
-NEWROUTE, DELROUTE = 24, 25
+NEWROUTE = 24
+DELROUTE = 25
 
 
 def decoded(data: bytes) -> Any:
@@ -52,7 +53,7 @@ def test_a_deletion_names_protocol_and_metric() -> None:
 
 
 def test_an_interrupted_dump_is_repeated() -> None:
-    """It may lack a link that existed all the time."""
+    """An interrupted dump may omit a link that existed the whole time."""
     ours, kernel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     link = struct.pack("=BxHiII", 0, 0, 7, rtnetlink.IFF_UP, 0)
     replies = (

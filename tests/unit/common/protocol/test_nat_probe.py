@@ -11,7 +11,8 @@ from wgmap.protocol.nat_probe import Reflection, answer, mac_key, probe, read
 from wgmap.wg.keys import PublicKey
 
 SERVER = PublicKey(bytes(range(32)))
-KEY, NONCE = mac_key(SERVER), b"twelve bytes"
+KEY = mac_key(SERVER)
+NONCE = b"twelve bytes"
 SEEN = Endpoint(ipaddress.ip_address("198.51.100.7"), 40001)
 
 endpoints = st.builds(Endpoint, st.ip_addresses(), st.integers(1, 65535))
@@ -23,7 +24,7 @@ def test_the_agent_reads_what_the_server_saw(seen: Endpoint, time: int, nonce: b
     assert reply is not None
     assert len(reply) < len(probe(KEY, nonce)), "no amplification"
     address = seen.address
-    if address.version == 6:  # what is mapped is IPv4
+    if address.version == 6:  # mapped addresses decode as IPv4
         address = address.ipv4_mapped or address
     assert read(reply, nonce) == Reflection(Endpoint(address, seen.port), time)
 

@@ -26,7 +26,7 @@ with socket.socket(socket.AF_UNIX) as own:
 
 @pytest.fixture
 def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subprocess.Popen[bytes]]:
-    """Stand in for the wireguard-go of an interface that this host has under no such name."""
+    """Stand in for a wireguard-go whose interface no longer exists under its name."""
     monkeypatch.setattr(userspace, "SOCKETS", tmp_path)
     arguments = [sys.executable, "-c", PROCESS, str(userspace.socket_path("wg-renamed"))]
     with subprocess.Popen(arguments, stdout=subprocess.PIPE) as child:
@@ -48,7 +48,7 @@ async def test_a_process_whose_interface_is_gone_makes_room_for_another(
 async def test_a_sandboxed_daemon_leaves_the_start_to_the_service_manager(
     process: subprocess.Popen[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A process of its own could not listen, and would take the name from systemd's meanwhile."""
+    """Its own process could not listen, and would meanwhile take the name from systemd's."""
     monkeypatch.setattr("os.access", lambda *_: False)  # root may write anywhere
     monkeypatch.setattr("wgmap.wg.process.START_TIMEOUT_S", 1.0)
     with pytest.raises(DeviceError, match=r"wgmap-wg@wg-renamed\.service does not run"):

@@ -111,7 +111,8 @@ class TestEncode:
     def test_more_prefixes_than_one_message_carries(self) -> None:
         nets = tuple(ipaddress.ip_network((0x0A000000 + n, 32)) for n in range(2100))
         config = DeviceConfig(peers=(PeerConfig(KEY, allowed_ips=nets),))
-        flags, found = [], []
+        flags = []
+        found = []
         for request in genl.set_device(FAMILY, "wg0", config):
             for peer in library(request).get_attr("WGDEVICE_A_PEERS"):
                 flags.append(peer.get_attr("WGPEER_A_FLAGS"))
@@ -128,7 +129,7 @@ class TestEncode:
 class TestParse:
     @given(st.lists(peers, max_size=6, unique_by=lambda peer: peer.key))
     def test_what_is_set_comes_back(self, states: list[PeerState]) -> None:
-        """A dump carries the attributes of a setting, so one stands for the other."""
+        """A dump has the same attributes as a set request, so the request can serve as a dump."""
         config = DeviceConfig(
             listen_port=51820,
             peers=tuple(

@@ -16,7 +16,7 @@ HOME = Endpoint(ipaddress.ip_address("192.0.2.1"), 51822)
 
 
 class Changing(Channel):
-    """Has one peer, and interrupts every listing."""
+    """A device with one peer that interrupts every dump."""
 
     async def _exchange(self, request: bytes) -> list[genl.Message]:
         assert request

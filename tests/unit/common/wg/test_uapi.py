@@ -37,7 +37,7 @@ peer_states = st.builds(
 
 
 def text_of(state: PeerState) -> str:
-    """Write a peer as wireguard-go answers it."""
+    """Format a peer as wireguard-go reports it."""
     lines = [f"public_key={state.key.hex()}", "preshared_key=" + "0" * 64, "protocol_version=1"]
     if state.endpoint is not None:
         lines.append(f"endpoint={state.endpoint}")
@@ -122,7 +122,7 @@ class TestParse:
 
     @given(st.lists(peer_states, max_size=3, unique_by=lambda peer: peer.key))
     def test_what_is_configured_comes_back(self, peers: list[PeerState]) -> None:
-        """A device that answers with the lines that it was given stands for the round trip."""
+        """A device that echoes its configuration lines provides the round trip."""
         wanted = tuple(
             PeerConfig(p.key, p.endpoint, p.allowed_ips, keepalive_s=p.keepalive_s) for p in peers
         )
@@ -154,7 +154,8 @@ class TestParse:
             text_of(peer) for peer in peers
         )
         answer = f"{text}errno=0\n\n".encode()
-        dump, state = uapi.parse_dump("wg0", answer), uapi.parse_state("wg0", answer, {})
+        dump = uapi.parse_dump("wg0", answer)
+        state = uapi.parse_state("wg0", answer, {})
         for key, peer in state.peers.items():
             assert dump.peer(key) == peer
             assert dump.handshake_s(key) == int(peer.last_handshake or 0)

@@ -52,7 +52,7 @@ async def test_a_device_is_usable_after_a_change_that_was_not_answered_in_time(
 async def test_a_port_that_another_program_has_is_refused_while_the_link_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """wireguard-go takes any port then, and tells nobody when it cannot open it later."""
+    """wireguard-go accepts any port while the link is down, and later fails silently to open it."""
     monkeypatch.setattr(userspace, "SOCKETS", tmp_path)
     monkeypatch.setattr(Process, "answers", True)
     path = userspace.socket_path("wg0")

@@ -136,7 +136,7 @@ def test_a_command_is_committed_once_a_majority_has_it(names: str) -> None:
 
 
 def test_a_server_counts_with_nothing_that_it_has_said_to_lack() -> None:
-    """Put back to a snapshot, b lacks what it had acknowledged: two of five have the command."""
+    """After a rollback, b lacks an entry that it acknowledged, so only two of five have it."""
     rig = Rig("abcde")
     leader = rig.elect("a")
     rig.run(0.1)
@@ -154,7 +154,7 @@ def test_a_server_counts_with_nothing_that_it_has_said_to_lack() -> None:
 
 @pytest.mark.parametrize("retained", [1, 100])
 def test_a_server_that_is_put_back_to_a_snapshot_gets_what_it_had(retained: int) -> None:
-    """It has lost what it acknowledged; the log that it needs may be cut already."""
+    """The server has lost entries that it acknowledged, and the leader may have compacted them."""
     rig = Rig(settings=Settings(snapshot_entries=10, retain_entries=retained))
     rig.elect("a")
     commands = [b"%d" % number for number in range(40)]
@@ -175,7 +175,7 @@ def test_a_server_that_is_put_back_to_a_snapshot_gets_what_it_had(retained: int)
 
 
 def test_a_server_that_has_what_all_others_lost_stops_and_they_continue() -> None:
-    """Its log begins after the last frame of theirs: whoever led them had nothing to send to it."""
+    """Its log begins after the others' last entry, so their leader had nothing to send to it."""
     rig = Rig(settings=Settings(snapshot_entries=10, retain_entries=1))
     rig.elect("a")
     rig.run(0.1)

@@ -106,7 +106,7 @@ def test_p3_a_snapshot_newer_than_the_head_of_the_log_keeps_what_follows() -> No
     rig.elect("a")
     commit_many(rig, "a", 50, "abc")
     node = rig.nodes["b"]
-    node.take_snapshot()  # written; the power goes before the log is cut
+    node.take_snapshot()  # the power fails before the log is truncated
     assert node.snapshots.poll()
     commit_many(rig, "a", 50, "abc", b"d")
     before = rig.nodes["b"].wal.last
@@ -183,7 +183,7 @@ def test_p7_one_file_without_the_other_is_refused() -> None:
     with pytest.raises(LogError, match="wal is missing, but"):
         rig.boot("a")
     with pytest.raises(LogError, match="missing"):
-        rig.boot("a")  # and the refusal wrote nothing that lets a second start pass
+        rig.boot("a")  # the refusal wrote nothing, so a second start fails too
 
 
 def test_p8_a_broken_snapshot_stops_the_server() -> None:
@@ -219,7 +219,8 @@ def test_p9_a_proposal_ends_when_a_snapshot_covers_its_index() -> None:
 def test_p10_an_exception_in_apply_ends_one_proposal_and_the_log_continues() -> None:
     rig = Rig()
     rig.elect("a")
-    bad, good = rig.propose("b", b"raise"), rig.propose("b", b"good")
+    bad = rig.propose("b", b"raise")
+    good = rig.propose("b", b"good")
     rig.run(0.2)
     assert bad[0].outcome is Outcome.NOT_APPLIED  # it is not reported as done
     assert "a bug: KeyError" in bad[0].reason

@@ -50,7 +50,7 @@ def test_a_file_takes_anothers_place_durably(calls: list[tuple[str, str]], tmp_p
 def test_a_first_file_is_durable_with_its_directory(
     calls: list[tuple[str, str]], tmp_path: Path
 ) -> None:
-    """A state directory that was made just before it would be lost with all that is in it."""
+    """Otherwise a newly created state directory could be lost with all its files."""
     directory = tmp_path / "state"
     directory.mkdir()
     wal = WriteAheadLog(Disk(), directory / "raft.wal")

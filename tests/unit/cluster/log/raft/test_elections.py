@@ -83,7 +83,7 @@ def test_nobody_votes_while_a_leader_is_alive() -> None:
 
 
 def test_a_leader_that_responds_again_is_not_deposed_by_a_late_answer() -> None:
-    """Its disk blocked for a moment; meanwhile b asked, and the yes of c is still on its way."""
+    """The leader's disk stalled briefly; b asked for votes, and c's grant is still in transit."""
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.2)
@@ -186,7 +186,7 @@ def test_a_successor_that_was_overtaken_leaves_the_new_leader_alone() -> None:
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.2)
-    rig.inject("a", "b", TimeoutNow(leader.term))  # b campaigns, and nobody hears of it
+    rig.inject("a", "b", TimeoutNow(leader.term))  # b campaigns, but its messages are lost
     candidate = rig.nodes["b"]
     assert candidate.elections.is_transfer
     rig.frames["b", "a"].clear()
@@ -234,7 +234,7 @@ def test_leadership_moves_to_where_everybody_hears_it() -> None:
     rig.run(0.2)
     rig.disconnect("a", "c")
     rig.run(2.0)
-    assert leader.is_leader  # it may pass by itself
+    assert leader.is_leader  # the fault may be transient
     rig.propose("a", b"x")
     rig.run(BRIDGE_TIMEOUT_S)
     assert {node.leader for node in rig.nodes.values()} == {"b"}
@@ -246,7 +246,7 @@ def test_leadership_moves_to_where_everybody_hears_it() -> None:
 
 @pytest.mark.slow
 def test_where_moving_helps_nobody_it_is_tried_less_and_less() -> None:
-    """A ring of five: whoever leads, two servers do not hear it."""
+    """In a ring of five, two servers cannot hear the leader, whichever server leads."""
     rig = Rig("abcde")
     for name, other in ("ac", "bd", "ce", "da", "eb"):
         rig.disconnect(name, other)

@@ -67,7 +67,7 @@ def test_a_server_is_added_once_it_has_caught_up() -> None:
 def test_a_server_keeps_its_connection_when_its_vote_begins_to_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The second one of a cluster is needed at once: without it the leader has no quorum."""
+    """A cluster's second server is needed at once: without it the leader has no quorum."""
     rig = Rig("a")
     leader = rig.elect("a", "a")
     rig.names += "d"
@@ -210,7 +210,7 @@ def test_a_leader_that_was_removed_without_commit_can_take_that_back() -> None:
 
 
 def test_a_dead_server_is_not_added_to_a_young_cluster() -> None:
-    """With few entries nobody is far behind, not even a server that never responded."""
+    """In a short log every server seems caught up, even a server that never responded."""
     rig = Rig()
     rig.elect("a")
     rig.run(0.1)
@@ -239,7 +239,7 @@ def test_nobody_is_removed_where_those_who_stay_could_do_nothing() -> None:
 
 @pytest.mark.parametrize("entries", [0, 200])
 def test_a_server_that_was_away_takes_the_new_disk_of_another_one(entries: int) -> None:
-    """Removed and added under its old name meanwhile: by entries, or by a snapshot."""
+    """The other server was removed and re-added; the news arrives in entries or a snapshot."""
     rig = Rig("abcd", settings=Settings(snapshot_entries=50, retain_entries=5))
     rig.elect("a")
     stores = {name: node.others.own_disk_id() for name, node in rig.nodes.items()}
@@ -254,7 +254,7 @@ def test_a_server_that_was_away_takes_the_new_disk_of_another_one(entries: int) 
     rig.disks["b"] = SimDisk()
     new = rig.boot("b").others.own_disk_id()
     assert new != stores["b"]
-    assert not away.others.admit("b", new)  # as far as it knows, a disk that was wiped
+    assert not away.others.admit("b", new)  # to it, this looks like a wiped disk
     for name in "ad":
         rig.connect(name, "b")
     rig.run(0.3, "ad")
@@ -304,7 +304,7 @@ def test_a_server_that_does_not_know_the_leader_learns_of_it() -> None:
 def test_a_new_server_catches_up_through_a_time_when_the_leader_was_no_member(
     restarts: bool,
 ) -> None:
-    """Found by chaos: it dropped the leader on reading of its removal, and never got the rest."""
+    """Found by chaos: the server dropped the leader on reading of its removal, and then stalled."""
     rig = Rig()
     rig.elect("b")
     first = rig.members[0]

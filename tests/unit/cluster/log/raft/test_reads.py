@@ -154,7 +154,7 @@ def test_who_is_refused_asks_again_when_the_leader_responds_and_not_before() -> 
     rig = Rig()
     leader = rig.elect("a")
     rig.run(0.2)
-    leader.proposals.paused_until = rig.time + 0.3  # as while it hands over
+    leader.proposals.paused_until = rig.time + 0.3  # as during a leadership transfer
     result = rig.propose("b", b"x")
     asked = 0
     for _ in range(50):  # no time passes

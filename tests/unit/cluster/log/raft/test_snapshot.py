@@ -24,7 +24,7 @@ PIECES = [bytes([number]) * 100 for number in range(1, 20)]
 
 
 class LaterJob(Future[None]):
-    """Runs when the test says so."""
+    """A job that runs when the test triggers it."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         super().__init__()
@@ -144,7 +144,7 @@ def test_pieces_come_in_order_or_not_at_all() -> None:
 
 
 def test_the_files_of_two_leaders_are_never_mixed() -> None:
-    """Both are of index 50; equal states need not give equal bytes."""
+    """Both snapshots have index 50, but equal states need not have equal bytes."""
     disk = SimDisk()
     first_disk = SimDisk()
     second_disk = SimDisk()
@@ -210,7 +210,7 @@ def test_a_server_that_dies_while_it_is_sent_one_holds_the_log_for_a_while_only(
 
 
 def test_a_crash_at_any_step_of_an_install_leaves_a_server_that_continues() -> None:
-    """The old state or the new one, with log and snapshot that fit together."""
+    """The server has either the old or the new state, with a log that matches its snapshot."""
     completed = False
     operation = 0
     while not completed:
@@ -239,7 +239,7 @@ def test_a_crash_at_any_step_of_an_install_leaves_a_server_that_continues() -> N
 
 @pytest.mark.parametrize("chunk", [300, 64 * 1024])
 def test_a_leader_whose_snapshot_is_damaged_rewrites_it(chunk: int) -> None:
-    """It may be the only server that has the state, and whoever gets the file is healthy."""
+    """The leader may be the only server with the state, and the recipient is not at fault."""
     rig = Rig(settings=Settings(snapshot_entries=50, retain_entries=5, chunk_bytes=chunk))
     rig.elect("a")
     rig.isolate("c")

@@ -18,7 +18,7 @@ from wgmap_cluster.log.raft.transport import MeshTransport
 
 
 async def test_what_comes_right_behind_a_hello_may_be_large(tmp_path: Path) -> None:
-    """A leader sends at once what a server lacks, and both may be read in one piece."""
+    """A leader sends missing entries at once, so one read may return the hello and the entries."""
     other, own = loopback_members(2)
     hello = msgpack.packb(["wgmap-raft", [1, 1], other.name, own.name, bytes(8)])
     note = b"x" * 4000
@@ -44,7 +44,7 @@ async def test_what_comes_right_behind_a_hello_may_be_large(tmp_path: Path) -> N
 async def test_a_server_without_descriptors_listens_again_once_it_has_some(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They ran out just when its interface was recreated."""
+    """The server ran out of descriptors just when its interface was recreated."""
     own, other = loopback_members(2)
     log = RaftLog(own.name, [own, other], tmp_path, ListMachine(), bind_device="lo")
     await log.start()

@@ -58,11 +58,11 @@ def test_what_was_not_synced_may_go_but_only_that() -> None:
         for index in range(31, 31 + rng.randint(1, 20)):
             wal.append(entry(index))
         file = wal._open_file()
-        file.write(rng.randbytes(rng.randint(0, 300)))  # a write that was under way
+        file.write(rng.randbytes(rng.randint(0, 300)))  # an interrupted write
         disk.crash(rng)
         again = WriteAheadLog(disk, PATH)
         assert again.entries == wal.entries[:30], seed
-        again.append(entry(31, term=9))  # and it continues behind the cut
+        again.append(entry(31, term=9))  # the log continues after the truncation
         again.sync()
         assert WriteAheadLog(disk, PATH).last == 31, seed
 

@@ -1,4 +1,4 @@
-"""What operators can do, over the real state machine and a log that obeys."""
+"""Enrolment, revocation, status and resolution, on the real state machine and a fake log."""
 
 import asyncio
 import ipaddress
@@ -32,7 +32,7 @@ A1 = Enrolment(
 
 
 def like_a1(**other: object) -> Enrolment:
-    """Ask for a1 with other values, unchecked, as an old client may."""
+    """Enrol a1 with other values and without validation, as an old client might."""
     return A1.model_copy(update=other)
 
 
@@ -233,7 +233,7 @@ async def test_a_responder_that_has_not_applied_it_has_not_confirmed(cluster: Cl
     assert revoked["unconfirmed"] == ["ms3"]
 
     cluster.log.hear("ms3", 99)
-    cluster.answers = False  # none is attached here: one that lives may still have a lease
+    cluster.answers = False  # no responder is attached, but a live one may still have a lease
     revoked = await cluster.api.revocations.revoke_peer("a1", ORIGIN)
     assert revoked["unconfirmed"] == ["ms1"]
 
@@ -263,8 +263,10 @@ async def test_status_of_all_servers(cluster: Cluster) -> None:
 
 
 async def test_status_without_a_leader(cluster: Cluster) -> None:
-    cluster.log.role, cluster.log.leader = Role.CANDIDATE, None
-    cluster.fresh, cluster.agents = False, None
+    cluster.log.role = Role.CANDIDATE
+    cluster.log.leader = None
+    cluster.fresh = False
+    cluster.agents = None
 
     status = cluster.api.status.show_status()
     assert status["leader"] is None
@@ -339,7 +341,7 @@ def test_notes_round_trip_and_ignore_what_they_do_not_know() -> None:
 
 
 async def test_what_is_restored_without_its_peer_yet_is_named(cluster: Cluster) -> None:
-    """Peers are put in last, and a restore that is broken off before may stay so for long."""
+    """Peers are restored last, and an interrupted restore may stay incomplete for a long time."""
     await cluster.apply(
         RestoreBegin(b"d" * 32, state_machine.prefix(str(state_machine.CONTROL)), ORIGIN)
     )
@@ -347,7 +349,8 @@ async def test_what_is_restored_without_its_peer_yet_is_named(cluster: Cluster) 
     mapping = Mapping(0, own, 1, state_machine.key(9), (state_machine.locator(),), 60, 1)
     (data,) = pack([mapping, Revocation(1, 1, 0, (own,), b"")], 1 << 20)
     await cluster.apply(RestoreRows(b"d" * 32, 1, data))
-    api, address = cluster.api, ipaddress.ip_address("10.66.1.1")
+    api = cluster.api
+    address = ipaddress.ip_address("10.66.1.1")
     with pytest.raises(UnavailableError, match="being restored"):
         await api.mappings.list_mappings()
     with pytest.raises(UnavailableError, match="being restored"):

@@ -1,4 +1,4 @@
-"""Files, modules and tests that the documents name are there."""
+"""The files, modules and tests that the documents name exist."""
 
 import re
 from pathlib import Path
@@ -8,8 +8,8 @@ import pytest
 from support.documents.pages import PAGES, ROOT
 
 FOLDERS = ("agent", "bench", "chaos", "cluster", "common", "deploy", "docs", "scripts", "tests")
-THERE = [one.relative_to(ROOT).parts for folder in FOLDERS for one in (ROOT / folder).rglob("*")]
-# A path may be given from any folder on: `raft/test_wal.py`.
+THERE = [path.relative_to(ROOT).parts for folder in FOLDERS for path in (ROOT / folder).rglob("*")]
+# A path may be relative to any directory, as in `raft/test_wal.py`.
 PATHS = {"/".join(parts[start:]) for parts in THERE for start in range(len(parts))}
 TESTS = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("*.py"))
 _FILE = re.compile(rf"(?:{'|'.join(FOLDERS)})/[\w./-]+|[\w/-]+\.py")
@@ -18,7 +18,7 @@ _TEST = re.compile(r"\btest_\w+(?!\w|\.py)")
 
 
 def missing(text: str) -> list[str]:
-    """Return what is in code and is not there."""
+    """Return the names that are formatted as code but do not exist."""
     inline = re.findall(r"`([^`]+)`", re.sub(r"```.*?```", "", text, flags=re.S))
     words = [word for code in inline for word in re.split(r"[\s,:{}]+", code)]
     files = {word.rstrip("/.") for word in words if _FILE.fullmatch(word)}
@@ -26,7 +26,7 @@ def missing(text: str) -> list[str]:
     tests = {name for word in words for name in _TEST.findall(word)}
     return [
         *sorted(files - PATHS),
-        *sorted(one for one in modules if not {one, f"{one}.py"} & PATHS),
+        *sorted(module for module in modules if not {module, f"{module}.py"} & PATHS),
         *sorted(name for name in tests if f"def {name}" not in TESTS),
     ]
 
@@ -41,5 +41,8 @@ def test_it_finds_what_is_gone() -> None:
     gone = "`cluster/wgmap_cluster/gone`, `wgmap_cluster.gone`, `raft/gone.py`, `test_gone`"
     assert missing(there) == []
     assert missing(gone) == [
-        *("cluster/wgmap_cluster/gone", "raft/gone.py", "wgmap_cluster/gone", "test_gone"),
+        "cluster/wgmap_cluster/gone",
+        "raft/gone.py",
+        "wgmap_cluster/gone",
+        "test_gone",
     ]

@@ -1,4 +1,4 @@
-"""The guides have no command that escapes tests/e2e/test_documents.py, and its reader works."""
+"""tests/e2e/test_documents.py covers every command in the guides, and its parser works."""
 
 import re
 
@@ -16,9 +16,11 @@ def test_every_command_of_a_guide_is_run(name: str) -> None:
     languages = re.findall(r"^ *```(.*)", text, re.MULTILINE)[::2]
     assert "console" in languages
     assert set(languages) <= {"console", "toml", "yaml"}
-    typed = "\n".join(step.command for one in FOLLOWED for step in pages.steps(pages.read(one)))
+    typed = "\n".join(
+        step.command for document in FOLLOWED for step in pages.steps(pages.read(document))
+    )
     mentioned = re.findall(r"`((?:wgmap[a-z-]*|wg|sudo|make|apt|systemctl|ssh) [^`]+)`", text)
-    assert [one for one in mentioned if one not in typed] == []
+    assert [document for document in mentioned if document not in typed] == []
 
 
 def test_a_block_is_split_into_hosts_commands_and_output() -> None:

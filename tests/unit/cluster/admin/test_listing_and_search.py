@@ -1,4 +1,4 @@
-"""Pages of peers and mappings, and the search in them."""
+"""Listing, paging and searching peers and mappings."""
 
 import asyncio
 import json
@@ -54,7 +54,8 @@ async def names(cluster: Cluster, query: str) -> list[str]:
 
 async def test_pages_together_are_the_whole(cluster: Cluster) -> None:
     whole, _ = await get(cluster, "/v1/peers")
-    path, pages = "/v1/peers?limit=3", []
+    path = "/v1/peers?limit=3"
+    pages = []
     while path:
         rows, response = await get(cluster, path)
         assert response.headers["Total-Count"] == "7"
@@ -98,20 +99,30 @@ async def test_mappings(cluster: Cluster) -> None:
     assert [(row["prefix"], row["peer"]) for row in rest] == [("fd66::2/128", "cpe-2")]
     for search, count in (("cpe-2", 2), ("10.66.3.7", 1), ("192.0.2.11", 3), ("192.0.2.12", 0)):
         assert len((await get(cluster, f"/v1/mappings?search={search}"))[0]) == count
-    one, response = await get(cluster, "/v1/mappings/0/10.66.3.0/24")
-    assert one == rows[1]
-    assert response.headers["ETag"] == f'"{one["version"]}"'
+    single, response = await get(cluster, "/v1/mappings/0/10.66.3.0/24")
+    assert single == rows[1]
+    assert response.headers["ETag"] == f'"{single["version"]}"'
     assert (await get(cluster, "/v1/mappings/0/10.66.3.0/25"))[1].status == 404
 
 
 @pytest.mark.parametrize(
     "query",
     [
-        *("peers?limit=0", "peers?limit=1001", "peers?limit=x", "peers?state=dead"),
-        *("peers?after=a&after=b", "peers?page=2", f"peers?search={'x' * 101}"),
-        *("mappings?after=0", "mappings?after=x,10.0.0.0/8", "mappings?state=revoked&after=9"),
-        *("mappings/0/10.66.3.1/24", "mappings/0/10.66.3.0/64", "mappings/x/10.66.3.0/24"),
-        *("events?follow=2", "status?x=1"),
+        "peers?limit=0",
+        "peers?limit=1001",
+        "peers?limit=x",
+        "peers?state=dead",
+        "peers?after=a&after=b",
+        "peers?page=2",
+        f"peers?search={'x' * 101}",
+        "mappings?after=0",
+        "mappings?after=x,10.0.0.0/8",
+        "mappings?state=revoked&after=9",
+        "mappings/0/10.66.3.1/24",
+        "mappings/0/10.66.3.0/64",
+        "mappings/x/10.66.3.0/24",
+        "events?follow=2",
+        "status?x=1",
     ],
 )
 async def test_bad_queries_are_rejected_with_a_reason(cluster: Cluster, query: str) -> None:
@@ -120,7 +131,7 @@ async def test_bad_queries_are_rejected_with_a_reason(cluster: Cluster, query: s
 
 
 async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
-    """Whatever the size of the table, nothing else waits for more than a piece of it."""
+    """Other tasks wait for at most one batch of rows, however large the table is."""
     state = cluster.machine.state
     for number in range(MANY):
         address = number.to_bytes(4)
@@ -147,11 +158,11 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
 
 
 async def test_long_lists_are_made_while_they_are_sent(cluster: Cluster) -> None:
-    """Others have their turn meanwhile: each customer may have a virtual network of its own."""
+    """Other tasks must run meanwhile, because each customer may have its own virtual network."""
     assert next(cluster.api.instances.list_instances())["instance"] == 0
     mappings = await cluster.api.mappings.list_mappings(limit=0)
     assert isinstance(mappings, Iterator)
-    assert [one["peer"] for one in mappings] == ["cpe-2", "cpe-3", "cpe-2"]
+    assert [mapping["peer"] for mapping in mappings] == ["cpe-2", "cpe-3", "cpe-2"]
 
 
 async def contacts(cluster: Cluster, query: str = "") -> tuple[Any, int]:
@@ -165,7 +176,7 @@ async def test_contacts_list_the_notifications(cluster: Cluster) -> None:
     cluster.responders.tell(3, 2, 1.0)
     view, status = await contacts(cluster)
     assert (status, view["servers"], view["unreachable_servers"]) == (200, ["ms1"], ["ms2", "ms3"])
-    pairs = [(one["peer"], one["notified_about"]) for one in view["contacts"]]
+    pairs = [(contact["peer"], contact["notified_about"]) for contact in view["contacts"]]
     assert pairs == [("cpe-3", "cpe-2"), ("cpe-2", "cpe-1"), ("cpe-1", "cpe-2")]
     (told,) = view["contacts"][1]["notifications"]
     assert (told["server"], told["state"]) == ("ms1", "pending")

@@ -1,4 +1,4 @@
-"""Shapes of cuts, and the order in which faults come."""
+"""The shapes of network partitions, and the order of faults."""
 
 from itertools import islice
 from random import Random
@@ -12,8 +12,8 @@ from wgmap_chaos.run.scenario import FaultsSection
 FIVE = ("ms1", "ms2", "ms3", "ms4", "ms5")
 
 
-def hears(cuts: set[tuple[str, str]], one: str) -> set[str]:
-    return {other for other in FIVE if other != one and (other, one) not in cuts}
+def hears(cuts: set[tuple[str, str]], listener: str) -> set[str]:
+    return {other for other in FIVE if other != listener and (other, listener) not in cuts}
 
 
 def test_each_shape_leaves_what_it_should() -> None:
@@ -59,7 +59,8 @@ def test_the_same_seed_brings_the_same_faults_and_each_comes_in_turn() -> None:
 
 def test_no_two_faults_take_one_agent_at_once() -> None:
     kinds = {kind.name: kind for kind in catalogue.KINDS}
-    alone, kill = kinds["reboot an agent, no server lives"], kinds["kill an agent"]
+    alone = kinds["reboot an agent, no server lives"]
+    kill = kinds["kill an agent"]
     assert alone.excludes(kill)
     assert kill.excludes(alone)
     assert not kill.excludes(kinds["kill the leader"])

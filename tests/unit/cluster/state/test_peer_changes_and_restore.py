@@ -1,4 +1,4 @@
-"""What operators change: peers, batches, limits, instances; and a restore, piece by piece."""
+"""Commands that change peers, limits and instances, singly or in batches, and restores."""
 
 import ipaddress
 
@@ -112,7 +112,7 @@ def test_the_audit_says_what_was_changed_and_no_secret(driver: Driver) -> None:
     assert row.detail == "renamed to b1; LISP authentication; limit 3"
 
 
-# Many at once.
+# Batches.
 
 
 def test_a_batch_is_enrolled_whole_and_again_changes_nothing(driver: Driver) -> None:
@@ -131,7 +131,7 @@ def test_a_batch_is_enrolled_whole_and_again_changes_nothing(driver: Driver) -> 
         (new("b", 9, "10.66.9.0/24"), Reason.NAME_TAKEN),
         (new("c", 2, "10.66.9.0/24"), Reason.KEY_TAKEN),
         (new("c", 9, "10.66.2.0/24"), Reason.PREFIX_TAKEN),
-        (new("c", 9, "10.66.1.0/24"), Reason.PREFIX_TAKEN),  # of a peer that was there
+        (new("c", 9, "10.66.1.0/24"), Reason.PREFIX_TAKEN),  # of an existing peer
         (new("c", 9, "224.0.0.0/24"), Reason.PREFIX_RESERVED),
         (new("a1", 1, "10.66.9.0/24"), Reason.NAME_TAKEN),
     ],
@@ -179,7 +179,7 @@ def test_a_peers_limit_holds_for_prefixes_and_mappings(driver: Driver) -> None:
     driver.registered(three)
     driver.done(set_peer(driver.machine, "a1", limit=3))
     moved = register(1, 3, "10.66.1.1/32", "10.66.1.2/32", at="192.0.2.77")
-    driver.registered(moved)  # fewer, or the same, always goes
+    driver.registered(moved)  # as many or fewer are always accepted
 
 
 def test_an_instance_is_limited_and_others_are_not(driver: Driver) -> None:
@@ -207,7 +207,7 @@ def test_overlapping_address_space_is_kept_apart(driver: Driver) -> None:
     state = driver.machine.state
     address = prefix("10.66.1.5/32")
     found = [state.match((instance, address)) for instance in (0, 7, 8)]
-    assert [one and one.peer for one in found] == [1, 2, None]
+    assert [entry and entry.peer for entry in found] == [1, 2, None]
     driver.done(Revoke("b", ORIGIN))
     assert state.match((7, address)) is None
     assert state.match((0, address)) is not None
@@ -249,8 +249,11 @@ def test_revocations_since_a_number_oldest_first_and_bounded(driver: Driver) -> 
         driver.done(enrol(f"b{number}", number, f"10.66.{number}.0/24"))
         driver.done(Revoke(f"b{number}", ORIGIN))
     state = driver.machine.state
-    assert [one.number for one in state.revoked_since(0, 10)] == [1, 2, 3, 4]
-    assert [(one.number, one.peer) for one in state.revoked_since(1, 2)] == [(2, 3), (3, 4)]
+    assert [revocation.number for revocation in state.revoked_since(0, 10)] == [1, 2, 3, 4]
+    assert [(revocation.number, revocation.peer) for revocation in state.revoked_since(1, 2)] == [
+        (2, 3),
+        (3, 4),
+    ]
     assert [*state.revoked_since(4, 10), *state.revoked_since(99, 10)] == []
 
 
@@ -359,7 +362,7 @@ def test_a_plain_client_is_limited_too(driver: Driver) -> None:
     own = (prefix("10.66.5.0/24"),)
     client = NewPeer("oor", 0, PeerSpec(own, lisp_key=b"s", limit=1), control_address=address)
     driver.done(Enrol((client,), ORIGIN))
-    one = replace(register(1, 1, "10.66.5.1/32"), control_address=address, data_key=b"")
-    driver.registered(one)
+    registration = replace(register(1, 1, "10.66.5.1/32"), control_address=address, data_key=b"")
+    driver.registered(registration)
     two = replace(register(1, 2, "10.66.5.2/32"), control_address=address, data_key=b"")
     assert driver.refused(two) is Reason.LIMIT

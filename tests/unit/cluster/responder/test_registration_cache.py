@@ -1,7 +1,4 @@
-"""A registration that is known to the byte is answered as one that is read.
-
-Whatever has happened.
-"""
+"""A cached registration gets the same answer as a parsed registration, after any history."""
 
 import ipaddress
 from typing import Any
@@ -19,19 +16,20 @@ from wgmap_cluster.responder.registrations import RenewalCache
 from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetInstance, SetPeer
 from wgmap_cluster.state.peer_spec import PeerSpec
 
-RLOC, ELSEWHERE = str(OUTER), "192.0.2.12"
+RLOC = str(OUTER)
+ELSEWHERE = "192.0.2.12"
 ENROLLED = ("10.66.1.0/24", "fd66::1/128")
 
 
 class Forgetful(RenewalCache):
-    """Knows nothing: every registration is read."""
+    """A cache that never hits, so every registration is parsed."""
 
     def get(self, *_: Any) -> None:
         return None
 
 
 class Pair:
-    """Two responders of one log: one that knows registers, and one that reads them all."""
+    """Two responders on one log: one caches registrations, and the other parses them all."""
 
     def __init__(self) -> None:
         self.driver = Driver()
@@ -40,31 +38,31 @@ class Pair:
         self.both[1].service._registrations._renewal_cache = Forgetful()
 
     def do(self, step: Command | bytes | bool | str) -> None:
-        for one in self.both:
+        for network in self.both:
             if isinstance(step, bool):
-                one.lease(1e6 if step else 0.0)
+                network.lease(1e6 if step else 0.0)
             elif isinstance(step, str):
-                one.tunnels.at = ipaddress.ip_address(step)
+                network.tunnels.at = ipaddress.ip_address(step)
         if isinstance(step, bytes):
             self.both[1].send(step)  # as by another server
         elif not isinstance(step, bool | str):
             self.driver.apply(step)
-        for one in self.both:
-            one.follow()
+        for network in self.both:
+            network.follow()
 
     def same(self, register: bytes) -> None:
-        """Give it to both, often enough that it would be known; only the first may commit it."""
+        """Send a registration to both until it is cached; only the first copy may be committed."""
         self.both[0].send(register)
         self.both[1].follow()
-        before = [dict(one.service.counters) for one in self.both]
+        before = [dict(network.service.counters) for network in self.both]
         for _ in range(3):
-            answers = [one.send(register) for one in self.both]
+            answers = [network.send(register) for network in self.both]
             assert answers[0] == answers[1], before
         grown = [
-            {name: count - old.get(name, 0) for name, count in one.service.counters.items()}
-            for one, old in zip(self.both, before, strict=True)
+            {name: count - old.get(name, 0) for name, count in network.service.counters.items()}
+            for network, old in zip(self.both, before, strict=True)
         ]
-        changed = [{name: by for name, by in one.items() if by} for one in grown]
+        changed = [{name: by for name, by in growth.items() if by} for growth in grown]
         assert changed[0] == changed[1]
 
 
@@ -74,7 +72,7 @@ def setting(new_name: str = "a1", **values: Any) -> SetPeer:
 
 
 COMMANDS: list[Command] = [
-    enrol("a2", 2, "10.66.1.128/25"),  # inside: what a1 has there goes
+    enrol("a2", 2, "10.66.1.128/25"),  # displaces a1's mappings inside it
     enrol("a3", 3, "10.67.0.0/16"),
     setting(allowed_endpoints=(prefix("192.0.2.0/24"),)),
     setting(allowed_endpoints=()),
@@ -102,9 +100,9 @@ steps = st.one_of(
 )
 
 
-# A newer one of the same content came by another server.
+# A newer registration with the same content arrived through another server.
 @example([REGISTERS[0], REGISTERS[8]])
-# What the operator allowed he takes back, and the tunnel is elsewhere.
+# The operator withdraws the permission, and the tunnel moves.
 @example([COMMANDS[2], ELSEWHERE, COMMANDS[3]])
 # The virtual network is configured to have no early packets.
 @example([True, SetInstance(0, ORIGIN, early_packets=False)])
@@ -116,7 +114,7 @@ def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -
     for step in [*plan, True]:
         pair.do(step)
         pair.same(REGISTERS[0])
-    for register in (one for one in plan if isinstance(one, bytes)):
+    for register in (planned for planned in plan if isinstance(planned, bytes)):
         pair.same(register)
 
 
