@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 # The documented JSON keys and their types.
 STATUS = {"version": str, "registered": bool, "servers": list, "peers": list, "counters": dict}
-STATUS |= {"problems": list}
+STATUS |= {"problems": list, "histograms": dict}
 SERVER: dict[str, Any] = {
     "name": str,
     "control": str,

@@ -15,8 +15,11 @@ from wgmap.daemon.metrics.histogram import total
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.observation import admin_get
 from wgmap_cluster.responder.service import NOTE_EVERY_S
+from wgmap_cluster.responder.subscriptions import EXPIRY_SLACK_S, TIMESTAMP_PRECISION_S
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+# Subscriptions share their timestamps to save memory, so an age may be too high by this much.
+AGE_ERROR_S = EXPIRY_SLACK_S + TIMESTAMP_PRECISION_S
 
 
 def traced(lab: Lab, source: AgentEntry, target: AgentEntry, server: ServerEntry) -> Any:
@@ -55,7 +58,7 @@ def test_every_server_tells_what_all_told(lab: Lab, delay_ms: float) -> None:
             assert set(told) == {source.name, target.name}
             assert {notification["server"] for notification in told[source.name]} <= set(names)
             youngest_s = min(notification["age_s"] for notification in told[target.name])
-            assert youngest_s <= now() - began, "the notification belongs to this contact"
+            assert youngest_s <= now() - began + AGE_ERROR_S, "it belongs to this contact"
 
 
 def timed(lab: Lab) -> tuple[int, float]:
@@ -107,14 +110,13 @@ def test_an_agent_that_is_paused_has_not_acknowledged(lab: Lab) -> None:
     pid = lab.file.agent(target.name).pids["agent"]
     assert pid is not None
 
-    def newest_state() -> str | None:
+    def is_unacknowledged() -> bool:
         notifications = told_to(traced(lab, source, target, server), target)
-        newest = min(notifications, key=lambda each: each["age_s"], default=None)
-        return newest["state"] if newest else None
+        return any(notification["state"] != "acknowledged" for notification in notifications)
 
     with paused(pid):
         lab.ping(source, target, wait_s=0.2)
-        wait_until(lambda: newest_state() in ("pending", "timed_out"), "the target is notified")
+        wait_until(is_unacknowledged, "the target is notified")
         wait_until(lambda: steps(traced(lab, source, target, server))["lookup"])
         trace = traced(lab, source, target, server)
         # Servers remember the acknowledgements of earlier tests too.

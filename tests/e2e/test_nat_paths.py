@@ -60,7 +60,7 @@ def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
 
 
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
-@pytest.mark.parametrize(("one", "other", "expected"), PAIRS)
+@pytest.mark.parametrize(("caller", "other", "expected"), PAIRS)
 async def test_every_pair_talks_from_the_first_packet_on(
     lab: Lab, caller: int, other: int, expected: str, delay_ms: int
 ) -> None:

@@ -175,7 +175,9 @@ async def mesh(tmp_path: Path, backend: Backend) -> AsyncIterator[Mesh]:
 
 async def test_only_the_lower_key_initiates(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two initiations that cross destroy each other, which costs 5 s."""
-    monkeypatch.setattr(mesh_module, "HANDSHAKE_S", 3600.0)  # The higher key never loses patience.
+    # The higher key would initiate after this timeout.
+    monkeypatch.setattr(mesh_module, "HANDSHAKE_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(mesh_module, "MAX_HANDSHAKE_TIMEOUT_S", 3600.0)
     await mesh.high.start(*mesh.table)
     # Raft sends at once, and its packets must not start a handshake.
     assert not await mesh.high.answers(mesh.low, 0.5)

@@ -88,6 +88,7 @@ async def terminal(
         process = await asyncio.create_subprocess_exec(
             "env",
             "--default-signal=INT",
+            "--unset=COLUMNS",  # readline exports it, and it would override the terminal's width.
             PROGRAMS / program,
             *arguments,
             env={**os.environ, "TERM": "xterm", **(environment or {})},

@@ -680,8 +680,11 @@ def test_a_message_in_which_a_peer_doubts_and_loses_its_prefix_breaks_nothing() 
     net.run(1)
     reply(net, one, third, 0, 1)
     [doubts], [owner] = (net.server.log.of(host.control) for host in (other, third))
+    # Only an authoritative notification can give a tunnel another prefix.
+    doubts = replace(doubts, authoritative=True)
+    owner = replace(owner, authoritative=True)
     newer = replace(owner, eid=doubts.eid, version=doubts.version + 1)
-    notify = MapNotify(one.agent._flows.new_id(net.now, DOUBT), (doubts, newer))
+    notify = MapNotify(one.agent._flows.new_id(net.now, DOUBT), (doubts, owner, newer))
     one.event("datagram", SERVER, codec.encode(notify))
     assert one.phase(other) is one.phase(third) is Phase.UP
 
