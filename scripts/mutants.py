@@ -29,6 +29,7 @@ DEFINITIONS = ROOT / "scripts/mutants"
 PACKAGES = ("cluster", "agent", "common", "chaos")
 PYTHON = ROOT / ".venv/bin/python"
 TIME_SCALE = float(os.environ.get("WGMAP_TIME_SCALE", "1"))  # multiplies timeouts; 5 when busy
+PYTEST_FAILED = 1  # Other exit codes mean that the tests did not run.
 LOG_SEEDS = 60
 LOG_TIMEOUT_S = 120 * TIME_SCALE
 TEST_TIMEOUT_S = 300 * TIME_SCALE
@@ -123,6 +124,8 @@ def _find_log_failure(mutant: Mutant) -> str | None:
         if mutant.test:
             test = f"tests/unit/cluster/log/raft/{mutant.test}"
             process = execute(PYTHON, "-m", "pytest", "-qx", test, env=env, timeout_s=LOG_TIMEOUT_S)
+            if process.returncode not in (0, PYTEST_FAILED):
+                raise BrokenError(f"{mutant.test} broke off: {process.stdout[-300:]}")
             return mutant.test if process.returncode else None
         sizes = ("--seed", "1", "--seeds", str(LOG_SEEDS), "--servers", str(mutant.servers))
         process = execute(
@@ -224,10 +227,14 @@ SUITES = {"log": run_log_checks, "tests": run_tests, "chaos": run_chaos}
 
 def main(suite: str, *words: str) -> int:
     """Run the mutants whose names contain any of the words, or all. Return the exit code."""
+    mutants = load_mutants(suite)
+    if words:
+        mutants = [mutant for mutant in mutants if any(word in mutant.name for word in words)]
+    if not mutants:
+        sys.stderr.write(f"no mutant of {suite} matches; scripts/mutants has their names\n")
+        return 2
     survived = 0
-    for mutant in load_mutants(suite):
-        if words and not any(word in mutant.name for word in words):
-            continue
+    for mutant in mutants:
         try:
             verdict = SUITES[suite](mutant)
         except BrokenError as error:

@@ -141,6 +141,7 @@ class Store:
         if self._latest is not None and owner == self._owner:
             return self._latest
         self._owner = owner
+        self._latest = None
         path = self._directory / STATE
         try:
             document = json.loads(path.read_bytes())

@@ -49,7 +49,7 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         raise RefusedError(Reason.NOT_EMPTY, "it was made from this very backup")
     for label, table in (
         ("peers", state.peers),
-        ("past", state.version_floors),
+        ("versions of earlier mappings", state.version_floors),
         ("revocations", state.revocations),
         ("instances", state.instances),
     ):

@@ -77,7 +77,7 @@ class Child:
                 delay_s = 0.0
             else:
                 delay_s = min(max(FIRST_RESTART_DELAY_S, 2 * delay_s), MAX_RESTART_DELAY_S)
-            status = f"code {code}" if code >= 0 else signal.Signals(-code).name
+            status = _exit_status(code)
             _LOG.error(f"{self.name} exited", exit=status, uptime_s=uptime_s, restart_in_s=delay_s)
             await asyncio.sleep(delay_s)
 
@@ -147,3 +147,12 @@ class Child:
                 _LOG.error(f"{self.name} is unresponsive; killing it", pid=process.pid)
                 process.kill()
                 return await process.wait()
+
+
+def _exit_status(code: int) -> str:
+    if code >= 0:
+        return f"code {code}"
+    try:
+        return signal.Signals(-code).name
+    except ValueError:  # Most real-time signals have no name.
+        return f"signal {-code}"

@@ -127,11 +127,11 @@ class TokenFile:
         try:
             with self._path.open("rb") as file:
                 status = os.fstat(file.fileno())
+                if status.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
+                    raise ConfigError(f"{self._path}: other users have access; run chmod 600 on it")
                 stamp = (status.st_ino, status.st_mtime_ns, status.st_size)
                 if stamp == self._stamp:
                     return
-                if status.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
-                    raise ConfigError(f"{self._path}: other users have access; run chmod 600 on it")
                 self._holders = read(file.read(MAX_BYTES).decode(), str(self._path))
                 self._stamp = stamp
         except (OSError, UnicodeDecodeError) as error:

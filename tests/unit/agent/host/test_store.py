@@ -56,6 +56,14 @@ async def test_what_is_saved_last_is_there_at_the_next_run(
     assert stat.S_IMODE((tmp_path / store.STATE).stat().st_mode) == 0o600
 
 
+async def test_a_new_owner_never_gets_the_state_of_the_previous_one(opened: Store) -> None:
+    opened.load("a1")
+    opened.save(SAVED)
+    assert opened.load("a1") == SAVED
+    opened.load("a2")
+    assert opened.load("a2") == Saved()
+
+
 WRONG = b'{"owner": "a1", "nonce": 1, "revocation": 0, "revoked": [], "servers": [[1, 2, 3, 4]]}'
 
 

@@ -202,6 +202,17 @@ def test_a_token_is_nowhere_but_on_the_terminal(tmp_path: Path) -> None:
         tokens.TokenFile(path)
 
 
+def test_a_loaded_file_that_is_opened_to_others_lets_nobody_in(tmp_path: Path) -> None:
+    token, holder = tokens.make("ops", Role.OPERATE)
+    path = tmp_path / "tokens"
+    tokens.add(path, holder)
+    file = tokens.TokenFile(path)
+    assert file.check(token) == holder
+    path.chmod(0o666)
+    with pytest.raises(ConfigError, match="other users have access"):
+        file.check(token)
+
+
 def test_while_the_file_cannot_be_read_nobody_is_let_in(tmp_path: Path) -> None:
     """A token may have been removed from the file in the meantime."""
     path = tmp_path / "tokens"
