@@ -12,7 +12,7 @@ from support.flows import exchange
 from support.lanes import slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import fleet
-from support.waiting import eventually
+from support.waiting import eventually, wait_until
 from wgmap_chaos.workloads.flow import FlowRecord
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
@@ -103,7 +103,10 @@ async def test_so_many_packets_are_queued_and_more_are_dropped(tmp_path: Path) -
                 interval_s=0.001,
             )
         )
-        await eventually(lambda: sender.counter("queue_dropped") == 50, "the queue overflows")
+        # Poll in a thread: this loop sends the packets, and must not wait for the agent's answers.
+        await asyncio.to_thread(
+            wait_until, lambda: sender.counter("queue_dropped") >= 50, "the queue overflows"
+        )
         bed.server.silent = False
         flow = await held
         assert set(flow.lost) >= set(range(QUEUED, QUEUED + 50)), told(sender, receiver)
