@@ -6,9 +6,8 @@ receives the same settings, without the comments, as its identity file.
 
 from ipaddress import ip_address
 
-import tomli_w
-
 from wgmap.addresses import Endpoint
+from wgmap.config import to_toml
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.prefixes import covers, text
 from wgmap_cluster.state.rows import Peer, Server
@@ -45,7 +44,7 @@ def render_identity(peer: Peer, state: State) -> str:
     outside_overlay = [
         prefix for prefix in peer.spec.prefixes if not any(covers(wide, prefix) for wide in overlay)
     ]
-    return tomli_w.dumps(
+    return to_toml(
         {
             "agent": {
                 "name": peer.name,

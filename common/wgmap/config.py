@@ -4,11 +4,13 @@ An unknown key or an invalid value raises a one-line error that names the key.
 """
 
 import ipaddress
+import re
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, TypeAlias, TypeVar
 
+import tomli_w
 from pydantic import (
     BaseModel,
     ConfigDict,
@@ -154,3 +156,16 @@ def describe_validation_error(error: ValidationError, root_name: str) -> str:
     key = ".".join(str(part) for part in first["loc"] if "[" not in str(part)) or root_name
     reason = "unknown key" if first["type"] == "extra_forbidden" else first["msg"]
     return f"{key}: {reason.removeprefix('Value error, ')}"
+
+
+def to_toml(document: Mapping[str, Any]) -> str:
+    """Return a configuration as TOML; raises TypeError for a value that TOML lacks, such as None.
+
+    An array of plain values stays on one line, because operators edit these files with line tools.
+    """
+
+    def on_one_line(array: re.Match[str]) -> str:
+        values = (line.strip().removesuffix(",") for line in array[1].splitlines())
+        return f"= [{', '.join(values)}]"
+
+    return re.sub(r"= \[\n((?: +[^ {\[].*,\n)+)\]", on_one_line, tomli_w.dumps(document))

@@ -8,9 +8,8 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Any, TypeVar
 
-import tomli_w
-
 from wgmap.addresses import control_address
+from wgmap.config import to_toml
 from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab import shell
 from wgmap_chaos.lab.daemons import Daemons
@@ -117,4 +116,4 @@ def _enrol(agent: Agent, control_key: str, topology: Topology) -> None:
 
 
 def _write(path: Path, settings: Mapping[str, Any]) -> None:
-    path.write_text(tomli_w.dumps(settings))
+    path.write_text(to_toml(settings))
