@@ -1,12 +1,16 @@
 """Turns the errors of a program into a one-line message and an exit code."""
 
 import os
+import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from threading import Timer
 
 from wgmap.errors import ExitCode, WgmapError
 
 INTERRUPTED = 130  # 128 + SIGINT, as shells report it
+REINTERRUPT_S = 0.05
 EPILOG = (
     "Exit codes: 0 success; 1 failure; 2 invalid usage, input or configuration; 3 applied, but not"
     " confirmed by all servers; 74 disk or log failed; 130 interrupted."
@@ -16,7 +20,8 @@ EPILOG = (
 def finish(name: str, work: Callable[[], int]) -> int:
     """Call ``work`` and return its exit code, or report its error under the program's ``name``."""
     try:
-        return int(work())
+        with _reliable_interrupts():
+            return int(work())
     except WgmapError as error:
         print(f"{name}: {error}", file=sys.stderr)
         return int(error.exit_code)
@@ -32,3 +37,25 @@ def finish(name: str, work: Callable[[], int]) -> int:
         return int(ExitCode.FAILED)
     except KeyboardInterrupt:
         return INTERRUPTED
+
+
+@contextmanager
+def _reliable_interrupts() -> Iterator[None]:
+    """Repeat a Ctrl-C that Python has discarded.
+
+    An exception cannot leave a finalizer or a weak reference's callback, and every import runs one.
+    """
+    report = sys.unraisablehook
+
+    def on_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
+        if unraisable.exc_type is not KeyboardInterrupt:
+            report(unraisable)
+            return
+        # A signal that is sent at once would be raised in this hook, and discarded again.
+        Timer(REINTERRUPT_S, os.kill, (os.getpid(), signal.SIGINT)).start()
+
+    sys.unraisablehook = on_unraisable
+    try:
+        yield
+    finally:
+        sys.unraisablehook = report
