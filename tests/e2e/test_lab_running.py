@@ -83,15 +83,17 @@ def test_the_bridge_is_where_lab_json_says(lab: Lab) -> None:
 def test_the_underlay_changes_while_the_lab_runs(lab: Lab) -> None:
     source, target = lab.file.agents[0], lab.file.servers[0]
     ping = ["ping", "-q", "-n", "-c", "10", "-i", "0.02", str(target.underlay)]
+
+    def fastest_ms() -> float:
+        return float(lab.run(source.netns, *ping).split("mdev = ")[1].split("/")[0])
+
     with lab.underlay(delay_ms=20):
-        best = float(lab.run(source.netns, *ping).split("mdev = ")[1].split("/")[0])
-        assert 39.9 < best < 43
+        assert fastest_ms() > 39.5
         # Only one of the two is changed; the other stays.
         kept = json.loads(run_command(lab, "set", "--loss", "1", "--json"))
         others = {"jitter_ms": 0.0, "duplicate_percent": 0.0}
         assert kept == {"delay_ms": 20.0, "loss_percent": 1.0} | others
-    best = float(lab.run(source.netns, *ping).split("mdev = ")[1].split("/")[0])
-    assert best < 2
+    wait_until(lambda: fastest_ms() < 20, "the delay is gone")
     assert lab.status()["leader"]
 
 

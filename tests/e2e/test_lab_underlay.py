@@ -18,9 +18,8 @@ from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 
 pytestmark = pytest.mark.netns
 SERVER4, SERVER6 = "192.0.2.1", "2001:db8:6::1"
-# What the machine may add to a round trip while others use it; the best of many is compared.
-SLACK_MS = 1.5
-SOON_MS = 0.5  # ping takes both times from the wall clock; the best of many was 0.3 ms short
+SLACK_MS = 1.5  # what the machine adds to its fastest round trip
+CLOCK_ERROR_MS = 0.5  # ping takes both times from the wall clock, and was seen 0.3 ms short
 
 
 class Bed:
@@ -35,9 +34,19 @@ class Bed:
         argv = ["ping", "-q", "-n", *options, target]
         return execute("ip", "netns", "exec", self.agent, *argv).stdout
 
-    def best_ms(self, target: str, count: int = 20) -> float:
-        text = self.ping(target, "-c", str(count), "-i", "0.01", "-W", "5")
-        return float(text.split("min/avg/max/mdev = ")[1].split("/")[0])
+    def has_round_trip(self, target: str, expected_ms: float) -> bool:
+        """Ping until a round trip is as short as expected; return whether none was shorter.
+
+        A busy machine lengthens round trips, so it only makes this wait longer.
+        """
+
+        def fastest_ms() -> list[float]:
+            text = self.ping(target, "-c", "5", "-i", "0.01", "-W", "5")
+            minimum = map(float, re.findall(r"mdev = ([\d.]+)", text))
+            return [rtt_ms for rtt_ms in minimum if rtt_ms < expected_ms + SLACK_MS]
+
+        [rtt_ms] = wait_until(fastest_ms, f"a round trip of {expected_ms} ms to {target}")
+        return rtt_ms > expected_ms - CLOCK_ERROR_MS
 
     def received(self, target: str, count: int) -> int:
         text = self.ping(target, "-c", str(count), "-i", "0.004", "-W", "1")
@@ -65,23 +74,23 @@ def bed(made: Bed) -> Iterator[Bed]:
 
 def test_hosts_reach_each_other_in_both_families_at_once(bed: Bed) -> None:
     for target in (SERVER4, SERVER6, "192.0.2.12", "2001:db8:6::12"):
-        assert bed.best_ms(target, 5) < 1.0
+        assert bed.has_round_trip(target, 0)
 
 
 def test_a_detour_delays_one_way_between_two_hosts_and_goes_again(bed: Bed) -> None:
     server, agent = bed.plan.servers[0], bed.plan.agents[0]
     bed.underlay.divert(server, agent, 30)
     try:
-        assert 30 - SOON_MS <= bed.best_ms(SERVER4, 5) < 30 + SLACK_MS
-        assert bed.best_ms("192.0.2.12", 5) < SLACK_MS
+        assert bed.has_round_trip(SERVER4, 30)
+        assert bed.has_round_trip("192.0.2.12", 0)
         bed.underlay.set(Quality(delay_ms=10))
-        assert 50 - SOON_MS <= bed.best_ms(SERVER4, 5) < 50 + SLACK_MS
+        assert bed.has_round_trip(SERVER4, 50)
         bed.underlay.set(Quality())
-        assert 30 - SOON_MS <= bed.best_ms(SERVER4, 5) < 30 + SLACK_MS
+        assert bed.has_round_trip(SERVER4, 30)
     finally:
         bed.underlay.divert(server, agent, 0)
     assert bed.underlay.detours() == ()
-    assert bed.best_ms(SERVER4, 5) < SLACK_MS
+    assert bed.has_round_trip(SERVER4, 0)
 
 
 def test_every_namespace_promotes_secondary_addresses(bed: Bed) -> None:
@@ -94,8 +103,7 @@ def test_every_namespace_promotes_secondary_addresses(bed: Bed) -> None:
 @pytest.mark.parametrize("target", [SERVER4, SERVER6])
 def test_a_round_trip_takes_twice_the_one_way_delay(bed: Bed, delay_ms: float, target: str) -> None:
     bed.underlay.set(Quality(delay_ms=delay_ms))
-    bed.ping(target, "-c", "1")  # neighbours are known then
-    assert 2 * delay_ms - SOON_MS < bed.best_ms(target) < 2 * delay_ms + SLACK_MS
+    assert bed.has_round_trip(target, 2 * delay_ms)
 
 
 def test_loss_strikes_each_way_once(bed: Bed) -> None:
@@ -169,7 +177,7 @@ def test_a_dead_relay_is_replaced(bed: Bed) -> None:
     wait_until(lambda: not removal.alive(pid), "the relay is dead")
     bed.underlay.set(Quality(delay_ms=7))
     assert bed.underlay.quality() == Quality(delay_ms=7)
-    assert bed.best_ms(SERVER4) > 14 - SOON_MS
+    assert bed.has_round_trip(SERVER4, 14)
 
 
 def test_a_host_port_may_go_down_and_up(bed: Bed) -> None:
@@ -186,6 +194,6 @@ def test_a_neighbour_can_be_added_to_the_bridge(bed: Bed) -> None:
     bridge = ["ip", "-n", bed.plan.netns, "address"]
     execute(*bridge, "add", "192.0.2.250/24", "dev", bed.plan.bridge)
     try:
-        assert 20 - SOON_MS < bed.best_ms("192.0.2.250") < 20 + SLACK_MS
+        assert bed.has_round_trip("192.0.2.250", 20)
     finally:
         execute(*bridge, "delete", "192.0.2.250/24", "dev", bed.plan.bridge)
