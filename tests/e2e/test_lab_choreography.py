@@ -90,6 +90,7 @@ def test_a_daemon_that_dies_ends_the_start_with_its_last_words(
     assert (directory / "log" / f"{name}.log").exists()  # the operator wants to read on
 
 
+@pytest.mark.slow
 def test_an_agent_that_never_registers_is_named(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

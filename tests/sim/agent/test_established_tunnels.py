@@ -210,6 +210,7 @@ def test_a_late_push_does_not_steal_a_prefix_back() -> None:
     assert set(first.data.peers) == peers == {second.data_key}
 
 
+@pytest.mark.slow
 def test_losing_every_server_touches_no_tunnel() -> None:
     lab = connected()
     first, second = lab.hosts

@@ -38,6 +38,7 @@ def bound(delay: float) -> float:
     return 1 + 8 * delay
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", DELAYS)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_one_side_pulls(delay: float, fault: str) -> None:
@@ -86,6 +87,7 @@ def test_the_servers_are_near_the_initiator(far: float) -> None:
     lab.check_quiet()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", DELAYS)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("apart", [0.0, 0.01, 0.05, 0.15])

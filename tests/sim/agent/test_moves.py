@@ -37,6 +37,7 @@ def silence(lab: Lab, host: Host) -> float:
     return min(host.app.answered.values()) - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", DELAYS)
 @pytest.mark.parametrize("dead", [0, 1, 2])
 def test_both_move_while_a_server_is_dead(delay: float, dead: int) -> None:

@@ -27,6 +27,7 @@ def path(one: Host, other: Host) -> str:
     return status.path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0, 0.02])
 @pytest.mark.parametrize("kinds", [*itertools.product(KINDS, KINDS)], ids="-".join)
 def test_every_pair_talks(kinds: tuple[str, str], delay: float) -> None:

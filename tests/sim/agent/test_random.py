@@ -142,6 +142,7 @@ def heal(lab: Lab) -> None:
     lab.world.run(60)
 
 
+@pytest.mark.slow
 @settings(
     max_examples=EXAMPLES,
     derandomize=True,
@@ -187,6 +188,7 @@ def reaches(lab: Lab, number: int, to: int) -> None:
     lab.world.run(10)
 
 
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None, database=None)
 @example(
     delay=0.0, late=1.375, jitter=0.0, every=0.0, count=1, twice=True, reverse=True, seed=469
@@ -229,6 +231,7 @@ def test_whenever_the_answer_comes_no_packet_is_lost(  # what can happen
     lab.check_quiet()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0, 0.002, 0.02, 0.08])
 def test_five_percent_loss_never_shows_the_stall(delay: float) -> None:
     """The application tries again every 100 ms; its packets are lost like any others."""

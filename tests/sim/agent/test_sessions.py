@@ -90,6 +90,7 @@ def test_a_handshake_in_progress_is_not_reset_when_the_peer_turns_out_to_be_near
     assert other.counted("handshake_resets_data") == 0
 
 
+@pytest.mark.slow
 @each_delay
 @each_order
 def test_one_way_flow_of_300_s_is_left_alone(delay: float, reverse: bool) -> None:
@@ -135,6 +136,7 @@ CHANGES: dict[str, tuple[Callable[[Host, Host], None], int]] = {
 }
 
 
+@pytest.mark.slow
 @each_delay
 @each_order
 @pytest.mark.parametrize("what", CHANGES)
