@@ -24,7 +24,7 @@ format: setup ## Format the code, apply lint fixes and regenerate the reference 
 test: $(if $(T),setup,check) ## Run the checks and the quick tests (8 min); T=PATH runs all tests of a file
 	.venv/bin/pytest $(or $(T),$(PARALLEL) -m "not slow")
 test-all: test docs ## Run everything that CI runs (30 min)
-	@scripts/setup.sh browser rollout
+	@scripts/setup.sh browser resolved rollout
 	.venv/bin/pytest $(PARALLEL) -m slow
 test-long: setup ## Run a suite that is too long for CI; without SUITE=NAME, list the suites
 	@scripts/test-long.sh $(SUITE) $(ARGS)

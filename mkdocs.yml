@@ -39,6 +39,7 @@ nav:
       - enrolment.md
       - servers.md
       - backup.md
+      - recovery.md
       - monitoring.md
       - runbooks.md
       - troubleshooting.md

@@ -51,6 +51,6 @@ BENCHMARK = Benchmark(
     cases={
         "renewed": partial(measure, Change.NONE),
         "committed": partial(measure, Change.NONCE),
-        "changed": partial(measure, Change.PORT),
+        "changed": partial(measure, Change.WEIGHT),
     },
 )

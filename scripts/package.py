@@ -108,6 +108,8 @@ class PackageTree:
         self._render("firewall.nft.j2", f"{self._library}/firewall.nft")
         self._render("nftables.conf.j2", f"{UNITS}/nftables.service.d/20-wgmap.conf")
         self._render("sysusers.conf.j2", f"usr/lib/sysusers.d/{name}.conf")
+        if self._package.role == "agent":
+            self._render("polkit.rules.j2", f"usr/share/polkit-1/rules.d/50-{name}.rules")
 
     def build(self, version: str, directory: Path) -> Path:
         """Add the control files and build the package; return its path."""

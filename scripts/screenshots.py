@@ -67,43 +67,36 @@ def exchange_packets(lab: Inventory) -> None:
         run("ip", "netns", "exec", host.netns, "ping", "-c3", str(next(agents).eids[0]))
 
 
-def show(window: Browser, view: str) -> None:
-    """Switch to a view of the web UI."""
-    window.driver.execute_script("location.hash = arguments[0]", view)
-    window.one(f'nav a[data-view="{view}"][aria-current]')
-
-
 def photograph_healthy_cluster(window: Browser) -> None:
     """Take the cluster view, also as a phone shows it, and the contacts."""
     window.says("#health", "healthy")
-    window.one(".timeline [data-event]")
+    window.wait_for(".timeline [data-event]")
     window.shot(PICTURES / "cluster.png")
-    window.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", PHONE)
+    window.devtools("Emulation.setDeviceMetricsOverride", PHONE)
     window.shot(PICTURES / "phone-cluster.png")
-    window.driver.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
-    show(window, "contacts")
-    window.one('.map [data-peer="cpe-berlin-01"]')
+    window.devtools("Emulation.clearDeviceMetricsOverride", {})
+    window.go("contacts")
+    window.wait_for('.map [data-peer="cpe-berlin-01"]')
     window.shot(PICTURES / "contacts.png")
 
 
 def photograph_revocation(window: Browser, name: str) -> None:
     """Take a peer's panel, its revocation, and the activity that results."""
-    show(window, "peers")
-    window.one(f'tr[data-key="{name}"]').click()
+    window.go("peers")
+    window.click(f'tr[data-key="{name}"]')
     window.says("#panel h1", name)
     window.shot(PICTURES / "peer.png")
-    window.one("#revoke").click()
-    confirm = window.one("dialog button.sure")
-    window.keys(name)
+    window.click("#revoke")
+    window.type("#sure", name)
     window.shot(PICTURES / "revoke.png")
-    confirm.click()
+    window.click("dialog button.sure")
     window.says("dialog .outcome", "confirmed by")
-    window.one("dialog .actions button:last-child").click()
+    window.click("dialog .actions button:last-child")
     window.keys(Keys.ESCAPE)
-    show(window, "activity")
-    window.one('.timeline [data-event="revoked"]')
+    window.go("activity")
+    window.wait_for('.timeline [data-event="revoked"]')
     window.keys("t")
-    window.one('html[data-theme="dark"]')
+    window.wait_for('html[data-theme="dark"]')
     window.shot(PICTURES / "activity-dark.png")
     window.keys("t")
 
@@ -113,8 +106,8 @@ def photograph_dead_server(window: Browser, lab: Inventory) -> None:
     victim = lab.servers[-1]
     for pid in filter(None, victim.pids.values()):
         os.kill(pid, signal.SIGKILL)
-    show(window, "cluster")
-    window.one(f".server.unreachable[data-server={victim.name}]")
+    window.go("cluster")
+    window.wait_for(f".server.unreachable[data-server={victim.name}]")
     window.says("h1", f"{victim.name} is unreachable")
     window.shot(PICTURES / "degraded.png")
 

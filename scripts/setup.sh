@@ -2,7 +2,7 @@
 # Installs what a task needs on Debian 12 or Ubuntu 24.04, and does nothing if it is there already.
 # Debian packages are installed through sudo; Python packages come from the locks in requirements/.
 #
-#   scripts/setup.sh PROFILE...     demo, dev, browser, rollout, machines, fuzz or bench
+#   scripts/setup.sh PROFILE...     demo, dev, browser, resolved, rollout, machines, fuzz or bench
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -50,6 +50,23 @@ install_wgmap() { # LOCK
     cp pyproject.toml .venv/pyproject.toml
 }
 
+# Installing systemd-resolved would start it and replace /etc/resolv.conf, so it is only unpacked,
+# together with its library in the same version.
+unpack_resolved() { # DIRECTORY
+    apt_install dbus-daemon libsystemd-shared
+    [[ -x $1/usr/bin/resolvectl ]] && return 0
+    echo "unpacking: systemd-resolved"
+    local package downloads
+    downloads=$(mktemp -d)
+    scripts/as-root apt-get update -qq
+    (cd "$downloads" && apt-get download -qq libsystemd-shared systemd-resolved)
+    mkdir -p "$1"
+    for package in "$downloads"/*.deb; do
+        dpkg-deb --extract "$package" "$1"
+    done
+    rm -r "$downloads"
+}
+
 for profile in "$@"; do
     case $profile in
     demo)
@@ -62,6 +79,9 @@ for profile in "$@"; do
     browser)
         # Ubuntu's Chromium is a snap. There the tests of the web UI are skipped, and say so.
         if grep -qx ID=debian /etc/os-release; then apt_install chromium chromium-driver; fi
+        ;;
+    resolved)
+        unpack_resolved .venv/resolved
         ;;
     rollout)
         install_lock .venv-rollout requirements/rollout.lock

@@ -8,7 +8,9 @@ usage() {
 usage: make test-long SUITE=NAME [ARGS=...]
   guarantees     the invariants, thousands of times under faults (1 h)
   first-contact  tunnel setup under every fault and delay (10 min)
-  simulation     random scenarios for simulated agents; ARGS is their number (1000)
+  rotations      key rotations under flows; ARGS is their number in each of 8 cases (500)
+  burst          simultaneous first contacts of one agent; ARGS is their number (1024)
+  simulation     the handshake model, and random scenarios for agents; ARGS is their number (1000)
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
   kernel         the kernel's WireGuard, in a virtual machine (10 min)
   alerts         the fault of each alert, with Prometheus and Alertmanager
@@ -53,8 +55,15 @@ guarantees)
 first-contact)
     WGMAP_LONG=1 pytest_verbosely tests/e2e/test_fault_matrix.py
     ;;
+rotations)
+    WGMAP_ROTATIONS=${1:-500} pytest_verbosely tests/e2e/agent/test_rotation_series.py
+    ;;
+burst)
+    WGMAP_BURST=${1:-1024} pytest_verbosely tests/e2e/agent/test_contact_burst.py
+    ;;
 simulation)
     WGMAP_SIM_EXAMPLES=${1:-1000} .venv/bin/pytest --timeout=0 tests/sim/agent/test_random.py
+    WGMAP_LONG=1 .venv/bin/pytest --timeout=0 tests/sim/agent/test_agreement_model.py
     ;;
 fuzz)
     scripts/setup.sh fuzz

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from wgmap.addresses import PRIVATE, IPNetwork
+from wgmap.addresses import MAX_OTHER_ENDPOINTS, PRIVATE, IPNetwork
 from wgmap.config import (
     Address6Field,
     DocumentedSection,
@@ -28,8 +28,7 @@ from wgmap.config import (
     read,
 )
 from wgmap.errors import ConfigError
-from wgmap.net.routes import MAIN_TABLE
-from wgmap_agent.core.records import is_inside
+from wgmap_agent.core.prefixes import is_inside
 from wgmap_agent.paths import SOCKET
 
 IDENTITY = "identity.toml"  # in the state directory
@@ -84,24 +83,21 @@ class AgentSection(DocumentedSection):
 
 
 class TunSection(DocumentedSection):
-    """``[tun]``: the device that catches packets to destinations without a tunnel."""
+    """``[tun]``: the inner device through which the agent gets packets that have no tunnel yet."""
 
     interface: InterfaceField = "wgm-tun"
     """Name of the interface."""
     mtu: int = Field(default=1420, ge=1280, le=65535)
     """MTU of all interfaces of the agent. It is lowered if the underlay requires that."""
-    masquerade: PatternField = "docker0|br-[0-9a-f]{12}|podman[0-9]+"
-    """Regular expression for the interfaces of containers. Their packets reach the overlay with the
-    address of this host; empty: none."""
 
 
 class ControlSection(DocumentedSection):
     """``[control]``: the WireGuard interface to the map servers."""
 
-    interface: InterfaceField = "wgm-ctl"
-    """Name of the interface."""
-    port: Port = 51822
-    """UDP port on the underlay."""
+    interface: InterfaceField = "wgm-agent"
+    """Name of the interface. It must differ from that of a map server on this host."""
+    port: Port = 51823
+    """UDP port on the underlay. It need not be open, and must differ from a local map server's."""
     prefix: Network6Field = ipaddress.IPv6Network("fd77:676d:6170::/64")
     """Prefix of all control addresses, as on the servers."""
     keepalive_s: int = Field(default=25, ge=0, lt=65536)
@@ -112,7 +108,7 @@ class DataSection(DocumentedSection):
     """``[data]``: the WireGuard interface to other agents."""
 
     interface: InterfaceField = "wgm-data"
-    """Name of the interface."""
+    """Name of the interface. It has the overlay addresses, and firewall rules name it."""
     port: Port = 51820
     """UDP port on the underlay. Map servers relay only to their `control.relay_ports`."""
     key_max_age_hours: float = Field(default=0.0, ge=0, le=87600)
@@ -122,8 +118,20 @@ class DataSection(DocumentedSection):
 class NamesSection(DocumentedSection):
     """``[names]``: the names of peers on this host."""
 
+    enabled: bool = True
+    """Answer DNS queries for the names of peers, at 127.0.0.66."""
     domain: DomainField = "wgmap"
-    """Domain of the names: `web1` is `web1.wgmap`. 127.0.0.66 answers for it."""
+    """Domain of the names: `web1` is `web1.wgmap`."""
+    port: Port = 342
+    """UDP and TCP port of the agent's sockets. Clients ask port 53, which stays free for other DNS
+    servers. Any user could bind a port above 1023 while the agent is stopped."""
+    containers: PatternField = (
+        "(docker|podman|cni-podman|cni|lxcbr|lxdbr|incusbr|virbr)[0-9]+|br-[0-9a-f]{12}"
+    )
+    """Regular expression for the interfaces of containers and virtual machines. They get answers at
+    this host's overlay address; empty: none."""
+    resolved: bool = True
+    """Keep systemd-resolved, if it runs, asking the agent for these names."""
 
 
 class MetricsSection(DocumentedSection):
@@ -152,11 +160,10 @@ class UnderlaySection(DocumentedSection):
     failback_interval_s: float = Field(default=60.0, ge=1, le=3600)
     """After a failover, try a peer's best endpoint again after this many seconds; the interval
     doubles each time."""
-    fwmark: int = Field(default=0, ge=0, lt=1 << 32)
-    """Mark of the tunnels' own packets. Needed where the overlay covers underlay addresses; 0: the
-    overlay's routes are in the main table."""
+    fwmark: int = Field(default=4342, gt=0, lt=1 << 32)
+    """Mark of the tunnels' own packets, which keeps them out of the overlay."""
     table: int = Field(default=4342, gt=255, lt=1 << 31)
-    """Routing table of the overlay, if `fwmark` is set."""
+    """Routing table of the overlay."""
 
 
 class CacheSection(DocumentedSection):
@@ -179,6 +186,8 @@ class ServerEntry(DocumentedSection):
     """Public key of its control interface."""
     endpoint: EndpointField
     """Underlay address and control port."""
+    other_endpoints: tuple[EndpointField, ...] = Field(default=(), max_length=MAX_OTHER_ENDPOINTS)
+    """Further endpoints, usually one with IPv6. The agent uses whichever answers."""
     control_address: Address6Field
     """Address inside the control tunnel."""
 
@@ -203,17 +212,7 @@ class AgentConfig(DocumentedSection):
         for prefix in self.agent.prefixes:
             if not any(is_inside(prefix, network) for network in overlay):
                 raise ValueError(f"prefix {prefix} is not inside the overlay")
-        for server in self.server:
-            address = server.endpoint.address
-            if not self.underlay.fwmark and any(address in network for network in overlay):
-                problem = f"server {server.name} at {address} is inside the overlay"
-                raise ValueError(f"{problem}: set underlay.fwmark")
         return self
-
-    @property
-    def table(self) -> int:
-        """The routing table of the overlay."""
-        return self.underlay.table if self.underlay.fwmark else MAIN_TABLE
 
 
 class IdentityAgent(Section):

@@ -56,7 +56,9 @@ def write_records(path: Path, mappings: int, *, with_keys: bool) -> None:
     Encoding a million records is slow, so each is a copy of one record with other fields.
     """
     marker = 0x5A5A5A  # The fields made from this number occur only once in the record.
-    template = encode_mapping(_mapping(marker, with_key=with_keys), peer_id=int(with_keys))
+    template = encode_mapping(
+        _mapping(marker, with_key=with_keys), peer_id=int(with_keys), peer_name=f"p{mappings - 1}"
+    )
     record = bytearray(template)
     eid_at = record.index((FIRST_EID + marker).packed)
     rloc_at = record.index((FIRST_RLOC + marker).packed)

@@ -58,14 +58,23 @@ def render_identity(peer: Peer, state: State) -> str:
     )
 
 
+def control_endpoints(server: Server) -> list[Endpoint]:
+    """Return the endpoints of a server's control interface, in the order that agents try them."""
+    first = Endpoint(ip_address(server.underlay), server.control_port)
+    others = (Endpoint(ip_address(other.address), other.port) for other in server.other_endpoints)
+    return list(dict.fromkeys((first, *others)))
+
+
 def _sorted_servers(state: State) -> list[Server]:
     return [state.servers[name] for name in sorted(state.servers)]
 
 
-def _server_table(server: Server) -> dict[str, str]:
+def _server_table(server: Server) -> dict[str, str | list[str]]:
+    first, *others = map(str, control_endpoints(server))
     return {
         "name": server.name,
         "control_key": str(PublicKey(server.control_key)),
-        "endpoint": str(Endpoint(ip_address(server.underlay), server.control_port)),
+        "endpoint": first,
+        **({"other_endpoints": others} if others else {}),
         "control_address": str(ip_address(server.control_address)),
     }

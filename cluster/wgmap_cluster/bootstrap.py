@@ -1,9 +1,9 @@
 """Builds the first command of a new cluster from the ``[bootstrap]`` section."""
 
-from wgmap.addresses import Endpoint, prefix_to_bytes
+from wgmap.addresses import Endpoint, IPAddress, prefix_to_bytes
 from wgmap_cluster.config import MESH_PORT, BootstrapServer, ServerConfig
 from wgmap_cluster.state.commands import Bootstrap, Origin
-from wgmap_cluster.state.rows import Server
+from wgmap_cluster.state.rows import Server, ServerEndpoint
 
 
 def bootstrap_command(config: ServerConfig, cluster_id: bytes, origin: Origin) -> Bootstrap:
@@ -19,14 +19,22 @@ def bootstrap_command(config: ServerConfig, cluster_id: bytes, origin: Origin) -
 
 def server_row(config: ServerConfig, server: BootstrapServer) -> Server:
     """Return the row for a bootstrap entry. Missing ports default to this server's."""
-    endpoint = server.endpoint
+    first = _endpoint_row(server.endpoint, config.control.port)
+    others = (_endpoint_row(other, config.control.port) for other in server.other_endpoints)
     return Server(
         name=server.name,
         mesh_key=bytes(server.mesh_key),
         control_key=bytes(server.control_key),
-        underlay=server.underlay.packed,
-        control_port=endpoint.port if isinstance(endpoint, Endpoint) else config.control.port,
+        underlay=first.address,
+        control_port=first.port,
         mesh_port=config.mesh.port if config.mesh is not None else MESH_PORT,
         mesh_address=server.mesh_address.packed,
         control_address=server.control_address.packed,
+        other_endpoints=tuple(others),
     )
+
+
+def _endpoint_row(endpoint: Endpoint | IPAddress, default_port: int) -> ServerEndpoint:
+    if isinstance(endpoint, Endpoint):
+        return ServerEndpoint(endpoint.address.packed, endpoint.port)
+    return ServerEndpoint(endpoint.packed, default_port)

@@ -10,7 +10,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from wgmap.addresses import CONTROL_PREFIX_LENGTH, Endpoint, IPAddress
+from wgmap.addresses import CONTROL_PREFIX_LENGTH, MAX_OTHER_ENDPOINTS, Endpoint, IPAddress
 from wgmap.config import (
     Address6Field,
     AddressField,
@@ -38,6 +38,10 @@ def check_unicast(*addresses: IPAddress) -> None:
     for address in addresses:
         if address.is_multicast or address.is_unspecified:
             raise ValueError(f"{address} is not a unicast address")
+
+
+def _without_port(endpoint: Endpoint | IPAddress) -> IPAddress:
+    return endpoint.address if isinstance(endpoint, Endpoint) else endpoint
 
 
 class ServerSection(DocumentedSection):
@@ -104,6 +108,10 @@ class BootstrapServer(DocumentedSection):
     """Public key of its control interface."""
     endpoint: EndpointField | AddressField
     """Its underlay address, with its control interface's port if that is not `control.port`."""
+    other_endpoints: tuple[EndpointField | AddressField, ...] = Field(
+        default=(), max_length=MAX_OTHER_ENDPOINTS
+    )
+    """Further addresses at which hosts reach it, in the same form: usually its IPv6 address."""
     mesh_address: AddressField
     """Its address in the mesh."""
     control_address: Address6Field
@@ -112,12 +120,13 @@ class BootstrapServer(DocumentedSection):
     @model_validator(mode="after")
     def _check(self) -> Self:
         check_unicast(self.underlay, self.mesh_address, self.control_address)
+        check_unicast(*map(_without_port, self.other_endpoints))
         return self
 
     @property
     def underlay(self) -> IPAddress:
         """The underlay address without a port."""
-        return self.endpoint.address if isinstance(self.endpoint, Endpoint) else self.endpoint
+        return _without_port(self.endpoint)
 
 
 class BootstrapSection(DocumentedSection):

@@ -49,7 +49,9 @@ def reload_server(config: Path) -> None:
 
     with Progress("wgmap-server") as progress:
         progress.say("waiting until the server has reloaded its configuration")
-        reload(config)
+        has_changed = reload(config)
+    if not has_changed:
+        click.echo("wgmap-server: nothing has changed, so nothing was restarted", err=True)
 
 
 @program.command("check-state")

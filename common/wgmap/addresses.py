@@ -10,6 +10,7 @@ IPAddress: TypeAlias = IPv4Address | IPv6Address
 IPNetwork: TypeAlias = IPv4Network | IPv6Network
 
 CONTROL_PREFIX_LENGTH = 64
+MAX_OTHER_ENDPOINTS = 3  # of a map server, besides its first
 # Address ranges behind NATs: RFC 1918, and RFC 6598 for carrier-grade NAT.
 PRIVATE = tuple(
     map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))

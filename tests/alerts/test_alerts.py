@@ -37,7 +37,7 @@ CASES = {
     "quorum lost": Case(
         faults.tunnel_without_quorum,
         {"WgmapNoLeader": "", "WgmapMapServerDown": "ms3", "WgmapAgentUnconfirmedPeers": "a1"},
-        {"ms1": "^unavailable: no leader.*at least 2", "a1": "^degraded: no quorum"},
+        {"ms1": "^unavailable: no leader.*at least 2", "a1": "^a1 .* is degraded: no quorum"},
     ),
     "mesh port closed": Case(
         faults.missed_changes,
@@ -75,7 +75,9 @@ CASES = {
         lambda lab: faults.stopped(lab, "a2"), {"WgmapAgentDown": "a2"}, {"a2": "no agent answers"}
     ),
     "agent firewalled": Case(
-        faults.started_behind_firewall, {"WgmapAgentNotRegistered": "a2"}, {"a2": "^not registered"}
+        faults.started_behind_firewall,
+        {"WgmapAgentNotRegistered": "a2"},
+        {"a2": "^a2 .* is not registered"},
     ),
     "scan": Case(
         lambda lab: faults.sending(lab, "a1", "10.66.200.0/24"),
@@ -125,8 +127,8 @@ def test_a_fault_alerts_until_it_is_fixed(lab: Lab, chain: Chain, case: Case) ->
         return not any(others) and not any(received())
 
     wait_until(is_quiet, "no alert fires without a fault", TIMEOUT_S)
-    for host in ("ms1", "a1"):
-        expect_status(lab, host, "^healthy")
+    expect_status(lab, "ms1", "^healthy")
+    expect_status(lab, "a1", "^a1 .* is healthy")
     with case.fault(lab):
         wait_until(lambda: all(received()), f"{case.alerts} are received", TIMEOUT_S)
         log.info("received: %s", [alert["annotations"]["summary"] for alert in chain.firing()])

@@ -80,8 +80,8 @@ def test_wireguard_go_is_used_otherwise(tmp_path: Path, wireguard: str, modprobe
     assert played.code == 0, played.output
     assert (tmp_path / "asked").exists() == (wireguard == "auto")
     assert "skipping: [ms1]" in of_task(played, AT_BOOT)
-    for unit in (AGENT, SERVER):
-        assert "Wants=wgmap-wg@wgm-ctl.service" in (tmp_path / unit).read_text()
+    for unit, interface in ((AGENT, "wgm-agent"), (SERVER, "wgm-ctl")):
+        assert f"Wants=wgmap-wg@{interface}.service" in (tmp_path / unit).read_text()
 
 
 def test_a_kernel_that_must_have_it_and_has_not_is_named(tmp_path: Path) -> None:

@@ -127,6 +127,11 @@ def test_alerts_fire_when_they_should_and_not_otherwise(written: ControlHost) ->
 
     cases = [case(alert, CASES[alert], fires=fires) for alert in RULES for fires in (True, False)]
     cases.append(case("WgmapControlPlaneDown", {}, fires=True))  # no target is configured
+    peer_is_off = CASES["WgmapAgentLimitReached"] | {
+        A + "queue_dropped_total": ("0+1", "0+1"),
+        A + "unreachable_peers": ("0", "1"),
+    }
+    cases += [case("WgmapAgentLimitReached", peer_is_off, fires=fires) for fires in (True, False)]
     tests = written.directory / "wgmap/alerts_test.yml"
     tests.write_text(json.dumps({"rule_files": ["alerts.yml"], "tests": cases}))
     done = written.run("promtool", "test", "rules", str(tests))
@@ -138,7 +143,7 @@ def test_thresholds_are_the_constants_of_the_code() -> None:
         "lag_entries": RaftSettings().retain_entries,
         "free_bytes": health.MIN_FREE_BYTES,
         "fsync_s": node._SLOW_SYNC_S,
-        "lookup_s": AgentSettings().request_s,
+        "lookup_s": AgentSettings().lookup_retry_s,
         "stale_s": AgentSettings().staleness_s,
     }
 

@@ -192,6 +192,7 @@ GOOD = {
     "common_control_prefix": "fd77:676d:6170::/64",
     "map_server_name": "ms1.example",
     "map_server_endpoint": "2001:db8::1",
+    "map_server_other_endpoints": ["192.0.2.1"],
     "map_server_mesh_prefix": "fd77:676d:6d65::/64",
     "map_server_metrics": "",
     "agent_name": "a1",
@@ -215,10 +216,10 @@ GOOD = {
     "agent_ready_timeout_s": 120,
     "agent_jitter_s": 0,
     "agent_batch": "20%",
-    "agent_control_port": 51822,
+    "agent_control_port": 51823,
     "agent_data_port": 51820,
     "agent_tun_interface": "wgm-tun",
-    "agent_control_interface": "wgm-ctl",
+    "agent_control_interface": "wgm-agent",
     "agent_data_interface": "wgm-data",
 }
 PORTS: list[Any] = [0, 65536, "many", -1, 1.5]
@@ -229,6 +230,7 @@ WRONG: dict[str, list[Any]] = {
     "common_control_prefix": ["fd77::/48", "10.0.0.0/24", None],
     "map_server_name": ["", "ms 1", "x" * 64],
     "map_server_endpoint": ["ms1.example", "", None, "192.0.2.1:51822"],
+    "map_server_other_endpoints": ["192.0.2.1", ["ms1.example"], ["192.0.2.1"] * 4],
     "map_server_mesh_prefix": ["fd77::1/64"],
     "map_server_metrics": ["9342", "192.0.2.1"],
     "agent_name": ["-a"],

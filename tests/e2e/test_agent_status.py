@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 # The documented JSON keys and their types.
 STATUS = {"version": str, "registered": bool, "servers": list, "peers": list, "counters": dict}
-STATUS |= {"problems": list, "histograms": dict}
+STATUS |= {"problems": list, "histograms": dict, "name": str, "eids": list}
 SERVER: dict[str, Any] = {
     "name": str,
     "control": str,
@@ -39,6 +39,7 @@ PEER: dict[str, Any] = {
     "rx": int | None,
     "tx": int | None,
     "state": str,
+    "name": str | None,
 }
 RESOLVE: dict[str, Any] = {
     "instance": int,
@@ -79,6 +80,10 @@ def contact(lab: Lab, source: AgentEntry, target: AgentEntry) -> None:
     )
 
 
+def peer_names(lab: Lab, agent: AgentEntry) -> set[str | None]:
+    return {peer["name"] for peer in lab.agent_status(agent)["peers"]}
+
+
 def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
     source, target = lab.file.agents[:2]
     contact(lab, source, target)
@@ -86,6 +91,10 @@ def test_status_and_resolve_are_as_promised(lab: Lab) -> None:
     status = json.loads(output)
     assert code == 0
     is_of(status, STATUS)
+    assert status["name"] == source.name
+    assert f"{source.eids[0]}/32" in status["eids"]
+    assert target.name in peer_names(lab, source), "by the answer"
+    assert source.name in peer_names(lab, target), "by the notification"
     for row in status["servers"]:
         is_of(row, SERVER)
     for row in status["peers"]:
@@ -247,6 +256,8 @@ def test_health_is_ready_only_while_registered_and_hearing_a_server(
         wait_until(lambda: probe.ready() == bad, "restarted, it has reached no server")
         assert probe.get("/health/ready")[0] == 503
         assert probe.value("wgmap_agent_registered") == 0
+        wait_until(lambda: peer_names(lab, source), "the reload is over")
+        assert target.name in peer_names(lab, source), "from the saved state"
         lives(lab, measured, source, target)
     wait_until(lambda: probe.ready() == WELL, "it is registered again")
     assert probe.get("/health/ready")[0] == 200

@@ -49,8 +49,10 @@ def power_off(lab: Lab, *agents: AgentEntry) -> None:
 
 def runs(lab: Lab, agent: AgentEntry) -> bool:
     """Return whether an agent answers and has its overlay routes, which come later."""
-    routes = (lab.run(agent.netns, "ip", family, "route") for family in ("-4", "-6"))
-    return bool(lab.agent_status(agent)) and all(agent.tun in source for source in routes)
+    addresses = "10.66.255.1", "fd66::ffff"
+    script = 'ip route get "$0" || true'  # There may be no route yet.
+    routes = (lab.run(agent.netns, "sh", "-c", script, address) for address in addresses)
+    return bool(lab.agent_status(agent)) and all(agent.data_interface in text for text in routes)
 
 
 @contextmanager

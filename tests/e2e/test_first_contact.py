@@ -4,11 +4,13 @@ Its latency is asserted in tests/sim/agent/test_first_contact.py.
 """
 
 import itertools
-import json
 
 import pytest
 
 from support.lab import Lab
+from support.lanes import slow
+from support.netns import Namespace
+from support.overlay import is_up, redirected
 from support.waiting import wait_until
 from wgmap_chaos.lab.inventory import AgentEntry
 
@@ -18,7 +20,7 @@ CONTACTS = 100
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("delay_ms", [0, 20])
+@pytest.mark.parametrize("delay_ms", [20, *slow(0)])
 def test_cold_first_contacts(lab: Lab, delay_ms: int) -> None:
     """A single packet to a peer without a tunnel is answered, for each pair and family."""
     with lab.underlay(delay_ms=delay_ms):
@@ -33,17 +35,16 @@ def test_the_tunnel_then_stays_in_the_kernel(lab: Lab) -> None:
     """Only the first packet passes through the agent's TUN; later ones bypass it."""
     source, target = lab.file.agents[:2]
     lab.forget(source, target)
-    cold = captured(lab, source)
+    cold = captured(source)
     assert lab.ping(source, target) is not None
-    wait_until(lambda: lab.agent_status(source)["peers"][-1]["state"] == "up", "the tunnel is up")
-    warm = captured(lab, source)
+    wait_until(lambda: is_up(Namespace(source.netns), *map(str, target.eids)), "the tunnel is up")
+    warm = captured(source)
     assert warm > cold
     for _ in range(5):
         assert lab.ping(source, target) is not None
-    assert captured(lab, source) == warm
+    assert captured(source) == warm
 
 
-def captured(lab: Lab, agent: AgentEntry) -> int:
+def captured(agent: AgentEntry) -> int:
     """Count the packets that the kernel sent into the agent's TUN."""
-    shown = lab.run(agent.netns, "ip", "-s", "-json", "link", "show", agent.tun)
-    return int(json.loads(shown)[0]["stats64"]["tx"]["packets"])
+    return redirected(Namespace(agent.netns), agent.tun)

@@ -5,6 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from support.lab import Lab
+from support.netns import Namespace
+from support.overlay import up_prefixes
 from support.processes.reconfigure import reconfigured
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap_chaos.faults.packet_loss import Loss, losing
@@ -40,19 +42,10 @@ def keepalives(lab: Lab, agent: AgentEntry) -> list[str]:
     return shown.split()[1::2]
 
 
-def routes(lab: Lab, agent: AgentEntry) -> list[str]:
-    lines = []
-    for family in ("-4", "-6"):
-        argv = ["ip", family, "route", "show", "dev", agent.data_interface]
-        lines += lab.run(agent.netns, *argv).splitlines()
-    # Skip the route of its own address.
-    return [line for line in lines if "proto kernel" not in line]
-
-
 def removed(lab: Lab, *agents: AgentEntry, within_s: float) -> None:
     for agent in agents:
         wait_until(lambda a=agent: not peers(lab, a), f"{agent.name} has no peer", within_s)  # type: ignore[misc]
-        assert routes(lab, agent) == []
+        assert not up_prefixes(Namespace(agent.netns))
         assert lab.agent_status(agent)["peers"] == []
 
 
@@ -62,7 +55,7 @@ def test_idle_tunnels_are_removed_on_both_sides_and_come_back(
     source, other = pair
     assert lab.ping(source, other) is not None
     for agent in pair:
-        wait_until(lambda a=agent: len(routes(lab, a)) == 2, "both are routed")  # type: ignore[misc]
+        wait_until(lambda a=agent: len(up_prefixes(Namespace(a.netns))) == 2, "both are up")  # type: ignore[misc]
         wait_until(lambda a=agent: keepalives(lab, a) == ["off"], "the keepalive is cleared")  # type: ignore[misc]
     removed(lab, *pair, within_s=IDLE_S + TIMEOUT_S)
     assert lab.ping(source, other) is not None
@@ -70,11 +63,12 @@ def test_idle_tunnels_are_removed_on_both_sides_and_come_back(
 
 def test_peers_that_never_answer_are_removed(lab: Lab, pair: tuple[AgentEntry, AgentEntry]) -> None:
     source, other = pair
-    dead = Loss(other.netns, other.underlay_port, f"udp dport {DATA_PORT}", 1 << 20)
-    with losing(dead) as losses:
+    ways = (other.underlay_port, other.control_interface)  # direct, and through the relay
+    dead = [Loss(other.netns, way, f"udp dport {DATA_PORT}", 1 << 20) for way in ways]
+    with losing(*dead) as losses:
         assert lab.ping(source, other, wait_s=0.5) is None
         wait_until(lambda: len(peers(lab, source)) == 1, "the tunnel setup begins")
-        assert routes(lab, source) == []  # without a tunnel packets go to the agent
+        assert not up_prefixes(Namespace(source.netns))  # without a tunnel packets go to the agent
         removed(lab, *pair, within_s=HANDSHAKE_S + TIMEOUT_S)
         assert losses.lost()[0] > 0
         counters = lab.agent_status(source)["counters"]

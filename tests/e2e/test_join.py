@@ -199,12 +199,12 @@ def test_expiry_blocked_udp_and_a_lost_quorum_have_their_own_messages(lab: Lab) 
     with ThreadPoolExecutor() as pool:
         ended = [*pool.map(join, hosts, lines, ["--new"] * 3)]
     invitation = joining.read(lines[1])
-    first, second, third = (server.endpoint for server in invitation.servers)
+    *others, last = (str(at) for server in invitation.servers for at in server.endpoints)
     until = datetime.fromtimestamp(invitation.expires, UTC)
     messages = (
         "the invitation has expired. Ask for a new one: wgmap invite",
         (
-            f"no map server answers at {first}, {second} and {third} (UDP). Is that blocked on the"
+            f"no map server answers at {', '.join(others)} and {last} (UDP). Is that blocked on the"
             f" way? Or the invitation is gone: it was valid until {until:%Y-%m-%d %H:%M} UTC"
         ),
         "the map servers have no quorum; nothing was changed, try again later",

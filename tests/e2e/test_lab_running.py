@@ -61,7 +61,9 @@ def test_addresses_are_where_lab_json_says(lab: Lab) -> None:
         underlay = addresses_on(lab, agent.netns, agent.underlay_port)
         assert {str(address) for address in agent.underlay} <= underlay
         assert str(agent.control) in addresses_on(lab, agent.netns, agent.control_interface)
-        assert {str(eid) for eid in agent.eids} <= addresses_on(lab, agent.netns, agent.tun)
+        assert {str(eid) for eid in agent.eids} <= addresses_on(
+            lab, agent.netns, agent.data_interface
+        )
 
 
 def test_every_agent_is_registered_and_every_server_knows_it(lab: Lab) -> None:

@@ -46,6 +46,22 @@ def test_a_host_knows_its_peers_by_name_and_forwards_no_other_query(lab: Lab) ->
         assert ask(source, foreign) == (REFUSED, [])
 
 
+def test_names_are_found_over_udp_and_tcp_beside_another_dns_server(lab: Lab) -> None:
+    source, target = lab.file.agents[:2]
+    query = dns.message.make_query(f"{target.name}.wgmap", "A")
+    with (
+        Namespace(source.netns).entered(),
+        socket.socket(type=socket.SOCK_DGRAM) as other_udp,
+        socket.socket() as other_tcp,
+    ):
+        for other in (other_udp, other_tcp):
+            other.bind(("", DNS_PORT))
+        other_tcp.listen()
+        for transport in (dns.query.udp, dns.query.tcp):
+            [[record]] = transport(query, str(LISTEN), timeout=TIMEOUT_S).answer
+            assert str(record) == str(target.eids[0])
+
+
 @pytest.mark.slow
 def test_no_datagram_ends_an_agent(lab: Lab) -> None:
     agent = lab.file.agents[0]

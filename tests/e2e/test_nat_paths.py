@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager
 
 import pytest
+from pyroute2 import Conntrack
 
 from support.lab import Lab, running_lab
 from support.lanes import slow
@@ -16,13 +17,15 @@ from wgmap.wg.keys import PublicKey
 from wgmap_chaos.faults import nats
 from wgmap_chaos.faults.reconfigure import reconfigure
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
-from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.lab.namespace import Namespace, socket_in
 from wgmap_chaos.workloads import nat_paths
 from wgmap_chaos.workloads.nat_paths import flowing, handshake, steady, tunnel, wait_for_path
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
 NATS = ("a2=keep", "a3=change", "a4=symmetric", "a5=cgnat", "a6=firewall", "a7,a8=keep")
 NONE, KEEP, CHANGE, SYMMETRIC, CARRIER, FIREWALL, ONE, NEIGHBOUR = range(8)
+DATA_PORT = 51820
+CONTROL_PORT = 51822
 MEGABYTE = 1 << 20
 PAIRS = [
     (KEEP, CHANGE, "direct"),
@@ -53,6 +56,20 @@ def lost(lab: Lab, source: AgentEntry, target: AgentEntry, *options: str) -> int
     script = f"for _ in $(seq 10); do {ping} & sleep 0.05; done; wait"
     output = lab.run(source.netns, "sh", "-c", script, timeout_s=TIMEOUT_S)
     return 10 - output.count(" 1 received")
+
+
+def expire_probes(lab: Lab) -> None:
+    """Make the NATs forget the probes of their hosts, as they do after half a minute.
+
+    Until then a visitor's data port clashes with a resident's at the servers, but not at peers.
+    Linux then shows them different ports, like a symmetric NAT, and only the relay may work.
+    """
+    for router in lab.plan.routers:
+        with Namespace(router.netns).entered(), Conntrack() as conntrack:
+            for entry in list(conntrack.dump_entries()):
+                flow = entry.tuple_orig
+                if flow.dport == CONTROL_PORT and flow.sport == DATA_PORT:
+                    conntrack.entry("del", tuple_orig=flow)
 
 
 def counter(lab: Lab, agent: AgentEntry, name: str) -> int:
@@ -125,6 +142,7 @@ async def test_hosts_move_to_other_nats_and_back(
         async with flowing(caller, other) as record:
             before = handshake(caller, other)
             moves = counter(lab, other, "tunnel_event_moved")
+            await asyncio.to_thread(expire_probes, lab)
             async with nats.visiting(lab, visits):
                 await steady(record)
                 await wait_for_path(caller, other, away)

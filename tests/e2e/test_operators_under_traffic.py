@@ -56,6 +56,12 @@ def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
         try:
             shown = json.loads(lab.wgmap("peer", "show", "renamed", "--json", server=second))
             assert shown["registered"]
+            wait_until(
+                lambda: any(
+                    peer["name"] == "renamed" for peer in lab.agent_status(source)["peers"]
+                ),
+                "the subscriber shows the new name",
+            )
         finally:
             lab.wgmap("peer", "set", "renamed", "--name", target.name, server=second)
     lab.forget(source, target)

@@ -13,7 +13,8 @@ from contextlib import contextmanager
 import pytest
 
 from support.lab import Lab
-from support.lanes import slow
+from support.netns import Namespace
+from support.overlay import is_up
 from support.processes.reconfigure import restart
 from support.waiting import eventually, wait_until
 from wgmap.addresses import Endpoint, IPAddress
@@ -26,7 +27,7 @@ from wgmap_chaos.workloads.flow import OneWayFlow
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
-DELAYS_MS = (20, *slow(0))
+DELAYS_MS = (20, 0)
 NEVER = 1 << 20  # packets: more than a test sends
 MAP_NOTIFY = "meta l4proto udp udp dport 4342 @th,64,4 4"
 ONE_WAY = 1200  # packets, 100 a second: WireGuard answers data within 10 s
@@ -42,7 +43,8 @@ def deaf(agent: AgentEntry) -> Iterator[None]:
     """Drop an agent's incoming notifications and data packets, but not the lookup replies."""
     pushes = Loss(agent.netns, agent.control_interface, MAP_NOTIFY, NEVER)
     data = Loss(agent.netns, agent.underlay_port, f"udp dport {DATA_PORT}", NEVER)
-    with losing(pushes, data):
+    relayed = Loss(agent.netns, agent.control_interface, f"udp dport {DATA_PORT}", NEVER)
+    with losing(pushes, data, relayed):
         yield
 
 
@@ -69,6 +71,7 @@ def pair(lab: Lab) -> tuple[AgentEntry, AgentEntry]:
     return source, target
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", DELAYS_MS)
 async def test_a_one_way_flow_is_left_alone(
     lab: Lab, pair: tuple[AgentEntry, AgentEntry], delay_ms: int
@@ -80,7 +83,7 @@ async def test_a_one_way_flow_is_left_alone(
             await eventually(lambda: len(flow.record.echoed) > ONE_WAY, "the flow continues")
         after = counters(lab, source)
     grown = {name: after.get(name, 0) - before.get(name, 0) for name in (*before, *after)}
-    for name in ("handshake_resets_data", "tunnel_event_lost"):
+    for name in ("handshake_resets_data", "handshake_resets_alone", "tunnel_event_lost"):
         assert not grown.get(name), name
     assert set(range(ONE_WAY)).difference(flow.record.echoed) == set()
 
@@ -167,7 +170,7 @@ async def test_a_withdrawal_that_nobody_announced_is_found(
                     await asyncio.to_thread(
                         wait_until, lambda: gone not in eids(lab, source), "it is gone"
                     )
-        assert str(first) not in lab.run(source.netns, "ip", "route", "show", "proto", "87")
+        wait_until(lambda: not is_up(Namespace(source.netns), str(first)), "it left the up set")
     finally:
         lab.wgmap("peer", "set", target.name, "--prefix", gone, "--prefix", f"{second}/128")
         restart(lab, [target.name])

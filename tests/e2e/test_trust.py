@@ -1,8 +1,9 @@
-"""Attacks by an enrolled agent and by an underlay neighbour fail.
+"""Attacks by an enrolled agent, an underlay neighbour and a local user fail.
 
 Each test has a control, which shows that the legitimate form of the same attempt succeeds.
 """
 
+import itertools
 import json
 import select
 import socket
@@ -33,6 +34,9 @@ from wgmap_chaos.lab.namespace import socket_in
 pytestmark = pytest.mark.netns
 
 FORGED_KEY = bytes(range(32))
+IP_FREEBIND = 15  # linux/in.h; it requires no privilege
+# The tests share a lab, and each registration needs a greater nonce than its agent has reached.
+NONCES = itertools.count(1 << 40, 1 << 20)
 
 
 def control_socket(agent: AgentEntry) -> socket.socket:
@@ -69,22 +73,27 @@ def forged_record(eid: IPAddress, address: IPAddress) -> Record:
     return Record(Eid(host_prefix(eid)), (at,), ttl_minutes=60, authoritative=True, version=4000)
 
 
+def register_own_prefixes(agent: AgentEntry, server: ServerEntry) -> None:
+    """Register an agent's mappings again with a new nonce, and wait until that is committed."""
+    with control_socket(agent) as sender:
+        own = exchange(sender, server, request(agent.eids[0], agent, next(NONCES)))
+        assert isinstance(own, MapReply), "the control tunnel carries the hostile program"
+        same = tuple(
+            Record(r.eid, r.locators, ttl_minutes=r.ttl_minutes) for r in own.records if r.locators
+        )
+        assert isinstance(exchange(sender, server, MapRegister(next(NONCES), same)), MapNotify)
+
+
 def test_an_agent_registers_its_own_prefix_and_no_others(lab: Lab) -> None:
     thief = lab.file.agents[0]
     victim = lab.file.agents[1]
     server = lab.file.servers[0]
     before = lab.resolve(victim.eids[0])
     with control_socket(thief) as sender:
-        own = exchange(sender, server, request(thief.eids[0], thief, 11))
-        assert isinstance(own, MapReply), "the control tunnel carries the hostile program"
-        nonce = 1 << 40
-        stolen = MapRegister(nonce, (forged_record(victim.eids[0], thief.underlay[0]),))
+        stolen = MapRegister(next(NONCES), (forged_record(victim.eids[0], thief.underlay[0]),))
         assert exchange(sender, server, stolen, wait_s=2) is None
-        same = tuple(
-            Record(r.eid, r.locators, ttl_minutes=r.ttl_minutes) for r in own.records if r.locators
-        )
-        # The control: its own prefixes, in the same way, are acknowledged.
-        assert isinstance(exchange(sender, server, MapRegister(nonce, same)), MapNotify)
+    # The control: its own prefixes, in the same way, are acknowledged.
+    register_own_prefixes(thief, server)
     after = lab.resolve(victim.eids[0])
     assert (after["key"], after["version"]) == (before["key"], before["version"])
 
@@ -143,6 +152,30 @@ def test_a_neighbour_that_forges_a_servers_address_cannot_push(lab: Lab) -> None
     for _ in range(3):
         send_frame(neighbour.netns, neighbour.underlay_port, udp6_frame(macs, forged, target, push))
     assert_refused(lab, victim, third)
+
+
+def test_a_local_user_of_a_server_cannot_register_for_a_peer(lab: Lab) -> None:
+    server = lab.file.servers[0]
+    victim = lab.file.agents[1]
+    before = lab.resolve(victim.eids[0])
+    # Every peer may register its control address, so only the source address is forged.
+    record = forged_record(victim.eids[0], victim.control)
+    register = encode(MapRegister(1 << 62, (record,)))
+    with (
+        socket_in(server.netns, socket.AF_INET6) as forger,
+        socket_in(server.netns, socket.AF_INET6) as witness,
+    ):
+        witness.bind((str(server.control), LISP_PORT + 1))
+        forger.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+        forger.bind((str(victim.control), 0))
+        for port in (LISP_PORT, LISP_PORT + 1):
+            forger.sendto(register, (str(server.control), port))
+        # The control: Linux delivers such packets to a socket that is bound to an address only.
+        assert select.select([witness], [], [], TIMEOUT_S)[0]
+    # The server commits in order, so the forgery would be committed before this registration.
+    register_own_prefixes(lab.file.agents[0], server)
+    after = lab.resolve(victim.eids[0])
+    assert (after["key"], after["version"]) == (before["key"], before["version"])
 
 
 def assert_refused(lab: Lab, victim: AgentEntry, third: AgentEntry) -> None:

@@ -28,32 +28,32 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
     with browser() as window, proxied(first.admin_socket) as proxy:
         window.open(proxy.address)
         window.says("#health", "healthy")
-        assert len(window.all(".server")) == 3
+        assert window.count(".server") == 3
         for pid in last.pids.values():
             assert pid is not None
             os.kill(pid, signal.SIGKILL)
-        window.one(f".server.unreachable[data-server={last.name}]")
+        window.wait_for(f".server.unreachable[data-server={last.name}]")
         window.says("#health", "degraded")
         _revoke(window, "a4")
         window.says("dialog .outcome", f"not yet confirmed by {last.name}")
-        window.one("dialog .actions button:last-child").click()
+        window.click("dialog .actions button:last-child")
         source = own_lab.file.agents[0]
         target = own_lab.file.agents[3]
         assert own_lab.ping(source, target) is None
-        window.driver.execute_script("location.hash = 'contacts'")
+        window.go("contacts")
         window.says("#sources", f"Incomplete: {last.name} did not respond")
-        assert not window.all('.map [data-pair="a1 a2"]')
-        window.driver.execute_script("location.hash = 'cluster'")
+        assert not window.count('.map [data-pair="a1 a2"]')
+        window.go("cluster")
         contacts = '[data-chart="peer_notification_p99_s"]'
         window.says(f"{contacts} footer", "nothing yet")
-        window.driver.execute_script("location.hash = 'contacts'")
+        window.go("contacts")
         assert own_lab.ping(source, own_lab.file.agents[1]) is not None
-        window.one('.map [data-pair="a1 a2"].new.acknowledged')
+        window.wait_for('.map [data-pair="a1 a2"].new.acknowledged')
         # Each server charts only its own notifications, and a1 may ask any of them.
         asked = wait_until(lambda: _notifier(own_lab), "a server has timed the notification")
         with proxied(asked.admin_socket) as other:
             window.open(other.address)
-            window.one(f'{contacts} .dots[d^="M"], {contacts} .line[d*="L"]')
+            window.wait_for(f'{contacts} .dots[d^="M"], {contacts} .line[d*="L"]')
             window.says(f"{contacts} footer", "top")
             chaos(own_lab.directory, "start-servers", last.name)
             window.says("#health", "healthy")
@@ -68,7 +68,7 @@ def _notifier(lab: Lab) -> ServerEntry | None:
 
 
 def _revoke(window: Browser, name: str) -> None:
-    window.driver.execute_script("location.hash = 'peers'")
-    window.one(f'tr[data-key="{name}"]').click()
-    window.one("#revoke").click()
-    window.keys(f"{name}\ue007")
+    window.go("peers")
+    window.click(f'tr[data-key="{name}"]')
+    window.click("#revoke")
+    window.type("#sure", f"{name}\ue007")

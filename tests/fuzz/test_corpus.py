@@ -17,6 +17,10 @@ SIEGES = Path(__file__).parent / "hostile"
 REACHES = {
     "early-packet": "delivered",
     "early-packet-with-a-foreign-source": "known",
+    "stolen-cookie": "registration.endpoints_rejected",
+    "expired-cookie": "registration.endpoints_rejected",
+    "redirected-cookie": "registration.endpoints_rejected",
+    "guessed-cookie": "registration.endpoints_rejected",
     "foreign-key": "rejected.data_key_taken",
     "foreign-prefix": "rejected.not_owner",
     "join": "joined",

@@ -11,6 +11,7 @@ import pytest
 
 from support.builders.admin_cluster import WGMAP, Ended
 from support.fakes.responder import register
+from support.lanes import slow
 from support.processes.replica import ReplicaProcess
 from support.waiting import TIMEOUT_S
 from wgmap.errors import ExitCode
@@ -172,6 +173,7 @@ async def _restoring(replica: ReplicaProcess) -> None:
                 return
 
 
+@pytest.mark.slow
 async def test_a_reader_that_stops_does_not_stop_the_server(tmp_path: Path) -> None:
     async with server(tmp_path / "ms1") as replica:
         await good(replica, "peer", "import", inventory(tmp_path / "peers.jsonl", 3000))
@@ -189,7 +191,7 @@ async def test_a_reader_that_stops_does_not_stop_the_server(tmp_path: Path) -> N
                 pass
 
 
-@pytest.mark.parametrize("instance", ["0", "9"])
+@pytest.mark.parametrize("instance", ["9", *slow("0")])
 async def test_instances_over_a_real_log(tmp_path: Path, instance: str) -> None:
     async with server(tmp_path / "ms1") as replica:
         await good(replica, "instance", "set", instance, "--overlay", "172.16.0.0/12")
@@ -201,6 +203,7 @@ async def test_instances_over_a_real_log(tmp_path: Path, instance: str) -> None:
         assert overlays[instance] == ["172.16.0.0/12"]
 
 
+@pytest.mark.slow
 async def test_tags_from_the_command_line_survive_a_restore(tmp_path: Path) -> None:
     file = tmp_path / "peers.jsonl"
     lines = [

@@ -17,10 +17,18 @@ from support.builders.raft_cluster import (
     loopback_members,
 )
 from support.waiting import TIMEOUT_S, eventually
-from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, LogError, Member, Outcome, RefusedError
+from wgmap_cluster.log.interface import (
+    MAX_COMMAND_BYTES,
+    Cause,
+    LogError,
+    Member,
+    Outcome,
+    Refusal,
+    RefusedError,
+)
 from wgmap_cluster.log.raft.disk import Disk, OutFile
 from wgmap_cluster.log.raft.log import RaftLog
-from wgmap_cluster.log.raft.transport import MeshTransport
+from wgmap_cluster.log.raft.transport import REFUSAL_PREFIX, MeshTransport
 
 
 @pytest.fixture
@@ -151,6 +159,37 @@ async def test_a_command_has_a_size_limit(three: Cluster) -> None:
     assert {proposal.outcome for proposal in done} == {Outcome.APPLIED}
 
 
+@pytest.mark.parametrize("name", ["ms1", "ms3"], ids=["it listens", "it dials"])
+async def test_both_ends_know_that_a_disk_was_wiped(three: Cluster, name: str) -> None:
+    witness = three.logs["ms2"]
+    await eventually(lambda: witness.status().others[name].connected)
+    await three.stop(name)
+    for file in (three.base / name).iterdir():
+        file.unlink()
+    await three.start(name)
+    wiped = Refusal(Cause.WIPED, name)
+    await eventually(lambda: witness.status().others[name].refusal == wiped)
+    await eventually(lambda: three.logs[name].status().others["ms2"].refusal == wiped)
+
+
+async def test_a_removed_server_knows_it_until_it_is_added_again(three: Cluster) -> None:
+    leader = await three.leader()
+    member = next(member for member in three.members if three.logs[member.name] is not leader)
+    name = member.name
+    await three.settled()
+    assert (await leader.remove_member(name)).outcome is Outcome.APPLIED
+    await eventually(lambda: three.logs[name].status().removed)
+    await three.stop(name)
+    await three.start(name)
+    assert [other for other, log in three.logs.items() if log.status().removed] == [name]
+    assert (await leader.add_member(member)).outcome is Outcome.APPLIED
+    assert await three.logs[name].read_barrier() is not None
+    assert not three.logs[name].status().removed
+    await three.stop(name)
+    await three.start(name)
+    assert not three.logs[name].status().removed
+
+
 async def test_a_server_with_a_wiped_disk_comes_back_only_as_a_new_one(
     three: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -170,6 +209,7 @@ async def test_a_server_with_a_wiped_disk_comes_back_only_as_a_new_one(
     assert (await three.logs[other].add_member(member)).outcome is Outcome.APPLIED
     await three.settled()
     assert three.machines[name].commands == [b"kept"]
+    assert not three.logs[name].status().removed, "it has only replayed its predecessor's removal"
 
 
 async def test_figures_tell_what_the_log_does(three: Cluster) -> None:
@@ -242,19 +282,19 @@ async def test_leadership_goes_to_the_server_that_is_named(three: Cluster) -> No
 
 
 @pytest.mark.parametrize(
-    ("versions", "further", "talks"),
+    ("versions", "further", "talks", "too_old"),
     [
-        ([1, 1], [], True),
-        ([1, 2], [], True),  # a later version that still speaks to ours
-        ([1, 7], ["what it adds"], True),
-        ([2, 3], [], False),
-        ([0, 0], [], False),
-        (1, [], False),
-        (["1", "1"], [], False),
+        ([1, 1], [], True, None),
+        ([1, 2], [], True, None),  # a later version that still speaks to ours
+        ([1, 7], ["what it adds"], True, None),
+        ([2, 3], [], False, "ms1"),
+        ([0, 0], [], False, "ms2"),
+        (1, [], False, None),
+        (["1", "1"], [], False, None),
     ],
 )
 async def test_servers_of_two_versions_talk_where_there_is_one_that_both_read(
-    versions: object, further: list[object], talks: bool, tmp_path: Path
+    versions: object, further: list[object], talks: bool, too_old: str | None, tmp_path: Path
 ) -> None:
     """During a rolling upgrade, either server may have the later version."""
     own, other = loopback_members(2)
@@ -266,8 +306,11 @@ async def test_servers_of_two_versions_talk_where_there_is_one_that_both_read(
     writer.write(len(hello).to_bytes(4, "little") + hello)
     answered = b""
     with contextlib.suppress(ConnectionError):
-        answered = await asyncio.wait_for(reader.read(4), TIMEOUT_S)
-    assert bool(answered) == talks
+        answered = await asyncio.wait_for(reader.read(100), TIMEOUT_S)
+    assert (b"wgmap-raft" in answered) == talks
+    assert (REFUSAL_PREFIX in answered) == (too_old is not None)
+    refusal = None if too_old is None else Refusal(Cause.TOO_OLD, too_old)
+    assert log.status().others[other.name].refusal == refusal
     assert log.status().others[other.name].connected == talks
     writer.close()
     await log.stop()

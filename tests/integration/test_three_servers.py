@@ -18,6 +18,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.peers import Enrolment, Import, PeerChange
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.api.route import Pieces
+from wgmap_cluster.admin.backup import Head, read
 from wgmap_cluster.log.interface import Outcome
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.state.commands import Origin, encode
@@ -151,11 +152,14 @@ async def test_a_follower_without_a_quorum_reports_no_leader(trio: Trio) -> None
     )
 
 
-async def test_no_backup_without_a_quorum(trio: Trio) -> None:
+async def test_a_backup_without_a_quorum_is_not_confirmed(trio: Trio) -> None:
     last = await trio.follower()
+    await imported(trio, last, 3)
     await trio.stop(*(name for name in list(trio.logs) if name != last))
-    with pytest.raises(UnavailableError, match="quorum"):
-        await backup_of(trio.apis[last])
+    pieces = await backup_of(trio.apis[last])
+    head, *_ = read(pieces)
+    assert isinstance(head, Head)
+    assert (head.confirmed, head.index) == (False, trio.machines[last].index)
 
 
 # Six servers share one process, which is slow on a busy machine.

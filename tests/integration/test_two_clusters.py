@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from support.builders.raft_cluster import loopback_members
 from support.builders.state_machine import bootstrap
 from support.waiting import TIMEOUT_S, eventually
-from wgmap_cluster.log.interface import LogError, Member, Outcome
+from wgmap_cluster.log.interface import Cause, LogError, Member, Outcome, Refusal
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.replica.identity import FILE, ClusterIdentity
 from wgmap_cluster.state.commands import encode
@@ -56,6 +56,9 @@ async def test_servers_of_two_clusters_never_connect(
         stack.push_async_callback(back.stop)
         await eventually(lambda: caplog.text.count("ms3 belongs to another cluster") > 3)
         assert not any(log.status().others["ms3"].connected for log in new)
+        foreign = Refusal(Cause.OTHER_CLUSTER, "ms3")
+        await eventually(lambda: new[0].status().others["ms3"].refusal == foreign)
+        await eventually(lambda: back.status().others["ms1"].refusal == foreign)
         assert (await new[0].propose(b"\1still there", TIMEOUT_S)).outcome is Outcome.APPLIED
         await back.stop()
         fresh, machine = await start("ms3", members, tmp_path / "new" / "ms3")

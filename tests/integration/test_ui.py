@@ -24,13 +24,14 @@ return performance.getEntriesByType("resource")
   .map((entry) => entry.decodedBodySize);
 """
 ESCAPE = "\ue00c"
+SEARCH = "input[type=search]"
 INSECURE = "--ignore-certificate-errors"  # The certificate is self-signed.
 SHUT_MEANWHILE = """
-    const [how, name, done] = arguments;
-    import("./panel.js").then((panel) => {
+    const [how, name] = arguments;
+    return import("./panel.js").then((panel) => {
         const read = panel[how](name);
         panel.close();
-        read.then(done);
+        return read;
     });
 """
 ENROL = ("peer", "add", "a1", "--prefix", "10.66.1.0/24", "--control-address", "127.0.0.31")
@@ -58,7 +59,7 @@ class UiServer:
 def leave_search(window: Browser) -> None:
     """Empty the field and leave it, as Esc does."""
     window.keys(ESCAPE)
-    window.driver.execute_script("document.activeElement.blur()")
+    window.run("document.activeElement.blur()")
 
 
 @contextmanager
@@ -89,7 +90,9 @@ def opened(window: Browser, folder: Path, peers: int, *options: str) -> Iterator
         try:
             window.troubles()
             window.open(proxy.address)
-            window.one(".server")
+            window.wait_for(".server")
+            # The page loads past events after it has subscribed, so it misses no later change.
+            window.wait_for(".timeline [data-event]")
             yield server
             troubles = [each for each in window.troubles() if " 403 " not in each]
             assert not troubles
@@ -97,111 +100,135 @@ def opened(window: Browser, folder: Path, peers: int, *options: str) -> Iterator
             window.open("about:blank")  # Its polling would log errors in the next test.
 
 
-def go(window: Browser, view: str) -> None:
-    window.driver.execute_script("location.hash = arguments[0]", view)
-    window.one(f'nav a[data-view="{view}"][aria-current]')
-
-
 def search(window: Browser, text: str) -> None:
+    """Type into the empty search field."""
     window.keys("/")
-    window.until(lambda: window.driver.switch_to.active_element.tag_name == "input", "search")
-    window.driver.switch_to.active_element.clear()
+    window.wait_for_focus(SEARCH)
     window.keys(text)
+
+
+def wait_for_count(window: Browser, count: str) -> None:
+    """Wait for exactly this count: "1 peer" is also a part of "11 peers"."""
+    window.until(lambda: window.text("#count") == count, count)
+
+
+def wait_for_value(window: Browser, selector: str, value: str) -> None:
+    """Wait until an input field holds this value."""
+    script = "return document.querySelector(arguments[0]).value"
+    window.until(lambda: window.run(script, selector) == value, f"{selector}: {value}")
+
+
+def row(key: str) -> str:
+    """Return the selector of a table's row."""
+    return f'tr[data-key="{key}"]'
+
+
+def open_berlin(window: Browser) -> None:
+    """Find cpe-berlin-01 and open its panel, with the keyboard alone."""
+    window.go("peers")
+    search(window, "berlin")
+    wait_for_count(window, "1 peer")
+    window.keys("\ue015\ue007")  # down to the row, and open it
+    window.says("#panel h1", "cpe-berlin-01")
 
 
 def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, MANY) as server:
         window.says('[data-chart="peer_notification_p99_s"] h3', "Peer notification, p99 and p50")
-        go(window, "peers")
-        window.says("#count", "100,005 peers")
-        assert len(window.all("tbody tr")) <= 200
-        sizes = window.driver.execute_script(PEER_ANSWER_SIZES)
+        window.go("peers")
+        wait_for_count(window, "100,005 peers")
+        assert window.count("tbody tr") <= 200
+        sizes = window.until(lambda: window.run(PEER_ANSWER_SIZES), "the sizes of the answers")
         assert 0 < max(sizes) < MANY * 2, "the page loads some rows, and never the whole list"
-        for text, count in (
-            ("cpe-099999", "1 peer"),
-            ("10.65.134.159", "1 peer"),
-            ("xyz", "0 peers"),
-        ):
+        for text in ("cpe-099999", "10.65.134.159"):
             search(window, text)
-            window.says("#count", count)
+            wait_for_count(window, "1 peer")
+            window.wait_for(row("cpe-099999"))
             leave_search(window)
+            wait_for_count(window, "100,005 peers")
+        search(window, "xyz")
+        wait_for_count(window, "0 peers")
         window.says(".empty", "No peers like that")
-        go(window, "mappings")
+        leave_search(window)
+        window.go("mappings")
         search(window, "192.0.2.22")
-        window.says("#count", "1 mapping")
+        wait_for_count(window, "1 mapping")
         window.says("tbody tr", "cpe-hamburg-02")
         server.do("enrol new-one 77")
-        go(window, "peers")
+        window.go("peers")
         search(window, "new-")
-        window.says("#count", "1 peer")
+        wait_for_count(window, "1 peer")
 
 
 def test_rows_come_as_one_scrolls(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 1000):
-        go(window, "peers")
-        window.until(lambda: len(window.all("tbody tr")) >= 60, "a page")
-        window.driver.execute_script("scrollTo(0, document.body.scrollHeight)")
-        window.until(lambda: len(window.all("tbody tr")) >= 120, "the next page")
-        names = [row.get_attribute("data-key") for row in window.all("tbody tr")[:120]]
-        assert names == sorted(names, key=str)
-
-
-def focus(window: Browser) -> str:
-    """Return the key of the focused row, or the tag of any other focused element."""
-    script = "return document.activeElement.dataset.key ?? document.activeElement.tagName"
-    key: str = window.driver.execute_script(script)
-    return key
+        window.go("peers")
+        window.until(lambda: window.count("tbody tr") >= 60, "a page")
+        window.run("scrollTo(0, document.body.scrollHeight)")
+        window.until(lambda: window.count("tbody tr") >= 120, "the next page")
+        names = window.attributes("tbody tr", "data-key")
+        assert names == sorted(set(names))
 
 
 def test_tags_are_shown_and_found(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5) as server:
-        go(window, "peers")
-        window.says("#count", "10 peers")
+        window.go("peers")
+        wait_for_count(window, "10 peers")
         server.do("tag router-office site=berlin")
-        window.one("input[type=search]").send_keys("site=ber")
-        window.says("#count", "1 peer")
-        window.says("tr[data-key=router-office]", "site=berlin")
-        window.one("tr[data-key=router-office]").click()
+        window.type(SEARCH, "site=ber")
+        wait_for_count(window, "1 peer")
+        window.says(row("router-office"), "site=berlin")
+        window.click(row("router-office"))
         window.says("#panel .facts", "site=berlin")
+
+
+def test_a_click_is_not_lost_while_the_list_changes(window: Browser, tmp_path: Path) -> None:
+    with opened(window, tmp_path, 5) as server:
+        window.go("peers")
+        wait_for_count(window, "10 peers")
+        with window.mouse_down(row("cpe-berlin-01")):
+            server.do("enrol the-last-one 77")
+            wait_for_count(window, "11 peers")
+        window.says("#panel h1", "cpe-berlin-01")
 
 
 def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5) as server:
-        go(window, "peers")
-        window.says("#count", "10 peers")
-        window.driver.execute_script("document.querySelector('tr[data-key=router-office]').focus()")
+        window.go("peers")
+        wait_for_count(window, "10 peers")
+        window.run("document.querySelector('tr[data-key=router-office]').focus()")
         server.do("enrol another-one 77")
-        window.says("#count", "11 peers")
-        assert focus(window) == "router-office"
+        wait_for_count(window, "11 peers")
+        window.wait_for_focus(row("router-office"))
         window.keys("\ue007")
         window.says("#panel h1", "router-office")
         server.do("enrol one-more 78")
-        window.says("#count", "12 peers")
+        wait_for_count(window, "12 peers")
         window.keys(ESCAPE)
-        window.until(lambda: not window.one("#panel").is_displayed() or None, "the panel shuts")
-        assert focus(window) == "router-office"
+        window.until(lambda: not window.is_displayed("#panel"), "the panel shuts")
+        window.wait_for_focus(row("router-office"))
         window.keys("k")
-        assert focus(window) == "one-more"
-        go(window, "contacts")
-        pair = window.one("tr[data-key]").get_attribute("data-key")
-        window.driver.execute_script("document.querySelector('tr[data-key]').focus()")
+        window.wait_for_focus(row("one-more"))
+        window.go("contacts")
+        pair = window.attribute("tr[data-key]", "data-key")
+        window.run("document.querySelector('tr[data-key]').focus()")
         server.do("tell one-more another-one acknowledged")
-        window.one('tr[data-key="one-more another-one"]')
-        assert focus(window) == pair
+        window.wait_for('tr[data-key="one-more another-one"]')
+        window.wait_for_focus(row(pair))
         window.keys("k")
-        assert focus(window) == "one-more another-one", "the newest is above it"
+        window.wait_for_focus(row("one-more another-one"))  # The newest is above it.
 
 
 def test_a_server_is_lost_and_found(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50) as server:
         window.says("#health", "healthy")
         server.do("lose ms3")
-        window.one(".server.unreachable[data-server=ms3]")
+        window.wait_for(".server.unreachable[data-server=ms3]")
         window.says("h1", "ms3 is unreachable; cluster tolerates no further failure.")
-        window.one('.timeline [data-event="unreachable"]')
+        window.wait_for('.timeline [data-event="unreachable"]')
         server.do("hear ms3")
         window.says("#health", "healthy")
-        window.one('.timeline [data-event="reachable"]')
+        window.wait_for('.timeline [data-event="reachable"]')
 
 
 def test_the_hour_is_asked_for_once_and_then_what_is_new(window: Browser, tmp_path: Path) -> None:
@@ -212,61 +239,58 @@ def test_the_hour_is_asked_for_once_and_then_what_is_new(window: Browser, tmp_pa
     """
     line = '[data-chart="lookups_per_s"] .line'
     with opened(window, tmp_path, 5):
-        window.until(lambda: window.driver.execute_script(sizes) or None, "one more look")
-        assert max(window.driver.execute_script(sizes)) < 2000, "some samples, not 720"
-        drawn = window.one(line).get_attribute("d")
-        assert drawn is not None
+        answers = window.until(lambda: window.run(sizes), "one more look")
+        # A sample has about 300 bytes, and a slow machine collects several between two requests.
+        assert max(answers) < 20_000, "some samples, not 720"
+        drawn = window.attribute(line, "d")
         assert drawn.count("L") > 100, "the hour is still there"
 
 
 def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50):
-        go(window, "peers")
-        search(window, "berlin")
-        window.says("#count", "1 peer")
-        window.keys("\ue015\ue007")  # down to the row, and open it
-        window.says("#panel h1", "cpe-berlin-01")
-        window.one("#revoke").click()
-        button = window.one("dialog button.sure")
-        assert not button.is_enabled()
+        open_berlin(window)
+        window.click("#revoke")
+        window.wait_for_focus("#sure")
+        assert window.count("dialog button.sure:disabled")
         window.keys("cpe-berlin")
-        assert not button.is_enabled()
+        wait_for_value(window, "#sure", "cpe-berlin")
+        assert window.count("dialog button.sure:disabled")
         window.keys("-01")
-        assert button.is_enabled()
-        button.click()
+        window.click("dialog button.sure")
         window.says("dialog .outcome", "confirmed by ms1, ms2, ms3")
-        window.one("dialog .actions button:last-child").click()
+        window.click("dialog .actions button:last-child")
         window.says("#panel .chip", "revoked")
-        assert not window.all("#revoke")
+        assert not window.count("#revoke")
         for how in ("changed", "open"):
-            window.driver.execute_async_script(SHUT_MEANWHILE, how, "cpe-berlin-01")
-            assert not window.one("#panel").is_displayed(), "what is read does not open it again"
+            window.run(SHUT_MEANWHILE, how, "cpe-berlin-01")
+            assert not window.is_displayed("#panel"), "what is read does not open it again"
+        window.wait_for_focus(row("cpe-berlin-01"))
         window.keys("\ue007")
         window.says("#panel .chip", "revoked")
         window.keys(ESCAPE)
-        window.until(lambda: not window.one("#panel").is_displayed() or None, "the panel shuts")
+        window.until(lambda: not window.is_displayed("#panel"), "the panel shuts")
         window.says("tbody tr .chip", "revoked")
-        go(window, "activity")
-        window.one('.timeline [data-event="revoked"]')
+        window.go("activity")
+        window.wait_for('.timeline [data-event="revoked"]')
         window.keys("t")
-        window.one('html[data-theme="dark"]')
+        window.wait_for('html[data-theme="dark"]')
         window.keys("t")
 
 
 def test_contacts_are_a_live_map(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50) as server:
-        go(window, "contacts")
-        window.one('.map [data-peer="router-office"]')
+        window.go("contacts")
+        window.wait_for('.map [data-peer="router-office"]')
         window.says("#sources", "Incomplete: ms2, ms3 did not respond.")
         pair = '.map [data-pair="cpe-000044 cpe-berlin-01"]'
-        assert not window.all(pair)
+        assert not window.count(pair)
         server.do("tell cpe-berlin-01 cpe-000044 acknowledged")
         server.do("tell cpe-000044 cpe-berlin-01 pending")
-        window.one(f"{pair}.new.pending")
+        window.wait_for(f"{pair}.new.pending")
         window.says('tr[data-key="cpe-000044 cpe-berlin-01"]', "not acknowledged yet")
         search(window, "cpe-berlin-01")
-        window.until(lambda: not window.all('[data-peer="router-office"]') or None, "its own alone")
-        window.one(pair)
+        window.wait_for_no('[data-peer="router-office"]')
+        window.wait_for(pair)
         leave_search(window)
         search(window, "nobody")
         window.says(".map .empty", "No notifications to or about nobody")
@@ -274,16 +298,16 @@ def test_contacts_are_a_live_map(window: Browser, tmp_path: Path) -> None:
 
 def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50):
-        go(window, "peers")
-        window.one('tr[data-key="router-office"]').click()
-        window.one("#contacts").click()
-        go(window, "contacts")
-        window.one('.map [data-peer="router-office"]')
-        assert window.one("input[type=search]").get_attribute("value") == "router-office"
-        others = [node.get_attribute("data-peer") for node in window.all(".map .node")]
+        window.go("peers")
+        window.click('tr[data-key="router-office"]')
+        window.click("#contacts")
+        window.go("contacts")
+        window.wait_for('.map [data-peer="router-office"]')
+        wait_for_value(window, SEARCH, "router-office")
+        others = window.attributes(".map .node", "data-peer")
         assert "backup-vault" not in others
         window.keys(ESCAPE)
-        window.driver.execute_script(
+        window.run(
             "document.querySelector('[data-peer=router-office]').dispatchEvent(new Event('click'))"
         )
         window.says("#panel h1", "router-office")
@@ -291,34 +315,27 @@ def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Pat
 
 def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
-        go(window, "peers")
-        search(window, "berlin")
-        window.says("#count", "1 peer")
-        window.keys("\ue015\ue007")
-        window.one("#revoke").click()
-        window.keys("cpe-berlin-01\ue007")
+        open_berlin(window)
+        window.click("#revoke")
+        window.type("#sure", "cpe-berlin-01\ue007")
         window.says("dialog .outcome.bad", "needs the role operate")
 
 
 def test_the_link_works_once_and_the_tab_survives_a_reload(window: Browser, tmp_path: Path) -> None:
     socket = tmp_path / "admin.sock"
-    driver = window.driver
     with ui_server(socket, 5), proxied(socket) as proxy:
-        first_tab = driver.current_window_handle
         try:
             window.open(proxy.address)
             window.says("#health", "healthy")
-            assert proxy.code not in driver.current_url
-            assert not driver.get_cookies(), "other ports of the host would get them"
-            driver.refresh()
+            assert proxy.code not in window.address()
+            assert not window.cookies(), "other ports of the host would get them"
+            window.reload()
             window.says("#health", "healthy")
-            driver.switch_to.new_window("tab")
-            window.open(proxy.address)
-            window.says("dialog[open]", "This link is no longer valid")
-            assert not window.all(".server")
-            driver.close()
+            with window.new_tab():
+                window.open(proxy.address)
+                window.says("dialog[open]", "This link is no longer valid")
+                assert not window.count(".server")
         finally:
-            driver.switch_to.window(first_tab)
             window.open("about:blank")
 
 
@@ -332,8 +349,9 @@ def test_a_new_link_for_the_same_port_works_in_the_old_tab(window: Browser, tmp_
             with proxied(socket, "--port", str(urlsplit(old.address).port)) as new:
                 window.says("dialog[open]", "This link is no longer valid")
                 window.open(new.address)
+                window.wait_for_no("dialog[open]")  # The old page may still say "healthy".
                 window.says("#health", "healthy")
-                assert not window.all("dialog[open]")
+                assert not window.count("dialog[open]")
         finally:
             window.open("about:blank")
 
@@ -341,30 +359,36 @@ def test_a_new_link_for_the_same_port_works_in_the_old_tab(window: Browser, tmp_
 def test_on_a_phone(tmp_path: Path) -> None:
     with browser(500, 900) as window:
         size = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
-        window.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+        window.devtools("Emulation.setDeviceMetricsOverride", size)
         with opened(window, tmp_path, 500):
-            for view in ("cluster", "peers", "mappings", "contacts", "activity"):
-                go(window, view)
-                window.one("h1")
+            for view, content in (
+                ("cluster", ".line"),
+                ("peers", "tbody tr"),
+                ("mappings", "tbody tr"),
+                ("contacts", "tbody tr"),
+                ("activity", ".line"),
+            ):
+                window.go(view)
+                window.wait_for(content)
                 wide = "return document.documentElement.scrollWidth"
-                assert window.driver.execute_script(wide) <= 390, view
+                assert window.run(wide) <= 390, view
 
 
 def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
     with serving(tmp_path, Role.READ) as api, browser(1280, 900, INSECURE) as window:
         assert wgmap(["--socket", str(tmp_path / "admin.sock"), *ENROL]) == 0
         window.open(api.url)
-        window.one("dialog[open] #token").send_keys(ESCAPE)  # it is asked for again
-        window.one("dialog[open] #token").send_keys("wrong\ue007")
-        window.one("dialog[open] #token").send_keys(api.token + "\ue007")
+        window.type("dialog[open] #token", ESCAPE)  # it is asked for again
+        window.type("dialog[open] #token", "wrong\ue007")
+        window.type("dialog[open] #token", api.token + "\ue007")
         window.says("#health", "healthy")
-        window.one(".server[data-server=ms1]")
-        go(window, "peers")
-        window.one("tbody tr").click()
-        window.one("#revoke").click()
-        window.keys("a1\ue007")
+        window.wait_for(".server[data-server=ms1]")
+        window.go("peers")
+        window.click("tbody tr")
+        window.click("#revoke")
+        window.type("#sure", "a1\ue007")
         window.says("dialog .outcome.bad", "needs the role operate")
-        assert api.token not in window.driver.current_url
+        assert api.token not in window.address()
         assert api.token not in api.server.output()
 
 
@@ -382,13 +406,12 @@ window.fetch = async (path, options) => {
 def test_a_lost_script_and_a_late_refusal_do_not_hinder_signing_in(tmp_path: Path) -> None:
     with serving(tmp_path, Role.READ) as api, browser(1280, 900, INSECURE) as window:
         assert wgmap(["--socket", str(tmp_path / "admin.sock"), *ENROL]) == 0
-        command = window.driver.execute_cdp_cmd
-        command("Page.addScriptToEvaluateOnNewDocument", {"source": LATE})
-        command("Network.enable", {})
-        command("Network.setBlockedURLs", {"urls": ["*/dom.js"]})
+        window.devtools("Page.addScriptToEvaluateOnNewDocument", {"source": LATE})
+        window.devtools("Network.enable", {})
+        window.devtools("Network.setBlockedURLs", {"urls": ["*/dom.js"]})
         window.open(api.url)
-        command("Network.setBlockedURLs", {"urls": []})
-        window.one("dialog[open] #token").send_keys(api.token + "\ue007")
-        window.driver.execute_script("release()")
+        window.devtools("Network.setBlockedURLs", {"urls": []})
+        window.type("dialog[open] #token", api.token + "\ue007")
+        window.run("release()")
         window.says("#health", "healthy")
-        assert not window.all("dialog[open]")
+        assert not window.count("dialog[open]")

@@ -22,7 +22,8 @@ ip link set lo up
 [ -e /dev/fd ] || ln -s /proc/self/fd /dev/fd
 [ -e /dev/stdin ] || ln -s /proc/self/fd/0 /dev/stdin
 hostname wgmap-kernel-test
-modprobe tun
+# The agent's redirects and its table of nftables need all but the first.
+modprobe -a tun sch_ingress cls_bpf act_mirred nf_tables nft_limit
 sh /out/command.sh >/out/log 2>&1 </dev/null
 echo $? >/out/status
 sync

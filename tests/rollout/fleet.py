@@ -140,7 +140,8 @@ class Fleet:
         """Watch a flow between two agents, and lookups by a third; a context manager."""
         # Until the tunnel is established, packets pass through the agents, which tests then stop.
         for name, peer in ((source, eid(target)), (target, eid(source))):
-            check = f"ping -nc1 -W2 {peer} && ip route get {peer} | grep wgm-data"
+            element = f"inet wgmap_wgm-tun up4_32 {{ {peer} }}"
+            check = f"ping -nc1 -W2 {peer} && nft 'get element {element}'"
             self.until(partial(self.on, name, check), f"{name} has a tunnel to {peer}")
         near, far = (self.site.machines[name].netns for name in (source, target))
         return watching(near, far, eid(target), self.socket(asker))

@@ -34,6 +34,7 @@ PACKAGES = (
     "ufw",
     "docker.io",
     "systemd-resolved",
+    "polkitd",
     "cloud-init",
 )
 OFF = ("firewalld", "ufw", "docker", "docker.socket", "containerd")  # until a test needs them

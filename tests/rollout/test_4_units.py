@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
 SERVER = "wgmap-server.service"
 AGENT = "wgmap-agent.service"
 DAEMONS = [("ms1", SERVER), ("a1", AGENT)]
-INTERFACES = {"ms1": ("wgm-mesh", "wgm-ctl"), "a1": ("wgm-ctl", "wgm-data")}
+INTERFACES = {"ms1": ("wgm-mesh", "wgm-ctl"), "a1": ("wgm-agent", "wgm-data")}
 OTHERS = [("a1", "wgmap-wg@wgm-data.service"), ("ms1", "wgmap-firewall.service")]
 NEXT_KEY = "/var/lib/wgmap-agent/data-next.key"  # until it is in use
 EXPOSURE = 2.0  # of 10, as systemd-analyze rates
@@ -143,8 +143,10 @@ def test_a_reload_drops_nothing(fleet: Fleet) -> None:
     before = {unit: fleet.property(machine, unit, "MainPID") for machine, unit in DAEMONS}
     children = pids(fleet, "ms1")
     with fleet.watch() as watched:
+        fleet.on("ms1", "echo '# by hand' >> /etc/wgmap/server.toml")  # or it restarts nothing
         for machine, unit in DAEMONS:
             fleet.on(machine, f"systemctl reload {unit}")
+        fleet.on("ms1", "sed -i '/^# by hand$/d' /etc/wgmap/server.toml")
         assert not set(pids(fleet, "ms1").values()) & {children["replica"], children["responder"]}
     fleet.settle()
     assert before == {unit: fleet.property(machine, unit, "MainPID") for machine, unit in DAEMONS}

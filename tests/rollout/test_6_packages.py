@@ -116,6 +116,7 @@ def test_a_host_with_a_package_joins_with_one_command(fleet: Fleet) -> None:
 
 def test_systemd_resolved_asks_the_agent_for_peers_and_for_nothing_else(fleet: Fleet) -> None:
     ping(fleet, "a1", "a2")
+    fleet.until(lambda: "127.0.0.66" in fleet.on("a1", "resolvectl dns wgm-data"), "it is set")
     for name in ("a1", "a1.wgmap"):
         assert addresses(fleet, "a2", name) == {eid("a1")}, "a2 has no IPv6 address"
     assert "fd66::1" in fleet.on("a1", "resolvectl query --type=AAAA a1.wgmap")
@@ -125,17 +126,16 @@ def test_systemd_resolved_asks_the_agent_for_peers_and_for_nothing_else(fleet: F
     assert "No appropriate name servers" in other
 
 
-def test_doctor_reports_missing_names_and_its_advice_restores_them(fleet: Fleet) -> None:
-    fleet.on("a1", "resolvectl revert wgm-ctl")
-    findings = json.loads(fleet.on("a1", "wgmap-agent doctor --json", check=False))
-    [advice] = [finding["advice"] for finding in findings if finding["check"] == "names"]
-    fleet.on("a1", advice.partition(";")[0])
+def test_the_agents_user_may_repair_systemd_resolved(fleet: Fleet) -> None:
+    fleet.on("a1", "resolvectl revert wgm-data")
+    fleet.until(lambda: "127.0.0.66" in fleet.on("a1", "resolvectl dns wgm-data"), "it is repaired")
     assert "a1.wgmap is found" in fleet.on("a1", "wgmap-agent doctor")
 
 
 def test_short_names_stay_with_the_search_domain_of_the_host(fleet: Fleet) -> None:
-    fleet.on("a1", "resolvectl domain eth0 corp.example && systemctl reload wgmap-agent")
-    assert addresses(fleet, "a1", "a2.wgmap") == {eid("a2")}
+    fleet.on("a1", "resolvectl domain eth0 corp.example")
+    fleet.until(lambda: "~wgmap" in fleet.on("a1", "resolvectl domain wgm-data"), "it gives way")
+    fleet.until(lambda: addresses(fleet, "a1", "a2.wgmap") == {eid("a2")}, "full names are found")
     assert eid("a2") not in addresses(fleet, "a1", "a2")
 
 
@@ -175,7 +175,7 @@ def test_an_upgrade_of_the_packages_loses_no_packet(fleet: Fleet) -> None:
 def test_remove_keeps_the_identity_and_purge_leaves_nothing(
     fleet: Fleet, machine: str, package: str
 ) -> None:
-    running = "ip -br link; ip route; nft list tables; ps -eo user:20"
+    running = "ip -br link; ip route show table all; nft list tables; ps -eo user:20"
     fleet.on(machine, f"dpkg --remove {package}")
     assert "wgm" not in fleet.on(machine, running)
     install(fleet, machine, package, releases.NEXT)

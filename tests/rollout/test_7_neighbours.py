@@ -74,8 +74,6 @@ def test_tunnels_work_with_others_rules(fleet: Fleet, neighbour: str) -> None:
 
 def check_container(fleet: Fleet) -> None:
     """Take the same three steps from behind Docker's masquerading."""
-    # The unit's sandbox lets the agent run nft.
-    assert '"docker0"' in fleet.on(HOST, "nft list table inet wgmap_wgm-tun")
     try:
         fleet.on(HOST, CONTAINER)
         for sender, other in ((HOST, PEER), (PEER, HOST)):

@@ -39,8 +39,10 @@ def test_nothing_is_left(fleet: Fleet) -> None:
         left = fleet.on(
             name,
             "ls -d /opt/wgmap /etc/wgmap /var/lib/wgmap* /etc/systemd/system/wgmap*"
-            " /usr/local/bin/wgmap* /usr/local/share/*/*/*wgmap*;"
-            " ip -br link | grep wgm; ip route | grep wgm;"
+            " /usr/local/bin/wgmap* /usr/local/share/*/*/*wgmap*"
+            " /usr/share/polkit-1/rules.d/*wgmap*;"
+            " ip -br link | grep wgm; ip route show table all | grep wgm;"
+            " ip rule | grep 'lookup 4342';"
             " getent passwd | grep wgmap; nft list tables | grep wgmap;"
             " ls /etc/systemd/system/*.wants | grep wgmap",
             check=False,

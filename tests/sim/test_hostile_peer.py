@@ -11,8 +11,11 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from support.core_net import DATA_PORT, Host, Net, key_of, server_info
-from support.sim.map_servers import Cluster
+from support.lanes import slow
+from support.sim.agents.cluster import Cluster
+from support.sim.agents.host import DATA_PORT, Host
+from support.sim.agents.keys import key_of
+from support.sim.agents.server import server_info
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import (
@@ -55,9 +58,8 @@ class Fleet:
     """Three honest hosts, and a hostile peer. The methods are the steps of a scenario."""
 
     def __init__(self, delay_s: float = 0.0, servers: int = 1) -> None:
-        self.net = Net(delay_s)
-        self.cluster = Cluster(self.net, servers)
-        self.hosts = {number: self.cluster.host(number) for number in HONEST}
+        self.cluster = Cluster(delay_s, servers)
+        self.hosts = {number: self.cluster.start_host(number) for number in HONEST}
         self._control = self.cluster.enrol(HOSTILE, ADDRESS, SUBNET, AROUND_THE_HONEST)
         self._counter = itertools.count(1)
         self.wait(1.0)
@@ -73,7 +75,7 @@ class Fleet:
             for prefix in choices.prefixes
         )
         register = encode(MapRegister(next(self._counter), records))
-        self.cluster.responders[0].receive(self._control, register)
+        self.cluster.servers[0].on_lisp(self._control, register)
         self.wait(0.25)
 
     def look_up(self, victim: int, server: int = 0, wait_s: float = 0.25) -> None:
@@ -81,11 +83,11 @@ class Fleet:
         asked = RequestRecord(Eid(self.hosts[victim].prefixes[0]))
         nonce = NOTIFIES | BEGINS | next(self._counter)
         request = encode(MapRequest(nonce, (self._control,), (asked,)))
-        self.cluster.responders[server].receive(self._control, request)
+        self.cluster.servers[server].on_lisp(self._control, request)
         self.wait(wait_s)
 
     def ping(self, sender: int, address: str) -> None:
-        self.hosts[sender].send(ipaddress.ip_address(address))
+        self.hosts[sender].app.ping(ipaddress.ip_address(address))
         self.wait(0.25)
 
     def rotate(self, number: int) -> None:
@@ -94,33 +96,31 @@ class Fleet:
 
     def disconnect(self, number: int) -> None:
         """Stop an agent; its device keeps its peers."""
-        self.hosts[number].up = False
+        self.hosts[number].stop()
 
     def reconnect(self, number: int) -> None:
-        self.hosts[number].up = True
         self.hosts[number].start()
         self.wait(0.25)
 
     def restart_responder(self) -> None:
-        self.cluster.responders[0].restart()
+        self.cluster.servers[0].restart()
 
     def set_prefixes(self, prefixes: Iterable[str]) -> None:
         """Change the hostile peer's enrolment, as an operator would."""
         assert isinstance(self.cluster.set_prefixes(HOSTILE, *prefixes), Done)
 
     def wait(self, seconds: float) -> None:
-        self.net.run(seconds)
+        self.cluster.run(seconds)
 
     def is_answered(self, sender: Host, address: IPAddress) -> bool:
-        number = next(self._counter)
-        sender.send(address, number=number)
+        number = sender.app.ping(address)
         self.wait(0.5)
-        return number in sender.answered
+        return number in sender.app.answered
 
     def allowed_ips(self, number: int) -> dict[bytes, set[IPNetwork]]:
         """Return the peers on a host's data device."""
-        peers = self.hosts[number].wg.peers
-        return {key: set(peer.spec.prefixes) for key, peer in peers.items()}
+        peers = self.hosts[number].data.peers
+        return {key: set(peer.allowed_ips) for key, peer in peers.items()}
 
 
 honest = st.sampled_from(HONEST)
@@ -158,7 +158,7 @@ steps = st.one_of(
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("delay_s", [0.0, 0.02])
+@pytest.mark.parametrize("delay_s", [0.02, *slow(0.0)])
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
 @given(plan=st.lists(steps, max_size=12))
 @example(plan=[(Fleet.register, Registration(key=key_of(HOSTILE + 1).public, priority=255))])
@@ -185,24 +185,27 @@ def test_a_revocation_removes_the_peer_and_nothing_else_whatever_it_registered(
 
     fleet.cluster.revoke(HOSTILE)
     for number, host in fleet.hosts.items():
-        if not host.up:
+        if not host.is_running:
             fleet.reconnect(number)
     fleet.wait(10.0)
 
     for number in HONEST:
         prefixes = set().union(*fleet.allowed_ips(number).values())
         assert prefixes <= {host.prefixes[0] for host in fleet.hosts.values()}
-    fleet.hosts[NEWCOMER] = fleet.cluster.host(NEWCOMER)
+    fleet.hosts[NEWCOMER] = fleet.cluster.start_host(NEWCOMER)
     fleet.wait(30.0)  # agents look their peers and the servers up again after a restart
     for sender, receiver in itertools.permutations(fleet.hosts.values(), 2):
         assert fleet.is_answered(sender, receiver.eid), f"{sender.eid} to {receiver.eid}"
     for number, host in fleet.hosts.items():
         others = [other for other in fleet.hosts.values() if other is not host]
-        assert fleet.allowed_ips(number) == {other.wg.key: set(other.prefixes) for other in others}
-        host.agent._lookups.ask(fleet.net.now, host.agent.identity.control_prefix, 1)
-        host.event("timer")
-        fleet.wait(0.1)
-        assert "server_list_rejected" not in host.agent.status(fleet.net.now).counters
+        expected = {other.data.key: set(other.prefixes) for other in others}
+        assert fleet.allowed_ips(number) == expected
+        assert not host.counter("server_list_rejected")
+        host.start()  # A starting agent looks up the list of servers.
+    fleet.wait(1.5)
+    for host in fleet.hosts.values():
+        assert host.counter("mapping_refreshed")
+        assert not host.counter("server_list_rejected")
 
 
 def test_prefixes_that_a_peer_gave_up_do_not_pile_up() -> None:
@@ -231,11 +234,11 @@ def test_a_key_that_a_host_gave_up_does_not_lead_to_its_tunnel() -> None:
     victim = fleet.hosts[1]
     observer = fleet.hosts[2]
     assert fleet.is_answered(observer, victim.eid)
-    former_key = victim.wg.key
-    fleet.disconnect(2)
+    former_key = victim.data.key
+    observer.is_connected = False  # It misses the rotation.
     fleet.rotate(1)
     fleet.register(Registration(key=former_key))
-    observer.up = True  # it was cut off, and has missed the rotation
+    observer.is_connected = True
     fleet.look_up(2)
     assert not any(len(prefixes) > 1 for prefixes in fleet.allowed_ips(2).values())
     fleet.cluster.revoke(HOSTILE)
@@ -248,7 +251,7 @@ def test_a_wide_prefix_does_not_get_the_packets_of_a_host_that_is_away() -> None
     fleet.cluster.enrol(4, "10.66.4.1/32")  # it never registers
     fleet.register(Registration((AROUND_THE_HONEST,)))
     fleet.ping(1, "10.66.4.1")
-    assert (fleet.allowed_ips(1), fleet.hosts[1].rejected) == ({}, 1)
+    assert (fleet.allowed_ips(1), fleet.hosts[1].app.errors) == ({}, 1)
 
     def is_sent_to_the_hostile_peer(address: str) -> bool:
         prefixes = fleet.allowed_ips(1)[key_of(HOSTILE).public]
@@ -271,15 +274,15 @@ def test_a_peer_cannot_choose_a_ttl_above_an_hour() -> None:
 def test_an_idle_agent_is_subscribed_again_soon_after_a_responder_restarts() -> None:
     fleet = Fleet()
     fleet.register(Registration())
-    fleet.hosts[1].send(fleet.hosts[2].eid)
+    fleet.hosts[1].app.ping(fleet.hosts[2].eid)
     fleet.wait(30.0)
     fleet.restart_responder()
     fleet.wait(6.0)  # its next registration is minutes away
-    fleet.hosts[2].move("192.0.2.99")
+    mover = fleet.hosts[2]
+    mover.data.is_dead = True  # Otherwise its packets would reveal its new address.
+    mover.move("192.0.2.99")
     fleet.wait(0.5)
-    tunnel = fleet.hosts[1].agent._tunnels.of(fleet.hosts[2].eid)
-    assert tunnel is not None
-    assert [str(endpoint.address) for endpoint in tunnel.mapping.endpoints] == ["192.0.2.99"]
+    assert fleet.hosts[1].data.peers[mover.data_key].endpoint == mover.endpoint
 
 
 # --------------------------------------------------------------------- a server without a quorum
@@ -297,7 +300,7 @@ def with_two_prefixes() -> Fleet:
 
 def test_a_server_that_is_cut_off_does_not_give_a_peer_a_prefix_back() -> None:
     fleet = with_two_prefixes()
-    fleet.cluster.responders[CUT_OFF].cut_off()
+    fleet.cluster.servers[CUT_OFF].cut_off()
     fleet.look_up(1)
     fleet.wait(10.0)
     fleet.set_prefixes([ADDRESS])
@@ -309,11 +312,11 @@ def test_a_server_that_is_cut_off_does_not_give_a_peer_a_prefix_back() -> None:
 
 def test_a_server_that_is_cut_off_lets_a_revoked_peer_in_only_once() -> None:
     fleet = with_two_prefixes()
-    fleet.cluster.responders[CUT_OFF].cut_off()
+    fleet.cluster.servers[CUT_OFF].cut_off()
     fleet.cluster.revoke(HOSTILE)
     fleet.wait(2.0)
     fleet.hosts[1].saved = Saved()  # it has forgotten the revocation
-    fleet.hosts[1].boot()
+    fleet.hosts[1].reboot()
     fleet.wait(10.0)
     has_tunnel = []
     for _ in range(200):
@@ -326,30 +329,28 @@ def test_a_server_that_is_cut_off_lets_a_revoked_peer_in_only_once() -> None:
 
 def test_a_change_that_was_sent_without_a_lease_is_confirmed_later() -> None:
     fleet = Fleet(0.002, servers=3)
-    control = fleet.cluster.enrol(4, "10.66.4.1/32", LOST_SUBNET)
-    router = Host(fleet.net, 4, control=control, prefixes=(LOST_SUBNET,))
+    router = fleet.cluster.start_host(4, LOST_SUBNET)
     fleet.wait(30.0)
     assert fleet.is_answered(fleet.hosts[1], router.eid)
     fleet.wait(30.0)
-    for responder in fleet.cluster.responders:
+    for responder in fleet.cluster.servers:
         responder.set_lease(0.0)
     fleet.cluster.set_prefixes(4, "10.66.4.1/32")
     fleet.wait(0.5)
-    for responder in fleet.cluster.responders:
+    for responder in fleet.cluster.servers:
         responder.set_lease(math.inf)
     fleet.wait(30.0)
-    assert fleet.allowed_ips(1) == {router.wg.key: {router.prefixes[0]}}
+    assert fleet.allowed_ips(1) == {router.data.key: {router.prefixes[0]}}
 
 
 @pytest.mark.parametrize("cut_off", range(3))
 def test_an_agent_subscribes_at_the_two_servers_that_have_a_quorum(cut_off: int) -> None:
     fleet = Fleet(0.002, servers=3)
     fleet.wait(40.0)
-    fleet.cluster.responders[cut_off].cut_off()
-    agent = fleet.hosts[1].agent
-    before = agent.status(fleet.net.now).counters.get("mapping_refreshed", 0)
+    fleet.cluster.servers[cut_off].cut_off()
+    before = fleet.hosts[1].counter("mapping_refreshed")
     assert fleet.is_answered(fleet.hosts[1], fleet.hosts[2].eid)
     fleet.wait(60.0)
-    counters = agent.status(fleet.net.now).counters
+    counters = fleet.hosts[1].status().counters
     assert counters["now.peers_subscriptions_0"] == counters["now.peers_subscriptions_1"] == 0
     assert counters["mapping_refreshed"] - before <= 4

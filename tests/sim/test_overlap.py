@@ -15,9 +15,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from support.builders import state_machine
-from support.core_net import Net
-from support.sim.map_servers import Cluster
+from support.sim.agents.cluster import Cluster
 from wgmap.addresses import prefix_from_bytes
+from wgmap.wg.keys import PublicKey
 from wgmap_cluster.state.commands import Done
 
 SPACE = IPv4Network("10.66.0.0/28")
@@ -30,13 +30,12 @@ class Overlay:
     """One agent, and peers that only register."""
 
     def __init__(self) -> None:
-        self.net = Net()
-        self.cluster = Cluster(self.net)
-        self.host = self.cluster.host(1)
+        self.cluster = Cluster()
+        self.host = self.cluster.start_host(1)
         self._nonces = itertools.count(1)
         for owner in OWNERS:
             self.cluster.enrol(owner)
-        self.net.run(SETTLE_S)
+        self.cluster.run(SETTLE_S)
 
     def enrolled(self, owner: int) -> list[str]:
         peer = self.cluster.state.peer(f"a{owner}")
@@ -64,20 +63,20 @@ class Overlay:
 
     def send(self, _: int, prefix: IPv4Network) -> None:
         """Send a packet to the first address of a prefix."""
-        self.net.run(4.0)  # a negative answer is kept for 3 s
-        self.host.send(prefix[0])
-        self.net.run(SETTLE_S)
+        self.cluster.run(4.0)  # a negative answer is kept for 3 s
+        self.host.app.ping(prefix[0])
+        self.cluster.run(SETTLE_S)
         assert self.held(prefix[0]) == self.served(prefix[0])
 
-    def served(self, address: IPv4Address) -> bytes | None:
+    def served(self, address: IPv4Address) -> str | None:
         """Return the key of the peer that owns an address according to the tables."""
         mapping = self.cluster.state.match((0, b"\x20" + address.packed))
-        return None if mapping is None else mapping.data_key
+        return None if mapping is None else str(PublicKey(mapping.data_key))
 
-    def held(self, address: IPv4Address) -> bytes | None:
+    def held(self, address: IPv4Address) -> str | None:
         """Return the key to which the agent sends."""
-        tunnel = self.host.agent._tunnels.of(address)
-        return None if tunnel is None else tunnel.mapping.key
+        peer = self.host.peer(address)
+        return None if peer is None else peer.key
 
 
 prefixes = st.builds(
@@ -108,7 +107,7 @@ def test_what_an_agent_holds_is_what_the_tables_say(
     overlay = Overlay()
     for action, owner, prefix in plan:
         getattr(overlay, action)(owner, prefix)
-        overlay.net.run(SETTLE_S)
+        overlay.cluster.run(SETTLE_S)
         for address in SPACE:
             assert overlay.held(address) in (None, overlay.served(address)), address
 
@@ -123,5 +122,5 @@ def test_pieces_that_did_not_fit_into_one_answer_add_up_until_their_mapping_chan
     overlay.send(0, second)
     assert overlay.held(first[0]) == overlay.held(second[0]) == overlay.served(first[0])
     overlay.enrol(4, first)
-    overlay.net.run(SETTLE_S)
+    overlay.cluster.run(SETTLE_S)
     assert overlay.held(first[0]) is None

@@ -1,10 +1,11 @@
-"""What the agent's core has to do with map servers, wired together as ``Agent`` does it."""
+"""The components of the agent's core that talk to map servers, connected as in ``Agent``."""
 
 import ipaddress
 import random
 from ipaddress import IPv6Address
 from typing import NamedTuple, TypeAlias
 
+from support.fakes.reflector import reflect
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.lisp import codec
 from wgmap.lisp.messages import (
@@ -20,12 +21,19 @@ from wgmap.lisp.messages import (
 from wgmap.lisp.sync_token import UNKNOWN, SyncToken
 from wgmap.wg.device import DeviceState, PeerState
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.lookups import Lookup, Lookups
-from wgmap_agent.core.records import Records
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.discovery import Discovery, EndpointsDiscovered
+from wgmap_agent.core.events import Reconnected
+from wgmap_agent.core.known_peers import KnownPeers
+from wgmap_agent.core.lookups import LookupFinished, Lookups, ServerListReceived
+from wgmap_agent.core.map_requests import RequestEncoder
+from wgmap_agent.core.records import RecordReader
 from wgmap_agent.core.registration import Registration
-from wgmap_agent.core.servers import Server, Servers
+from wgmap_agent.core.servers import Server, Servers, ServersChanged, ServerSilent
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Common, Identity, Saved, ServerInfo
+from wgmap_agent.core.subscriptions import MappingExpired, Subscriptions
+from wgmap_agent.core.traces import Traces
+from wgmap_agent.core.types import Attachment, Identity, OutgoingProbe, Saved, ServerInfo
 
 Addresses: TypeAlias = tuple[IPAddress, ...]
 OWN_KEY = PublicKey(b"m" * 32)
@@ -33,6 +41,7 @@ LOW_KEY = PublicKey(b"a" * 32)
 HIGH_KEY = PublicKey(b"z" * 32)
 UNDERLAY = (ipaddress.ip_address("192.0.2.11"),)
 EPOCH = 1_700_000_000.0
+# The two highest bits of a nonce encode its purpose: a contact, or a revalidation.
 CONTACT = 0b11 << 62
 DOUBT = 0b10 << 62
 
@@ -45,6 +54,7 @@ TARGET = net("10.66.2.1/32")
 
 
 def info(number: int) -> ServerInfo:
+    """Return the map server with this number, which is named ``ms<number>``."""
     return ServerInfo(
         f"ms{number}",
         PublicKey(bytes([number]) * 32),
@@ -71,10 +81,10 @@ def locator(key: bytes = LOW_KEY, address: str = "192.0.2.12", **fields: object)
 
 
 def record(prefix: str = "10.66.2.1/32", *locators: Locator, **fields: object) -> Record:
-    """A positive, authoritative record of our instance unless the fields say otherwise."""
+    """Return a positive, authoritative record of our instance, unless the fields say otherwise."""
     locators = locators or (locator(),)
-    usual = {"ttl_minutes": 60, "authoritative": True, "version": 5}
-    values: dict[str, object] = {**usual, "peer_id": id_of(locators[0].key or b"?"), **fields}
+    defaults = {"ttl_minutes": 60, "authoritative": True, "version": 5}
+    values: dict[str, object] = {**defaults, "peer_id": id_of(locators[0].key or b"?"), **fields}
     return Record(Eid(net(prefix), 7), locators, **values)  # type: ignore[arg-type]
 
 
@@ -97,7 +107,7 @@ class Sent(NamedTuple):
 
 
 class Control:
-    """The parts of the core that talk to map servers."""
+    """The components under test. The test plays the map servers and the clock."""
 
     def __init__(
         self,
@@ -106,109 +116,175 @@ class Control:
         identity: Identity = IDENTITY,
         seed: int = 1,
     ) -> None:
-        settings, saved, rng = settings or Settings(), saved or Saved(), random.Random(seed)
-        self.common = Common(identity, settings, rng, EPOCH, saved)
-        self.saved, self.counters = saved, self.common.counters
-        self.records = Records(self.common)
-        self.servers = Servers(self.common, self.records)
-        self.lookups = Lookups(self.common, self.servers, self.records)
-        self.registration = Registration(self.common, self.servers)
-        self.over: list[Lookup] = []
-        self.lookups.over = lambda _, lookup: self.over.append(lookup)
-        self._names = {one.control_address: one.name for one in map(info, range(1, 9))}
+        saved = saved or Saved()
+        self.context = Context(settings or Settings(), random.Random(seed), EPOCH)
+        self.attachment = Attachment()
+        self.saved = saved
+        self.counters = self.context.counters
+        self.records = RecordReader(self.context, identity, saved, self.attachment)
+        self.servers = Servers(self.context, identity, saved, self.attachment, self.records)
+        encoder = RequestEncoder(identity)
+        self.known_peers = KnownPeers(self.context, saved)
+        self.lookups = Lookups(self.context, self.servers, encoder, self.records, self.known_peers)
+        self.subscriptions = Subscriptions(
+            self.context, self.servers, self.lookups, self.known_peers
+        )
+        self.traces = Traces(self.context, self.servers, encoder)
+        self.expired: list[tuple[float, PublicKey]] = []  # from MappingExpired, with its time
+        self.discovery = Discovery(self.context, identity, self.attachment, self.servers)
+        self.registration = Registration(
+            self.context, identity, saved, self.attachment, self.servers, self.discovery
+        )
+        self._finished: list[LookupFinished] = []
+        self._server_names = {
+            server.control_address: server.name for server in map(info, range(1, 9))
+        }
 
     def register(self, now: float, underlay: Addresses, key: PublicKey | None = None) -> None:
-        """Have the agent register with these addresses of its host."""
-        self.common.underlay = underlay
-        self.registration.change(now, key)
+        """Have the agent register with these addresses of its host, without probing them."""
+        self.attachment.underlay = underlay
+        self.registration.switch_key(now, key or self.registration.key)
+
+    def move(self, now: float, underlay: Addresses) -> None:
+        """Give the host these addresses, so that the agent probes from them."""
+        self.attachment.underlay = underlay
+        self.discovery.on_move(now)
+        self.dispatch(now)
+
+    def probes(self) -> list[OutgoingProbe]:
+        """Return and clear the NAT probes that were sent."""
+        probes = list(self.context.replies.probes)
+        self.context.replies.probes.clear()
+        return probes
+
+    def answer(self, now: float, probe: OutgoingProbe, seen: Endpoint | None = None) -> None:
+        """Answer a probe, as a server that saw this source; by default there is no NAT."""
+        server = next(
+            known for known in self.servers.all if probe.destination in known.info.endpoints
+        )
+        source = seen or Endpoint(probe.source, IDENTITY.data_port)
+        self.discovery.on_answer(now, reflect(server.info.control_key, probe.data, source, now))
+        self.dispatch(now)
 
     def sent(self) -> list[Sent]:
-        """Return what went out since the last time."""
-        datagrams = list(self.common.replies.datagrams)
-        self.common.replies.datagrams.clear()
-        return [Sent(self._names[to], codec.decode(data)) for to, data in datagrams]
+        """Return and clear the messages that were sent to map servers."""
+        datagrams = list(self.context.replies.datagrams)
+        self.context.replies.datagrams.clear()
+        return [Sent(self._server_names[to], codec.decode(data)) for to, data in datagrams]
 
     def requests(self, prefix: IPNetwork | None = TARGET) -> list[tuple[str, MapRequest]]:
-        """Return the lookups that went out since the last time; None: of all prefixes."""
+        """Clear the sent messages, and return the Map-Requests for a prefix (None: for any)."""
         return [
             (name, message)
             for name, message in self.sent()
             if isinstance(message, MapRequest) and prefix in {None, message.records[0].eid.prefix}
         ]
 
-    def receive(self, now: float, name: str, message: MapReply | MapNotify) -> Lookup | None:
-        """Take in what a server sends; return the lookup that is over."""
-        address = next(one for one, its in self._names.items() if its == name)
-        match self.servers.received(now, address, codec.encode(message)):
+    def receive(
+        self, now: float, name: str, message: MapReply | MapNotify
+    ) -> LookupFinished | None:
+        """Deliver a message of the named server; return the lookup that it finishes, if any."""
+        addresses = {server: address for address, server in self._server_names.items()}
+        received = self.servers.received(now, addresses[name], codec.encode(message))
+        self.dispatch(now)
+        match received:
             case (server, MapReply() as reply):
-                self.lookups.answered(now, server, reply)
+                if not self.traces.on_reply(now, server, reply):
+                    self.lookups.on_reply(now, server, reply)
             case (server, MapNotify() as notify):
                 if not (
-                    self.registration.notified(now, notify)
-                    or self.lookups.listed(now, server, notify.records)
+                    self.registration.on_map_notify(now, notify)
+                    or self.subscriptions.on_notify(now, server, notify.records)
                 ):
-                    self.lookups.reported(server, notify)
+                    self.traces.on_notify(server, notify)
             case _:
                 pass
-        return next(iter(self._over()), None)
+        self.dispatch(now)
+        return next(iter(self._take_finished()), None)
 
-    def _over(self) -> list[Lookup]:
-        over, self.over = self.over, []
-        return over
+    def dispatch(self, now: float) -> None:
+        """Pass on the events of the components, as ``Agent`` does."""
+        while self.context.events:
+            event = self.context.events.popleft()
+            if isinstance(event, LookupFinished):
+                self._finished.append(event)
+            elif isinstance(event, ServerListReceived):
+                self.subscriptions.subscribe(now, event.server, event.mapping)
+            elif isinstance(event, MappingExpired):
+                self.expired.append((now, event.key))
+            elif isinstance(event, ServersChanged):
+                self.subscriptions.on_servers_changed(now, event.lost)
+                self.discovery.on_servers_changed(now)
+            elif isinstance(event, ServerSilent):
+                self.discovery.on_server_silent(event.server)
+            elif isinstance(event, EndpointsDiscovered):
+                self.registration.on_endpoints_discovered(now)
+            elif isinstance(event, Reconnected):
+                self.registration.renew_soon(now)
 
-    def timer(self, now: float) -> list[Lookup]:
-        """Do what is due; return the lookups that are over."""
-        for do, *about in self.common.due.take(now):
-            do(now, *about)
-        return self._over()
+    def _take_finished(self) -> list[LookupFinished]:
+        finished = self._finished
+        self._finished = []
+        return finished
+
+    def on_timer(self, now: float) -> list[LookupFinished]:
+        """Run the timers that are due; return the lookups that have finished."""
+        while self.context.timers.run_next(now):
+            self.dispatch(now)
+        return self._take_finished()
 
     def deadline(self) -> float:
-        """Return when something is due."""
-        return self.common.due.next()
+        """Return the time of the first timer."""
+        return self.context.timers.deadline()
 
     def registers_at(self) -> float:
-        """Return when the next Map-Register is due."""
-        return self.common.due._due[self.registration.send,]
+        """Return the time of the next Map-Register."""
+        return self.context.timers.when(self.registration.send)
 
-    def run(self, now: float, until: float) -> list[tuple[float, Lookup]]:
-        """Do what is due until then."""
+    def run(self, now: float, until: float) -> list[tuple[float, LookupFinished]]:
+        """Run all timers up to the time ``until``; return the finished lookups with their times."""
         answers = []
         while (at := self.deadline()) <= until:
             now = max(now, at)
-            answers += [(now, answer) for answer in self.timer(now)]
+            answers += [(now, answer) for answer in self.on_timer(now)]
         return answers
 
     def measured(self, *rtts: float) -> str:
-        """Have every server answer after its round trip, twice; return the preferred one.
+        """Deliver two replies from each server, and return the name of the preferred server.
 
-        The first reply waited for a handshake.
+        ``rtts`` has a round trip in seconds for each server, or one for all. The agent ignores the
+        round trip of a first reply, which has waited for a handshake.
         """
-        rtts = rtts if len(rtts) > 1 else rtts * 3 or (0.04,) * 3
+        rtts = rtts or (0.04,)
+        if len(rtts) == 1:
+            rtts *= len(SERVERS)
         for turn in range(2):
-            now, nonce = 0.3 * turn, CONTACT + 1 + turn
-            assert self.lookups.ask(now, net("10.66.99.1/32"), nonce)
+            now = 0.3 * turn
+            nonce = CONTACT + 1 + turn
+            assert self.lookups.start(now, net("10.66.99.1/32"), nonce)
             self.sent()
-            for one, rtt in zip(SERVERS, rtts, strict=True):
-                self.receive(now + rtt, one.name, MapReply(nonce, (record("10.66.99.1/32"),)))
+            for server, rtt in zip(SERVERS, rtts, strict=True):
+                self.receive(now + rtt, server.name, MapReply(nonce, (record("10.66.99.1/32"),)))
         return self.order(0.6)[0]
 
     def order(self, now: float) -> list[str]:
         """Return the names of the servers, the preferred one first."""
-        return [one.info.name for one in self.servers.order(now)]
+        return [server.info.name for server in self.servers.order(now)]
 
     def server(self, name: str) -> Server:
         """Return a server by its name."""
-        return next(one for one in self.servers.order(0.0) if one.info.name == name)
+        return next(server for server in self.servers.order(0.0) if server.info.name == name)
 
 
 def handshakes(at: float, *servers: ServerInfo) -> DeviceState:
-    """The control device when these servers made a handshake at ``at``."""
+    """Return a dump of the control device, with a handshake of each server at the time ``at``."""
     peers = {
-        one.control_key: PeerState(one.control_key, one.endpoint, (), 25, EPOCH + at, 0, 0)
-        for one in servers
+        server.control_key: PeerState(server.control_key, server.endpoint, (), 25, EPOCH + at, 0, 0)
+        for server in servers
     }
     return DeviceState("wgm-control", None, 51821, peers)
 
 
 def mark(number: int, since: int = 0, incarnation: bytes = UNKNOWN) -> SyncToken:
+    """Return the sync token of a message that has the revocations ``since`` + 1 to ``number``."""
     return SyncToken(incarnation, number, since)

@@ -28,10 +28,13 @@ from wgmap.lisp.messages import (
     MapNotify,
     MapReply,
 )
+from wgmap.protocol.nat_probe import PROBE_BYTES, Proof
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.namespace import socket_in
-from wgmap_chaos.workloads.lisp import NONCE, LispClient, Notification
+from wgmap_chaos.workloads import client_host
+from wgmap_chaos.workloads.lisp import NONCE, LispClient, Notification, Probe
+from wgmap_cluster.responder.answers import RELAY_PRIORITY
 
 KEY = bytes(range(64, 96))
 MAX_REGISTER_NONCE = (1 << 48) - 1
@@ -98,11 +101,22 @@ class Voice:
         prefixes: Iterable[IPNetwork] = (),
         port: int = 51820,
         instance: int = 0,
+        proofs: Iterable[Proof] = (),
     ) -> bytes:
         """Encode a Map-Register. The default locator is the agent's underlay address."""
         at = locators or (Locator(self._agent.underlay[0], port, self.key),)
         where = tuple(prefixes) or own(self._agent)
-        return self._lisp.register(nonce, where, at, instance)
+        return self._lisp.register(nonce, where, at, instance, proofs)
+
+    def probe(self, server: ServerEntry) -> Proof | None:
+        """Probe a server from a new port of the host's IPv4 address; None on timeout."""
+        probe = Probe(self._agent.control)
+        destination = client_host.server_endpoint(server)
+        with socket_in(self._agent.netns, socket.AF_INET) as udp:
+            udp.bind((str(self._agent.underlay[0]), 0))
+            udp.sendto(probe.encode(destination.key), destination.endpoint)
+            is_answered = select.select([udp], [], [], TIMEOUT_S)[0]
+            return probe.read(udp.recv(PROBE_BYTES)) if is_answered else None
 
     def send(self, server: ServerEntry, datagram: bytes) -> None:
         """Send a datagram once, ignoring errors."""
@@ -160,7 +174,8 @@ class Voice:
 
 
 def ports(message: MapReply | MapNotify | None) -> set[int]:
-    """Return the ports of all locators. Tests use them to tell registrations apart."""
+    """Return the ports of the direct locators. Tests use them to tell registrations apart."""
     if message is None:
         return set()
-    return {locator.port for record in message.records for locator in record.locators}
+    locators = (locator for record in message.records for locator in record.locators)
+    return {locator.port for locator in locators if locator.priority != RELAY_PRIORITY}

@@ -5,15 +5,15 @@ WireGuard never reports why a handshake fails. So the checks also send NAT probe
 not blocked, which leaves an unknown key as the cause. It also carries the server's time.
 """
 
+import asyncio
 import os
 import secrets
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
-from itertools import islice
 from pathlib import Path
 
 import dns.message
@@ -21,21 +21,24 @@ import dns.query
 from dns.exception import DNSException
 from dns.rdatatype import A
 
+from wgmap.addresses import Endpoint
 from wgmap.cli.checks import Finding, exit_code, failed, passed, warned
 from wgmap.errors import ExitCode, UnavailableError, WgmapError
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.records import DEFAULT_PORT
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
+from wgmap.net.iproute import Network
+from wgmap.net.routes import MIN_MTU
+from wgmap.net.udp import FAMILIES
 from wgmap.protocol import nat_probe
 from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.nat_probe import Reflection
+from wgmap_agent.cli import formatting
 from wgmap_agent.config import AgentConfig, ServerEntry, load
-from wgmap_agent.core.records import is_inside, overlaps
 from wgmap_agent.core.servers import BLOCKED
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.dns import LISTEN
-from wgmap_agent.host.kernel import FAMILIES, Kernel
 from wgmap_agent.host.store import learned_servers, wall_time
 
 PROBE_ATTEMPTS = 3
@@ -43,7 +46,6 @@ PROBE_TIMEOUT_S = 0.7  # for each attempt
 TUNNEL_TIMEOUT_S = 5.0  # for a lookup through the control tunnels
 FALLBACK_PORT = 443  # Networks that block other UDP often allow this port, for QUIC.
 MAX_CLOCK_OFFSET_S = 30
-MAX_ROUTES = 8  # foreign routes to check in each prefix of the overlay
 HEADER_BYTES = 48  # IPv6 and UDP, inside a tunnel
 _ETH_P_ALL = 3  # linux/if_ether.h
 
@@ -73,13 +75,11 @@ def check(path: Path) -> list[Finding]:
         servers = tuple(ServerEntry.model_construct(**asdict(server)) for server in learned)
         config = config.model_copy(update={"server": servers})
     findings += _check_servers(config, is_connected=is_connected)
-    with closing(Kernel(desired.names(config), config.table)) as kernel:
-        findings += _check_routes(config, kernel)
-        mtus = {link.name: link.mtu for link in kernel.links()}
+    findings += asyncio.run(_check_local_networks(config))
     if is_connected:
         findings += [
-            *_check_mtu(config, mtus[config.control.interface]),
-            *_check_names(config, path),
+            *_check_mtu(config),
+            *_check_names(config),
         ]
     elif exit_code(findings) is ExitCode.OK:
         detail = "the map servers do not know the key of this host: it was revoked or not enrolled"
@@ -104,13 +104,16 @@ def _check_agent(config: AgentConfig) -> Iterator[Finding]:
         yield failed("agent", str(error), advice)
         return
     for problem in status["problems"]:
-        if not problem["what"].startswith(BLOCKED):  # The probes report the cause of that problem.
+        # The probes report why the map servers are blocked.
+        if problem["peer"] is None and not problem["what"].startswith(BLOCKED):
             yield failed("agent", problem["what"], problem["fix"])
     if status["registered"]:
         yield passed("agent", f"it runs as {config.agent.name} and is registered")
+    for problem in formatting.summarize_peer_problems(status):  # A peer may be switched off.
+        yield warned("peers", problem["what"], problem["fix"])
     port = config.data.port
     relayed = [
-        peer["eids"][0]
+        formatting.peer_label(peer)
         for peer in status["peers"]
         if peer["path"] == "relay" and peer["state"] == "up"
     ]
@@ -161,13 +164,28 @@ def _check_servers(config: AgentConfig, *, is_connected: bool) -> Iterator[Findi
 def _probe_all(
     config: AgentConfig, port: int | None
 ) -> tuple[list[ServerEntry], list[Reflection | str]]:
-    """Probe all servers at ``port`` (None: their own). Return the servers and the results."""
-    servers = []
-    for server in config.server:
-        endpoint = server.endpoint._replace(port=port or server.endpoint.port)
-        servers.append(server.model_copy(update={"endpoint": endpoint}))
-    with ThreadPoolExecutor(len(servers)) as pool:
-        return servers, list(pool.map(partial(_probe, config.underlay.fwmark), servers))
+    """Probe all servers at ``port`` (None: their own). Return the servers and the results.
+
+    Each returned server's ``endpoint`` is the first that has answered, or else its first.
+    """
+    with ThreadPoolExecutor(len(config.server)) as pool:
+        results = list(
+            pool.map(partial(_probe_server, config.underlay.fwmark, port), config.server)
+        )
+    return [server for server, _ in results], [answer for _, answer in results]
+
+
+def _probe_server(
+    mark: int, port: int | None, server: ServerEntry
+) -> tuple[ServerEntry, Reflection | str]:
+    failures = []
+    for address, own_port in (server.endpoint, *server.other_endpoints):
+        candidate = server.model_copy(update={"endpoint": Endpoint(address, port or own_port)})
+        answer = _probe(mark, candidate)
+        if isinstance(answer, Reflection):
+            return candidate, answer
+        failures.append((candidate, answer))
+    return failures[0]
 
 
 def _probe(mark: int, server: ServerEntry) -> Reflection | str:
@@ -206,13 +224,13 @@ def _captured_packets(capture: socket.socket) -> Iterator[bytes]:
                 yield data
 
 
-def _check_mtu(config: AgentConfig, mtu: int) -> Iterator[Finding]:
+def _check_mtu(config: AgentConfig) -> Iterator[Finding]:
     """Detect an MTU black hole with full-size and small DNS queries through the tunnels."""
-    if _is_answered(config, mtu - HEADER_BYTES):
-        yield passed("MTU", f"packets of {mtu} bytes reach the map servers")
+    if _is_answered(config, MIN_MTU - HEADER_BYTES):
+        yield passed("MTU", f"packets of {MIN_MTU} bytes reach the map servers")
     elif _is_answered(config, 0):
-        detail = f"packets of {mtu} bytes do not reach the map servers, small ones do"
-        advice = "lower [tun] mtu in the agent's configuration, for example to 1280"
+        detail = f"packets of {MIN_MTU} bytes do not reach the map servers, small ones do"
+        advice = "the path must carry 1360 bytes: raise its MTU, or set it on this host's uplink"
         yield failed("MTU", detail, advice)
 
 
@@ -231,8 +249,10 @@ def _is_answered(config: AgentConfig, size: int) -> bool:
         return any(pool.map(ask, config.server))
 
 
-def _check_names(config: AgentConfig, path: Path) -> Iterator[Finding]:
+def _check_names(config: AgentConfig) -> Iterator[Finding]:
     """Resolve this host's name through the system's resolver, as applications do."""
+    if not config.names.enabled:
+        return
     own_addresses = {str(prefix.network_address) for prefix in config.agent.prefixes}
     domain = config.names.domain
     name = f"{config.agent.name}.{domain}"
@@ -241,27 +261,16 @@ def _check_names(config: AgentConfig, path: Path) -> Iterator[Finding]:
         if own_addresses & resolved:
             yield passed("names", f"{name} is found")
             return
-    advice = f"wgmap-agent use-names --config {path}; without systemd-resolved have the host's"
-    advice += f" resolver ask {LISTEN} for {domain}"
+    advice = f"use systemd-resolved, or have the host's resolver ask {LISTEN} for {domain}"
     yield warned("names", f"{name} is not found: programs need addresses", advice)
 
 
-def _check_routes(config: AgentConfig, kernel: Kernel) -> Iterator[Finding]:
-    """Find routes of other VPNs or container networks that capture the overlay's packets."""
-    own_interfaces = {config.tun.interface, config.data.interface, "lo"}
-    own_prefixes = config.agent.prefixes
-    # With a firewall mark, the overlay is allowed to cover the host's local networks.
-    foreign = set() if config.underlay.fwmark else kernel.foreign_routes()
-    foreign = {route for route in foreign if not any(is_inside(route, own) for own in own_prefixes)}
-    for overlay in config.agent.overlay:
-        inner_routes = (route for route in foreign if is_inside(route, overlay))
-        for prefix in sorted({overlay, *islice(inner_routes, MAX_ROUTES)}, key=str):
-            address = prefix[-2] if prefix.num_addresses > 1 else prefix[0]
-            interface = kernel.interface_to(address)
-            if interface not in own_interfaces:
-                detail = f"packets to {prefix} leave by {interface or 'no interface'}, not by ours"
-                advice = f"have the other VPN or network leave it out: ip route get {address}"
-                # Any other route may lead to a local network for which a peer is the router.
-                is_fault = prefix == overlay or overlaps(prefix, own_prefixes)
-                report = failed if is_fault else warned
-                yield report("routes", detail, advice)
+async def _check_local_networks(config: AgentConfig) -> list[Finding]:
+    """Warn of local networks inside the overlay. That is intended if a peer is their router."""
+    async with Network() as network:
+        underlay = await desired.read_underlay(config, network, (), await network.rules())
+    advice = "peers with addresses in this local network cannot be reached: renumber either"
+    return [
+        warned("routes", f"packets to {prefix} leave by {interface}, not by ours", advice)
+        for prefix, interface in desired.local_networks(config, underlay).items()
+    ]

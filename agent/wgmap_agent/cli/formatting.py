@@ -9,6 +9,7 @@ from wgmap.cli.status import format_health
 from wgmap_agent.host.control_client import Json, describe_authority
 
 MAX_PEER_ROWS = 6  # so that `status` fits on one screen
+MAX_LISTED = 3  # addresses of this host, or unreachable peers, in the summary
 STATE_ORDER = ("silent", "pending", "up", "idle")  # tunnels with problems first
 _SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _BITS_PER_SIZE_UNIT = 10
@@ -25,11 +26,9 @@ def format_status(status: Json) -> str:
     if status["servers"]:
         header = [bold(title) for title in ("SERVER", "ROUND TRIP", "LAST RESPONSE")]
         paragraphs.append(align_columns([header, *map(_server_row, status["servers"])]))
-    peers = sorted(
-        status["peers"], key=lambda peer: (STATE_ORDER.index(peer["state"]), -_total_bytes(peer))
-    )
+    peers = _sort_peers(status)
     if peers:
-        header = [bold(title) for title in ("PEER", "STATE", "PATH", "TRANSFER")]
+        header = [bold(title) for title in ("PEER", "ADDRESS", "STATE", "PATH", "TRANSFER")]
         paragraphs.append(align_columns([header, *map(_peer_row, peers[:MAX_PEER_ROWS])]))
     if len(peers) > MAX_PEER_ROWS:
         paragraphs[-1] += f"\nand {len(peers) - MAX_PEER_ROWS} more: --all lists all peers"
@@ -37,19 +36,66 @@ def format_status(status: Json) -> str:
 
 
 def _format_health(status: Json) -> str:
-    problems = list(status["problems"])
+    """Format the host and its state. Its own problems come first: they may explain the others."""
+    problems = [problem for problem in status["problems"] if problem["peer"] is None]
     if not status["registered"] and not problems:
         description = "no map server has acknowledged this host"
         problems.append({"what": description, "fix": "run wgmap-agent doctor"})
     if unconfirmed := status["counters"].get("now.unconfirmed_peers"):
         description = f"no quorum confirms {unconfirmed} of its peers"
         problems.append({"what": description, "fix": "run wgmap status on a map server"})
+    problems += summarize_peer_problems(status)
+    addresses = [_format_prefix(prefix) for prefix in status["eids"]]
+    host = f"{status['name']} ({_abbreviate(addresses)})"
     if problems:
         state = "degraded" if status["registered"] else "not registered"
-        return format_health(state, problems[0]["what"], problems)
+        return format_health(state, problems[0]["what"], problems, host)
     counts = Counter(peer["state"] for peer in status["peers"])
     tunnels = ", ".join(f"{counts[state]} {state}" for state in STATE_ORDER if counts[state])
-    return format_health("healthy", f"registered; tunnels: {tunnels or 'none'}", ())
+    return format_health("healthy", f"registered; tunnels: {tunnels or 'none'}", (), host)
+
+
+def summarize_peer_problems(status: Json) -> list[Json]:
+    """Return the problems that concern single peers, each with the keys ``what`` and ``fix``.
+
+    Of more than MAX_LISTED, only the first is returned, followed by one that sums up the others.
+    """
+    problems = [problem for problem in status["problems"] if problem["peer"] is not None]
+    if len(problems) <= MAX_LISTED:
+        return problems
+    names = [problem["peer"] for problem in problems[1:]]
+    description = f"{len(names)} other peers cannot be reached ({_abbreviate(names)})"
+    fix = "wgmap-agent status --all gives the likely cause for each"
+    return [problems[0], {"what": description, "fix": fix}]
+
+
+def peer_label(peer: Json) -> str:
+    """Return the name of a peer in the status, or its address if the name is unknown."""
+    return peer["name"] or _peer_address(peer)
+
+
+def _abbreviate(items: list[str]) -> str:
+    listed = ", ".join(items[:MAX_LISTED])
+    return f"{listed} and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else listed
+
+
+def _format_prefix(prefix: str) -> str:
+    """Format a prefix, and leave out the length if it is a single address."""
+    return prefix.removesuffix("/128" if ":" in prefix else "/32")
+
+
+def _peer_address(peer: Json) -> str:
+    return _format_prefix(peer["eids"][0]) if peer["eids"] else "-"
+
+
+def _sort_peers(status: Json) -> list[Json]:
+    unreachable = {problem["peer"] for problem in status["problems"]} - {None}
+
+    def rank(peer: Json) -> tuple[bool, int, int]:
+        labels = {peer["name"], *peer["eids"], *map(_format_prefix, peer["eids"])}
+        return labels.isdisjoint(unreachable), STATE_ORDER.index(peer["state"]), -_total_bytes(peer)
+
+    return sorted(status["peers"], key=rank)
 
 
 def _server_row(server: Json) -> list[str]:
@@ -58,9 +104,9 @@ def _server_row(server: Json) -> list[str]:
 
 
 def _peer_row(peer: Json) -> list[str]:
-    address = peer["eids"][0] if peer["eids"] else "-"
     path = peer["endpoint"] if peer["path"] == "direct" else peer["path"]
-    return [address, peer["state"], path or "-", _format_size(_total_bytes(peer))]
+    transfer = _format_size(_total_bytes(peer))
+    return [peer["name"] or "-", _peer_address(peer), peer["state"], path or "-", transfer]
 
 
 def _total_bytes(peer: Json) -> int:
@@ -87,7 +133,8 @@ def format_full_status(status: Json) -> str:
     for peer in status["peers"]:
         lines += [
             "",
-            f"peer: {peer['key']}",
+            f"peer: {peer_label(peer)}",
+            f"  key: {peer['key']}",
             f"  endpoint: {peer['endpoint'] or '(none)'} ({peer['path']})",
             f"  allowed ips: {', '.join(peer['eids']) or '(none)'}",
         ]

@@ -37,7 +37,7 @@ NEW_KEY = "control-new.key"  # With --new, this replaces the control key once th
 IDENTITY_FILES = store.CONTROL_KEY, store.DATA_KEY, store.NEXT_KEY, store.STATE, IDENTITY
 REGISTRATION_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.05
-MAX_INPUT = 4096  # characters; an invitation has fewer than 400
+MAX_INPUT = 4096  # characters; an invitation has fewer than 700
 ADVICE = {  # The keys are the first words of a server's refusal.
     "the peer is revoked": "To join as another host: wgmap-agent join --new",
     "the control key is taken": "To join as another host: wgmap-agent join --new",
@@ -104,7 +104,7 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
         settings = _list_in_words(fixed)
         raise ConfigError(f"{path} sets this host's identity; for --new, remove {settings} from it")
     if port := config.control_port(path):
-        servers = tuple(replace(server, port=port) for server in invitation.servers)
+        servers = tuple(server.at_port(port) for server in invitation.servers)
         invitation = replace(invitation, servers=servers)
     identity_path = place.state_dir / IDENTITY
     old_identity = identity_path.read_text() if identity_path.exists() and not new else ""

@@ -2,7 +2,8 @@
 
 Each attempt creates a new interface and picks one of the invitation's keys at random, because only
 one of two hosts that use the same key at the same time gets an answer. The servers are asked in
-quick succession, so a dead server causes almost no delay.
+quick succession, so a dead server causes almost no delay. If a server has several endpoints,
+each attempt uses the next one to which this host has a route.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from datetime import UTC, datetime
 from ipaddress import IPv6Network, ip_interface
 from itertools import cycle
 
-from wgmap.addresses import control_address, host_prefix
+from wgmap.addresses import Endpoint, control_address, host_prefix
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap.lisp.codec import MAX_DATAGRAM
@@ -41,11 +42,11 @@ async def ask(invitation: Invitation, interface: str, control_key: PublicKey) ->
     control_network = IPv6Network((invitation.prefix << 64, 64))
     answer = None
     async with Network() as network:
-        for timeout_s in ATTEMPT_TIMEOUTS_S:
+        for attempt, timeout_s in enumerate(ATTEMPT_TIMEOUTS_S):
             key = random.choice(invitation.private_keys())  # noqa: S311  # the choice is no secret
             try:
                 device = await backend.open(interface)
-                await device.configure(DeviceConfig(key, peers=_server_peers(invitation)))
+                await device.configure(DeviceConfig(key, peers=_server_peers(invitation, attempt)))
                 await device.close()
                 await network.up(interface)
                 address = control_address(control_network, key.public)
@@ -59,15 +60,28 @@ async def ask(invitation: Invitation, interface: str, control_key: PublicKey) ->
     raise UnavailableError(_no_answer_message(invitation) if answer is None else NO_QUORUM)
 
 
-def _server_peers(invitation: Invitation) -> tuple[PeerConfig, ...]:
+def _server_peers(invitation: Invitation, attempt: int) -> tuple[PeerConfig, ...]:
     return tuple(
         PeerConfig(
             PublicKey(server.key),
-            server.endpoint,
+            _choose_endpoint(server.endpoints, attempt),
             (host_prefix(invitation.control_address(server)),),
         )
         for server in invitation.servers
     )
+
+
+def _choose_endpoint(endpoints: list[Endpoint], attempt: int) -> Endpoint:
+    candidates = list(filter(_has_route, endpoints)) or endpoints
+    return candidates[attempt % len(candidates)]
+
+
+def _has_route(endpoint: Endpoint) -> bool:
+    family = socket.AF_INET if endpoint.address.version == 4 else socket.AF_INET6
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as udp:
+        udp.connect((str(endpoint.address), endpoint.port))  # This sends nothing.
+        return True
+    return False
 
 
 async def _exchange(
@@ -91,7 +105,9 @@ async def _exchange(
 
 
 def _no_answer_message(invitation: Invitation) -> str:
-    *others, last = (str(server.endpoint) for server in invitation.servers)
+    *others, last = (
+        str(endpoint) for server in invitation.servers for endpoint in server.endpoints
+    )
     tried = f"{', '.join(others)} and {last}" if others else last
     expiry = datetime.fromtimestamp(invitation.expires, UTC)
     return (

@@ -124,7 +124,7 @@ def generate_keys(state_dir: Path) -> None:
     "--all", "show_all", is_flag=True, help="List all problems, servers and peers in detail."
 )
 def show_status(show_all: bool) -> ExitCode:
-    """Show the agent's state, problems, servers and peers."""
+    """Show this host's name, addresses, state, problems, servers and peers."""
     format_response = formatting.format_full_status if show_all else formatting.format_status
     return _query_agent({"op": "status"}, format_response)
 
@@ -157,15 +157,6 @@ def forget_address(address: str) -> ExitCode:
 def rotate_key() -> ExitCode:
     """Replace the data key without losing packets."""
     return _query_agent({"op": "rotate"}, formatting.format_rotation)
-
-
-@program.command("use-names")
-@config_option
-def use_names(config: Path) -> None:
-    """Configure systemd-resolved to resolve the names of peers."""
-    from wgmap_agent.cli import resolved  # noqa: PLC0415
-
-    echo(resolved.configure(config))
 
 
 @program.command("doctor")

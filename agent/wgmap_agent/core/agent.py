@@ -1,13 +1,15 @@
-"""The core of the agent: a method for each event, then ``replies`` and ``effects``.
+"""The core of the agent: a handler for each input, then ``take_replies`` and ``take_effects``.
 
-The host calls a method with ``now`` (seconds, never going back), sends ``replies`` at once, applies
-``effects`` when no input is left to read, and calls ``timer`` at ``deadline``. An exception is a
-fault of ours and ends the process; what comes from outside is rejected by value, and counted.
+The host part calls a handler with ``now``, in seconds of a monotonic clock. It sends the replies at
+once, applies the effects when no input is left to read, and calls ``on_timer`` at ``deadline``.
+
+``Agent`` connects the components: those that talk to map servers (``servers``, ``discovery``,
+``registration``, ``lookups``, ``subscriptions``), and those that talk to peers (``tunnels``,
+``peer_protocol``). Invalid input is counted and dropped. An exception is a bug.
 """
 
-from collections import ChainMap, deque
+from collections import ChainMap, abc, deque
 from collections.abc import Iterable
-from collections.abc import Mapping as Dict
 from dataclasses import replace
 from ipaddress import IPv6Address
 
@@ -17,342 +19,546 @@ from wgmap.protocol.nat_probe import ANSWER
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip
-from wgmap_agent.core.flows import Flows
-from wgmap_agent.core.lookups import CONTACT, DOUBT, REFRESH, Lookup, Lookups, Trace
-from wgmap_agent.core.outside import Outside
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.discovery import Discovery, EndpointsDiscovered
+from wgmap_agent.core.early_crypto import Secrets
+from wgmap_agent.core.events import (
+    CloneFound,
+    CloneSuspected,
+    MoveRegistered,
+    Reconnected,
+)
+from wgmap_agent.core.handshake import DRAIN_S
+from wgmap_agent.core.known_peers import KnownPeers
+from wgmap_agent.core.lookups import Lookup, LookupFinished, Lookups, ServerListReceived
+from wgmap_agent.core.map_requests import RequestEncoder
+from wgmap_agent.core.nonces import Nonces, Purpose, purpose_of
+from wgmap_agent.core.peer_protocol import OPENER, PeerProtocol
 from wgmap_agent.core.reconcile import Reconciler
-from wgmap_agent.core.records import Reading, Records, is_confirmed
+from wgmap_agent.core.records import MappingUpdate, RecordReader, is_confirmed
 from wgmap_agent.core.registration import Registration
-from wgmap_agent.core.servers import Server, Servers
-from wgmap_agent.core.tunnel import NEVER, Do, Event, Phase, Tunnel
+from wgmap_agent.core.schedule import NEVER
+from wgmap_agent.core.servers import Server, Servers, ServersChanged, ServerSilent
+from wgmap_agent.core.subscriptions import MappingExpired, Subscriptions
+from wgmap_agent.core.traces import Trace, Traces
+from wgmap_agent.core.tunnel import Action, Event, Phase, Tunnel
 from wgmap_agent.core.tunnels import Tunnels
 from wgmap_agent.core.types import (
-    Common,
+    SET_KINDS,
+    Attachment,
     DeviceEntry,
     Effects,
+    Identity,
     Interface,
     Kind,
     PeerStatus,
     Refusal,
     Replies,
+    Saved,
     State,
+    StateChange,
     Status,
 )
 
-MOVE_S = 0.2  # between two changes of addresses: a flapping interface is followed no faster
-SAVE_S = 30.0  # between two changes of what is saved of known peers
-SWITCH_S = 0.05  # from the acknowledgement of a new key until the tunnels are given up
-DRAIN_S = 0.05  # from then until the device gets it: what is queued there needs the old sessions
+MOVE_INTERVAL_S = 0.2  # The addresses of a flapping interface are followed no faster than this.
+SAVE_INTERVAL_S = 30.0  # The known peers are written to the disk no more often than this.
 
 
 class Agent:
-    """Decides everything that the agent does."""
+    """The logic of an agent, without I/O."""
 
-    def __init__(self, common: Common, secret: PrivateKey, base: State) -> None:
-        """``secret``: of the data device. ``base``: what always holds, such as links."""
-        self.identity, self._counters = common.identity, common.counters
-        self._common, self._base, self._on_disk = common, base, replace(common.saved)
+    def __init__(
+        self, context: Context, identity: Identity, secret: PrivateKey, saved: Saved, base: State
+    ) -> None:
+        """``secret`` is the private data key, and ``saved`` the state that a former run left.
+
+        ``base`` has the entries that the host needs regardless of peers, such as links and rules.
+        """
+        attachment = Attachment()
+        self.identity = identity
+        self.attachment = attachment
+        self._context = context
+        self._counters = context.counters
+        self._saved = saved
+        self._base = base
+        self._on_disk = replace(saved)
         self._saved_at = -NEVER
-        self._records = Records(common)
-        self._servers = Servers(common, self._records)
-        self.servers = self._servers.order  # the preferred one first
-        self._lookups = Lookups(common, self._servers, self._records)
-        self._lookups.over = self._answered
-        self._registration = Registration(common, self._servers)
-        self.is_registered = self._registration.is_registered
-        self._tunnels = Tunnels(common)
-        self._flows = Flows(common, secret, self._tunnels, self._registration)
-        self._outside = Outside(common, self._servers, self._registration, self._tunnels)
-        self.deadline = common.due.next  # when ``timer`` is to be called; infinite: never
-        self._reconciler = Reconciler(common.due, common.problems)
-        self.on_kernel_state = self._reconciler.on_kernel_state
-        self.failed = self._reconciler.failed
-        self._own = State()  # our data device and the control peers, as they were desired last
-        self._told = deque[float](maxlen=int(common.settings.budget_per_s))  # when, by ICMP errors
+        self._records = RecordReader(context, identity, saved, attachment)
+        self._servers = Servers(context, identity, saved, attachment, self._records)
+        encoder = RequestEncoder(identity)
+        self._known_peers = KnownPeers(context, saved)
+        self._lookups = Lookups(context, self._servers, encoder, self._records, self._known_peers)
+        self._subscriptions = Subscriptions(
+            context, self._servers, self._lookups, self._known_peers
+        )
+        self._traces = Traces(context, self._servers, encoder)
+        self._discovery = Discovery(context, identity, attachment, self._servers)
+        self._registration = Registration(
+            context, identity, saved, attachment, self._servers, self._discovery
+        )
+        self._tunnels = Tunnels(context, identity, attachment, lambda: self._servers.is_alone)
+        self._secrets = Secrets(secret)
+        self._nonces = Nonces(context.epoch, context.rng)
+        self._peers = PeerProtocol(
+            context,
+            identity,
+            saved,
+            attachment,
+            tunnels=self._tunnels,
+            secrets=self._secrets,
+            nonces=self._nonces,
+        )
+        self._flows = self._peers.flows
+        self._reconciler = Reconciler(context.timers, context.problems)
+        self._own_state = State()  # the desired entries of our data device and the control peers
+        self._icmp_sent_at = deque[float](maxlen=context.settings.icmp_errors_per_s)
         self._moved_at = -NEVER
-        self._device_key, self._drained_at = common.identity.data_key, NEVER
+        self._device_key = identity.data_key  # A new key reaches the device last.
 
-    def start(self, now: float, found: State, devices: Dict[Interface, DeviceState]) -> None:
-        """Begin with what the kernel and the devices have: the first event of all."""
-        self._reconciler.start(found, devices)
+    # Inputs
+
+    def start(
+        self,
+        now: float,
+        kernel_state: State,
+        devices: abc.Mapping[Interface, DeviceState],
+        underlay: tuple[IPAddress, ...],
+        key_since: float = 0.0,
+    ) -> None:
+        """Take over the state of the kernel and the devices. This must be the first input.
+
+        ``underlay`` has the host's own addresses, the best first. ``key_since`` is the wall time at
+        which our data key was installed.
+        """
+        self.attachment.underlay = underlay
+        self._keep_nat_open(now)
+        self._reconciler.start(kernel_state, devices)
         self._servers.on_device_dump(now, devices[Interface.CONTROL], is_first=True)
-        self._tunnels.adopt(now, devices[Interface.DATA], self._lookups.known(now))
-        if self._tunnels.all() and self._common.saved.revocation is None:
-            self._common.saved.revocation = 0  # one of them may be revoked: it ended before it knew
+        known_peers = self._known_peers.all(now)
+        self._tunnels.adopt(now, devices[Interface.DATA], known_peers, kernel_state, key_since)
+        if self._tunnels.all() and self._saved.revocation is None:
+            # The former run may have ended before it learned that one of these peers is revoked.
+            self._saved.revocation = 0
         for tunnel in self._tunnels.all():
-            self._lookups.subscribe(now, None, tunnel.mapping)
-            if tunnel.read is None:  # the host was restarted: the peer has a session that is lost
-                nonce = self._flows.new_id(now, CONTACT)
-                self._flows.greet(now, tunnel, nonce, tunnel.mapping.endpoints)
-        self._outside.moved(now)
+            self._subscriptions.subscribe(now, None, tunnel.mapping)
+            if tunnel.session.last_dump is None:  # After a reboot, the peer must drop its session.
+                nonce = self._nonces.issue(now, Purpose.CONTACT)
+                self._peers.probe_with(now, tunnel, nonce, tunnel.mapping.endpoints)
+        self._discovery.on_move(now)
 
-    def packet(self, now: float, packet: bytes) -> None:
-        """Take in a packet from the TUN: its destination has no established tunnel."""
-        header, who = ip.read(packet), self.identity
-        drop = ip.drop_reason(header, who.prefixes, who.overlay) if header else "malformed"
-        if header is None or drop is not None:
-            self._counters[f"packet_dropped_{drop}"] += 1
+    def on_packet(self, now: float, packet: bytes) -> None:
+        """Process an IP packet from the TUN, whose destination has no established tunnel."""
+        header = ip.read_header(packet)
+        if header is None:
+            self._counters["packet_dropped_malformed"] += 1
             return
-        tunnel = self._tunnels.of(header.destination)
+        if reason := ip.drop_reason(header, self.identity.prefixes, self.identity.overlay):
+            self._counters[f"packet_dropped_{reason}"] += 1
+            return
+        tunnel = self._tunnels.by_address(header.destination)
         if tunnel is not None and tunnel.phase is Phase.UP:
-            self._common.effects.packets.append(packet)  # it was in the TUN when the route changed
+            # The packet was in the TUN when the tunnel came up.
+            self._context.effects.packets.append(packet)
         elif tunnel is not None:
             self._flows.add(tunnel, packet)
             self._tunnels.on(Event.PACKET, now, tunnel)
-        elif refusal := self._lookups.refusal(header.destination):
+        elif refusal := self._lookups.cached_refusal(header.destination):
             self._reject(now, (packet,), refusal)
         elif self._flows.add(header.destination, packet):
-            nonce = self._flows.new_id(now, CONTACT)
-            if not self._lookups.ask(now, host_prefix(header.destination), nonce):
+            nonce = self._nonces.issue(now, Purpose.CONTACT)
+            if not self._lookups.start(now, host_prefix(header.destination), nonce):
                 self._reject(now, self._flows.give_up(header.destination), Refusal.UNREACHABLE)
 
-    def early(self, now: float, source: Endpoint, data: bytes) -> None:
-        """Take in a message of our own from the data port: another agent's, or a map server's."""
-        if data.startswith(bytes((ANSWER,))):
-            self._outside.answered(now, data)
-        else:
-            self._flows.received(now, source, data)
+    def on_peer_message(self, now: float, source: Endpoint, data: bytes) -> None:
+        """Process a datagram on the data port that is not WireGuard's.
 
-    def datagram(self, now: float, source: IPv6Address, data: bytes) -> None:
-        """Take in a datagram from port 4342 of an address on the control interface."""
+        It is an early message of another agent, or a map server's answer to a NAT probe.
+        """
+        if data.startswith(bytes((ANSWER,))):
+            self._discovery.on_answer(now, data)
+        else:
+            self._peers.on_message(now, source, data)
+
+    def on_server_message(self, now: float, source: IPv6Address, data: bytes) -> None:
+        """Process a LISP message (RFC 9301) from port 4342, received on the control interface."""
         received = self._servers.received(now, source, data)
         if received is None:
             return
+        self._dispatch(now)  # A restarted server has lost the subscriptions before this message.
         server, message = received
         if isinstance(message, MapReply):
-            self._lookups.answered(now, server, message)
+            if not self._traces.on_reply(now, server, message):
+                self._lookups.on_reply(now, server, message)
         elif not (
-            self._registration.notified(now, message)
-            or self._lookups.listed(now, server, message.records)
+            self._registration.on_map_notify(now, message)
+            or self._subscriptions.on_notify(now, server, message.records)
         ):
-            self._lookups.reported(server, message)
-            reading = self._records.read(now, message.records)
-            reading.mappings = list(filter(None, map(self._tunnels.trusted_part, reading.mappings)))
-            self._take(now, reading, server, message.nonce, asked=False)
+            self._traces.on_notify(server, message)
+            update = self._records.read(now, message.records)
+            trusted_parts = map(self._tunnels.trusted_part, update.mappings)
+            update.mappings = [mapping for mapping in trusted_parts if mapping is not None]
+            self._apply_update(now, update, server, message.nonce, is_reply=False)
 
     def on_device_dump(
         self, now: float, asked: float, device: Interface, state: DeviceState
     ) -> None:
-        """Take in the peers of a device, which was asked for them at ``asked``."""
+        """Process the dump of a WireGuard device, which was requested at the time ``asked``."""
         self._reconciler.on_device_dump(now, asked, device, state)
         if device is Interface.CONTROL:
             self._servers.on_device_dump(now, state)
-        elif self._device_key == self._common.identity.data_key:
+        elif self._device_key == self._tunnels.own.key:
+            mtu = self._base.get((Kind.LINK, Interface.DATA))
+            self._tunnels.own.mtu = mtu if isinstance(mtu, int) else 0
             self._tunnels.on_device_dump(now, asked, state)
-        elif asked >= self._drained_at:  # it gets the new key, which expires all sessions
-            self._tunnels.rekeyed(now, state)
-            self._device_key, self._drained_at = self._common.identity.data_key, NEVER
 
-    def addresses(self, now: float, underlay: tuple[IPAddress, ...]) -> None:
-        """Take in the host's own underlay addresses, the best first."""
-        self._common.underlay = underlay
-        if now < self._moved_at + MOVE_S:
-            self._common.due.set((self._move,), self._moved_at + MOVE_S)
+    def on_kernel_state(self, now: float, state: State, kinds: frozenset[Kind]) -> None:
+        """Process a reading of the kernel. ``state`` has all entries of these ``kinds``."""
+        self._reconciler.on_kernel_state(now, state, kinds)
+
+    def on_change_failed(self, now: float, change: StateChange, error: str) -> None:
+        """Process the host's failure to apply a change, which will be retried."""
+        self._reconciler.on_change_failed(now, change, error)
+
+    def on_addresses(self, now: float, underlay: tuple[IPAddress, ...]) -> None:
+        """Process the host's own underlay addresses, the best first."""
+        self.attachment.underlay = underlay
+        if now < self._moved_at + MOVE_INTERVAL_S:
+            self._context.timers.call_at(self._moved_at + MOVE_INTERVAL_S, self._announce_move)
         else:
-            self._move(now)
+            self._announce_move(now)
 
-    def rotate(self, now: float, secret: PrivateKey) -> None:
+    def on_timer(self, now: float) -> None:
+        """Run the timers that are due."""
+        while self._context.timers.run_next(now):
+            self._dispatch(now)
+
+    # Commands and queries
+
+    def rotate_key(self, now: float, secret: PrivateKey) -> None:
         """Register a new data key, which is on disk already; the device gets it after that."""
-        self._flows.secrets.add(secret)
-        self._records.own_keys.add(secret.public)
-        self._registration.change(now, secret.public)
+        self._secrets.add(secret)
+        self._records.add_own_key(secret.public)
+        self._registration.switch_key(now, secret.public)
 
-    def timer(self, now: float) -> None:
-        """Do what is due."""
-        for do, *about in self._common.due.take(now):
-            do(now, *about)
-
-    def trace(self, now: float, eid: IPAddress, why: int = REFRESH) -> tuple[Trace, ...]:
+    def trace(
+        self, now: float, eid: IPAddress, purpose: Purpose = Purpose.REFRESH
+    ) -> tuple[Trace, ...]:
         """Ask every server for an overlay address; with CONTACT the peer is notified."""
-        return self._lookups.trace(now, eid, self._flows.new_id(now, why))
+        return self._traces.start(now, eid, self._nonces.issue(now, purpose))
 
     def forget(self, now: float, eid: IPAddress) -> None:
         """Remove the peer of an overlay address; the next packet to it is a first packet."""
-        tunnel = self._tunnels.of(eid)
+        tunnel = self._tunnels.by_address(eid)
         if tunnel is not None:
             for prefix in tunnel.mapping.prefixes:
-                self._lookups.end(prefix)
+                self._lookups.cancel(prefix)
             self._tunnels.on(Event.WITHDRAWN, now, tunnel)
 
-    def peer(self, now: float, eid: IPAddress) -> PeerStatus | None:
-        """Describe the peer of an overlay address; None: it has no tunnel."""
-        tunnel = self._tunnels.of(eid)
+    def is_registered(self, now: float) -> bool:
+        """Return whether a map server has acknowledged this host's registration."""
+        return self._registration.is_registered(now)
+
+    def ordered_servers(self, now: float) -> abc.Sequence[Server]:
+        """Return the map servers, the preferred one first."""
+        return self._servers.order(now)
+
+    def peer_status(self, now: float, eid: IPAddress) -> PeerStatus | None:
+        """Describe the peer of an overlay address, or return None if it has no tunnel."""
+        tunnel = self._tunnels.by_address(eid)
         return None if tunnel is None else tunnel.status(now)
 
     def status(self, now: float) -> Status:
         """Describe the agent for ``wgmap-agent status``."""
         tunnels = self._tunnels.all()
-        sizes = {
+        gauges = {
             "now.queued_packets": self._flows.queued(),
-            "now.lookups_pending": len(self._lookups.out),
-            "now.unconfirmed_peers": sum(one.mapping.confirmed is None for one in tunnels),
-            "now.peers_subscriptions_0": self._lookups.notified_by(0),
-            "now.peers_subscriptions_1": self._lookups.notified_by(1),
+            "now.lookups_pending": len(self._lookups),
+            "now.unconfirmed_peers": sum(tunnel.mapping.confirmed is None for tunnel in tunnels),
+            "now.peers_subscriptions_0": self._subscriptions.count_peers(0),
+            "now.peers_subscriptions_1": self._subscriptions.count_peers(1),
         }
         return Status(
             self._registration.is_registered(now),
             self._servers.status(now),
-            tuple(one.status(now) for one in tunnels),
-            {**self._counters, **sizes},
-            self._common.problems.all(now),
-            {"tunnel_setup": self._common.setups.snapshot()},
+            tuple(tunnel.status(now) for tunnel in tunnels),
+            {**self._counters, **gauges},
+            (*self._context.problems.all(now), *self._tunnels.problems(now)),
+            {"tunnel_setup": self._tunnels.own.setups.snapshot()},
         )
 
-    def replies(self, now: float) -> Replies:
-        """Hand over what somebody waits for."""
+    # Outputs
+
+    def deadline(self) -> float:
+        """Return the time at which ``on_timer`` must be called, or NEVER."""
+        return self._context.timers.deadline()
+
+    def take_replies(self, now: float) -> Replies:
+        """Return and clear the packets and messages that must be sent now."""
         self._settle(now)
-        replies, self._common.replies = self._common.replies, Replies()
+        replies = self._context.replies
+        self._context.replies = Replies()
         return replies
 
-    def effects(self, now: float) -> Effects:
-        """Hand over what the kernel, the devices and the disk are to get."""
-        who = self._common.identity
-        if self._device_key != who.data_key and self._drained_at == NEVER:
-            self._drained_at = now + DRAIN_S  # only now are all routes gone
-            self._common.due.set((self._drained,), self._drained_at)
-        before, peers = self._own, self._servers.peers()  # servers that left count
-        self._own = {(Kind.PEER, name): peer for name, peer in peers.items()}
-        self._own[Kind.DEVICE, Interface.DATA] = DeviceEntry(
-            self._device_key, who.data_port, who.fwmark
+    def take_effects(self, now: float) -> Effects:
+        """Return and clear the changes for the kernel, the devices and the disk."""
+        timers = self._context.timers
+        if self._device_key != self._tunnels.own.key and not timers.is_set(self._install_key):
+            timers.call_at(now + DRAIN_S, self._install_key)  # Only now is the up set empty.
+        former_state = self._own_state  # Servers that have left are compared as well.
+        peers = self._servers.peers()
+        self._own_state = {(Kind.PEER, name): peer for name, peer in peers.items()}
+        self._own_state[Kind.DEVICE, Interface.DATA] = DeviceEntry(
+            self._device_key, self.identity.data_port, self.identity.fwmark
         )
-        touched = self._tunnels.refresh() | before.keys() | self._own.keys()
-        desired = ChainMap(self._tunnels.state, self._own, self._base)
+        touched = self._tunnels.update_state() | former_state.keys() | self._own_state.keys()
+        desired = ChainMap(self._tunnels.state, self._own_state, self._base)
         changes = self._reconciler.changes(now, desired, touched)
-        effects, self._common.effects = self._common.effects, Effects()
-        effects.changes = [one for one in changes if one.kind is not Kind.ROUTE or one.new is None]
-        effects.routes = [one for one in changes if one.kind is Kind.ROUTE and one.new is not None]
-        saved, old = self._common.saved, self._on_disk
-        is_urgent = saved != replace(old, peers=saved.peers)  # more than known peers has changed
-        if is_urgent or (saved != old and now >= self._saved_at + SAVE_S):
-            self._saved_at, self._on_disk = now, replace(saved)
+        effects = self._context.effects
+        self._context.effects = Effects()
+        for change in changes:
+            if change.kind in SET_KINDS and change.new is not None:
+                effects.elements.append(change)
+            else:
+                effects.changes.append(change)
+        effects.syncs = self._take_syncs(now)
+        if self._is_save_due(now):
+            self._saved_at = now
+            self._on_disk = replace(self._saved)
             effects.save = self._on_disk
         return effects
 
-    def _move(self, now: float) -> None:
-        """Tell everybody of our addresses: map servers and peers learn them from a keepalive."""
-        if self._common.underlay:  # between two networks there is none, and the next must not wait
+    def _is_save_due(self, now: float) -> bool:
+        """Return whether to write the saved state. Only changes of the known peers may wait."""
+        saved = self._saved
+        is_urgent = saved != replace(self._on_disk, peers=saved.peers)
+        return is_urgent or (saved != self._on_disk and now >= self._saved_at + SAVE_INTERVAL_S)
+
+    # Coordination of the components
+
+    def _dispatch(self, now: float) -> None:  # noqa: C901, PLR0912 (one case for each event)
+        """Pass each event of a component to the components that it concerns."""
+        events = self._context.events
+        while events:
+            match events.popleft():
+                case LookupFinished(lookup, update):
+                    self._on_lookup_finished(now, lookup, update)
+                case ServerListReceived(server, mapping):
+                    self._subscriptions.subscribe(now, server, mapping)
+                case MappingExpired(key):
+                    if expired := self._tunnels.by_key(key):
+                        self._tunnels.on(Event.WITHDRAWN, now, expired)
+                case ServersChanged(lost):
+                    self._subscriptions.on_servers_changed(now, lost)
+                    self._discovery.on_servers_changed(now)
+                case Reconnected():  # It may be another cluster, restored from a backup.
+                    self._registration.renew_soon(now)
+                case ServerSilent(server):
+                    self._discovery.on_server_silent(server)
+                case EndpointsDiscovered():
+                    self._registration.on_endpoints_discovered(now)
+                case MoveRegistered():
+                    self._search_paths(now, 0)
+                case CloneSuspected(endpoints):
+                    self._peers.seek_clones(now, endpoints)
+                case CloneFound():
+                    self._registration.on_clone_found(now)
+                case event:
+                    raise AssertionError(event)
+
+    def _search_paths(self, now: float, attempt: int) -> None:
+        """Search for a path to each peer, and repeat unanswered searches: probes get lost."""
+        settings = self._context.settings
+        for tunnel in self._tunnels.all():
+            if attempt == 0 or tunnel.path.is_searching:
+                tunnel.search()
+            if tunnel.has_output:
+                self._tunnels.touch(now, tunnel)
+        if attempt < settings.repeats:
+            repeat_at = now + settings.repeat_s * 2**attempt
+            self._context.timers.call_at(repeat_at, self._search_paths, attempt + 1)
+
+    def _keep_nat_open(self, now: float) -> None:
+        """Refresh our NAT's bindings for direct paths. Control tunnels do that for relays."""
+        interval_s = self._context.settings.keepalive_s or NEVER
+        self._context.timers.call_at(now + interval_s, self._keep_nat_open)
+        if not self.attachment.outside:
+            return
+        for tunnel in self._tunnels.all():
+            path = tunnel.path
+            if tunnel.phase is Phase.UP and path.endpoint and not path.is_relayed:
+                self._context.replies.early.append((path.endpoint, lambda: OPENER))
+
+    def _announce_move(self, now: float) -> None:
+        """Announce our new addresses: map servers and peers learn them from a keepalive."""
+        # Between two networks the host has no address, and the next change must not wait.
+        if self.attachment.underlay:
             self._moved_at = now
         self._counters["address_changes"] += 1
-        self._outside.moved(now)
-        self._common.effects.wake += self._servers.peers()
+        self._discovery.on_move(now)
+        self._context.effects.wake += self._servers.peers()
         for tunnel in self._tunnels.all():
             self._tunnels.on(Event.MOVED, now, tunnel)
+        if self.attachment.underlay:
+            active = (tunnel for tunnel in self._tunnels.all() if tunnel.phase is Phase.UP)
+            self._subscriptions.on_moved(now, [tunnel.mapping.key for tunnel in active])
 
-    def _switch(self, now: float) -> None:
-        """Take the routes from the device, which is to get the data key that is registered."""
-        self._common.identity = replace(self._common.identity, data_key=self._registration.key)
+    def _switch_key(self, now: float) -> None:
+        """Use the new key that a map server has acknowledged. The device must drain first."""
+        self._secrets.switch()
+        self._tunnels.own.key = self._registration.key
         for tunnel in self._tunnels.all():
             self._tunnels.on(Event.LOST, now, tunnel)
 
-    def _drained(self, _: float) -> None:
-        self._common.effects.poll[Interface.DATA] = None
+    def _install_key(self, now: float) -> None:
+        """Give the device our new key, which ends all its sessions."""
+        self._device_key = self._tunnels.own.key
+        for tunnel in self._tunnels.all():
+            self._tunnels.on(Event.REKEYED, now, tunnel)
 
-    def _ask(self, now: float, tunnel: Tunnel, *, doubt: bool) -> None:
-        """Look up a peer that has a tunnel: the contact begins at once, the reply confirms it."""
-        nonce = self._flows.new_id(now, DOUBT if doubt else CONTACT)
+    def _take_syncs(self, now: float) -> list[tuple[Endpoint, bytes]]:
+        """Return the sync messages that are true once the current effects are applied."""
+        syncs: list[tuple[Endpoint, bytes]] = []
+        if self._device_key != self._tunnels.own.key:
+            return syncs  # A reset would be useless before the device has its new key.
+        for tunnel in tuple(self._tunnels.syncing):
+            if self._is_applied(tunnel):
+                del self._tunnels.syncing[tunnel]
+                syncs += self._peers.seal_sync(now, tunnel)
+        return syncs
+
+    def _is_applied(self, tunnel: Tunnel) -> bool:
+        """Return whether the device and the up set are as a tunnel needs them during a reset."""
+        if tunnel.phase is Phase.UP:
+            return True
+        reconciler = self._reconciler
+        if not all(reconciler.has((Kind.UP, prefix), None) for prefix in tunnel.mapping.prefixes):
+            return False
+        return reconciler.has((Kind.PEER, (Interface.DATA, tunnel.key)), tunnel.peer())
+
+    def _look_up(self, now: float, tunnel: Tunnel, purpose: Purpose) -> None:
+        """Look up a peer that has a tunnel. The contact begins at once; the reply confirms it."""
+        nonce = self._nonces.issue(now, purpose)
         prefix = next(iter(tunnel.mapping.prefixes))
-        is_sent = self._lookups.ask(now, prefix, nonce, again=tunnel.tries > 0)
-        if doubt:
-            self._flows.greet(now, tunnel, nonce, tunnel.path.take_untried())
+        is_sent = self._lookups.start(now, prefix, nonce, ask_all=tunnel.handshake.attempts > 0)
+        if purpose is Purpose.REVALIDATE:
+            if endpoints := tunnel.path.take_probes():
+                self._peers.probe_with(now, tunnel, nonce, endpoints)
         elif is_sent and tunnel.mapping.expires > now:
-            self._flows.begin(now, tunnel, nonce, asked=True)
+            self._peers.on_lookup(now, tunnel, nonce)
 
-    def _answered(self, now: float, lookup: Lookup) -> None:
-        reading, destination = lookup.reading, lookup.prefix.network_address
-        self._take(now, reading, lookup.server, lookup.nonce, asked=True)
+    def _on_lookup_finished(self, now: float, lookup: Lookup, update: MappingUpdate) -> None:
+        """Apply the result of a lookup, and reject its packets if they have no tunnel."""
+        destination = lookup.prefix.network_address
+        self._apply_update(now, update, lookup.server, lookup.nonce, is_reply=True)
         if is_confirmed(lookup.records):
-            self._tunnels.answered(now, lookup.prefix, reading.mappings)
-        if lookup.expired and (expired := self._tunnels.of_key(lookup.expired)):
-            self._tunnels.on(Event.WITHDRAWN, now, expired)
-        if self._tunnels.of(destination) is not None:
+            self._tunnels.on_authoritative_answer(now, lookup.prefix, update.mappings)
+        if self._tunnels.by_address(destination) is not None:
             return
-        if reading.mappings and lookup.nonce >> 62 == CONTACT:
-            # We know of a newer version, maybe of another mapping: only a refresh can tell.
-            self._lookups.ask(now, lookup.prefix, self._flows.new_id(now, DOUBT))
+        if update.mappings and purpose_of(lookup.nonce) == Purpose.CONTACT:
+            # We know a newer version, maybe of another mapping, so the quorum must decide.
+            self._lookups.start(now, lookup.prefix, self._nonces.issue(now, Purpose.REVALIDATE))
             return
-        refusal = reading.refusal or Refusal.UNREACHABLE
+        refusal = update.refusal or Refusal.UNREACHABLE
         self._reject(now, self._flows.give_up(destination), refusal)
 
-    def _take(
-        self, now: float, reading: Reading, server: Server | None, nonce: int, *, asked: bool
+    def _apply_update(
+        self,
+        now: float,
+        update: MappingUpdate,
+        server: Server | None,
+        nonce: int,
+        *,
+        is_reply: bool,
     ) -> None:
-        """Take in what a message says of peers; its nonce says what a notification is about."""
-        self._close_ended(now, reading)
-        why = nonce >> 62
-        for mapping in reading.mappings:
-            wins = asked and why == DOUBT and mapping.confirmed is not None
-            if why != CONTACT and mapping.confirmed is not None:  # no first packet waits
-                self._lookups.changed(mapping)
-            known = self._tunnels.find(mapping)
-            former = known.mapping.key if known else mapping.key
-            # Of other peers only those concern us that have a part of what a tunnel leads to.
-            parts = (self._tunnels.of(prefix.network_address) for prefix in mapping.prefixes)
-            new = why in (CONTACT, DOUBT) or (known is None and any(parts))
-            tunnel = self._tunnels.take(now, mapping, new=new, wins=wins)
+        """Apply the mappings of a reply or a notification, whose nonce encodes its purpose."""
+        self._close_ended(now, update)
+        purpose = purpose_of(nonce)
+        for mapping in update.mappings:
+            is_authoritative = mapping.confirmed is not None
+            if is_authoritative and purpose is not Purpose.CONTACT:  # No first packet is waiting.
+                self._known_peers.remove_outdated(mapping)
+            existing = self._tunnels.find(mapping)
+            former_key = existing.mapping.key if existing else mapping.key
+            # Without a contact, a new peer matters only if it has a part of a tunnel's prefix.
+            owners = (
+                self._tunnels.by_address(prefix.network_address) for prefix in mapping.prefixes
+            )
+            is_contact = purpose in (Purpose.CONTACT, Purpose.REVALIDATE)
+            tunnel = self._tunnels.apply_mapping(
+                now,
+                mapping,
+                may_create=is_contact or (existing is None and any(owners)),
+                overrides=is_reply and is_authoritative and purpose is Purpose.REVALIDATE,
+            )
             if tunnel is None:
                 continue
-            if former != tunnel.mapping.key:
-                self._lookups.unsubscribe(former)  # its peer switched keys
+            if former_key != tunnel.mapping.key:
+                self._subscriptions.unsubscribe(former_key)  # The peer has rotated its key.
             is_up = tunnel.phase is Phase.UP
-            self._lookups.subscribe(now, server, tunnel.mapping, is_up=is_up)
-            if why == CONTACT:
-                self._flows.begin(now, tunnel, nonce, asked=asked)
-            elif why == DOUBT and not asked:
-                self._flows.begin(now, tunnel, nonce, asked=False, event=Event.DOUBT)
-            elif self._flows.found(tunnel):
+            self._subscriptions.subscribe(now, server, tunnel.mapping, is_up=is_up)
+            if is_reply and purpose is Purpose.CONTACT:
+                self._peers.on_lookup(now, tunnel, nonce)
+            elif not is_reply and purpose is not Purpose.REFRESH:
+                self._peers.on_notification(now, tunnel, nonce)
+            elif self._flows.assign(tunnel):
                 self._tunnels.on(Event.PACKET, now, tunnel)
 
-    def _close_ended(self, now: float, reading: Reading) -> None:
+    def _close_ended(self, now: float, update: MappingUpdate) -> None:
         """Close the tunnels to peers that are revoked, or have no usable mapping left."""
-        if not (reading.withdrawals or reading.revoked):
+        if not (update.withdrawals or update.revoked):
             return
-        self._lookups.ended(reading)
-        self._saved_at = -NEVER  # before a crash can bring them back
-        for revoked in filter(None, map(self._tunnels.of_peer, reading.revoked)):
-            self._tunnels.on(Event.WITHDRAWN, now, revoked)
-        for withdrawal in reading.withdrawals:
+        self._known_peers.remove_ended(update)
+        self._saved_at = -NEVER  # Save at once, or a crash could bring these peers back.
+        for peer_id in update.revoked:
+            if tunnel := self._tunnels.by_peer_id(peer_id):
+                self._tunnels.on(Event.WITHDRAWN, now, tunnel)
+        for withdrawal in update.withdrawals:
             self._tunnels.withdraw(now, withdrawal)
 
     def _settle(self, now: float) -> None:
-        due, registered = self._common.due, self._registration
-        is_new = registered.key != self._common.identity.data_key
-        if is_new and registered.acknowledged is not None and (self._switch,) not in due:
-            self._flows.secrets.switch()  # contacts use a new key from its acknowledgement on
-            due.set((self._switch,), now + SWITCH_S)
+        """Dispatch the pending events, and carry out the actions of all tunnels."""
+        self._dispatch(now)
+        registration = self._registration
+        if registration.key != self._tunnels.own.key and registration.acknowledged is not None:
+            self._switch_key(now)
         while self._tunnels.busy:
             tunnel = next(iter(self._tunnels.busy))
             del self._tunnels.busy[tunnel]
-            todo = tunnel.take_todo()
-            self._reach(now, tunnel, todo)
-            if Phase.UP in todo:
-                self._lookups.remember(tunnel.mapping)
-            if tunnel.phase is Phase.CLOSED:
-                self._lookups.unsubscribe(tunnel.mapping.key)
-            # Answers go through the route to a lost session: it can't wait for the effects.
-            is_lost = tunnel.phase is not Phase.UP and any(isinstance(one, Phase) for one in todo)
-            for entry in [(Kind.ROUTE, one) for one in tunnel.mapping.prefixes] if is_lost else ():
-                self._common.replies.lost += self._reconciler.change(entry, self._base.get(entry))
-            self._reject(now, self._flows.send(now, tunnel), Refusal.UNREACHABLE)
-        for prefix in self._tunnels.conflicting:
-            self._lookups.ask(now, prefix, self._flows.new_id(now, DOUBT))
-        self._tunnels.conflicting.clear()
+            self._carry_out(now, tunnel, tunnel.take_actions())
+        for prefix in self._tunnels.disputed_prefixes:
+            self._lookups.start(now, prefix, self._nonces.issue(now, Purpose.REVALIDATE))
+        self._tunnels.disputed_prefixes.clear()
 
-    def _reach(self, now: float, tunnel: Tunnel, todo: set[Phase | Do]) -> None:
-        """Send the lookups, probes and keepalives by which a tunnel finds its peer."""
-        if Do.ASK in todo or Do.DOUBT in todo:
-            self._ask(now, tunnel, doubt=Do.ASK not in todo)
-        if untried := tunnel.path.take_untried():
-            self._flows.greet(now, tunnel, self._flows.new_id(now, DOUBT), untried)
-        if Do.WAKE in todo:
-            self._common.effects.wake.append((Interface.DATA, tunnel.key))
-        if Do.PROBE in todo:
-            self._outside.doubt(now)
+    def _carry_out(self, now: float, tunnel: Tunnel, actions: set[Phase | Action]) -> None:
+        """Carry out the actions of a tunnel, and react to the phases that it has entered."""
+        if tunnel.phase is not Phase.UP and not actions.isdisjoint(Phase):
+            # Answers would go into the lost session, so this cannot wait for the effects.
+            for prefix in tunnel.mapping.prefixes:
+                self._context.replies.lost += self._reconciler.change((Kind.UP, prefix), None)
+        if tunnel.phase is Phase.CLOSED:
+            self._subscriptions.unsubscribe(tunnel.mapping.key)
+            self._peers.contacts.close(tunnel)
+            self._reject(now, self._flows.give_up(tunnel), Refusal.UNREACHABLE)
+            return
+        if Action.LOOK_UP in actions:
+            self._look_up(now, tunnel, Purpose.CONTACT)
+        elif Action.REVALIDATE in actions:
+            self._look_up(now, tunnel, Purpose.REVALIDATE)
+        if Action.WAKE in actions:
+            self._context.effects.wake.append((Interface.DATA, tunnel.key))
+        if Action.CHECK_NAT in actions:
+            self._discovery.on_peer_silent(now)
+        if Phase.UP in actions:
+            self._known_peers.add(tunnel.mapping)
+        self._peers.transmit(now, tunnel)
 
     def _reject(self, now: float, packets: Iterable[bytes], refusal: Refusal) -> None:
+        """Answer undeliverable packets with ICMP errors, up to ``icmp_errors_per_s``."""
+        sent_at = self._icmp_sent_at
         for packet in packets:
-            if len(self._told) == self._told.maxlen and now - self._told[0] < 1.0:
+            if len(sent_at) == sent_at.maxlen and now - sent_at[0] < 1.0:
                 self._counters["icmp_unreachable_rate_limited"] += 1
-            elif answer := ip.error(packet, refusal):
+            elif error := ip.icmp_error(packet, refusal):
                 self._counters["icmp_unreachable_sent"] += 1
-                self._common.replies.errors.append(answer)
-                self._told.append(now)
+                self._context.replies.errors.append(error)
+                sent_at.append(now)

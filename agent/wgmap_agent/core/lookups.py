@@ -1,373 +1,286 @@
-"""Lookups of mappings at the map servers: hedged, repeated, answered from memory at need.
+"""Hedged lookups of mappings at the map servers (ADR 9).
 
-One rule: the preferred server is asked; after two of its round trips the others are, and after
-that all of them at growing intervals. The first reply of a server in touch with the quorum counts;
-another one only for want of a better. So a server that just died costs milliseconds.
+A lookup goes to the preferred server first, and to the others after two round trips without a
+reply. So a server that has just died costs milliseconds. After that, all servers are asked again
+with exponential backoff. The first of these ends the lookup, with a ``LookupFinished`` event:
+
+- An authoritative reply arrives.
+- Only non-authoritative replies have arrived, and the other servers had time to send a better one.
+- Packets are waiting, no server answers, and the destination is a known peer.
+- ``Settings.lookup_timeout_s`` has passed.
 """
 
 from collections.abc import Iterable
-from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 
-from wgmap.addresses import IPAddress, IPNetwork, host_prefix
-from wgmap.lisp import codec
-from wgmap.lisp.messages import Eid, MapNotify, MapReply, MapRequest, Record, RequestRecord
-from wgmap.lisp.sync_token import TRACED, UNKNOWN, Report, SyncToken
-from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.packet import is_within
-from wgmap_agent.core.records import Reading, Records, is_confirmed
-from wgmap_agent.core.schedule import NEVER, Recent, backoff
-from wgmap_agent.core.servers import SELDOM_S, SERVER_LIST, Listener, Server, Servers
-from wgmap_agent.core.types import Common, Mapping, Refusal
+from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.lisp.messages import MapReply, Record
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.events import CoreEvent
+from wgmap_agent.core.known_peers import KnownPeers
+from wgmap_agent.core.map_requests import RequestEncoder
+from wgmap_agent.core.nonces import SEQUENCE_BITS, Purpose, purpose_of
+from wgmap_agent.core.records import MappingUpdate, RecordReader, is_confirmed
+from wgmap_agent.core.schedule import BoundedDict, backoff
+from wgmap_agent.core.servers import Server, Servers
+from wgmap_agent.core.settings import Settings
+from wgmap_agent.core.types import Mapping, Refusal
 
-CONTACT, DOUBT, REFRESH = 0b11, 0b10, 0  # the first bits of a nonce, which say why
-HEDGE_MAX_S = 0.5  # what is known of a round trip may be wrong
-MAX_DOUBLINGS = 5  # of the wait until a second server is asked again
-KNOWN_S = 1.5  # then known peers answer, although some server may still do so
+MAX_HEDGE_DELAY_S = 0.5  # The estimate of a round trip may be far too high.
+MAX_BACKOFF_FACTOR = 20  # the longest interval between retries, in ``Settings.lookup_retry_s``
+KNOWN_PEER_DELAY_S = 1.5  # Then a known peer is used, although a server may still answer.
+MAX_NEGATIVE_ENTRIES = 4096
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Lookup:
-    """A lookup, and its answer when it is over."""
+    """One lookup of a prefix. All of its Map-Requests have the same nonce."""
 
     prefix: IPNetwork
     nonce: int
-    started: float
-    tries: int = 0
-    asked: dict[Server, float] = field(default_factory=dict)  # when first
-    answered: set[Server] = field(default_factory=set)
-    records: tuple[Record, ...] = ()  # the best by now
-    server: Server | None = None  # ... which gave them, and notifies us of changes from now on
-    reading: Reading = field(default_factory=Reading)  # without a mapping it may say why
-    expired: PublicKey | None = None  # of a peer that no server has confirmed for too long
+    started_at: float
+    request: bytes
+    retries: int = 0
+    asked_at: dict[Server, float] = field(default_factory=dict)  # the first request to each server
+    replied: set[Server] = field(default_factory=set)
+    records: tuple[Record, ...] = ()  # of the best reply so far
+    server: Server | None = None  # the sender of ``records``, which has subscribed us to the peer
 
 
-@dataclass(slots=True)
-class Subscription:
-    """A mapping in use, and the servers that notify us of its changes."""
+@dataclass(frozen=True, slots=True)
+class LookupFinished(CoreEvent):
+    """A lookup was answered, or has timed out. After a timeout, ``update`` is empty."""
 
+    lookup: Lookup
+    update: MappingUpdate
+
+
+@dataclass(frozen=True, slots=True)
+class ServerListReceived(CoreEvent):
+    """A lookup of the control prefix was answered. ``Servers`` has applied the list already."""
+
+    server: Server
     mapping: Mapping
-    servers: tuple[Server, ...] = ()
-    until: float = NEVER  # it is withdrawn then, for no server in touch with the quorum knows it
-    remembered_at: float = -NEVER
-    tries: int = 0  # records without authority, since the last one with it
-    refreshes: int = 0  # since the last one that added a server
 
 
-@dataclass(slots=True)
-class Trace:
-    """What one server makes of an operator's lookup, filled in as it comes."""
+def is_authoritative(reply: MapReply, delay_s: float, settings: Settings) -> bool:
+    """Return whether a reply that came ``delay_s`` after its request describes the present.
 
-    name: str
-    asked_at: float
-    records: tuple[Record, ...] = ()
-    answered_s: float | None = None
-    authoritative: bool | None = None
-    index: int | None = None  # of the log, at its answer
-    notified_s: float | None = None  # the peer, since the lookup came
-    acknowledged_s: float | None = None
+    A late reply does not, whatever its A bit says: the server may have been paused before it sent.
+    """
+    return delay_s <= settings.staleness_s and is_confirmed(reply.records)
+
+
+class LeakyBucket:
+    """A rate limiter whose level rises with each admitted request, and drains steadily."""
+
+    def __init__(self, rate_per_s: float) -> None:
+        self._rate_per_s = rate_per_s
+        self._level = 0.0
+        self._updated_at = 0.0
+
+    def admit(self, now: float, max_level: int) -> bool:
+        """Count a request and return True, unless it would raise the level above ``max_level``."""
+        drained = (now - self._updated_at) * self._rate_per_s
+        level = max(0.0, self._level - drained) + 1
+        if level > max_level:
+            return False
+        self._level = level
+        self._updated_at = now
+        return True
 
 
 class Lookups:
-    """The lookups that are out, one for a prefix."""
+    """The pending lookups, at most one for each prefix. ``len()`` counts them."""
 
-    def __init__(self, common: Common, servers: Servers, records: Records) -> None:
-        self._common, self._servers, self._records = common, servers, records
-        self._settings, self._counters = common.settings, common.counters
-        self._saved = common.saved
-        self._heads: dict[tuple[int, bool], bytes] = {}  # of requests: all of a kind begin alike
-        self.out: dict[IPNetwork, Lookup] = {}
+    def __init__(
+        self,
+        context: Context,
+        servers: Servers,
+        encoder: RequestEncoder,
+        reader: RecordReader,
+        known_peers: KnownPeers,
+    ) -> None:
+        self._context = context
+        self._settings = context.settings
+        self._counters = context.counters
+        self._timers = context.timers
+        self._servers = servers
+        self._encoder = encoder
+        self._reader = reader
+        self._known_peers = known_peers
+        self._by_prefix: dict[IPNetwork, Lookup] = {}
         self._by_nonce: dict[int, Lookup] = {}
-        self._spent = self._spent_at = 0.0  # of a token bucket
-        self._due = common.due
-        self._subscriptions: dict[PublicKey, Subscription] = {}
-        servers.changed = self._changed
-        self.subscribe(0.0, None, servers.list)
-        self._refused = Recent[IPAddress, Refusal](4096)
-        self.refusal = self._refused.get  # the ICMP error for an address, known without a lookup
-        self._traces = Recent[int, dict[Server, Trace]](8)  # by nonce
-        self.over: Listener = lambda *_: None  # called when a lookup ends
+        # Any local program can cause CONTACT lookups, for example by a scan, so they are paced.
+        self._contact_limit = LeakyBucket(context.settings.lookups_per_s)
+        self._negative_cache = BoundedDict[IPAddress, Refusal](MAX_NEGATIVE_ENTRIES)
 
-    def ask(self, now: float, prefix: IPNetwork, nonce: int, *, again: bool = False) -> bool:
-        """Look a prefix up; False: a lookup is in progress already, or too many are."""
-        known = self.out.get(prefix)
-        if known is not None and known.nonce >> 62 >= nonce >> 62:
-            return False  # only one with a better reason replaces it
-        most = self._settings.max_lookups
-        if known is None and (len(self.out) >= most or not self._spend(now, nonce, most)):
+    def __len__(self) -> int:
+        return len(self._by_prefix)
+
+    def start(self, now: float, prefix: IPNetwork, nonce: int, *, ask_all: bool = False) -> bool:
+        """Start a lookup, and return whether it was started.
+
+        It is refused if a limit is reached, or if the prefix has a pending lookup whose purpose is
+        at least as urgent. A less urgent one is replaced. ``ask_all`` sends to all servers at once:
+        use it after a failed contact, because the last server may be unable to notify the peer.
+        """
+        pending = self._by_prefix.get(prefix)
+        if pending is not None:
+            if purpose_of(pending.nonce) >= purpose_of(nonce):
+                return False
+            self._remove(pending)
+        elif self._is_full() or not self._admit(now, nonce, self._settings.max_lookups):
             self._counters["lookup_limit_reached"] += 1
             return False
-        first, *others = self._servers.order(now)  # who answered last time may not reach the peer
-        self._begin(now, prefix, nonce, first, *(others if again else ()))
+        servers = self._servers.order(now)
+        self._add(now, prefix, nonce, servers if ask_all else servers[:1])
         return True
 
-    def _spend(self, now: float, nonce: int, most: int) -> bool:
-        """Pace what local packets cause: ``most`` requests at once, then ``lookups_per_s``."""
-        if nonce >> 62 != CONTACT:
-            return True
-        spent = max(0.0, self._spent - (now - self._spent_at) * self._settings.lookups_per_s)
-        if spent > most - 1:
+    def start_refresh(self, now: float, prefix: IPNetwork, server: Server) -> bool:
+        """Start a lookup that goes to ``server`` first, and of which the peer is not notified.
+
+        Returns False if the prefix has a pending lookup, or if too many are pending.
+        """
+        if prefix in self._by_prefix or self._is_full():
             return False
-        self._spent, self._spent_at = spent + 1, now
+        # No contact uses this nonce, so it needs no sequence number.
+        nonce = self._context.rng.getrandbits(SEQUENCE_BITS)
+        self._add(now, prefix, nonce, [server])
         return True
 
-    def answered(self, now: float, server: Server, reply: MapReply) -> None:
-        """Take in a Map-Reply."""
-        if trace := self._traces.get(reply.nonce, {}).get(server):
-            trace.answered_s, trace.records = now - trace.asked_at, reply.records
-            trace.authoritative = self._counts(trace.asked_at, now, reply.records)
-            return
+    def cancel(self, prefix: IPNetwork) -> None:
+        """Cancel the pending lookup of a prefix, if there is one. Its replies will be ignored."""
+        lookup = self._by_prefix.get(prefix)
+        if lookup is not None:
+            self._remove(lookup)
+
+    def cached_refusal(self, address: IPAddress) -> Refusal | None:
+        """Return the ICMP error for an address that got a negative reply a moment ago."""
+        return self._negative_cache.get(address)
+
+    def on_reply(self, now: float, server: Server, reply: MapReply) -> None:
+        """Handle a Map-Reply (RFC 9301, section 5.4)."""
         lookup = self._by_nonce.get(reply.nonce)
         if lookup is None or not reply.records:
             self._counters["reply_unsolicited"] += 1
             return
-        lookup.answered.add(server)
-        is_sure = self._counts(lookup.asked.get(server, now), now, reply.records)
-        if is_sure or not lookup.records or any(one.locators for one in reply.records):
-            poor = (replace(one, authoritative=False) for one in reply.records)
-            lookup.records = reply.records if is_sure else tuple(poor)
+        delay_s = now - lookup.asked_at.get(server, now)
+        if is_authoritative(reply, delay_s, self._settings):
+            lookup.records = reply.records
             lookup.server = server
-        servers = [] if is_sure else self._servers.responsive(now)
-        if lookup.answered.issuperset(servers):
-            self._settle(now, lookup)
+            self._finish(now, lookup)
         else:
-            self._send(now, lookup, [one for one in servers if one not in lookup.asked])
-            self._due.set((self._continue, lookup.prefix), now + self._settings.request_s)
+            self._on_unconfirmed_reply(now, lookup, server, reply.records)
 
-    def _counts(self, asked: float, now: float, records: tuple[Record, ...]) -> bool:
-        """Say whether a reply is authoritative: a server may have been paused before it left."""
-        return now - asked <= self._settings.staleness_s and is_confirmed(records)
-
-    def _begin(self, now: float, prefix: IPNetwork, nonce: int, *servers: Server) -> None:
-        self.end(prefix)
-        self._counters["lookup_sent"] += 1
-        lookup = self.out[prefix] = self._by_nonce[nonce] = Lookup(prefix, nonce, now)
-        # The first lookup of all measures every server.
-        is_measured = servers[0].rtt is not None
-        self._send(now, lookup, servers if is_measured else self._servers.order(now))
-
-    def _continue(self, now: float, prefix: IPNetwork) -> None:
-        """Do what is next in a lookup without a reply that counts."""
-        lookup = self.out[prefix]
-        took = now - lookup.started
-        if lookup.records or took >= self._settings.give_up_s:
-            self._counters["lookup_timed_out"] += not lookup.records
-            self._settle(now, lookup)
+    def _on_unconfirmed_reply(
+        self, now: float, lookup: Lookup, server: Server, records: tuple[Record, ...]
+    ) -> None:
+        """Keep a non-authoritative reply as a fallback, and ask the other servers."""
+        lookup.replied.add(server)
+        is_positive = any(record.locators for record in records)
+        if is_positive or not lookup.records:
+            lookup.records = tuple(replace(record, authoritative=False) for record in records)
+            lookup.server = server
+        responsive = self._servers.responsive(now)
+        if lookup.replied.issuperset(responsive):
+            self._finish(now, lookup)
             return
-        is_alone = took >= KNOWN_S or self._common.is_alone
-        eid, why = prefix.network_address, lookup.nonce >> 62
-        known = self.known(now, eid) if is_alone and why == CONTACT else []
-        if known:
+        self._send(now, lookup, [other for other in responsive if other not in lookup.asked_at])
+        self._timers.call_at(now + self._settings.lookup_retry_s, self._on_timeout, lookup)
+
+    def _on_timeout(self, now: float, lookup: Lookup) -> None:
+        if lookup.records:
+            self._finish(now, lookup)
+        elif now - lookup.started_at >= self._settings.lookup_timeout_s:
+            self._counters["lookup_timed_out"] += 1
+            self._finish(now, lookup)
+        elif mapping := self._fallback_mapping(now, lookup):
             self._counters["lookup_cache_hits"] += 1
-            self.end(prefix)
-            lengths = [max(its.prefixlen for its in one.prefixes if eid in its) for one in known]
-            lookup.reading.mappings.append(known[lengths.index(max(lengths))])
-            self.over(now, lookup)
-            return
-        lookup.tries += 1
-        everybody = self._servers.order(now)
-        servers = [one for one in everybody if one not in lookup.asked]
-        # A repeat can wait for its next turn; a first packet can't, so half is left for those.
-        if not servers and self._spend(now, lookup.nonce, self._settings.max_lookups // 2):
-            servers = [*everybody]
-        self._counters["lookup_hedged" if lookup.tries == 1 else "lookup_retried"] += bool(servers)
+            self._remove(lookup)
+            self._context.events.append(LookupFinished(lookup, MappingUpdate([mapping])))
+        else:
+            self._retry(now, lookup)
+
+    def _fallback_mapping(self, now: float, lookup: Lookup) -> Mapping | None:
+        """Return the destination's mapping from the known peers, if it is time to use it."""
+        if purpose_of(lookup.nonce) is not Purpose.CONTACT:
+            return None
+        if now - lookup.started_at < KNOWN_PEER_DELAY_S and not self._servers.is_alone:
+            return None
+        return self._known_peers.longest_match(now, lookup.prefix.network_address)
+
+    def _retry(self, now: float, lookup: Lookup) -> None:
+        """Ask the servers that have not been asked yet, or else all of them again."""
+        lookup.retries += 1
+        all_servers = self._servers.order(now)
+        servers = [server for server in all_servers if server not in lookup.asked_at]
+        # A retry can wait for its next turn and a first packet cannot, so retries get only half
+        # of the burst.
+        if not servers and self._admit(now, lookup.nonce, self._settings.max_lookups // 2):
+            servers = all_servers
+        if servers:
+            self._counters["lookup_hedged" if lookup.retries == 1 else "lookup_retried"] += 1
         self._send(now, lookup, servers)
+        self._set_timeout(now, lookup)
+
+    def _is_full(self) -> bool:
+        return len(self._by_prefix) >= self._settings.max_lookups
+
+    def _admit(self, now: float, nonce: int, burst: int) -> bool:
+        return purpose_of(nonce) is not Purpose.CONTACT or self._contact_limit.admit(now, burst)
+
+    def _add(self, now: float, prefix: IPNetwork, nonce: int, servers: list[Server]) -> None:
+        self._counters["lookup_sent"] += 1
+        lookup = Lookup(prefix, nonce, now, self._encoder.encode(prefix, nonce))
+        self._by_prefix[prefix] = lookup
+        self._by_nonce[nonce] = lookup
+        if servers[0].rtt is None:  # The first lookup measures the round trip to every server.
+            servers = self._servers.order(now)
+        self._send(now, lookup, servers)
+        self._set_timeout(now, lookup)
+
+    def _remove(self, lookup: Lookup) -> None:
+        self._timers.cancel(self._on_timeout, lookup)
+        del self._by_prefix[lookup.prefix]
+        del self._by_nonce[lookup.nonce]
 
     def _send(self, now: float, lookup: Lookup, servers: Iterable[Server]) -> None:
-        """Ask these servers, and the others when they had time to answer."""
-        datagram = self._request(lookup.prefix, lookup.nonce)
         for server in servers:
-            lookup.asked.setdefault(server, now)
-            self._servers.ask(now, server, datagram, lookup.nonce)
-        first, settings = next(iter(lookup.asked)), self._settings
-        # With the refresh bit the server asks the leader first.
-        rtts = settings.hedge_rtts * (2 if lookup.nonce >> 62 == DOUBT else 1)
-        wait = min(HEDGE_MAX_S, max(settings.hedge_min_s, rtts * (first.rtt or 0.0)))
-        if len(lookup.asked) >= len(self._servers.all):
-            first_s = max(settings.request_s, wait)
-            wait = backoff(first_s, 20 * settings.request_s, lookup.tries, self._common.rng)
-        self._due.set((self._continue, lookup.prefix), now + wait)
+            lookup.asked_at.setdefault(server, now)
+            self._servers.ask(now, server, lookup.request, lookup.nonce)
 
-    def _request(self, prefix: IPNetwork, nonce: int) -> bytes:
-        """Write a Map-Request: but for the nonce and the EID it was written before."""
-        who, token = self._common.identity, SyncToken(UNKNOWN, 0)  # filled in for each server
-        record = RequestRecord(Eid(prefix, who.instance))
-        end = codec.encode_request_record(record) + token.encode()
-        kind = prefix.version, nonce >> 62 == DOUBT
-        if kind not in self._heads:
-            own = [one for one in who.prefixes if one.version == prefix.version]
-            sources = [Eid(host_prefix(one[one.num_addresses > 2]), who.instance) for one in own]
-            rlocs, source = (who.control_address,), sources[-1] if own else None
-            request = MapRequest(0, rlocs, (record,), source, smr_invoked=kind[1], xtr=token.xtr())
-            self._heads[kind] = codec.encode(request).removesuffix(end)
-        head = self._heads[kind]
-        return head[:4] + nonce.to_bytes(8) + head[12:] + end
+    def _set_timeout(self, now: float, lookup: Lookup) -> None:
+        """Wait for the hedging delay, or back off if all servers have been asked."""
+        settings = self._settings
+        first_server = next(iter(lookup.asked_at))
+        delay_s = settings.hedge_rtts * (first_server.rtt or 0.0)
+        if purpose_of(lookup.nonce) is Purpose.REVALIDATE:
+            delay_s *= 2  # The server consults the leader before it answers.
+        delay_s = min(max(delay_s, settings.hedge_min_s), MAX_HEDGE_DELAY_S)
+        if len(lookup.asked_at) >= len(self._servers.all):
+            initial_s = max(delay_s, settings.lookup_retry_s)
+            max_s = MAX_BACKOFF_FACTOR * settings.lookup_retry_s
+            delay_s = backoff(initial_s, max_s, lookup.retries, self._context.rng)
+        self._timers.call_at(now + delay_s, self._on_timeout, lookup)
 
-    def _settle(self, now: float, lookup: Lookup) -> None:
-        """End a lookup with the best records that came."""
-        prefix, records = lookup.prefix, lookup.records
-        self.end(prefix)
-        if lookup.server is not None and self.listed(now, lookup.server, records):
+    def _finish(self, now: float, lookup: Lookup) -> None:
+        """End a lookup with the best records that it got, which may be none."""
+        self._remove(lookup)
+        if lookup.server and (server_list := self._servers.listed(now, lookup.records)):
+            self._context.events.append(ServerListReceived(lookup.server, server_list))
             return
-        reading = lookup.reading = self._records.read(now, records)
-        if not is_confirmed(records):
-            until = now + self._settings.unconfirmed_s
-            reading.mappings = [replace(one, expires=until) for one in reading.mappings]
-        if not reading.mappings and reading.refusal is not None:
-            eid, until = prefix.network_address, now + self._settings.negative_s
-            self._refused[eid] = reading.refusal
-            self._due.set((lambda _: self._refused.pop(eid, None),), until)
-        if is_confirmed(records) and not reading.mappings:
-            self._saved.peers = self._others({prefix})
-        self.over(now, lookup)
+        update = self._reader.read(now, lookup.records)
+        if not is_confirmed(lookup.records):
+            expires = now + self._settings.unconfirmed_s
+            update.mappings = [replace(mapping, expires=expires) for mapping in update.mappings]
+        elif not update.mappings:
+            self._known_peers.remove_prefix(lookup.prefix)
+        if not update.mappings and update.refusal is not None:
+            address = lookup.prefix.network_address
+            self._negative_cache[address] = update.refusal
+            self._timers.call_at(now + self._settings.negative_ttl_s, self._expire_refusal, address)
+        self._context.events.append(LookupFinished(lookup, update))
 
-    def end(self, prefix: IPNetwork) -> None:
-        """End a lookup: what comes of it counts no more."""
-        self._due.set((self._continue, prefix), NEVER)
-        if lookup := self.out.pop(prefix, None):
-            del self._by_nonce[lookup.nonce]
-
-    # A server notifies those who looked a mapping up, until its TTL is over or it restarts. One
-    # rule covers all cases: what fewer than two servers notify us of is looked up at another one,
-    # so that any of them may die just before a change.
-
-    def subscribe(
-        self, now: float, server: Server | None, mapping: Mapping, *, is_up: bool = False
-    ) -> None:
-        """Note a server's record of a peer in use, by reply or notification; None: known peer."""
-        new = Subscription(mapping, until=mapping.expires)
-        one = self._subscriptions.setdefault(mapping.key, new)
-        old = one.mapping
-        one.mapping = mapping
-        is_changed = (old.endpoints, old.prefixes) != (mapping.endpoints, mapping.prefixes)
-        # Its mapping may be confirmed only now. Remembering goes through all known peers, and a
-        # peer can cause hundreds of notifications a second.
-        if is_up and (is_changed or old.confirmed is None or now >= one.remembered_at + SELDOM_S):
-            one.remembered_at = now
-            self.remember(mapping)
-        is_progress = False
-        if mapping.confirmed is None or server is None:
-            wait = backoff(1.0, SELDOM_S, one.tries - 1, self._common.rng) if one.tries else 0.0
-            one.tries += 1
-        else:
-            one.tries, one.until = 0, NEVER
-            is_progress = server not in one.servers or len(one.servers) >= 2
-            if is_progress:
-                one.refreshes = 0
-            one.servers = tuple({*one.servers, server})
-            # A second server may lag behind the first one by the staleness limit.
-            wait = 1.25 * self._settings.staleness_s * 2 ** min(one.refreshes, MAX_DOUBLINGS)
-            wait = wait if len(one.servers) < 2 else NEVER
-        at = min(now + max(wait, self._all_s()), mapping.expires, one.until)
-        refresh = self._refresh, mapping.key
-        if is_progress or refresh not in self._due:
-            self._due.set(refresh, at)
-        else:  # a peer can cause notifications at will, so they must not put a refresh off
-            self._due.hasten(refresh, at)
-
-    def unsubscribe(self, key: PublicKey) -> None:
-        """Forget a peer that is no longer in use."""
-        self._subscriptions.pop(key, None)
-        self._due.set((self._refresh, key), NEVER)
-
-    def listed(self, now: float, server: Server, records: tuple[Record, ...]) -> bool:
-        """Take in the list of servers; False: the records are about something else."""
-        mapping = self._servers.listed(now, records)
-        if mapping is not None:
-            self.subscribe(now, server, mapping)
-        return mapping is not None
-
-    def notified_by(self, servers: int) -> int:
-        """Count the peers that so many servers notify us of."""
-        peers = (one for key, one in self._subscriptions.items() if key != SERVER_LIST)
-        return sum(len(one.servers) == servers for one in peers)
-
-    def _all_s(self) -> float:
-        """Return how long it takes to look all peers up: lookups are spread over that time."""
-        return (len(self._subscriptions) - 1) / self._settings.budget_per_s  # one is the list
-
-    def _changed(self, now: float, lost: Server | None = None) -> None:
-        """Have looked up soon what fewer than two servers notify us of; ``lost`` does no more."""
-        for key, one in self._subscriptions.items():
-            one.servers = tuple({*one.servers} - {lost})
-            if len(one.servers) < 2:
-                # Others have lost it as well: what another server notifies us of has time.
-                spread = max(self._all_s(), 20.0 if lost and one.servers else 5.0)
-                self._due.set((self._refresh, key), now + spread * self._common.rng.random())
-
-    def _refresh(self, now: float, key: PublicKey) -> None:
-        one, again = self._subscriptions[key], now + SELDOM_S
-        turn = int(now / SELDOM_S) % len(one.mapping.prefixes)  # the peer may have lost one
-        prefix = [*one.mapping.prefixes][turn]
-        if one.until <= now:
-            self._counters["peer_unconfirmed_removed"] += 1
-            self._saved.peers = self._others({key})
-            self.over(now, Lookup(prefix, REFRESH, now, expired=key))
-            return
-        if one.mapping.expires <= now:
-            one.servers = ()
-        servers = self._servers.responsive(now)
-        if one.mapping.confirmed is not None:  # otherwise any server may confirm it
-            is_enough = len(one.servers) >= 2
-            servers = [] if is_enough else [other for other in servers if other not in one.servers]
-        if servers:
-            if prefix not in self.out and len(self.out) < self._settings.max_lookups:  # else later
-                self._counters["mapping_refreshed"] += 1
-                # Servers take turns, because one may answer without authority for a long time.
-                server = servers[one.refreshes % len(servers)]
-                one.refreshes += 1
-                self._begin(now, prefix, self._common.rng.getrandbits(62), server)
-        elif one.mapping.expires > now:
-            again = one.mapping.expires
-        self._due.set((self._refresh, key), min(again, one.until))
-
-    def remember(self, mapping: Mapping) -> None:
-        """Keep the mapping of a peer that was reached, for a time when no server answers."""
-        if mapping.confirmed is not None:
-            expires = self._common.epoch + mapping.confirmed + self._settings.unconfirmed_s
-            prefixes = dict.fromkeys(mapping.prefixes, 0)  # whatever a server says is newer
-            new = replace(mapping, prefixes=prefixes, expires=expires, confirmed=None)
-            others = self._others({mapping.peer_id, mapping.key, *prefixes} - {0})
-            self._saved.peers = (new, *others)[: self._settings.known_peers]
-
-    def ended(self, reading: Reading) -> None:
-        """Forget the peers that a message says are revoked or gone."""
-        withdrawn = {withdrawal.peer_id for withdrawal in reading.withdrawals}
-        self._saved.peers = self._others(reading.revoked | withdrawn)
-
-    def changed(self, mapping: Mapping) -> None:
-        """Forget a known peer if it has lost one of its prefixes, according to a new mapping."""
-        for known in self._saved.peers:
-            if known.peer_id == mapping.peer_id and known.prefixes.keys() - mapping.prefixes:
-                self._saved.peers = self._others({known.key})
-
-    def _others(self, names: AbstractSet[object]) -> tuple[Mapping, ...]:
-        """Return the known peers that have none of these peer IDs, keys and prefixes."""
-        peers = self._saved.peers
-        return tuple(
-            peer for peer in peers if names.isdisjoint((peer.peer_id, peer.key, *peer.prefixes))
-        )
-
-    def known(self, now: float, eid: IPAddress | None = None) -> list[Mapping]:
-        """Return the peers that were reached lately, or those that have an overlay address."""
-        epoch = self._common.epoch
-        return [
-            replace(one, expires=one.expires - epoch)
-            for one in self._saved.peers
-            if now < one.expires - epoch and (eid is None or is_within(eid, one.prefixes))
-        ]
-
-    def trace(self, now: float, eid: IPAddress, nonce: int) -> tuple[Trace, ...]:
-        """Ask every server for an overlay address, and what became of the lookup."""
-        traces = {one: Trace(one.info.name, now) for one in self._servers.order(now)}
-        self._traces[nonce] = traces
-        for server in traces:
-            self._servers.send(server, self._request(host_prefix(eid), nonce), since=TRACED)
-        return tuple(traces.values())
-
-    def reported(self, server: Server, notify: MapNotify) -> None:
-        """Take in a Map-Notify, which may say what became of a traced lookup."""
-        trace = self._traces.get(notify.nonce, {}).get(server)
-        if trace and notify.xtr and (report := Report.of(notify.xtr)):
-            trace.index, trace.notified_s = report.index, report.notified
-            trace.acknowledged_s = report.acknowledged
+    def _expire_refusal(self, _now: float, address: IPAddress) -> None:
+        self._negative_cache.pop(address, None)

@@ -1,25 +1,74 @@
-"""IP packets: their addresses, which of them are carried, and ICMP errors for the others.
+"""IP packets: reading their addresses, filtering them, and building ICMP errors about them.
+
+The fields in use, by offset::
 
     IPv4 (RFC 791, section 3.1)                   IPv6 (RFC 8200, section 3)
      0 version 4, header length in words           0 version 6
      2 total length                                4 payload length
-     9 protocol                                    6 next header
-    12 source    16 destination                    8 source    24 destination
+     6 flags, fragment offset                      6 next header
+     9 protocol                                    8 source
+    12 source                                     24 destination
+    16 destination
 
-Errors: RFC 792, RFC 1122 section 3.2.2, RFC 1812 section 4.3; RFC 4443 for IPv6.
+ICMP errors follow RFC 792, RFC 1122 (section 3.2.2) and RFC 1812 (section 4.3), or RFC 4443.
 """
 
 from collections.abc import Iterable
-from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple
 
 from wgmap.addresses import IPAddress, IPNetwork
+from wgmap_agent.core.prefixes import is_within
 from wgmap_agent.core.types import Refusal
 
-MAX_PACKET = 65_535
-_HEADER_4, _HEADER_6 = 20, 40
-BROADCAST = IPv4Address("255.255.255.255")
+MAX_PACKET = 65_535  # bytes
+IPV4_HEADER_BYTES = 20  # without options
+IPV6_HEADER_BYTES = 40
+_FRAGMENT_HEADER_BYTES = 8
+_IPV4_FRAGMENT_OFFSET_MASK = 0x1FFF
+_IPV6_FRAGMENT_OFFSET_MASK = 0xFFF8
+
+_PROTOCOL_ICMP = 1
+_PROTOCOL_FRAGMENT = 44
+_PROTOCOL_ICMPV6 = 58
+_IPV6_EXTENSION_HEADERS = frozenset((0, 43, _PROTOCOL_FRAGMENT, 60, 135, 139, 140))
+_ICMPV6_REDIRECT = 137
+# The types of messages that are neither errors nor redirects, by protocol.
+_INFORMATIONAL_TYPES = {
+    _PROTOCOL_ICMP: frozenset((0, 8, 9, 10, 13, 14, 15, 16, 17, 18)),
+    _PROTOCOL_ICMPV6: frozenset(range(128, 256)) - {_ICMPV6_REDIRECT},
+}
+# By IP version (RFC 1812, section 4.3.2.3; RFC 4443, section 3).
+_MAX_ERROR_BYTES = {4: 576 - IPV4_HEADER_BYTES, 6: 1280 - IPV6_HEADER_BYTES}
+# By IP version and refusal (RFC 792 and RFC 1812, section 5.2.7.1; RFC 4443, section 3.1).
+_TYPE_AND_CODE = {
+    (4, Refusal.UNREACHABLE): (3, 1),  # host unreachable, as WireGuard itself answers
+    (4, Refusal.PROHIBITED): (3, 13),  # communication administratively prohibited
+    (6, Refusal.UNREACHABLE): (1, 3),  # address unreachable
+    (6, Refusal.PROHIBITED): (1, 1),  # communication administratively prohibited
+}
+
+
+def _span(first: str, last: str) -> tuple[int, int]:
+    return int(ip_address(first)), int(ip_address(last))
+
+
+# The first and last address of each range that is not routable unicast, by IP version. Comparing
+# integers is several times as fast as the properties of ``ipaddress``.
+_NOT_UNICAST = {
+    4: (
+        _span("0.0.0.0", "0.0.0.0"),  # unspecified
+        _span("127.0.0.0", "127.255.255.255"),  # loopback
+        _span("169.254.0.0", "169.254.255.255"),  # link-local
+        _span("224.0.0.0", "239.255.255.255"),  # multicast
+        _span("255.255.255.255", "255.255.255.255"),  # broadcast
+    ),
+    6: (
+        _span("::", "::1"),  # unspecified and loopback
+        _span("fe80::", "febf:ffff:ffff:ffff:ffff:ffff:ffff:ffff"),  # link-local
+        _span("ff00::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"),  # multicast
+    ),
+}
 
 
 class Header(NamedTuple):
@@ -29,88 +78,98 @@ class Header(NamedTuple):
     destination: IPAddress
 
 
-def read(packet: bytes) -> Header | None:
-    """Return the addresses; None: this is no whole IP packet."""
-    if not _HEADER_4 <= len(packet) <= MAX_PACKET:
+def read_header(packet: bytes) -> Header | None:
+    """Return a packet's addresses, or None if it is not a complete IPv4 or IPv6 packet."""
+    size = len(packet)
+    if not IPV4_HEADER_BYTES <= size <= MAX_PACKET:
         return None
-    if packet[0] >> 4 == 4:
-        header, total = (packet[0] & 0x0F) * 4, int.from_bytes(packet[2:4])
-        if not _HEADER_4 <= header <= total <= len(packet):
-            return None
-        return Header(IPv4Address(packet[12:16]), IPv4Address(packet[16:20]))
-    if packet[0] >> 4 != 6 or len(packet) < _HEADER_6 + int.from_bytes(packet[4:6]):
-        return None
-    return Header(IPv6Address(packet[8:24]), IPv6Address(packet[24:40]))
+    version = _version(packet)
+    if version == 4:
+        total_length = int.from_bytes(packet[2:4])
+        if IPV4_HEADER_BYTES <= _ipv4_header_length(packet) <= total_length <= size:
+            return Header(IPv4Address(packet[12:16]), IPv4Address(packet[16:20]))
+    elif version == 6:
+        payload_length = int.from_bytes(packet[4:6])
+        if IPV6_HEADER_BYTES + payload_length <= size:
+            return Header(IPv6Address(packet[8:24]), IPv6Address(packet[24:40]))
+    return None
 
 
-def is_within(address: IPAddress, prefixes: Iterable[IPNetwork]) -> bool:
-    """Say whether an address lies in one of the prefixes, of either family."""
-    return any(address in prefix for prefix in prefixes)
+def _version(packet: bytes) -> int:
+    return packet[0] >> 4
 
 
-@lru_cache(1024)
+def _ipv4_header_length(packet: bytes) -> int:
+    return 4 * (packet[0] & 0x0F)
+
+
 def is_unicast(address: IPAddress) -> bool:
-    """Say whether an address can be one host that is reached over a router."""
-    is_here = address.is_loopback or address.is_link_local or address.is_unspecified
-    return not (is_here or address.is_multicast or address == BROADCAST)
+    """Return whether an address can belong to a single host that is reached through routers."""
+    number = int(address)
+    for first, last in _NOT_UNICAST[address.version]:  # noqa: SIM110 (a loop is faster)
+        if first <= number <= last:
+            return False
+    return True
 
 
 def drop_reason(
     header: Header, own: Iterable[IPNetwork], overlay: Iterable[IPNetwork]
 ) -> str | None:
-    """Say why a packet is dropped; None: it is carried. Hosts behind us may send as we do."""
+    """Return the reason for dropping an outgoing packet, or None if it may be sent.
+
+    ``own`` are this host's prefixes. They may include hosts that it routes for.
+    """
     if not (is_unicast(header.destination) and is_unicast(header.source)):
         return "not_unicast"
     if not is_within(header.destination, overlay):
         return "outside_overlay"
     if is_within(header.destination, own):
-        return "to_own_prefix"  # a host that does not exist behind us
+        return "to_own_prefix"  # If that host existed, the kernel would have a route to it.
     if not is_within(header.source, own):
-        return "foreign_source"  # the peer's AllowedIPs would reject it
+        return "foreign_source"  # The peer's AllowedIPs would reject it.
     return None
 
 
-_MOST = {4: 576 - _HEADER_4, 6: 1280 - _HEADER_6}  # RFC 1812, section 4.3.2.3; RFC 4443, section 3
-_FRAGMENT = 44  # the header of an IPv6 fragment
-_EXTENSIONS = frozenset((0, 43, _FRAGMENT, 60, 135, 139, 140))  # of IPv6: whatever is behind them
-_QUERIES = {  # by protocol: the types of ICMP and ICMPv6 that are no errors and no redirects
-    1: frozenset((0, 8, 9, 10, 13, 14, 15, 16, 17, 18)),
-    58: frozenset(range(128, 256)) - {137},
-}
+def icmp_error(packet: bytes, refusal: Refusal) -> tuple[IPAddress, bytes] | None:
+    """Return a packet's sender and a Destination Unreachable message without an IP header.
 
-# (type, code): RFC 792 and RFC 1812, section 5.2.7.1; RFC 4443, section 3.1
-_CODES = {
-    (4, Refusal.UNREACHABLE): (3, 1),  # host unreachable, as WireGuard itself answers
-    (4, Refusal.PROHIBITED): (3, 13),  # communication administratively prohibited
-    (6, Refusal.UNREACHABLE): (1, 3),  # address unreachable
-    (6, Refusal.PROHIBITED): (1, 1),  # communication administratively prohibited
-}
-
-
-def error(packet: bytes, refusal: Refusal) -> tuple[IPAddress, bytes] | None:
-    """Return the sender of a packet, and why it is not carried; None: the RFCs forbid an answer."""
-    about = read(packet)
-    if about is None or not (is_unicast(about.source) and is_unicast(about.destination)):
+    Returns None if the packet is malformed, or if the RFCs forbid an error about it.
+    """
+    header = read_header(packet)
+    if header is None or not (is_unicast(header.source) and is_unicast(header.destination)):
         return None
-    if not _is_answered(packet):
+    if not _may_cause_error(packet):
         return None
-    version = about.source.version
-    message = (bytes(_CODES[version, refusal]) + bytes(6) + packet)[: _MOST[version]]
-    if version == 4:  # the kernel writes that of ICMPv6
-        # A sum of words in ones' complement (RFC 1071) is a remainder by 0xFFFF.
-        checksum = -int.from_bytes(message + bytes(len(message) % 2)) % 0xFFFF
-        message = message[:2] + checksum.to_bytes(2) + message[4:]
-    return about.source, message
+    version = header.source.version
+    type_and_code = bytes(_TYPE_AND_CODE[version, refusal])
+    body = (bytes(4) + packet)[: _MAX_ERROR_BYTES[version] - 4]  # an unused word, then the quote
+    # The checksum of ICMPv6 covers the IP header, and the kernel fills it in.
+    checksum = _internet_checksum(type_and_code + body) if version == 4 else 0
+    return header.source, type_and_code + checksum.to_bytes(2) + body
 
 
-def _is_answered(packet: bytes) -> bool:
-    """Say whether a packet is the beginning of one, and surely no error."""
-    protocol, start, offset = packet[6], _HEADER_6, 0
-    if packet[0] >> 4 == 4:
-        protocol, start = packet[9], (packet[0] & 0xF) * 4
-        offset = int.from_bytes(packet[6:8]) & 0x1FFF
-    elif protocol == _FRAGMENT and len(packet) >= _HEADER_6 + 8:
-        protocol, start, offset = packet[40], _HEADER_6 + 8, int.from_bytes(packet[42:44]) >> 3
-    if offset or protocol in _EXTENSIONS:
+def _internet_checksum(data: bytes) -> int:
+    """Return the checksum of RFC 1071. A ones' complement sum of words is a remainder by 0xFFFF."""
+    padding = bytes(len(data) % 2)
+    return -int.from_bytes(data + padding) % 0xFFFF
+
+
+def _may_cause_error(packet: bytes) -> bool:
+    """Return whether a packet is not a later fragment, and certainly not an ICMP error itself."""
+    if _version(packet) == 4:
+        protocol = packet[9]
+        payload = packet[_ipv4_header_length(packet) :]
+        fragment_offset = int.from_bytes(packet[6:8]) & _IPV4_FRAGMENT_OFFSET_MASK
+    else:
+        protocol = packet[6]
+        payload = packet[IPV6_HEADER_BYTES:]
+        fragment_offset = 0
+        if protocol == _PROTOCOL_FRAGMENT and len(payload) >= _FRAGMENT_HEADER_BYTES:
+            protocol = payload[0]
+            fragment_offset = int.from_bytes(payload[2:4]) & _IPV6_FRAGMENT_OFFSET_MASK
+            payload = payload[_FRAGMENT_HEADER_BYTES:]
+    if fragment_offset or protocol in _IPV6_EXTENSION_HEADERS:  # An error may be behind those.
         return False
-    return protocol not in _QUERIES or (start < len(packet) and packet[start] in _QUERIES[protocol])
+    if protocol in _INFORMATIONAL_TYPES:
+        return bool(payload) and payload[0] in _INFORMATIONAL_TYPES[protocol]
+    return True

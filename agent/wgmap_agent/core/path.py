@@ -1,177 +1,288 @@
-"""The path to a peer: which of its endpoints is used, and when another one is tried.
+"""The path to a peer: which of its endpoints is used, and when the others are probed.
 
-WireGuard sends to where a peer's last packet came from, so it follows one that moves or fails over.
-Whether another endpoint can be reached shows an early packet without content: the peer answers.
+A probe is an early packet without content, which the peer's agent acknowledges. The first endpoint
+from which an acknowledgement comes is the path, except that any direct endpoint replaces a relay.
+The relay of a map server is every peer's last endpoint. Through NATs, the probes of both agents
+also open the way for each other.
 
-Where a NAT is between, nobody knows which endpoint works, so everything begins with a search: both
-agents write to all endpoints of the other, which opens their NATs, and the first answer decides. A
-map server that relays is one more endpoint; any other one is better.
+=========  ========================================================  ====================
+state      meaning                                                   when no answer comes
+=========  ========================================================  ====================
+ASSUMED    The endpoint is used without proof, which saves a round   SEARCHING
+           trip. A contact begins here unless it expects a NAT.
+CHECKING   The endpoint is used, while it or another one is probed.  SEARCHING
+SEARCHING  All endpoints are probed. Only one packet travels early.  each endpoint in turn
+CONFIRMED  The peer has answered from the endpoint in use.           CHECKING
+=========  ========================================================  ====================
+
+WireGuard also changes the endpoint by itself: it sends to the source of the peer's last packet.
 """
 
-from collections.abc import Container
-from dataclasses import dataclass
+from collections.abc import Callable
+from enum import Enum, auto
 
-from wgmap.addresses import Endpoint
-from wgmap_agent.core.settings import Settings
+from wgmap.addresses import Endpoint, IPAddress
+from wgmap_agent.core.schedule import NEVER
 
-HOLD_S = 0.5  # packets that are still on the former path must not take us back
-MOST = 16  # the wait between tries is doubled up to so many times the first
-RELAY_S = 5.0  # until a direct path is searched again; then twice as long each time
-UNPROVEN_BYTES = 120  # of a packet for an address that may be a victim's
+HOLD_S = 0.5  # after a switch; packets that are still on the former path must not take us back
+RELAY_RETRY_S = 5.0  # on a relay, until a direct path is searched again; then with backoff
+# A search that expects no NAT leaves the relay out for this long. A far or busy peer answers by
+# then, and leaving a relay again can cost packets.
+RELAY_DELAY_S = 0.5
+MAX_BACKOFF = 16  # the longest wait for a better endpoint, in multiples of ``failback_s``
+# An address that only the peer's own message names may be a victim's. It gets no more than three
+# times the size of that message until it has answered (RFC 9000, section 8.1).
+MAX_UNPROVEN_BYTES = 120
 
 
-@dataclass(slots=True)
+class PathState(Enum):
+    """See the table in the module's docstring."""
+
+    ASSUMED = auto()
+    CHECKING = auto()
+    SEARCHING = auto()
+    CONFIRMED = auto()
+
+
 class Path:
-    """The endpoints of one peer."""
+    """The endpoints of one peer, and the choice among them."""
 
-    settings: Settings
-    endpoints: tuple[Endpoint, ...]  # the best first
-    endpoint: Endpoint | None  # the one in use
-    relays: Container[bytes] = ()  # how addresses at a map server begin (``relay_prefix``)
-    has_nat: bool = False  # on the way
-    set_at: float = 0.0  # by us, not by WireGuard
-    direct_until: float = 0.0  # a direct path was just found: answers through relays are older
-    untried: tuple[Endpoint, ...] = ()  # these are to be tried
-    received_at: Endpoint | None = None  # a message of the peer came from there during the search
-    left: Endpoint | None = None  # a relay: what is on its way there would take WireGuard back
-    is_doubted: bool = False  # data has no answer
-    is_settled: bool = False  # the peer answered from the one in use
-    failback_s: float = 0.0  # until the best one is tried again
-    failback_at: float = 0.0
+    def __init__(
+        self,
+        endpoints: tuple[Endpoint, ...],
+        is_relay: Callable[[IPAddress], bool],
+        failback_s: float,
+    ) -> None:
+        """``failback_s`` is the time until the best endpoint is tried again after a failover."""
+        self.endpoints = endpoints  # as the map servers name them, the best first
+        self.endpoint = next(iter(endpoints), None)  # in use
+        self.state = PathState.ASSUMED
+        self.changed_at = -NEVER  # when we last set the endpoint
+        self.confirmed_at = -NEVER
+        # A relay that was just left. Packets on their way there would take WireGuard back to it.
+        self.abandoned_relay: Endpoint | None = None
+        self._is_relay_address = is_relay
+        self._observed: Endpoint | None = None  # the source of a message of the peer, unproven
+        self._probes: tuple[Endpoint, ...] = ()
+        self._direct_since: float | None = None  # the start of a search without the relay
+        self._min_failback_s = failback_s
+        self._failback_s = RELAY_RETRY_S if self.is_relayed else 0.0
+        self._failback_at = 0.0
 
     @property
     def is_searching(self) -> bool:
-        """Whether any endpoint may be the path."""
-        return self.has_nat and not self.is_settled
+        """Whether any endpoint may turn out to be the path."""
+        return self.state is PathState.SEARCHING
 
     @property
     def is_relayed(self) -> bool:
-        """Whether a map server passes the packets on."""
+        """Whether a map server forwards the packets."""
         return self._is_relay(self.endpoint)
 
-    def _is_relay(self, endpoint: Endpoint | None) -> bool:
-        return endpoint is not None and endpoint.address.packed[:8] in self.relays
+    @property
+    def direct_endpoints(self) -> tuple[Endpoint, ...]:
+        """The advertised endpoints without the relay."""
+        return tuple(endpoint for endpoint in self.endpoints if not self._is_relay(endpoint))
 
-    def _use(self, now: float, endpoint: Endpoint) -> None:
-        self.endpoint, self.set_at, self.is_settled = endpoint, now, False
-        first = self.settings.failback_s
-        self.failback_s = min(2 * self.failback_s, MOST * first) or first
-        if self.is_relayed:  # a NAT that has restarted is known under its former port for seconds
-            self.failback_s = RELAY_S
-        self.failback_at = now + self.failback_s
+    @property
+    def has_relay(self) -> bool:
+        """Whether the map servers offer a relay."""
+        return any(map(self._is_relay, self.endpoints))
 
-    def search(self) -> None:
-        """Take in that any endpoint may be the path."""
-        if self.has_nat:
-            self.received_at, self.is_settled = None, False
+    @property
+    def has_probes(self) -> bool:
+        """Whether ``take_probes`` would return an endpoint."""
+        return bool(self._probes)
 
-    def try_all(self) -> None:
-        """Start a search by writing to every endpoint, a relay that was just left included."""
-        self.search()
-        self.untried, self.left = self._all(), None
+    def take_probes(self) -> tuple[Endpoint, ...]:
+        """Return and clear the endpoints that must be probed now."""
+        probes = self._probes
+        self._probes = ()
+        return probes
 
-    def _all(self) -> tuple[Endpoint, ...]:
-        known = (self.received_at, self.endpoint, *self.endpoints)
-        return tuple(one for one in dict.fromkeys(known) if one is not None)
+    def candidates(self) -> tuple[Endpoint, ...]:
+        """Return all endpoints at which the peer may be."""
+        advertised = self.endpoints if self._direct_since is None else self.direct_endpoints
+        known = dict.fromkeys((self._observed, self.endpoint, *advertised))
+        return tuple(endpoint for endpoint in known if endpoint is not None)
 
-    def advertised(self, now: float, endpoints: tuple[Endpoint, ...]) -> bool:
-        """Take in what a map server says; True: the peer has moved."""
-        if not endpoints or endpoints == self.endpoints:
-            return False
-        changed, self.endpoints = {*endpoints} ^ {*self.endpoints}, endpoints
-        is_direct = self.is_settled and not self.is_relayed
-        if is_direct and changed and all(map(self._is_relay, changed)):
-            return False  # each server names its own relay
-        if self.has_nat:  # the one in use may be known to nobody else
-            self.try_all()
-            return True
-        # One that works is left only when the best one has answered (``improve``).
-        self._use(now, self.endpoint if self.endpoint in endpoints else endpoints[0])
-        self.failback_s, self.failback_at = self.settings.failback_s, now
-        return True
-
-    def doubt(self) -> None:
-        """Take in that data has no answer: the endpoint in use is tried, and if need be all."""
-        # Where the one in use answers, the data wanted none.
-        if (self.is_doubted and self.is_settled) or not (self.has_nat or len(self.endpoints) > 1):
-            return
-        self.search()
-        self.untried = self.endpoints if self.is_doubted else self.targets(repeated=False)
-        self.is_doubted, self.is_settled = True, False
-
-    def improve(self, now: float) -> bool:
-        """Try the best endpoint now and then while another one is in use.
-
-        True: only a search can find a better one, and the peer has to take part.
-        """
-        if now < self.failback_at or not (self.is_relayed or self.endpoint in self.endpoints[1:]):
-            return False
-        self.failback_at = now + self.failback_s
-        self.search()
-        self.is_settled, self.untried = False, self.endpoints[:1]
-        if self.is_relayed:
-            self.untried = self._all()
-            self.failback_s = min(2 * self.failback_s, MOST * self.settings.failback_s)
-        return self.is_relayed
-
-    def heard(self, source: Endpoint) -> bool:
-        """Take in where a message of the peer came from; True: that may be the path."""
-        known = self.endpoint if self.is_settled else self.received_at
-        is_better = self._is_relay(known) and not self._is_relay(source)
-        if not self.has_nat or not (known is None or is_better):
-            return False
-        self.received_at = source
-        return True
+    def targets(self, *, is_repeat: bool = False) -> tuple[Endpoint, ...]:
+        """Return the endpoints to which a message goes."""
+        if not self.is_searching:
+            return () if self.endpoint is None else (self.endpoint,)
+        if self._observed is None or is_repeat:
+            return self.candidates()
+        return (self._observed,)
 
     def allows(self, size: int) -> bool:
-        """Say whether a packet of so many bytes may go during the search.
+        """Return whether a packet of this many bytes may be sent during a search."""
+        return self._observed in (None, *self.endpoints) or size <= MAX_UNPROVEN_BYTES
 
-        An address that only the peer's own messages name gets no more than thrice what came from
-        there, headers included, until something was answered there (RFC 9000, section 8.1).
-        """
-        return self.received_at in (None, *self.endpoints) or size <= UNPROVEN_BYTES
+    def on_contact(self, *, expects_nat: bool) -> None:
+        """Forget the proof of the path, because one side has no session or gets no replies."""
+        if expects_nat or self.is_relayed:
+            self._begin_search()
+        elif self.state is PathState.CONFIRMED:
+            self.state = PathState.ASSUMED
 
-    def answered(self, now: float, source: Endpoint) -> bool:
-        """Take in where the peer answered from: the first endpoint is used. True: another one."""
-        is_better = self.is_relayed and not self._is_relay(source)
-        is_possible = self.has_nat or source in self.endpoints
-        is_late = now < self.direct_until and self._is_relay(source)
-        if is_late or not is_possible or (self.is_settled and not is_better):
+    def search(self) -> None:
+        """Probe every endpoint, including a relay that was just left."""
+        self._begin_search()
+        self._probes = self.candidates()
+        self.abandoned_relay = None
+
+    def on_packet_timeout(self, now: float) -> None:
+        """Handle an early packet without an acknowledgement. Its repeat serves as the probe."""
+        self._widen_search(now)
+
+    def on_handshake_timeout(self, now: float, attempts: int) -> None:
+        """Handle a failed handshake. If probes have failed too, they may be blocked."""
+        if self._widen_search(now):
+            self._probes = self.candidates()
+        elif self.is_searching:
+            turns = [endpoint for endpoint in self.endpoints if endpoint in self.candidates()]
+            if len(turns) > 1:
+                self._use(now, turns[attempts % len(turns)])
+
+    def on_silence(self, since: float, *, expects_nat: bool) -> None:
+        """Handle data that has lacked a reply for too long ``since`` that time."""
+        if self.state is PathState.CONFIRMED and self.confirmed_at >= since:
+            return  # The path works, so the data needed no reply.
+        if (
+            expects_nat
+            or self.is_relayed
+            or self.state in (PathState.CHECKING, PathState.SEARCHING)
+        ):
+            self._begin_search()
+            self._probes = self.candidates()
+        else:
+            self._check(*self.targets())
+
+    def on_advertised(
+        self, now: float, endpoints: tuple[Endpoint, ...], *, expects_nat: bool
+    ) -> bool:
+        """Process the endpoints that a map server names; return whether the peer has moved."""
+        if not endpoints or endpoints == self.endpoints:
             return False
-        is_other = source != self.endpoint
-        if is_other:
-            self.left = self.endpoint if is_better else None
+        changed = set(endpoints) ^ set(self.endpoints)
+        self.endpoints = endpoints
+        needs_relay = self.is_relayed or (expects_nat and self.is_searching)
+        if changed and not needs_relay and all(map(self._is_relay, changed)):
+            return False  # Each server names its own relay.
+        if expects_nat or self.is_relayed:
+            self.search()  # The endpoint in use stays, because no server may know it.
+            return True
+        # An endpoint that still exists is left only when the best one has answered.
+        self._use(now, self.endpoint if self.endpoint in endpoints else endpoints[0])
+        self.state = PathState.ASSUMED
+        self._failback_s = self._min_failback_s
+        self._failback_at = now
+        return True
+
+    def try_better(self, now: float) -> bool:
+        """Probe better endpoints from time to time; return whether the peer must take part."""
+        if now < self._failback_at or not (self.is_relayed or self.endpoint in self.endpoints[1:]):
+            return False
+        self._failback_at = now + self._failback_s
+        if not self.is_relayed:
+            self._check(self.endpoints[0])
+            return False
+        self._begin_search()
+        self._probes = self.candidates()
+        self._back_off()
+        return True
+
+    def on_message(self, source: Endpoint) -> bool:
+        """Process the source of an authentic message; return whether it is probed as a new path.
+
+        This is the triggered check of ICE (RFC 8445, section 7.3.1.4).
+        """
+        is_direct = not self._is_relay(source)
+        if self.state is PathState.CONFIRMED:
+            is_new = self.is_relayed and is_direct
+        elif self._observed is not None:
+            is_new = self._is_relay(self._observed) and is_direct
+        else:  # A host with several addresses may send from any of them.
+            is_expected = source == self.endpoint or (is_direct and source in self.endpoints)
+            is_new = self.is_searching or not is_expected
+        if not is_new:
+            return False
+        self._observed = source
+        if self.state in (PathState.ASSUMED, PathState.CHECKING):
+            self._check(*self.targets(), source)
+        else:
+            self._probes = (*self._probes, source)
+        return True
+
+    def on_answer(self, now: float, source: Endpoint) -> bool:
+        """Process the source of an acknowledgement; return whether the endpoint has changed."""
+        if source not in self.candidates():  # Nothing was sent there, so it proves nothing.
+            self.on_message(source)
+            return False
+        is_direct = not self._is_relay(source)
+        is_better = self.is_relayed and is_direct
+        if self.state is PathState.CONFIRMED and not is_better:
+            return False
+        is_just_found = self.confirmed_at >= self.changed_at > now - HOLD_S
+        if is_just_found and not self.is_relayed and not is_direct:
+            return False  # This answer is older than the direct one.
+        is_changed = source != self.endpoint
+        if is_changed:
+            self.abandoned_relay = self.endpoint if is_better else None
             self._use(now, source)
-            self.direct_until = 0.0 if self.is_relayed else now + HOLD_S
-        self.is_settled = True
-        return is_other
+        self.state = PathState.CONFIRMED
+        self.confirmed_at = now
+        self._direct_since = None
+        if not self.is_relayed or self._observed == source:
+            self._observed = None
+        return is_changed
 
-    def failed(self, now: float, tries: int) -> None:
-        """Take in that handshakes fail: each endpoint has its turn."""
-        if len(self.endpoints) > 1 and not self.is_settled:
-            self._use(now, self.endpoints[tries % len(self.endpoints)])
-
-    def follow(self, now: float, asked: float, seen: Endpoint | None) -> None:
-        """Take in where WireGuard sent to at ``asked``."""
-        if seen is None or asked < self.set_at + HOLD_S:
+    def on_device_dump(self, now: float, asked: float, endpoint: Endpoint | None) -> None:
+        """Follow the endpoint that WireGuard used at the time ``asked``."""
+        if endpoint is None or asked < self.changed_at + HOLD_S:
             return
-        if self.is_relayed or not self._is_relay(seen):
-            self.endpoint = seen
-        elif self.is_settled:
-            self.left, self.set_at = seen, now  # a late packet led it there: it gets ours again
-        else:  # as on any relay, the search for a direct path soon begins again
-            self.endpoint, self.failback_s, self.failback_at = seen, RELAY_S, now + RELAY_S
+        if self.is_relayed or not self._is_relay(endpoint):
+            self.endpoint = endpoint
+        elif self.state is PathState.CONFIRMED:  # A late packet has led WireGuard to the relay.
+            self.abandoned_relay = endpoint
+            self.changed_at = now
+        else:
+            self.endpoint = endpoint
+            self._failback_s = RELAY_RETRY_S
+            self._failback_at = now + RELAY_RETRY_S
 
-    def take_untried(self) -> tuple[Endpoint, ...]:
-        """Return the endpoints that are to be tried, once."""
-        untried, self.untried = self.untried, ()
-        return untried
+    def _is_relay(self, endpoint: Endpoint | None) -> bool:
+        return endpoint is not None and self._is_relay_address(endpoint.address)
 
-    def targets(self, *, repeated: bool) -> tuple[Endpoint, ...]:
-        """Return where an early packet goes: to all endpoints once one may not be reached."""
-        if self.is_searching and (repeated or self.received_at is None):
-            return self._all()
-        if repeated and not self.is_settled:
-            return self.endpoints
-        at = self.received_at if self.is_searching else self.endpoint
-        return () if at is None else (at,)
+    def _widen_search(self, now: float) -> bool:
+        """Add all direct endpoints, and later the relay; return whether any was added."""
+        if self.state in (PathState.ASSUMED, PathState.CHECKING):
+            self._begin_search()
+            self._direct_since = now if self.has_relay else None
+            return True
+        if self._direct_since is not None and now >= self._direct_since + RELAY_DELAY_S:
+            self._direct_since = None
+            return True
+        return False
+
+    def _begin_search(self) -> None:
+        self.state = PathState.SEARCHING
+        self._direct_since = None
+        self._observed = None
+
+    def _check(self, *endpoints: Endpoint) -> None:
+        self.state = PathState.CHECKING
+        self._probes = endpoints
+
+    def _use(self, now: float, endpoint: Endpoint) -> None:
+        self.endpoint = endpoint
+        self.changed_at = now
+        if self.is_relayed:  # The servers learn the new port of a restarted NAT within seconds.
+            self._failback_s = RELAY_RETRY_S
+        else:
+            self._back_off()
+        self._failback_at = now + self._failback_s
+
+    def _back_off(self) -> None:
+        doubled_s = 2 * self._failback_s or self._min_failback_s
+        self._failback_s = min(doubled_s, MAX_BACKOFF * self._min_failback_s)

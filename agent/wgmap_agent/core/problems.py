@@ -1,35 +1,54 @@
-"""What is not as it should be on this host, since when, and what to do about it."""
+"""The current problems of this host, which ``wgmap-agent status`` shows with their remedies."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from wgmap_agent.core.schedule import NEVER, Recent
+from wgmap_agent.core.schedule import NEVER, BoundedDict
+
+MAX_PROBLEMS = 4096  # The least recently reported one is evicted.
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """What differs from what it should be, since when, and what to do about it."""
+    """A problem in ``wgmap-agent status``. The field names are its JSON keys."""
 
+    what: str  # the description
+    since_s: float  # its age
+    fix: str  # the remedy
+    peer: str | None = None  # its name or address, if the problem concerns only this peer
+
+
+class _Entry(NamedTuple):
+    started_at: float
+    expires_at: float
     what: str
-    since_s: float
     fix: str
 
 
 class Problems:
-    """The problems of all parts, by what they are about."""
+    """The problems that the agent's components have reported, each under a key of their choice."""
 
     def __init__(self) -> None:
-        self._known = Recent[object, tuple[float, float, str, str]](4096)
+        self._entries = BoundedDict[object, _Entry](MAX_PROBLEMS)
 
-    def add(self, now: float, about: object, what: str, fix: str, lasts_s: float = NEVER) -> None:
-        """Note a problem, until it is removed or expires without being noted again."""
-        since, until, *_ = self._known.get(about, (now, now))
-        self._known[about] = since if now < until else now, now + lasts_s, what, fix
+    def add(self, now: float, key: object, what: str, fix: str, lasts_s: float = NEVER) -> None:
+        """Report a problem, which lasts until it is removed or ``lasts_s`` has passed.
 
-    def remove(self, about: object) -> None:
-        """Note that there is no problem with a thing."""
-        self._known.pop(about, None)
+        Reporting it again replaces its texts and prolongs it, but keeps its age.
+        """
+        previous = self._entries.get(key)
+        started_at = previous.started_at if previous and now < previous.expires_at else now
+        self._entries[key] = _Entry(started_at, now + lasts_s, what, fix)
+
+    def remove(self, key: object) -> None:
+        """Remove a problem, if it was reported."""
+        self._entries.pop(key, None)
 
     def all(self, now: float) -> tuple[Problem, ...]:
-        """Return those that there are."""
-        known = tuple(self._known.values())
-        return tuple(Problem(what, now - at, fix) for at, until, what, fix in known if now < until)
+        """Return the problems that have not expired."""
+        entries = tuple(self._entries.values())  # The store's thread may add one meanwhile.
+        return tuple(
+            Problem(entry.what, now - entry.started_at, entry.fix)
+            for entry in entries
+            if now < entry.expires_at
+        )

@@ -1,18 +1,17 @@
-"""The kernel is compared, never commanded.
+"""Reconciliation: the changes that take the host from its actual to its desired state.
 
-Links, addresses, routes and peers are all entries of one ``State``. What others removed, what was
-never there and what could not be applied are the same thing: a difference.
+Links, addresses, routes and peers are all entries of one ``State``. An entry that another program
+removed, that was never created, or that could not be applied is the same case: a difference
+(docs/adr/0013-reconcile.md).
 """
 
-from collections import defaultdict
+from collections import abc, defaultdict
 from collections.abc import Iterable, Iterator
-from collections.abc import Mapping as Dict
-from typing import Any
 
 from wgmap.wg.device import DeviceState, PeerState
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.schedule import Recent, Schedule
+from wgmap_agent.core.schedule import MAX_DOUBLINGS, BoundedDict, Timers
 from wgmap_agent.core.types import (
     DeviceEntry,
     Entry,
@@ -23,139 +22,181 @@ from wgmap_agent.core.types import (
     StateChange,
 )
 
-FAILED_S = 0.2  # then a change that failed is tried again
-REPAIRS, QUIET_S, MOST_S = 3, 10.0, 60.0  # repairs at once, then ever longer waits
-# What things are called in problems, by their names in a ``State``.
-CALLED = {
+RETRY_S = 0.2  # before a failed change is tried again
+MAX_IMMEDIATE_REPAIRS = 3  # of one entry in a row; further repairs back off exponentially
+MAX_BACKOFF_S = 60.0
+STABLE_S = 10.0  # An entry that needed no repair for this long starts its count again.
+MAX_REPAIRED_ENTRIES = 4096  # whose repairs are counted
+# How problems describe an entry. The arguments are the parts of its name.
+DESCRIPTIONS = {
     Kind.DEVICE: "the key and port of the {0} interface",
     Kind.LINK: "the state and MTU of the {0} interface",
     Kind.ADDRESS: "the address {1} of the {0} interface",
+    Kind.REDIRECT: "the tc filter of the {0} interface",
     Kind.RULE: "the policy rule with priority {0.priority}",
     Kind.FIREWALL: "the nftables table {0}",
     Kind.PEER: "the WireGuard peer {1} of the {0} interface",
     Kind.ROUTE: "the route to {0}",
+    Kind.UP: "the nftables element for the tunnel to {0}",
+    Kind.BLOCKED: "the nftables element that blocks {0}",
 }
-OTHERS = "another program changes it again and again"
-LEAVE_IT = "find that program (with `ip monitor` or `nft monitor`) and have it leave this alone"
-AGAIN = "the agent tries again; remove the cause"
+CONFLICT_CAUSE = "another program changes it again and again"
+CONFLICT_FIX = "find that program (with `ip monitor` or `nft monitor`) and have it leave this alone"
+FAILURE_FIX = "the agent tries again; remove the cause"
+_RANKS = {kind: rank for rank, kind in enumerate(Kind, 1)}
 
 
 class Reconciler:
-    """What the kernel and the devices have, as far as is known."""
+    """Tracks the actual state of the kernel and the devices, and computes changes to it.
 
-    def __init__(self, due: Schedule[tuple[Any, ...]], problems: Problems) -> None:
-        self._due, self._problems = due, problems
-        self._state = State()  # None: it is not there
-        self._repairs = Recent[Entry, tuple[int, float]](4096)  # how many at a time, and the last
-        self._compared: set[Entry] | None = None  # at the next time; None: everything
+    A change counts as applied as soon as it is returned, until a reading or a failure disproves it.
+    """
+
+    def __init__(self, timers: Timers, problems: Problems) -> None:
+        self._timers = timers
+        self._problems = problems
+        self._actual = State()  # The value None means that the entry is absent.
+        # The number of an entry's repairs in a row, and the time of the last.
+        self._repairs = BoundedDict[Entry, tuple[int, float]](MAX_REPAIRED_ENTRIES)
+        self._dirty: set[Entry] | None = None  # the entries to compare next; None means all
         self._changed_at = 0.0
-        # The peers of each device at its last dump; None: the belief has changed since.
+        # The peers of each device in its last dump. A peer is None if its entry has changed since.
         self._dumped = defaultdict[Interface, dict[PublicKey, PeerState | None]](dict)
 
-    def start(self, found: State, devices: Dict[Interface, DeviceState]) -> None:
-        """Begin with what is there."""
-        self._state = dict(found)
+    # Inputs
+
+    def start(self, state: State, devices: abc.Mapping[Interface, DeviceState]) -> None:
+        """Record the initial state of the kernel, and a dump of each device."""
+        self._actual = dict(state)
         for interface, device in devices.items():
-            self._state.update(_entries(interface, device, device.peers.values()))
+            self._actual.update(_entries(interface, device, device.peers.values()))
             self._dumped[interface] = dict.fromkeys(device.peers)
 
-    def on_kernel_state(self, now: float, found: State, kinds: frozenset[Kind]) -> None:
-        """Correct what is believed by what was found, for the kinds that were read."""
-        gone = [entry for entry in self._state if entry[0] in kinds and entry not in found]
-        for entry in (*gone, *found):
-            self._correct(now, entry, found.get(entry))
-        self._compared = None
+    def on_kernel_state(self, now: float, state: State, kinds: frozenset[Kind]) -> None:
+        """Process a reading of the kernel. ``state`` has all entries of these ``kinds``."""
+        missing = [entry for entry in self._actual if entry[0] in kinds and entry not in state]
+        for entry in (*missing, *state):
+            self._observe(now, entry, state.get(entry))
+        self._dirty = None
 
     def on_device_dump(
         self, now: float, asked: float, device: Interface, state: DeviceState
     ) -> None:
-        """Take in which peers a device has, unless some were changed since it was asked."""
+        """Process a device's dump, unless it was requested (``asked``) before the last change."""
         if asked < self._changed_at:
             return
-        # Of thousands of peers nearly all are the very objects of the last dump, and need no look.
-        former, self._dumped[device] = self._dumped[device], dict(state.peers)
-        new = [peer for key, peer in state.peers.items() if former.get(key) is not peer]
-        for entry, value in _entries(device, state, new):
-            known = self._state.get(entry)
-            if not (isinstance(known, PeerEntry) and isinstance(value, PeerEntry)):
-                self._correct(now, entry, value)
-            elif known.prefixes != value.prefixes and {*known.prefixes} != {*value.prefixes}:
-                self._differs(now, entry, known._replace(prefixes=value.prefixes))
-            elif known.keepalive_s != value.keepalive_s:
-                self._differs(now, entry, known._replace(keepalive_s=value.keepalive_s))
-            elif device is Interface.DATA and known.endpoint != value.endpoint:
-                self._state[entry] = known._replace(endpoint=value.endpoint)  # it has roamed
-        for key in [key for key in former if key not in state.peers]:
-            self._correct(now, (Kind.PEER, (device, key)), None)
+        former_peers = self._dumped[device]
+        self._dumped[device] = dict(state.peers)
+        # An unchanged peer is the same object as in the last dump, which saves most comparisons.
+        changed = [peer for key, peer in state.peers.items() if former_peers.get(key) is not peer]
+        for entry, value in _entries(device, state, changed):
+            expected = self._actual.get(entry)
+            if not (isinstance(expected, PeerEntry) and isinstance(value, PeerEntry)):
+                self._observe(now, entry, value)
+            elif expected.prefixes != value.prefixes and {*expected.prefixes} != {*value.prefixes}:
+                self._repair(now, entry, expected._replace(prefixes=value.prefixes))
+            elif expected.keepalive_s != value.keepalive_s:
+                self._repair(now, entry, expected._replace(keepalive_s=value.keepalive_s))
+            elif device is Interface.DATA and expected.endpoint != value.endpoint:
+                self._actual[entry] = expected._replace(endpoint=value.endpoint)  # It has roamed.
+        missing = [key for key in former_peers if key not in state.peers]
+        for key in missing:
+            self._observe(now, (Kind.PEER, (device, key)), None)
 
-    def _believe(self, entry: Entry, value: object) -> None:
-        self._state[entry] = value
+    def on_change_failed(self, now: float, change: StateChange, error: str) -> None:
+        """Process the host's failure to apply a change. ``error`` is shown to the operator."""
+        # A table is replaced in one transaction, so the old table is still there.
+        remaining = change.old if change.new is None or change.kind is Kind.FIREWALL else None
+        self._repair(now, (change.kind, change.name), remaining, error)
+
+    # Outputs
+
+    def changes(
+        self, now: float, desired: abc.Mapping[Entry, object], touched: Iterable[Entry]
+    ) -> list[StateChange]:
+        """Return the changes that are due, in the order in which they must be applied.
+
+        ``touched`` has the entries whose desired value may have changed since the last call.
+        """
+        if self._dirty is None:
+            self._actual = {
+                entry: value for entry, value in self._actual.items() if value is not None
+            }
+            entries = self._actual.keys() | desired.keys()
+        else:
+            entries = self._dirty.union(touched)
+        self._dirty = set()
+        changes = [change for entry in entries for change in self.change(entry, desired.get(entry))]
+        if changes:
+            self._changed_at = now
+        return sorted(changes, key=_apply_order)
+
+    def change(self, entry: Entry, new: object) -> list[StateChange]:
+        """Return the change that gives one entry a value; none if it has it, or is backing off."""
+        old = self._actual.get(entry)
+        if old == new or self._timers.is_set(self._mark_dirty, entry):
+            return []
+        self._record(entry, new)
+        return [StateChange(*entry, old, new)]
+
+    def has(self, entry: Entry, value: object) -> bool:
+        """Return whether the host has this value, once the changes so far are applied."""
+        return self._actual.get(entry) == value
+
+    # Repairs
+
+    def _record(self, entry: Entry, value: object) -> None:
+        self._actual[entry] = value
         if entry[0] is Kind.PEER:
             device, key = entry[1]
             self._dumped[device][key] = None
 
-    def _correct(self, now: float, entry: Entry, found: object) -> None:
-        if self._state.get(entry) != found:
-            self._differs(now, entry, found)
+    def _observe(self, now: float, entry: Entry, value: object) -> None:
+        if self._actual.get(entry) != value:
+            self._repair(now, entry, value)
 
-    def failed(self, now: float, change: StateChange, error: str) -> None:
-        """Take in that a change could not be applied."""
-        # A table is replaced in one transaction: the old one has stayed.
-        is_there = change.old if change.new is None or change.kind is Kind.FIREWALL else None
-        self._differs(now, (change.kind, change.name), is_there, error)
-
-    def _differs(self, now: float, entry: Entry, value: object, error: str = "") -> None:
-        self._believe(entry, value)
-        times, at = self._repairs.get(entry, (0, now))
-        times = 1 if now - at > QUIET_S else times + 1
-        wait = FAILED_S if error else 0.0
-        if times > REPAIRS:
-            wait = min(MOST_S, 2.0 ** min(times - REPAIRS, 20))
-        self._repairs[entry] = times, now + wait
-        if times >= REPAIRS:
-            (kind, name), fix = entry, AGAIN if error else LEAVE_IT
-            what = CALLED[kind].format(*(name if isinstance(name, tuple) else (name,)))
-            self._problems.add(now, entry, f"{what}: {error or OTHERS}", fix, wait + QUIET_S)
-        if wait:
-            self._due.set((self._compare, entry), now + wait)
+    def _repair(self, now: float, entry: Entry, value: object, error: str = "") -> None:
+        """Record an unexpected value, schedule its repair, and report it if it keeps returning."""
+        self._record(entry, value)
+        count, repaired_at = self._repairs.get(entry, (0, now))
+        count = 1 if now - repaired_at > STABLE_S else count + 1
+        wait_s = RETRY_S if error else 0.0
+        if count > MAX_IMMEDIATE_REPAIRS:
+            wait_s = min(MAX_BACKOFF_S, 2.0 ** min(count - MAX_IMMEDIATE_REPAIRS, MAX_DOUBLINGS))
+        self._repairs[entry] = (count, now + wait_s)
+        if count >= MAX_IMMEDIATE_REPAIRS:
+            text = f"{_describe(entry)}: {error or CONFLICT_CAUSE}"
+            fix = FAILURE_FIX if error else CONFLICT_FIX
+            self._problems.add(now, entry, text, fix, wait_s + STABLE_S)
+        if wait_s:
+            self._timers.call_at(now + wait_s, self._mark_dirty, entry)
         else:
-            self._compare(now, entry)
+            self._mark_dirty(now, entry)
 
-    def changes(
-        self, now: float, desired: Dict[Entry, object], touched: Iterable[Entry]
-    ) -> list[StateChange]:
-        """Return what has to go, the last kind first, and what has to come, the first one first."""
-        if self._compared is None:  # the host was read
-            self._state = {entry: one for entry, one in self._state.items() if one is not None}
-            compared = self._state.keys() | desired.keys()
-        else:
-            compared = self._compared.union(touched)
-        self._compared = set()
-        changes = [one for entry in compared for one in self.change(entry, desired.get(entry))]
-        if changes:
-            self._changed_at = now
-        ranks = {kind: rank for rank, kind in enumerate(Kind, 1)}
-        return sorted(changes, key=lambda one: ranks[one.kind] * (-1 if one.new is None else 1))
+    def _mark_dirty(self, _now: float, entry: Entry) -> None:
+        if self._dirty is not None:
+            self._dirty.add(entry)
 
-    def change(self, entry: Entry, new: object) -> list[StateChange]:
-        """Return what it takes to have one entry as desired: one change, or none."""
-        old = self._state.get(entry)
-        if old == new or (self._compare, entry) in self._due:
-            return []
-        self._believe(entry, new)
-        return [StateChange(*entry, old, new)]
 
-    def _compare(self, _: float, entry: Entry) -> None:
-        if self._compared is not None:
-            self._compared.add(entry)
+def _apply_order(change: StateChange) -> int:
+    """Sort removals first, in the reverse order of ``Kind``, and then the rest in its order."""
+    rank = _RANKS[change.kind]
+    return -rank if change.new is None else rank
+
+
+def _describe(entry: Entry) -> str:
+    kind, name = entry
+    parts = name if isinstance(name, tuple) else (name,)
+    return DESCRIPTIONS[kind].format(*parts)
 
 
 def _entries(
     interface: Interface, device: DeviceState, peers: Iterable[PeerState]
 ) -> Iterator[tuple[Entry, object]]:
-    """Yield a device and these peers as entries of a state; one without a key counts as missing."""
-    own = device.public_key and DeviceEntry(device.public_key, device.listen_port, device.fwmark)
-    yield (Kind.DEVICE, interface), own
+    """Yield the entries of a device and of these peers. A device without a key is absent."""
+    key = device.public_key
+    settings = DeviceEntry(key, device.listen_port, device.fwmark) if key else None
+    yield (Kind.DEVICE, interface), settings
     for peer in peers:
         value = PeerEntry(peer.endpoint, peer.allowed_ips, peer.keepalive_s)
         yield (Kind.PEER, (interface, peer.key)), value

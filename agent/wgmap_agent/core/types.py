@@ -1,9 +1,10 @@
-"""The core's inputs and outputs, and the types that they are made of."""
+"""The core's inputs and outputs, and the types that they are made of.
 
-import random
-from collections import Counter
+``Saved`` and its parts carry pydantic annotations, with which the host validates ``state.json``.
+"""
+
+from collections import abc
 from collections.abc import Callable
-from collections.abc import Mapping as Dict
 from dataclasses import dataclass, field
 from enum import StrEnum
 from ipaddress import IPv6Address, IPv6Network
@@ -13,20 +14,18 @@ from pydantic import Field
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.config import Address6Field, AddressField, EndpointField, KeyField, NetworkField
-from wgmap.daemon.metrics.histogram import Buckets, Histogram
+from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.problems import Problem, Problems
-from wgmap_agent.core.schedule import Schedule
-from wgmap_agent.core.settings import Settings
+from wgmap_agent.core.problems import Problem
 
 CONTROL_PREFIX = IPv6Network("fd77:676d:6170::/64")
-PeerId: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 64)]  # map servers choose it
+PeerId: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 64)]  # assigned by the map servers
 
 
 class Interface(StrEnum):
-    """The interfaces of an agent; what they are called on its host is configured."""
+    """The roles of the interfaces of an agent. Their names on the host are configured."""
 
-    TUN = "tun"  # packets that have no tunnel yet
+    TUN = "tun"  # Packets without a tunnel are redirected to it. No route names it.
     DATA = "data"  # WireGuard: tunnels to other agents
     CONTROL = "control"  # WireGuard: tunnels to map servers
 
@@ -46,11 +45,17 @@ class ServerInfo:
     control_key: KeyField
     endpoint: EndpointField
     control_address: Address6Field
+    other_endpoints: tuple[EndpointField, ...] = ()
+
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]:
+        """All its endpoints, in the order in which they are tried."""
+        return self.endpoint, *self.other_endpoints
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What is configured. The data key is the only part that changes while the agent runs."""
+    """The configuration of this host. Only the data key changes while the agent runs."""
 
     instance: int
     prefixes: tuple[IPNetwork, ...]
@@ -58,43 +63,46 @@ class Identity:
     control_address: IPv6Address
     data_key: PublicKey
     data_port: int
-    servers: tuple[ServerInfo, ...]  # at the start; the server set says who they are now
+    servers: tuple[ServerInfo, ...]  # as configured; ``Servers`` has the current list
     ttl_minutes: int
     control_prefix: IPv6Network = CONTROL_PREFIX
-    ranks: tuple[tuple[IPNetwork, int, int], ...] = ()  # own addresses: priority and weight
-    fwmark: int = 0  # keeps the tunnels' packets out of the overlay, which may cover the underlay
+    ranks: tuple[tuple[IPNetwork, int, int], ...] = ()  # priority and weight of own addresses
+    fwmark: int = 4342  # keeps the tunnels' packets out of the overlay
     control_port: int | None = None  # of all map servers, where the network allows no other
 
 
 @dataclass(frozen=True, slots=True)
 class Mapping:
-    """What map servers say of one peer. Never changed, only replaced whole."""
+    """A peer's key, endpoints and prefixes, according to the map servers."""
 
     key: KeyField
     endpoints: tuple[EndpointField, ...]  # the best first
-    prefixes: Dict[NetworkField, int]  # with their Map-Versions (RFC 9302); 0: none
-    expires: float
-    confirmed: float | None  # when a server last answered authoritatively; None: none has
-    has_nat: bool = False  # the peer is behind one
-    peer_id: PeerId = 0  # 0: unknown, as of a peer that was found on the device
-    is_partial: bool = False  # the peer has further prefixes that did not fit into the message
+    prefixes: abc.Mapping[NetworkField, int]  # with their Map-Versions (RFC 9302), or 0
+    expires: float  # the time at which its TTL ends
+    confirmed: float | None  # the time of the last authoritative answer, or None
+    # The peer's observed endpoint differs from its own, or it has no direct endpoint, or it has
+    # asked for a relay. A relay, which is the last of the endpoints, implies no NAT by itself.
+    has_nat: bool = False
+    peer_id: PeerId = 0  # 0 if it is unknown, as for a peer that was adopted from the device
+    is_partial: bool = False  # The peer has further prefixes that did not fit into the message.
+    name: str = ""  # the peer's name for display; empty if it is unknown
 
 
 @dataclass(slots=True)
 class Saved:
-    """What is kept on disk between runs, written as in configuration. A value is replaced whole."""
+    """The state that is kept on disk between runs. Values are replaced, never mutated."""
 
     nonce: Annotated[int, Field(ge=0, lt=1 << 64)] = 0  # of the last Map-Register
-    revocation: Annotated[int, Field(ge=0, lt=1 << 32)] | None = None  # the last that is known
+    revocation: Annotated[int, Field(ge=0, lt=1 << 32)] | None = None  # the last known number
     revoked: tuple[PeerId, ...] = ()  # peers that are never accepted again, oldest first
-    servers: tuple[ServerInfo, ...] = ()  # learnt; none where they are those configured
-    peers: tuple[Mapping, ...] = ()  # that were reached; they expire seconds after 1970
-    early: bool = False  # the virtual network lets first packets travel early, as far as is known
-    underlay: tuple[AddressField, ...] = ()  # that were registered last
+    servers: tuple[ServerInfo, ...] = ()  # learned from the cluster; empty if as configured
+    peers: tuple[Mapping, ...] = ()  # peers that were reached; ``expires`` is in Unix time here
+    early: bool = False  # whether the virtual network was last known to allow early packets
+    underlay: tuple[AddressField, ...] = ()  # the addresses of the last registration
 
 
 class DeviceEntry(NamedTuple):
-    """What a WireGuard device itself is set to; the host part has the private key."""
+    """The settings of a WireGuard device. The host part has the private key."""
 
     key: PublicKey
     port: int
@@ -104,9 +112,9 @@ class DeviceEntry(NamedTuple):
 class PeerEntry(NamedTuple):
     """A WireGuard peer as its device should have it.
 
-    Two fields are verbs: a ``keepalive_s`` that was 0 makes WireGuard send at once, which starts a
-    handshake; with another ``reset`` the peer is removed and added, which is the only way to
-    repeat an initiation within 5 s.
+    Changes of two fields have side effects. Raising ``keepalive_s`` from 0 makes WireGuard send at
+    once, which starts a handshake. A change of ``reset`` removes the peer and adds it again, which
+    is the only way to repeat an initiation within 5 s.
     """
 
     endpoint: Endpoint | None
@@ -116,31 +124,40 @@ class PeerEntry(NamedTuple):
 
 
 class RouteEntry(NamedTuple):
-    """Where a prefix leads, and the source address of what this host itself sends there."""
+    """The route to a prefix, with the source address for this host's own packets."""
 
     interface: Interface
     source: IPAddress | None
-    mtu: int = 0  # of packets that take it; 0: that of the interface
+    mtu: int = 0  # in bytes; 0 means the interface's MTU
 
 
 class Kind(StrEnum):
-    """What the agent sets on its host: a thing comes after what it needs, and goes before it."""
+    """The kinds of entry in a ``State``. Each comment gives the entry's name and its value.
+
+    A kind may depend on earlier kinds, so entries are added in this order and removed in reverse.
+    """
 
     DEVICE = "device"  # Interface (of WireGuard) -> DeviceEntry
     LINK = "link"  # Interface -> MTU
     ADDRESS = "address"  # (Interface, IPNetwork of one address) -> True
-    RULE = "rule"  # name -> what the host part understands
+    REDIRECT = "redirect"  # Interface -> True: its tc filter between the TUN and the data interface
     FIREWALL = "firewall"  # name of a table of nftables -> its rules
+    RULE = "rule"  # a policy rule, as the host part defines it -> True
     PEER = "peer"  # (Interface, PublicKey) -> PeerEntry
-    ROUTE = "route"  # IPNetwork -> RouteEntry
+    ROUTE = "route"  # IPNetwork -> RouteEntry; a peer has a route only for a smaller MTU
+    UP = "up"  # IPNetwork -> True: packets to it go to WireGuard instead of the agent
+    BLOCKED = "blocked"  # IPNetwork of one relay address -> True: packets to it are dropped
 
 
-Entry: TypeAlias = tuple[Kind, Any]  # with its name
-State: TypeAlias = dict[Entry, object]
+SET_KINDS = frozenset((Kind.UP, Kind.BLOCKED))  # elements of nftables sets, which change quickly
+
+
+Entry: TypeAlias = tuple[Kind, Any]  # a kind, and a name that is unique within that kind
+State: TypeAlias = dict[Entry, object]  # the configuration of the kernel and the devices
 
 
 class StateChange(NamedTuple):
-    """One difference between what is there and what should be; None: it is not there."""
+    """The change of an entry from its actual to its desired value. None means absent."""
 
     kind: Kind
     name: Any
@@ -148,53 +165,55 @@ class StateChange(NamedTuple):
     new: object
 
 
+class OutgoingProbe(NamedTuple):
+    """A probe for a map server, to be sent from the data port and from one of our addresses."""
+
+    source: IPAddress
+    destination: Endpoint
+    data: bytes
+
+
 @dataclass(slots=True)
 class Replies:
-    """What somebody waits for. It is sent after each event, in this order, and needs no device."""
+    """Urgent output, which the host sends after each input, in the order of these fields."""
 
-    lost: list[StateChange] = field(
-        default_factory=list
-    )  # routes to lost sessions: answers go there
-    # To other data ports. Each is sealed when it is sent: what is delivered need not wait for it.
+    # Removals of Kind.UP for lost sessions: answers to delivered packets must go to the agent.
+    lost: list[StateChange] = field(default_factory=list)
+    # For other agents. Each function encrypts a message, so that no output waits for a later one.
     early: list[tuple[Endpoint, Callable[[], bytes]]] = field(default_factory=list)
-    deliver: list[bytes] = field(default_factory=list)  # IP packets for this host: into the TUN
+    deliver: list[bytes] = field(default_factory=list)  # IP packets for this host, through the TUN
     datagrams: list[tuple[IPv6Address, bytes]] = field(default_factory=list)  # to map servers
+    probes: list[OutgoingProbe] = field(default_factory=list)
     errors: list[tuple[IPAddress, bytes]] = field(default_factory=list)  # recipient, ICMP packet
 
 
 @dataclass(slots=True)
 class Effects:
-    """What the device and the disk get, in this order, when no input is left to read."""
+    """Changes of the kernel, the devices and the disk, applied in this order after all input."""
 
-    changes: list[StateChange] = field(default_factory=list)  # all but new routes
-    packets: list[bytes] = field(default_factory=list)  # into the data device, past all routes
-    routes: list[StateChange] = field(default_factory=list)  # new ones: behind the packets
-    # Have the endpoints of these peers set again, and send keepalives.
+    # All changes except ``elements``. The host may defer links, addresses, rules and routes.
+    changes: list[StateChange] = field(default_factory=list)
+    packets: list[bytes] = field(default_factory=list)  # for the data device, bypassing the sets
+    elements: list[StateChange] = field(default_factory=list)  # new entries of SET_KINDS
+    # For other agents. They report the changes above, so they are dropped if one of those fails.
+    syncs: list[tuple[Endpoint, bytes]] = field(default_factory=list)
+    # The host sets the endpoints of these peers again, and sends keepalives to them.
     wake: list[tuple[Interface, PublicKey]] = field(default_factory=list)
     save: Saved | None = None
-    poll: dict[Interface, None] = field(default_factory=dict)  # read the peers of these devices
+    poll: dict[Interface, None] = field(default_factory=dict)  # the devices to dump
 
 
 @dataclass(slots=True)
-class Common:
-    """What all parts of the core have in common."""
+class Attachment:
+    """This host's place in the underlay. Each field names its only writer."""
 
-    identity: Identity
-    settings: Settings
-    rng: random.Random  # the only source of randomness
-    epoch: float  # seconds since 1970 when ``now`` was 0
-    saved: Saved = field(default_factory=Saved)  # as it should be on disk
-    underlay: tuple[IPAddress, ...] = ()  # the host's own addresses, the best first
-    problems: Problems = field(default_factory=Problems)
-    key_since: float = 0.0  # seconds since 1970 when the data key came: it ended all sessions
-    counters: Counter[str] = field(default_factory=Counter)
-    replies: Replies = field(default_factory=Replies)  # until the host takes them
-    effects: Effects = field(default_factory=Effects)  # the same
-    due: Schedule[tuple[Any, ...]] = field(default_factory=Schedule)  # method, what about
-    is_alone: bool = False  # no map server answers
-    outside: Endpoint | None = None  # behind a NAT: how others see our data port
-    relays: set[bytes] = field(default_factory=set)  # how relay addresses at map servers begin
-    setups: Histogram = field(default_factory=Histogram)  # from PENDING to UP
+    underlay: tuple[IPAddress, ...] = ()  # own addresses, the best first (``Agent``)
+    outside: Endpoint | None = None  # the data port as seen from beyond a NAT (``Discovery``)
+    relays: set[bytes] = field(default_factory=set)  # the /64 of each relay (``Servers``)
+
+    def is_relay(self, address: IPAddress) -> bool:
+        """Return whether packets to an address are relayed by a map server."""
+        return address.packed[:8] in self.relays
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +239,7 @@ class PeerStatus:
     rx: int | None
     tx: int | None
     state: str  # idle | pending | up | silent
+    name: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

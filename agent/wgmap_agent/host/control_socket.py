@@ -20,7 +20,8 @@ from wgmap.daemon.stream_server import StreamServer
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
 from wgmap.net import unix
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.lookups import CONTACT, REFRESH, Trace
+from wgmap_agent.core.nonces import Purpose
+from wgmap_agent.core.traces import Trace
 from wgmap_agent.core.types import PeerStatus
 from wgmap_agent.host import control_client
 from wgmap_agent.host.control_client import Json
@@ -76,7 +77,7 @@ class ControlSocket:
     async def _dispatch(self, request: Json) -> Json:
         match request.get("op"):
             case "status":
-                return {"version": __version__, **asdict(self._service.status())}
+                return self._status()
             case "resolve" | "trace" | "forget" as op:
                 handlers = {"resolve": self._resolve, "trace": self._trace, "forget": self._forget}
                 return await handlers[op](await self._requested_address(request))
@@ -87,6 +88,11 @@ class ControlSocket:
                 return await asyncio.Future()  # The client waits until our exit closes the socket.
             case other:
                 raise ConfigError(f"{other!r} is no request")
+
+    def _status(self) -> Json:
+        host = self._service.config.agent
+        status = asdict(self._service.status())
+        return {"name": host.name, "eids": host.prefixes, "version": __version__, **status}
 
     async def _requested_address(self, request: Json) -> IPAddress:
         """Return the request's ``eid``, which is an address or the name of a peer."""
@@ -102,7 +108,7 @@ class ControlSocket:
     async def _forget(self, eid: IPAddress) -> Json:
         """Remove the tunnel to an address. It is gone from the device when this returns."""
         loop = self._service.running()
-        had_tunnel = loop.agent.peer(now(), eid) is not None
+        had_tunnel = loop.agent.peer_status(now(), eid) is not None
         loop.agent.forget(now(), eid)
         loop.flush()
         await loop.apply()
@@ -114,7 +120,7 @@ class ControlSocket:
             raise ConfigError(f"{eid} is not inside the overlay")
         deadline = now() + RESOLVE_TIMEOUT_S
         while True:
-            traces = await self._query_servers(eid, REFRESH)
+            traces = await self._query_servers(eid, Purpose.REFRESH)
             if now() > deadline or any(trace.records for trace in traces):
                 return {"instance": identity.instance, **_best_mapping(eid, traces)}
 
@@ -129,9 +135,9 @@ class ControlSocket:
         elif not inside:
             steps = [("overlay", False, "not inside the overlay")]
         else:
-            traces = await self._query_servers(eid, CONTACT)
+            traces = await self._query_servers(eid, Purpose.CONTACT)
             steps = [("overlay", True, f"in {inside[0]}"), _mapping_step(eid, traces)]
-            steps += _tunnel_steps(self._service.running().agent.peer(now(), eid))
+            steps += _tunnel_steps(self._service.running().agent.peer_status(now(), eid))
         return {
             "eid": eid,
             "found": all(is_passed for _, is_passed, _ in steps),
@@ -139,14 +145,14 @@ class ControlSocket:
             "servers": [{name: getattr(trace, name) for name in TRACE_FIELDS} for trace in traces],
         }
 
-    async def _query_servers(self, eid: IPAddress, purpose: int) -> tuple[Trace, ...]:
+    async def _query_servers(self, eid: IPAddress, purpose: Purpose) -> tuple[Trace, ...]:
         """Look an address up at all map servers, and wait up to TRACE_TIMEOUT_S for them."""
         loop = self._service.running()
         deadline = now() + TRACE_TIMEOUT_S
         traces = loop.agent.trace(now(), eid, purpose)
         loop.flush()
         while now() < deadline and not all(trace.index is not None for trace in traces):
-            if purpose == REFRESH and any(trace.authoritative for trace in traces):
+            if purpose is Purpose.REFRESH and any(trace.authoritative for trace in traces):
                 break
             await asyncio.sleep(POLL_INTERVAL_S)
         return traces
@@ -202,7 +208,8 @@ def _tunnel_steps(peer: PeerStatus | None) -> list[Step]:
     handshake = "no handshake yet" if age is None else f"last handshake {age:.0f} s ago"
     traffic = f"{peer.rx or 0} bytes received, {peer.tx or 0} sent"
     tunnel = f"{peer.state}: {_STATES[peer.state]}; {handshake}, {traffic}"
+    identity = f"{peer.name}, {peer.key}" if peer.name else peer.key
     return [
-        ("peer", True, f"{peer.key} at {peer.endpoint or 'an unknown endpoint'}"),
+        ("peer", True, f"{identity} at {peer.endpoint or 'an unknown endpoint'}"),
         ("tunnel", peer.state != "silent", tunnel),
     ]

@@ -12,10 +12,9 @@ from wgmap.errors import UnavailableError
 from wgmap.wg import probe
 from wgmap_agent.config import load
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.types import Kind, StateChange
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.control_socket import ControlSocket
-from wgmap_agent.host.kernel import Kernel
+from wgmap_agent.host.kernel import open_kernel
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.service import Service
 from wgmap_agent.host.store import Store
@@ -65,15 +64,11 @@ async def down(path: Path) -> None:
     config = load(path)
     with suppress(UnavailableError):  # No agent was running, or it has now exited.
         await asyncio.to_thread(control_client.request, config.agent.socket, {"op": "stop"})
-    with (
-        closing(Store(config.agent.state_dir, Problems())),
-        closing(Kernel(desired.names(config), config.table)) as kernel,
-    ):
+    with closing(Store(config.agent.state_dir, Problems())):
         backend = await probe.choose()
         await backend.remove(config.data.interface)
         await backend.remove(config.control.interface)
         Tun(config.tun.interface, persistent=False).close()  # Closing it removes it.
-        for (kind, name), value in kernel.read().items():
-            if kind in {Kind.RULE, Kind.FIREWALL}:  # The rest disappeared with the interfaces.
-                kernel.apply(StateChange(kind, name, value, None))
+        async with open_kernel(desired.names(config), config.underlay.table) as kernel:
+            await kernel.remove_rules()
         config.agent.socket.unlink(missing_ok=True)

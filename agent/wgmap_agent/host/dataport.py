@@ -5,43 +5,66 @@ while the WireGuard handshake is still in progress.
 """
 
 import contextlib
+import errno
 import socket
 
-from wgmap.addresses import Endpoint
+from wgmap.addresses import Endpoint, IPAddress
 from wgmap.net import rawport
+from wgmap.net.errors import named_errors
 from wgmap.protocol.nat_probe import ANSWER
-from wgmap_agent.core.sealing import Type
+from wgmap_agent.core.early_crypto import MessageType
 
-MESSAGE_TYPES = (*Type, ANSWER)  # the first bytes of the messages that the agent receives
+MESSAGE_TYPES = (*MessageType, ANSWER)  # the first bytes of the messages that the agent receives
 RECEIVE_BUFFER_BYTES = 4 << 20  # Early packets arrive in bursts.
 _MTU_DISCOVER = {
     socket.AF_INET: (socket.IPPROTO_IP, 10),  # IP_MTU_DISCOVER
     socket.AF_INET6: (socket.IPPROTO_IPV6, 23),  # IPV6_MTU_DISCOVER
 }
 _PMTUDISC_DONT = 0
+_PMTUDISC_PROBE = 3  # forbids fragmentation, and ignores the path MTU that the kernel has cached
 
 
 class DataPort:
     """A raw socket on the data port, for one address family."""
 
     def __init__(self, family: socket.AddressFamily, port: int, mark: int) -> None:
-        """``mark`` is the tunnels' firewall mark. Raises OSError, also on a host without IPv6."""
+        """``mark`` is the tunnels' firewall mark. Raises NetworkError; EAFNOSUPPORT: no IPv6."""
         self._port = port
+        self._mtu_discover = _MTU_DISCOVER[family]
         self._last_received: rawport.Received | None = None
-        self.socket = rawport.open_raw(family, port, MESSAGE_TYPES, RECEIVE_BUFFER_BYTES)
+        with named_errors(f"raw socket for UDP port {port}, which needs CAP_NET_RAW"):
+            self.socket = rawport.open_raw(family, port, MESSAGE_TYPES, RECEIVE_BUFFER_BYTES)
         self.close = self.socket.close
-        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
+        with named_errors("SO_MARK on the raw socket, which needs CAP_NET_ADMIN"):
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
         # Like WireGuard's own packets, ours may be fragmented.
         self.socket.setsockopt(*_MTU_DISCOVER[family], _PMTUDISC_DONT)
 
     def send(self, endpoint: Endpoint, message: bytes) -> None:
         """Send a message without blocking. Raises OSError."""
+        if message[0] != MessageType.MTU_PROBE:
+            self._send(endpoint, message)
+            return
+        self.socket.setsockopt(*self._mtu_discover, _PMTUDISC_PROBE)
+        try:
+            self._send(endpoint, message)
+        except OSError as error:
+            if error.errno != errno.EMSGSIZE:  # A probe that does not fit has served its purpose.
+                raise
+        finally:
+            self.socket.setsockopt(*self._mtu_discover, _PMTUDISC_DONT)
+
+    def _send(self, endpoint: Endpoint, message: bytes) -> None:
         # Reply from the address that the peer has just reached, because other links may be dead.
         if self._last_received is not None and self._last_received.source == endpoint:
             with contextlib.suppress(OSError):  # That address may have been removed since.
                 rawport.answer(self.socket, self._last_received, self._port, message)
                 return
         rawport.send(self.socket, endpoint, self._port, message)
+
+    def send_from(self, source: IPAddress, endpoint: Endpoint, message: bytes) -> None:
+        """Send a message from one of the host's addresses, without blocking. Raises OSError."""
+        rawport.send_from(self.socket, Endpoint(source, self._port), endpoint, message)
 
     def receive(self) -> tuple[Endpoint, bytes]:
         """Return the next source and message. Raises OSError, or BlockingIOError without one."""

@@ -4,12 +4,11 @@ These are the agent's identity, its settings, and the base state: the links, add
 rules that the host needs whatever tunnels are up.
 """
 
+import errno
 import ipaddress
-import re
 import socket
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import NamedTuple
 
 from wgmap.addresses import (
@@ -22,10 +21,13 @@ from wgmap.addresses import (
     relay_prefix,
 )
 from wgmap.lisp.messages import MAX_TTL_MINUTES
-from wgmap.net.routes import MAIN_TABLE, Rule
-from wgmap.net.rtnetlink import IFF_RUNNING, IFF_UP, SCOPE_UNIVERSE, UNUSABLE_ADDRESS
+from wgmap.net.errors import NetworkError
+from wgmap.net.iproute import Network
+from wgmap.net.routes import MIN_MTU, SCOPE_UNIVERSE, Address, Link, Rule
+from wgmap.net.udp import FAMILIES
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.config import AgentConfig
+from wgmap_agent.core.prefixes import is_inside
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
     DeviceEntry,
@@ -37,15 +39,11 @@ from wgmap_agent.core.types import (
     ServerInfo,
     State,
 )
-from wgmap_agent.host import firewall
-from wgmap_agent.host.kernel import DUMMY, FAMILIES, Address, Kernel, Link
+from wgmap_agent.host import dns_listener, firewall, routing
+from wgmap_agent.host.kernel import Kernel
 
-RULE_PRIORITY = 4342  # of our policy rules; they come before the main table's rule
-MIN_MTU = 1280  # of IPv6 (RFC 8200, section 5)
-LINK_LOCAL = ipaddress.ip_network("fe80::/10"), ipaddress.ip_network("169.254.0.0/16")
 MAX_ADDRESSES = 8  # underlay addresses that are registered
 OVERHEAD = {4: 60, 6: 80}  # bytes that a tunnel adds: outer IP header, UDP 8, WireGuard 32
-_OPERATIONAL = IFF_UP | IFF_RUNNING
 
 
 def names(config: AgentConfig) -> dict[Interface, str]:
@@ -81,13 +79,13 @@ def settings(config: AgentConfig) -> Settings:
     """Return the core's settings, with the configured values in place of its defaults."""
     return Settings(
         early_packets=config.agent.early_packets,
-        give_up_s=config.agent.lookup_timeout_s,
+        lookup_timeout_s=config.agent.lookup_timeout_s,
         handshake_timeout_s=config.agent.handshake_timeout_s,
         idle_timeout_s=config.agent.idle_timeout_s,
         keepalive_s=config.control.keepalive_s,
         failback_s=config.underlay.failback_interval_s,
         unconfirmed_s=config.cache.max_age_hours * 3600,
-        known_peers=config.cache.max_peers if config.cache.enabled else 0,
+        max_known_peers=config.cache.max_peers if config.cache.enabled else 0,
     )
 
 
@@ -95,46 +93,53 @@ class Underlay(NamedTuple):
     """The host's attachment to the underlay."""
 
     addresses: tuple[IPAddress, ...]  # to register, the best first
-    networks: set[IPNetwork]  # directly connected
+    networks: dict[IPNetwork, str]  # directly connected, with the names of their interfaces
     mtu: int  # the largest tunnel MTU that fits the links of all addresses; 0: unknown
 
 
 def choose_underlay(
     links: dict[int, Link],
     addresses: Iterable[Address],
-    excluded: Sequence[IPNetwork],
+    own_prefixes: Sequence[IPNetwork],
     sources: set[IPAddress | None],
 ) -> Underlay:
     """Choose the underlay addresses to register. The same input always gives the same order.
 
     An address is usable if it is global, not tentative, failed or deprecated, and on one of
-    ``links`` that is up. It must be outside ``excluded``, or tunnels would be carried by tunnels.
-    Addresses in ``sources``, which routing uses to reach the servers, come first.
+    ``links`` that is up. Addresses in ``sources``, which routing uses to reach the servers, come
+    first. An address in ``own_prefixes`` counts only on an interface that has such a source: there
+    it is the uplink of a router with one interface, and elsewhere the network behind a router.
     """
     global_addresses = [
         address
         for address in addresses
         if address.index in links and address.scope == SCOPE_UNIVERSE
     ]
-    usable = [
-        address
-        for address in global_addresses
-        if links[address.index].flags & _OPERATIONAL == _OPERATIONAL
-        and not address.flags & UNUSABLE_ADDRESS
-        and not address.interface.is_loopback
-        and not any(address.interface.ip in prefix for prefix in excluded)
-    ]
+    uplinks = {address.index for address in global_addresses if address.interface.ip in sources}
+
+    def is_usable(address: Address) -> bool:
+        link = links[address.index]
+        ip = address.interface.ip
+        if not (link.is_up and link.has_carrier and address.is_preferred):
+            return False
+        if ip.is_loopback or ip.is_link_local:
+            return False
+        return link.index in uplinks or not any(ip in prefix for prefix in own_prefixes)
 
     def rank(address: Address) -> tuple[bool, int, str, int]:
         ip = address.interface.ip
         return ip not in sources, ip.version, links[address.index].name, int(ip)
 
-    chosen = sorted(usable, key=rank)[:MAX_ADDRESSES]
+    chosen = sorted(filter(is_usable, global_addresses), key=rank)[:MAX_ADDRESSES]
     mtus = [links[address.index].mtu - OVERHEAD[address.interface.version] for address in chosen]
-    networks = (address.interface.network for address in global_addresses)
+    networks = {
+        address.interface.network: links[address.index].name
+        for address in global_addresses
+        if address.interface.network.num_addresses > 1
+    }
     return Underlay(
         addresses=tuple(dict.fromkeys(address.interface.ip for address in chosen)),
-        networks={network for network in networks if network.num_addresses > 1},
+        networks=networks,
         mtu=min(mtus, default=0),
     )
 
@@ -149,22 +154,56 @@ def source_towards(endpoint: Endpoint, mark: int) -> IPAddress | None:
     return None
 
 
-def base_state(
+async def read_underlay(
+    config: AgentConfig,
+    network: Network,
+    endpoints: Collection[Endpoint],
+    host_rules: Iterable[Rule],
+) -> Underlay:
+    """Read the host's underlay. ``endpoints`` are those of the servers. Raises NetworkError."""
+    addresses = await network.addresses()
+    # The tunnels of a map server on this host reach no peer, and must not lower the MTU.
+    tunnels = {*names(config).values(), *routing.server_interfaces(host_rules)}
+    links = {}
+    # A dump of all links would take 0.5 ms for each container of the host.
+    for index in {address.index for address in addresses if address.scope == SCOPE_UNIVERSE}:
+        try:
+            link = await network.link(index)
+        except NetworkError as error:
+            if error.errno != errno.ENODEV:  # Its removal causes an event, and another call.
+                raise
+        else:
+            if link.name not in tunnels:
+                links[index] = link
+    # The temporary interface of `wgmap-agent join` has an address in the control prefix.
+    control_prefix = config.control.prefix
+    addresses = [address for address in addresses if address.interface.ip not in control_prefix]
+    sources = {source_towards(endpoint, config.underlay.fwmark) for endpoint in endpoints}
+    return choose_underlay(links, addresses, config.agent.prefixes, sources)
+
+
+def local_networks(config: AgentConfig, underlay: Underlay) -> dict[IPNetwork, str]:
+    """Return the directly connected networks that take a part of the overlay from its peers."""
+    return {
+        network: interface
+        for network, interface in underlay.networks.items()
+        if any(is_inside(network, prefix) for prefix in config.agent.overlay)
+        and not any(is_inside(network, prefix) for prefix in config.agent.prefixes)
+    }
+
+
+async def base_state(
     config: AgentConfig,
     agent: Identity,
     control_key: PublicKey,
     kernel: Kernel,
     saved: Saved,
-) -> tuple[tuple[IPAddress, ...], State]:
-    """Read the underlay; return its addresses and the base state. Raises NetworkError."""
-    # With a firewall mark the overlay may cover the underlay, so only our prefixes are excluded.
-    overlay = agent.prefixes if agent.fwmark else agent.overlay
-    excluded = *overlay, agent.control_prefix, *LINK_LOCAL
+) -> tuple[Underlay, State]:
+    """Read the underlay; return it and the base state. Raises NetworkError."""
     servers = saved.servers or agent.servers
-    own_names = set(kernel.names.values())
-    links = {link.index: link for link in kernel.links() if link.name not in own_names}
-    sources = {source_towards(server.endpoint, config.underlay.fwmark) for server in servers}
-    underlay = choose_underlay(links, kernel.addresses(), excluded, sources)
+    endpoints = [endpoint for server in servers for endpoint in server.endpoints]
+    host_rules = await kernel.network.rules()
+    underlay = await read_underlay(config, kernel.network, endpoints, host_rules)
 
     mtu = max(MIN_MTU, min(config.tun.mtu, underlay.mtu or config.tun.mtu))
     state: State = {(Kind.LINK, interface): mtu for interface in Interface}
@@ -172,7 +211,9 @@ def base_state(
     control = Interface.CONTROL
     state[Kind.DEVICE, control] = DeviceEntry(control_key, config.control.port, agent.fwmark)
     state[Kind.ADDRESS, (control, host_prefix(agent.control_address))] = True
-    state[Kind.ROUTE, agent.control_prefix] = RouteEntry(control, agent.control_address)
+    # The path to a server is not measured, so messages assume the narrowest. Relayed packets need
+    # the interface's MTU.
+    state[Kind.ROUTE, agent.control_prefix] = RouteEntry(control, agent.control_address, MIN_MTU)
     # Each server relays to an address of ours in its own relay prefix.
     relay_prefixes = []
     for key in dict.fromkeys(server.control_key for server in servers):
@@ -182,54 +223,33 @@ def base_state(
         state[Kind.ROUTE, relay] = RouteEntry(control, address)
         relay_prefixes.append(relay)
 
-    # The /32 and /128 prefixes of this host become addresses of its interfaces.
+    # The /32 and /128 prefixes of this host become addresses of the data interface.
     hosts = [prefix for prefix in agent.prefixes if prefix.num_addresses == 1]
-    if not any(host.version == 4 for host in hosts):
-        # Without an IPv4 address the reverse path filter is strict, so add a placeholder.
-        hosts.append(DUMMY)
+    state |= {(Kind.ADDRESS, (Interface.DATA, host)): True for host in hosts}
     # The first host address of each IP version is the source of local traffic.
-    preferred_sources = {
-        host.version: host.network_address for host in reversed(hosts) if host != DUMMY
-    }
-    # Both interfaces get the addresses: containers are masqueraded with an address of the outgoing
-    # interface, and tunnels must keep working without the agent.
-    for interface in (Interface.TUN, Interface.DATA):
-        state |= {(Kind.ADDRESS, (interface, host)): True for host in hosts}
+    sources = {host.version: host.network_address for host in reversed(hosts)}
     for prefix in agent.overlay:
-        state[Kind.ROUTE, prefix] = RouteEntry(Interface.TUN, preferred_sources.get(prefix.version))
+        state[Kind.ROUTE, prefix] = RouteEntry(Interface.DATA, sources.get(prefix.version))
+    state[Kind.REDIRECT, Interface.DATA] = True
+    state[Kind.REDIRECT, Interface.TUN] = True
 
-    rules = _policy_rules(config, underlay.networks, relay_prefixes)
+    local = local_networks(config, underlay)
+    rules = routing.policy_rules(config, host_rules, local, relay_prefixes)
     state |= {(Kind.RULE, rule): True for rule in rules}
-    bridge_pattern = config.tun.masquerade
-    bridges = [link.name for link in links.values() if re.fullmatch(bridge_pattern, link.name)]
-    outputs = config.tun.interface, config.data.interface
+    exceptions = (*local, *agent.prefixes)
+    ports = config.data.port, config.control.port
     state[Kind.FIREWALL, kernel.firewall.name] = (
-        firewall.tunnel_chain(kernel.names, config.data.port, config.control.port)
+        firewall.overlay_chains(
+            config.data.interface,
+            kernel.firewall.prefix_sets,
+            agent.overlay,
+            exceptions=exceptions,
+            fwmark=agent.fwmark,
+        )
+        + firewall.source_chains(kernel.names, agent.overlay, exceptions, *ports)
+        + firewall.tunnel_chain(kernel.names, *ports)
         + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)
-        + firewall.container_chain(bridges, outputs, preferred_sources.values(), agent.prefixes)
     )
-    return underlay.addresses, state
-
-
-def _policy_rules(
-    config: AgentConfig, networks: Iterable[IPNetwork], relays: Iterable[IPNetwork]
-) -> Iterator[Rule]:
-    """Yield the rules that send the tunnels' packets to the main table, and the rest to ours.
-
-    The tunnels' packets are matched by their mark, and by their ports too: a strict reverse path
-    filter looks up the return path of incoming packets without a mark. It does so for ARP as well,
-    which is why the directly connected networks have rules.
-    """
-    mark = config.underlay.fwmark
-    if not mark:
-        return
-    for relay in relays:  # Relayed tunnels are carried by the control interface.
-        yield Rule(family=6, priority=RULE_PRIORITY - 1, table=config.table, destination=relay)
-    to_main = partial(Rule, priority=RULE_PRIORITY, table=MAIN_TABLE)
-    for prefix in dict.fromkeys((*config.agent.prefixes, *networks)):
-        yield to_main(family=prefix.version, destination=prefix)
-    for family in FAMILIES:
-        yield to_main(family=family, fwmark=mark)
-        for port in (config.control.port, config.data.port):
-            yield to_main(family=family, udp_source_port=port)
-        yield Rule(family=family, priority=RULE_PRIORITY + 1, table=config.table)
+    if name_chains := dns_listener.chains(config, set(underlay.networks.values())):
+        state[Kind.FIREWALL, kernel.firewall.name_service.name] = name_chains
+    return underlay, state

@@ -1,4 +1,4 @@
-"""The agent's DNS forwarder on 127.0.0.66, which resolves the names of peers and nothing else.
+"""The agent's DNS forwarder, which resolves the names of peers and nothing else.
 
 A query goes to the preferred map server, and shortly afterwards to the next, so a server that is
 down causes hardly any delay. Addresses outside the overlay are removed from the answers.
@@ -21,34 +21,23 @@ from dns.rdataclass import IN
 from dns.rdatatype import AAAA, PTR, A, RdataType
 
 from wgmap.addresses import IPAddress
-from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap.net import udp
-from wgmap.net.errors import NetworkError
-from wgmap.protocol.dns import DNS_PORT, DOMAIN, read_query
+from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap_agent.config import AgentConfig
-from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.schedule import Recent
+from wgmap_agent.core.schedule import BoundedDict
 
-LISTEN = IPv4Address("127.0.0.66")
+LISTEN = IPv4Address("127.0.0.66")  # where the host's programs ask
 HEDGE_S = 0.05  # until the next server is asked as well, doubled when all have been asked
 ROUNDS = 4  # of queries to all servers; after that the client gets SERVFAIL
-MAX_PENDING = 256  # concurrent queries; more are dropped
 MAX_CACHED = 4096  # cached answers, which are used only while no server answers
 BUFFER_BYTES = 1 << 16
-BATCH_SIZE = 1  # queries per iteration of the event loop: each delays packets by 0.3 ms
-FIX = "end the program that has it or give the agent CAP_NET_BIND_SERVICE, then restart the agent"
 
 
-class Names:
-    """Forwards the DNS queries of local programs to the map servers."""
+class Forwarder:
+    """Forwards the DNS queries of programs and containers to the map servers."""
 
-    def __init__(
-        self,
-        config: AgentConfig,
-        servers: Callable[[], Iterable[IPv6Address]],
-        problems: Problems,
-    ) -> None:
+    def __init__(self, config: AgentConfig, servers: Callable[[], Iterable[IPv6Address]]) -> None:
         """``servers`` returns control addresses, the preferred first. Raises NetworkError."""
         self._domain = dns.name.from_text(config.names.domain)
         # Programs would prefer a peer's IPv6 address even on a host that has none to send from.
@@ -57,34 +46,21 @@ class Names:
         self._servers = servers
         self._query_ids = itertools.count()  # They may be predictable: the tunnel authenticates.
         self._pending: dict[int, asyncio.Future[Message]] = {}
-        self._cache = Recent[tuple[Name, RdataType], Message](MAX_CACHED)
-        self._tasks = set[asyncio.Task[None]]()
+        self._cache = BoundedDict[tuple[Name, RdataType], Message](MAX_CACHED)
         upstream = udp.open_socket(IPv6Address("::"), 0, config.control.interface, BUFFER_BYTES)
         self._upstream = udp.UdpEndpoint(upstream, self._on_response)
-        self._endpoints = [self._upstream]
-        try:
-            listener = udp.open_socket(LISTEN, DNS_PORT, None, BUFFER_BYTES, is_shared=True)
-            self._listener = udp.UdpEndpoint(listener, self._on_query, BATCH_SIZE)
-            self._endpoints.append(self._listener)
-            problems.remove(Names)
-        except NetworkError as error:
-            problems.add(now(), Names, f"this host finds no peers by their names: {error}", FIX)
-        for endpoint in self._endpoints:
-            endpoint.start()
+        self._upstream.start()
 
     def close(self) -> None:
-        """Cancel pending queries and close the sockets."""
-        for task in self._tasks:
-            task.cancel()
-        for endpoint in self._endpoints:
-            endpoint.close()
+        """Close the socket."""
+        self._upstream.close()
 
     async def address(self, name: str) -> IPAddress | None:
         """Resolve a peer's name; return None if it has no address. Raises UnavailableError."""
         name = name.removesuffix(f".{self._domain.to_text(omit_final_dot=True)}")
         for kind in (A, AAAA):
             try:
-                reply = await self._answer(dns.message.make_query(f"{name}.{self._domain}", kind))
+                reply = await self.answer(dns.message.make_query(f"{name}.{self._domain}", kind))
             except (DNSException, ValueError):  # This is not a valid name.
                 return None
             if reply.rcode() == dns.rcode.SERVFAIL:
@@ -93,20 +69,7 @@ class Names:
                 return ip_address(rrset[0].to_text())
         return None
 
-    def _on_query(self, data: bytes, client: udp.SocketAddress) -> None:
-        if len(self._tasks) < MAX_PENDING:
-            task = asyncio.create_task(self._serve(data, client))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-    async def _serve(self, data: bytes, client: udp.SocketAddress) -> None:
-        try:
-            reply = await self._answer(read_query(data))
-            self._listener.send(reply.to_wire(), client)
-        except (DNSException, ValueError):
-            return  # Invalid queries get no reply.
-
-    async def _answer(self, query: Message) -> Message:
+    async def answer(self, query: Message) -> Message:
         """Return the reply to a query. Raises DNSException or ValueError."""
         reply = dns.message.make_response(query, recursion_available=True)
         [question] = query.question

@@ -1,25 +1,38 @@
 """The agent's nftables table, which stays in place while the agent is stopped.
 
-It keeps the tunnels' packets out of the overlay, limits the rate of messages from each sender, and
-translates the addresses of containers. It tracks connections only on hosts with containers, and
-accepts nothing that another table drops.
+It decides which packets go to WireGuard and which to the agent, keeps the overlay's packets off
+other interfaces in both directions and the tunnels' packets out of the overlay, and limits the rate
+of messages from each sender. It accepts nothing that another table drops, and tracks no
+connections.
+
+Interfaces are matched by name, so a ruleset that was saved with this table loads without them.
 """
 
 import errno
+import ipaddress
 import re
 import subprocess
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
+from typing import Any
 
-from wgmap.addresses import IPAddress, IPNetwork
-from wgmap.net import netlink
-from wgmap.net.errors import NetworkError
+from wgmap.addresses import IPNetwork
+from wgmap.net import netlink, nftsets
+from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, Netlink
-from wgmap_agent.core.types import Interface
+from wgmap.net.nftsets import Element, PrefixSet
+from wgmap_agent.core.types import SET_KINDS, Interface, Kind, State, StateChange
 from wgmap_agent.host.dataport import MESSAGE_TYPES
 
+# A tc filter redirects packets with this mark from the data interface to the TUN.
+TO_AGENT_MARK = 0x77670001
+# The sets for single addresses always exist. Others are created with their first element.
+HOST_SETS = frozenset(
+    (PrefixSet(Kind.UP, 4, 32), PrefixSet(Kind.UP, 6, 128), PrefixSet(Kind.BLOCKED, 6, 128))
+)
 OTHER_RULES = "# not written by this agent"
+NAME_SERVICE_MODULES = "nft_tproxy, nft_nat and nft_socket unless names.enabled = false"
 NFT_TIMEOUT_S = 3.0  # a run of nft takes milliseconds
 # Messages from one sender to the agent's data port. A contact has 1,000 early packets at most, and
 # as many acknowledgements; the agent needs up to 70 us for each.
@@ -29,13 +42,102 @@ MAX_SENDERS = 65_535  # Only this many are tracked at a time; further senders ha
 
 _EARLY_OVERHEAD = 40  # bytes: UDP 8, head 16, tag 16
 _ETHERNET_MTU = 1500  # a peer's MTU may be above ours
-_LITERAL_NAME = re.compile("[A-Za-z0-9_.=+-]+")  # names of interfaces that nft takes literally
-# From linux/netfilter/nfnetlink.h and nf_tables.h.
-_NFNL_SUBSYS_NFTABLES = 10
-_NFT_MSG_GETRULE = 7
-_GET_RULES = _NFNL_SUBSYS_NFTABLES << 8 | _NFT_MSG_GETRULE
-_NFTA_RULE_TABLE = 1
-_NFGENMSG_INET = bytes((1, 0, 0, 0))  # family, version, resource ID
+# After NAT and the chains of other programs, so that none of them sees or changes our mark.
+_LAST_PRIORITY = 10_000
+# Packets to these never leave their link, even if the overlay is a default route.
+_LINK_SCOPE = tuple(
+    map(
+        ipaddress.ip_network,
+        ("169.254.0.0/16", "224.0.0.0/4", "255.255.255.255/32", "fe80::/10", "ff00::/8"),
+    )
+)
+_DHCP_CLIENT = ipaddress.ip_network("0.0.0.0/32")
+_PROTOCOLS = {4: "ip", 6: "ip6"}
+
+
+def overlay_chains(
+    data: str,
+    prefix_sets: Collection[PrefixSet],
+    overlay: Collection[IPNetwork],
+    exceptions: Collection[IPNetwork],
+    fwmark: int,
+) -> str:
+    """Return the chains that steer the overlay's packets, with their sets.
+
+    On the interface ``data``, packets to established tunnels pass, and all others are marked for
+    the agent. On other interfaces, packets to the ``overlay`` are dropped, unless they go to one of
+    the ``exceptions`` or have the tunnels' ``fwmark``. Routes cannot ensure that: they disappear
+    with their interface, and other programs put their rules in front of ours.
+    """
+    ordered = sorted(prefix_sets, key=lambda prefix_set: (-prefix_set.prefixlen, prefix_set))
+    verdicts = {Kind.UP: "accept", Kind.BLOCKED: "drop"}
+    lookups = {
+        kind: [f"{each.destination_match} {verdict}" for each in ordered if each.group == kind]
+        for kind, verdict in verdicts.items()
+    }
+    lines = [
+        *(prefix_set.declaration for prefix_set in ordered),
+        "chain established {",
+        *lookups[Kind.UP],
+        f"meta mark set {TO_AGENT_MARK:#x}",
+        "}",
+        "chain leaks {",
+        'oifname "lo" accept',
+        f"meta mark {fwmark:#x} accept",
+        *_address_rules("daddr", (*exceptions, *_LINK_SCOPE), "accept"),
+        "drop",
+        "}",
+        "chain overlay {",
+        f"type filter hook postrouting priority {_LAST_PRIORITY}; policy accept;",
+        f'oifname "{data}" goto established',
+        *lookups[Kind.BLOCKED],
+        *_address_rules("daddr", overlay, "goto leaks"),
+        "}",
+    ]
+    return "\n".join(lines)
+
+
+def source_chains(
+    names: Mapping[Interface, str],
+    overlay: Collection[IPNetwork],
+    exceptions: Collection[IPNetwork],
+    data_port: int,
+    control_port: int,
+) -> str:
+    """Return the chains that drop packets from the ``overlay`` that came through no tunnel.
+
+    Programs trust an overlay address because WireGuard has checked it. But Linux accepts any source
+    on any interface: its reverse path filter is usually loose, and IPv6 has none. The tunnels' own
+    packets pass, and the ICMP that they need, since the underlay may use the overlay's addresses.
+    """
+    own_interfaces = f'"lo", "{names[Interface.DATA]}", "{names[Interface.CONTROL]}"'
+    lines = [
+        "chain forgeries {",
+        f"iifname {{ {own_interfaces} }} accept",
+        f"udp dport {{ {data_port}, {control_port} }} accept",
+        "meta l4proto { icmp, ipv6-icmp } accept",
+        # Later fragments have no port, and are useless without the first one.
+        "ip frag-off & 0x1fff != 0 accept",
+        "frag frag-off != 0 accept",
+        *_address_rules("saddr", (*exceptions, *_LINK_SCOPE, _DHCP_CLIENT), "accept"),
+        "drop",
+        "}",
+        "chain sources {",
+        "type filter hook prerouting priority raw; policy accept;",
+        *_address_rules("saddr", overlay, "goto forgeries"),
+        "}",
+    ]
+    return "\n".join(("", *lines, ""))
+
+
+def _address_rules(field: str, prefixes: Collection[IPNetwork], verdict: str) -> list[str]:
+    rules = []
+    for version, protocol in _PROTOCOLS.items():
+        same_version: list[Any] = [prefix for prefix in prefixes if prefix.version == version]
+        # nft refuses a set whose intervals overlap.
+        if merged := ", ".join(map(str, ipaddress.collapse_addresses(same_version))):
+            rules.append(f"{protocol} {field} {{ {merged} }} {verdict}")
+    return rules
 
 
 def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: int) -> str:
@@ -46,10 +148,10 @@ def tunnel_chain(names: Mapping[Interface, str], data_port: int, control_port: i
     names the interface on which the packet arrived, and then IPv4 sends even without a route.
     Forwarded packets do not pass this hook, so hosts behind a router may use the same ports.
     """
-    overlay = _nft_set((names[Interface.TUN], names[Interface.DATA]))
+    overlay = f'"{names[Interface.DATA]}"'
     return f"""
         chain tunnels {{
-            type filter hook output priority filter
+            type filter hook output priority filter; policy accept;
             oifname {overlay} udp sport {{ {data_port}, {control_port} }} drop
             oifname "{names[Interface.CONTROL]}" udp sport {control_port} drop
         }}
@@ -61,9 +163,10 @@ def message_chains(names: Mapping[Interface, str], data_port: int, mtu: int) -> 
 
     All senders share one socket, and only the kernel can drop a flood before it fills that. A
     sender is an IPv4 address, an IPv6 /64, or one address of a relay. WireGuard's messages have
-    other types, and no limit.
+    other types, and no limit. A datagram whose type cannot be read counts as a message, because
+    IPv6 fragments are filtered one by one, and the first may end after the UDP header.
     """
-    overlay = _nft_set((names[Interface.TUN], names[Interface.DATA]))
+    overlay = f'"{names[Interface.DATA]}"'
     control = f'"{names[Interface.CONTROL]}"'
     types = ", ".join(str(int(kind)) for kind in MESSAGE_TYPES)
     options = f"size {MAX_SENDERS}; flags dynamic, timeout; timeout 5s"
@@ -80,45 +183,11 @@ def message_chains(names: Mapping[Interface, str], data_port: int, mtu: int) -> 
             iifname != {control} update @senders6 {{ {network} {too_fast} }} drop
         }}
         chain input {{
-            type filter hook input priority filter
-            udp dport {data_port} @th,64,8 {{ {types} }} jump messages
+            type filter hook input priority filter; policy accept;
+            udp dport {data_port} @th,64,8 != {{ {types} }} accept
+            udp dport {data_port} jump messages
         }}
     """
-
-
-def container_chain(
-    bridges: Iterable[str],
-    outputs: Iterable[str],
-    sources: Iterable[IPAddress],
-    own: Collection[IPNetwork],
-) -> str:
-    """Return the source NAT chain for containers on ``bridges``, or "" if none is needed.
-
-    ``sources`` has one address of each family. Linux forgets a masqueraded connection when it
-    leaves by another interface, and ours move between the TUN and the data interface. A translation
-    to a fixed address survives that, so this chain comes first (docs/adr/0014-containers.md).
-
-    Addresses in ``own`` are not translated, because peers accept them as they are.
-    """
-    inputs = sorted(filter(_LITERAL_NAME.fullmatch, bridges))
-    if not inputs:
-        return ""
-    match_interfaces = f"iifname {_nft_set(inputs)} oifname {_nft_set(outputs)}"
-    lines = []
-    for source in sources:
-        family = "ip" if source.version == 4 else "ip6"
-        untranslated = ", ".join(str(prefix) for prefix in own if prefix.version == source.version)
-        lines.append(
-            f"{match_interfaces} {family} saddr != {{ {untranslated} }} snat {family} to {source}\n"
-        )
-    if not lines:
-        return ""
-    hook = "type nat hook postrouting priority srcnat - 10"
-    return f"chain containers {{\n{hook}\n{''.join(lines)}}}\n"
-
-
-def _nft_set(names: Iterable[str]) -> str:
-    return "{ " + ", ".join(f'"{name}"' for name in names) + " }"
 
 
 def table_name(tun: str) -> str:
@@ -126,36 +195,47 @@ def table_name(tun: str) -> str:
     return "wgmap_" + re.sub("[=+]", "_", tun)  # nft allows neither character in a name.
 
 
-class Table:
-    """Our table in the calling thread's network namespace.
+class Rules:
+    """The rules of a table. The program nft writes them. Methods raise NetworkError."""
 
-    It is read over netlink. The program nft runs only to change it.
-    """
-
-    def __init__(self, tun: str) -> None:
-        """Start listening for changes. ``tun`` distinguishes the agents of one host."""
-        self.name = table_name(tun)
-        # The last ``write``: the kernel's encoding of the rules, and our text.
+    def __init__(self, name: str, reader: Netlink, modules: str) -> None:
+        """``modules`` names the kernel modules that the rules need, for errors."""
+        self.name = name
+        self._reader = reader
+        self._modules = modules
+        # The last ``write_rules``: the kernel's encoding of the rules, and our text.
         self._written: tuple[list[bytes], str] = [], ""
-        try:
-            self.events = [netlink.listen(NETLINK_NETFILTER, NFTABLES_GROUP)]
-        except OSError:  # a kernel without netfilter
-            self.events = []
 
-    def read(self) -> str | None:
-        """Return the text of the last ``write``, OTHER_RULES if the rules differ, or None."""
-        current = self._dump()
+    def read_rules(self) -> str | None:
+        """Return the text of the last ``write_rules``, OTHER_RULES if they differ, or None."""
+        current = self._list_rules()
         if not current:
             return None
         written, text = self._written
         return text if current == written else OTHER_RULES
 
-    def write(self, text: str | None) -> None:
-        """Replace all chains in one transaction; None removes the table. Raises NetworkError."""
+    def write_rules(self, text: str | None) -> None:
+        """Replace all rules in one transaction, and keep the elements; None removes the table."""
         table = f"table inet {self.name}"
-        script = f"{table}\ndelete {table}\n"
-        if text:
-            script += f"{table} {{\n{text}\n}}\n"
+        if text is None:
+            self._run_nft(f"{table}\ndelete {table}\n")
+            return
+        definition = f"{table} {{\n{text}\n}}\n"
+        try:
+            self._run_nft(f"{table}\nflush {table}\n{definition}")
+        except NetworkError:
+            # A chain or set of ours may exist with another definition. The agent forwards the
+            # packets of established tunnels until it has restored the elements.
+            self._run_nft(f"{table}\ndelete {table}\n{definition}")
+        self._written = self._list_rules(), text
+
+    def _list_rules(self) -> list[bytes]:
+        try:
+            return nftsets.list_rules(self._reader, self.name)
+        except NetworkError as error:
+            raise NetworkError("rules of the kernel module nf_tables", error.errno) from error
+
+    def _run_nft(self, script: str) -> None:
         try:
             run = partial(subprocess.run, capture_output=True, text=True, timeout=NFT_TIMEOUT_S)
             result = run(["nft", "-f", "-"], input=script)
@@ -165,14 +245,56 @@ class Table:
             raise NetworkError("nft", errno.ETIMEDOUT) from error
         if result.returncode:
             reason, _, _ = result.stderr.partition("\n")
-            raise NetworkError(f"nft: {reason}", errno.EINVAL)
-        self._written = self._dump(), text or ""
+            modules = f"which needs the kernel modules {self._modules}"
+            raise NetworkError(f"nft, {modules}: {reason}", errno.EINVAL)
 
-    def _dump(self) -> list[bytes]:
-        """Return the table's rules as the kernel encodes them; none if it has no nftables."""
-        body = _NFGENMSG_INET + netlink.string_attribute(_NFTA_RULE_TABLE, self.name)
-        request = netlink.request(_GET_RULES, netlink.NLM_F_DUMP | netlink.NLM_F_ACK, body)
-        with suppress(OSError, NetworkError), closing(Netlink(NETLINK_NETFILTER)) as connection:
-            # The header of a reply is cut off, because it counts the changes of all tables.
-            return [reply[len(_NFGENMSG_INET) :] for reply in connection.ask(request)]
-        return []
+
+class Table(Rules):
+    """Our table in the calling thread's network namespace, with the elements of its sets.
+
+    ``name_service`` is a second table, for the chains of ``dns_listener``. A table is written as a
+    whole or not at all, and a kernel that lacks their modules must not cost us all other rules.
+    """
+
+    def __init__(self, tun: str) -> None:
+        """Open the sockets. ``tun`` is the name of the agent's TUN device."""
+        # Each of these sets needs a rule. They are never removed, and there are 163 at most.
+        self.prefix_sets = set(HOST_SETS)
+        with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
+            self.events = stack.enter_context(netlink.listen(NETLINK_NETFILTER, NFTABLES_GROUP))
+            # Reading has its own socket, because it runs in a thread while elements change.
+            reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            self.close = stack.pop_all().close
+        super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
+        self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
+        self.rules_by_table = {rules.name: rules for rules in (self, self.name_service)}
+
+    def is_foreign_change(self, event: netlink.Frame) -> bool:
+        """Return whether an event is about our tables, and not caused by ``update_elements``."""
+        if event.port == self._writer.port:
+            return False
+        return any(f"{name}\0".encode() in event.body for name in self.rules_by_table)
+
+    def read_elements(self) -> State:
+        """Return the entries of SET_KINDS."""
+        state = State()
+        try:
+            for prefix_set in nftsets.list_sets(self._reader, self.name):
+                if prefix_set.group in SET_KINDS:
+                    kind = Kind(prefix_set.group)
+                    self.prefix_sets.add(prefix_set)
+                    prefixes = nftsets.list_prefixes(self._reader, self.name, prefix_set)
+                    state |= {(kind, prefix): True for prefix in prefixes}
+        except NetworkError as error:
+            if error.errno != errno.ENOENT:  # The table is missing, or was deleted meanwhile.
+                raise NetworkError("sets of the kernel module nf_tables", error.errno) from error
+        return state
+
+    def update_elements(self, changes: Iterable[StateChange]) -> bool:
+        """Apply changes of SET_KINDS; return whether that made a set that has no rule yet."""
+        elements = [Element(change.kind, change.name, bool(change.new)) for change in changes]
+        nftsets.update(self._writer, self.name, elements)
+        known = len(self.prefix_sets)
+        self.prefix_sets.update(PrefixSet.of(group, prefix) for group, prefix, _ in elements)
+        return len(self.prefix_sets) > known

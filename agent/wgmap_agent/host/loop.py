@@ -2,7 +2,8 @@
 
 Replies (packets and messages) are sent at once. Effects (changes of devices, routes and the disk)
 are applied slightly later, so that they do not take the processor from an application that waits
-for a reply. One task applies effects in order, dumps the devices and rereads the kernel's state.
+for a reply. One task applies effects in order and dumps the devices. A second one does the slow
+work for which no packet waits: it rereads the kernel's state, and changes links, routes and rules.
 "Early" messages carry packets between two agents while their tunnel is not up yet.
 
 An unexpected exception is a bug and ends the process. The tunnels stay up, and the next start
@@ -12,14 +13,14 @@ reconciles them.
 import asyncio
 import errno
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from enum import Enum
 from functools import lru_cache, partial
 from ipaddress import IPv6Address
 from typing import Any, NoReturn, TypeVar
 
-from wgmap.addresses import Endpoint
+from wgmap.addresses import Endpoint, IPNetwork
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
@@ -28,15 +29,16 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import udp
 from wgmap.net.errors import NetworkError
 from wgmap.wg import probe
-from wgmap.wg.device import DeviceError
+from wgmap.wg.device import DeviceError, DeviceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.agent import Agent
-from wgmap_agent.core.types import Common, DeviceEntry, Interface, Kind, Replies, StateChange
-from wgmap_agent.host import desired
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.types import SET_KINDS, DeviceEntry, Entry, Interface, Replies, StateChange
+from wgmap_agent.host import desired, routing
 from wgmap_agent.host.dataport import DataPort
-from wgmap_agent.host.dns import Names
-from wgmap_agent.host.kernel import FAMILIES, KINDS, Changed, Kernel
+from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
+from wgmap_agent.host.names import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
 from wgmap_agent.host.store import DATA_KEY, Store, wall_time
 from wgmap_agent.host.wireguard import WireGuard
@@ -49,6 +51,8 @@ FULL_READ_INTERVAL_S = 60.0  # between two reads of the whole state, even withou
 DRAIN_TIMEOUT_S = 2.0  # for queued packets before a reload; a first contact takes milliseconds
 BATCH_SIZE = 64  # packets or messages that are read from one source before other work may run
 INTERFACE_GONE = {errno.ENODEV, errno.EBADFD}
+HIDDEN_PEER = "hidden peer"  # keys of problems
+DIVERTED = "diverted overlay"
 _parse_address = lru_cache(64)(IPv6Address)  # Cached, because a first packet waits for it.
 T = TypeVar("T")
 
@@ -73,9 +77,13 @@ class Loop:
         self.tun = tun
         self._end: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         self._timer: asyncio.TimerHandle | None = None
-        self._work_due = asyncio.Event()  # wakes the worker task
+        self._work_due = asyncio.Event()  # wakes ``_work``
         self._apply_lock = asyncio.Lock()
-        self._pending_routes: dict[object, StateChange] = {}  # to set after the devices
+        self._pending_elements: dict[Entry, StateChange] = {}  # to add after the devices
+        self._slow_work_due = asyncio.Event()  # wakes ``_work_slowly``
+        self._slow_lock = asyncio.Lock()
+        self._slow_changes: dict[Entry, StateChange] = {}  # in order; the newest of each entry
+        self._local_networks: dict[IPNetwork, str] = {}  # inside the overlay, with their interfaces
         self._changed = Changed.NOTHING  # by other programs, since the last scan
         self._last_scan_at = 0.0
         self._next_full_read_at = now() + FULL_READ_INTERVAL_S
@@ -93,8 +101,11 @@ class Loop:
         data_key = store.data_key()
         self._wireguard = WireGuard((control_key, data_key))
         await self._wireguard.open(stack, await probe.choose(), interface_names)
-        self._kernel = stack.enter_context(closing(Kernel(interface_names, config.table)))
+        kernel = open_kernel(interface_names, config.underlay.table)
+        self._kernel = await stack.enter_async_context(kernel)
         self._open_sockets(stack)
+        # The sets are read first, because the base state has a rule for each of them.
+        kernel_state = self._kernel.firewall.read_elements() | await self._kernel.read()
 
         identity = desired.identity(config, control_key.public, data_key.public)
         saved = store.load(f"{control_key.public} {identity.instance}")
@@ -102,24 +113,26 @@ class Loop:
         self._compute_base = partial(
             desired.base_state, config, identity, control_key.public, self._kernel, saved
         )
-        self._underlay, self._base = self._compute_base()
+        underlay, self._base = await self._compute_base()
+        self._underlay = underlay.addresses
+        self._local_networks = desired.local_networks(config, underlay)
         self._servers = saved.servers  # as of the last computation of the base state
         rng = random.Random()  # noqa: S311  # jitter and nonces; tunnels authenticate
         settings = desired.settings(config)
         epoch = wall_time() - now()  # the wall time at which ``now`` was 0
-        key_since = store.written_at(DATA_KEY)
-        common = Common(
-            identity, settings, rng, epoch, saved, self._underlay, store.problems, key_since
-        )
-        self.agent = Agent(common, data_key, self._base)
-        self._counters = common.counters
+        context = Context(settings, rng, epoch, store.problems)
+        self.agent = Agent(context, identity, data_key, saved, self._base)
+        self._counters = context.counters
 
         devices = {name: await device.read() for name, device in self._wireguard.devices.items()}
-        self.agent.start(now(), self._kernel.read(), devices)
+        key_since = store.written_at(DATA_KEY)
+        self.agent.start(now(), kernel_state, devices, self._underlay, key_since)
         if (next_key := store.next_key()) is not None:
             self.rotate(next_key)
-        self.names = Names(config, self._control_addresses, store.problems)
-        stack.callback(self.names.close)
+        self.names = Names(
+            config, identity.control_address, self._control_addresses, store.problems
+        )
+        stack.push_async_callback(self.names.close)
 
     def _open_sockets(self, stack: AsyncExitStack) -> None:
         config = self._config
@@ -127,9 +140,13 @@ class Loop:
         self._control = stack.enter_context(control)
         self._packets = stack.enter_context(PacketSocket(config.data.interface))
         self._data_ports: dict[int, DataPort] = {}  # by IP version
-        for version, family in FAMILIES.items():
-            with suppress(OSError):  # The host may have no IPv6.
+        for version, family in udp.FAMILIES.items():
+            try:
                 port = DataPort(family, config.data.port, config.underlay.fwmark)
+            except NetworkError as error:
+                if error.errno != errno.EAFNOSUPPORT:  # The host may have no IPv6.
+                    raise
+            else:
                 self._data_ports[version] = stack.enter_context(closing(port))
 
     async def run(self) -> End:
@@ -137,10 +154,10 @@ class Loop:
         loop = asyncio.get_running_loop()
         agent = self.agent
         loop.set_exception_handler(self._on_exception)
-        await self.apply()  # The first replies need the control tunnel.
+        await self._apply_everything()  # The first replies need the control tunnel.
         receive = partial(self._control.recvfrom, MAX_DATAGRAM)
         readers: dict[Any, Callable[[], None]] = {
-            self.tun: partial(self._read, self.tun.take, agent.packet),
+            self.tun: partial(self._read, self.tun.take, agent.on_packet),
             self._control: partial(self._read, receive, self._on_datagram, is_remote=True),
             **dict.fromkeys(self._kernel.events, self._on_kernel_event),
         }
@@ -150,13 +167,14 @@ class Loop:
             loop.add_reader(source, read)
         try:
             async with asyncio.TaskGroup() as tasks:
-                worker = tasks.create_task(self._work())
+                workers = [tasks.create_task(self._work()), tasks.create_task(self._work_slowly())]
                 self.flush()
                 if await self._end is End.RELOADED:
                     await self._drain_queued_packets()
-                await self.apply()  # This includes packets that were just read from the TUN.
+                await self._apply_everything()  # This includes packets just read from the TUN.
                 self._store.save(self._saved)
-                worker.cancel()
+                for worker in workers:
+                    worker.cancel()
             return self._end.result()
         finally:
             loop.set_exception_handler(tcp_listener.on_loop_exception)
@@ -189,11 +207,11 @@ class Loop:
     def rotate(self, secret: PrivateKey) -> None:
         """Replace the data key. The new key must already be on disk."""
         self._wireguard.keys[secret.public] = secret
-        self.agent.rotate(now(), secret)
+        self.agent.rotate_key(now(), secret)
         self.flush()
 
     def _control_addresses(self) -> list[IPv6Address]:
-        return [server.info.control_address for server in self.agent.servers(now())]
+        return [server.info.control_address for server in self.agent.ordered_servers(now())]
 
     def _read(
         self,
@@ -210,7 +228,7 @@ class Loop:
                 if item is None:
                     break
                 handler(now(), item)
-                is_reply_awaited |= self._send(self.agent.replies(now()))
+                is_reply_awaited |= self._send(self.agent.take_replies(now()))
         except BlockingIOError:
             pass  # The source is empty.
         except OSError as error:
@@ -226,15 +244,15 @@ class Loop:
         """
         data, (address, port, *_) = received
         if port == LISP_PORT:
-            self.agent.datagram(at, _parse_address(address), data)
+            self.agent.on_server_message(at, _parse_address(address), data)
 
     def _on_early(self, at: float, received: tuple[Endpoint, bytes]) -> None:
         source, data = received
-        self.agent.early(at, source, data)
+        self.agent.on_peer_message(at, source, data)
 
     def flush(self) -> None:
         """Send the core's replies now, and schedule its effects. Call this after each event."""
-        self._set_timer(EFFECTS_DELAY_S if self._send(self.agent.replies(now())) else 0.0)
+        self._set_timer(EFFECTS_DELAY_S if self._send(self.agent.take_replies(now())) else 0.0)
 
     def _set_timer(self, delay_s: float) -> None:
         """Run the core's timer after a delay, unless it is already set to run earlier."""
@@ -246,29 +264,32 @@ class Loop:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self.agent.timer(now())
-        self._send(self.agent.replies(now()))
+        self.agent.on_timer(now())
+        self._send(self.agent.take_replies(now()))
         self._work_due.set()
         self._set_timer(self.agent.deadline() - now())
 
     def _send(self, replies: Replies) -> bool:
         """Send the core's replies; return whether there were any packets or messages."""
-        # Routes into lost sessions are removed first, or answers to these packets would use them.
+        # Lost sessions leave the set first, or answers to these packets would go to WireGuard.
         for change in replies.lost:
-            self._pending_routes.pop(change.name, None)  # Else it would be set after its removal.
-            with self._report_failure(change):
-                self._kernel.apply(change)
+            # Otherwise it would be added after its removal.
+            self._pending_elements.pop((change.kind, change.name), None)
+        self._update_elements(replies.lost)
         for packet in replies.deliver:
             self._try_send("delivered_packets", self.tun.write, packet)
         # The kernel answers a SYN at once, so read the TUN now. Once the loop is ending, new
         # packets are left there for the next one.
         if replies.deliver and not self._end.done():
-            self._read(self.tun.take, self.agent.packet, is_remote=True)
+            self._read(self.tun.take, self.agent.on_packet, is_remote=True)
         for endpoint, message in replies.early:
             if port := self._data_ports.get(endpoint.address.version):
                 self._try_send("early_messages", port.send, endpoint, message())
         for address, data in replies.datagrams:
             self._try_send("datagrams", self._control.sendto, data, (str(address), LISP_PORT))
+        for nat_probe in replies.probes:
+            if port := self._data_ports.get(nat_probe.source.version):
+                self._try_send("probes", port.send_from, *nat_probe)
         for error in replies.errors:
             self._try_send("icmp_errors", send_error, *error)
         return bool(replies.early or replies.deliver or replies.datagrams or replies.errors)
@@ -290,17 +311,43 @@ class Loop:
         if changed is Changed.FOREIGN_ROUTES:
             delay_s = max(delay_s, self._last_scan_at + MIN_SCAN_INTERVAL_S - now())
         self._next_scan_at = min(self._next_scan_at, now() + delay_s)
-        asyncio.get_running_loop().call_later(delay_s, self._work_due.set)
+        asyncio.get_running_loop().call_later(delay_s, self._slow_work_due.set)
 
     async def _work(self) -> NoReturn:
-        """Run all operations that may block, one at a time."""
+        """Apply the core's effects whenever they are due."""
         while True:
             await self._work_due.wait()
             self._work_due.clear()
-            if self._next_scan_at <= now():
-                await self._scan()
             await self.apply()
             self._set_timer(self.agent.deadline() - now())
+
+    async def _work_slowly(self) -> NoReturn:
+        """Read the kernel's state when that is due, and apply the slow changes."""
+        while True:
+            await self._slow_work_due.wait()
+            self._slow_work_due.clear()
+            async with self._slow_lock:
+                is_scan_due = self._next_scan_at <= now()
+                if is_scan_due:
+                    await self._scan()
+                    await self.apply()
+                await self._apply_slow_changes()
+                if is_scan_due:
+                    await self._report_diversion()
+            self._set_timer(self.agent.deadline() - now())
+
+    async def _apply_everything(self) -> None:
+        """Apply the core's pending output, and wait for the slow changes too."""
+        async with self._slow_lock:
+            await self.apply()
+            await self._apply_slow_changes()
+
+    async def _apply_slow_changes(self) -> None:
+        while self._slow_changes:
+            change = self._slow_changes.pop(next(iter(self._slow_changes)))
+            with self._report_failure(change):
+                await self._kernel.apply(change)
+                _log_change(change)
 
     async def _scan(self) -> None:
         """Recompute the base state, and pass the kernel's state to the core.
@@ -316,19 +363,17 @@ class Loop:
         self._last_scan_at = now()
         self._next_scan_at = self._next_full_read_at
         try:
-            underlay, base = self._compute_base()
-            self._base.clear()
-            self._base.update(base)
-            if underlay != self._underlay:
-                log.info("underlay", addresses=",".join(map(str, underlay)) or "none")
-                self._underlay = underlay
-                self.agent.addresses(now(), underlay)
+            underlay, base = await self._compute_base()
+            self._local_networks = desired.local_networks(self._config, underlay)
+            if underlay.addresses != self._underlay:
+                log.info("underlay", addresses=",".join(map(str, underlay.addresses)) or "none")
+                self._underlay = underlay.addresses
+                self.agent.on_addresses(now(), underlay.addresses)
                 self.flush()
-            if is_full_read:
-                # This runs in a thread, or thousands of routes would delay packets.
-                async with self._apply_lock:
-                    state = await asyncio.to_thread(self._kernel.read)
-                    self.agent.on_kernel_state(now(), state, KINDS)
+            if is_full_read or base != self._base:
+                self._base.clear()
+                self._base.update(base)
+                await self._read_kernel()
         except NetworkError as error:
             log.warning("the kernel's state cannot be read", reason=error)
             self._next_full_read_at = now() + MIN_SCAN_INTERVAL_S
@@ -336,19 +381,64 @@ class Loop:
             if error.errno in INTERFACE_GONE:
                 self.end(End.LOST)
 
+    async def _read_kernel(self) -> None:
+        """Pass the kernel's state to the core. Raises NetworkError."""
+        state = await self._kernel.read()
+        # The core takes a change for applied as soon as it has handed it over.
+        for entry, change in self._slow_changes.items():
+            state[entry] = change.new
+        self.agent.on_kernel_state(now(), state, KINDS)
+        async with self._apply_lock:
+            # This runs in a thread, or thousands of elements would delay packets.
+            elements = await asyncio.to_thread(self._kernel.firewall.read_elements)
+            self.agent.on_kernel_state(now(), elements, SET_KINDS)
+
+    async def _report_diversion(self) -> None:
+        """Report a rule of another program that ours could not get in front of."""
+        problems = self._store.problems
+        with suppress(NetworkError):  # A link may just have been removed.
+            network = self._kernel.network
+            diversion = await routing.find_diversion(self._config, network, self._local_networks)
+            if diversion is None:
+                problems.remove(DIVERTED)
+                return
+            prefix, interface = diversion
+            what = f"packets to {prefix} are dropped, because a rule routes them to {interface}"
+            fix = f"give that rule a priority above {routing.PRIORITIES}; `ip rule` lists it"
+            problems.add(now(), DIVERTED, what, fix)
+
+    def _report_hidden_peers(self, device: DeviceState) -> None:
+        """Report peers whose packets go to a local network instead of their tunnels."""
+        problems = self._store.problems
+        peers = device.peers.values() if self._local_networks else ()
+        hidden = next(routing.hidden_peers(peers, self._local_networks), None)
+        if hidden is None:
+            problems.remove(HIDDEN_PEER)
+            return
+        prefix, network = hidden
+        interface = self._local_networks[network]
+        what = f"the local network {network} on {interface} hides the peer at {prefix}"
+        fix = "renumber that network, or give the peer an address outside of it"
+        problems.add(now(), HIDDEN_PEER, what, fix)
+
     async def apply(self) -> None:
-        """Apply the core's pending output to the kernel, the devices and the disk."""
+        """Apply the core's pending output to the sets, the devices and the disk; queue the rest."""
         async with self._apply_lock:
             # The dumps below are dated to this moment, because they reflect no later decision.
             started_at = now()
-            effects = self.agent.effects(started_at)
-            self._pending_routes = {change.name: change for change in effects.routes}
+            effects = self.agent.take_effects(started_at)
+            self._pending_elements = {(new.kind, new.name): new for new in effects.elements}
+            self._queue_slow_changes([change for change in effects.changes if change.kind in KINDS])
+            failures = self._counters["change_failed"]
+            self._update_elements([old for old in effects.changes if old.kind in SET_KINDS])
             for change in effects.changes:
-                await self._apply_change(change)
+                if change.kind not in KINDS and change.kind not in SET_KINDS:
+                    await self._configure_device(change)
             for packet in effects.packets:
                 self._try_send("tunnel_packets", self._packets.send_packet, packet)
-            for change in tuple(self._pending_routes.values()):
-                await self._apply_change(change)
+            self._update_elements(self._pending_elements.values())
+            # A sync reports these changes to a peer. The core repeats one that is not sent.
+            self._send_syncs(effects.syncs if self._counters["change_failed"] == failures else [])
             if effects.save is not None:
                 self._store.save(effects.save)
             if self._servers != self._saved.servers:  # Each server needs a relay address and route.
@@ -361,27 +451,53 @@ class Loop:
                     state = await self._wireguard.devices[interface].read()
                     self.agent.on_device_dump(now(), started_at, interface, state)
                     self.flush()
+                    if interface is Interface.DATA:
+                        self._report_hidden_peers(state)
 
-    async def _apply_change(self, change: StateChange) -> None:
+    def _send_syncs(self, syncs: list[tuple[Endpoint, bytes]]) -> None:
+        for endpoint, sync in syncs:
+            if port := self._data_ports.get(endpoint.address.version):
+                self._try_send("early_messages", port.send, endpoint, sync)
+
+    def _queue_slow_changes(self, changes: list[StateChange]) -> None:
+        for change in order_changes(changes):
+            entry = change.kind, change.name
+            self._slow_changes.pop(
+                entry, None
+            )  # The newer change takes its own place in the order.
+            self._slow_changes[entry] = change
+        if changes or self._next_scan_at <= now():
+            self._slow_work_due.set()
+
+    def _update_elements(self, changes: Collection[StateChange]) -> None:
+        if not changes:
+            return
+        with self._report_failure(*changes):
+            if self._kernel.firewall.update_elements(changes):
+                # Until the new set has its rule, the agent forwards the packets to its prefixes.
+                self._schedule_scan(Changed.STATE)
+            for change in changes:
+                _log_change(change)
+
+    async def _configure_device(self, change: StateChange) -> None:
         with self._report_failure(change):
-            if change.kind is Kind.FIREWALL:  # This runs nft.
-                await asyncio.to_thread(self._kernel.apply, change)
-            elif change.kind in KINDS:
-                self._kernel.apply(change)
-            else:
-                await self._wireguard.apply(change)
-            log.debug("set", kind=change.kind, name=change.name, value=change.new)
+            await self._wireguard.apply(change)
+            _log_change(change)
             if isinstance(change.new, DeviceEntry) and change.name is Interface.DATA:
                 self._store.use_next_key(change.new.key)
 
     @contextmanager
-    def _report_failure(self, change: StateChange | None = None) -> Iterator[None]:
-        """Report a refused change to the core, which retries it. End if an interface is gone."""
+    def _report_failure(self, *changes: StateChange) -> Iterator[None]:
+        """Report refused changes to the core, which retries them. End if an interface is gone."""
         try:
             yield
         except (NetworkError, DeviceError) as error:
-            if change is not None:
+            for change in changes:
                 self._counters["change_failed"] += 1
-                self.agent.failed(now(), change, str(error))
+                self.agent.on_change_failed(now(), change, str(error))
             if error.errno in INTERFACE_GONE:
                 self.end(End.LOST)
+
+
+def _log_change(change: StateChange) -> None:
+    log.debug("set", kind=change.kind, name=change.name, value=change.new)

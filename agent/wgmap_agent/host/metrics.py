@@ -21,7 +21,12 @@ COUNTERS = (
     MetricSpec("datagram_unknown_source", "Datagrams whose source is not a map server."),
     MetricSpec("early_rejected", "Early messages that were not authentic, or not for this host."),
     MetricSpec("handshake_completed", "Completed handshakes with peers."),
-    MetricSpec("handshake_resets_", "Handshakes that were restarted.", "tunnel"),
+    MetricSpec(
+        "handshake_resets_",
+        "Restarted handshakes: with a map server (`control`), with a peer that agreed (`data`), "
+        "or with a peer that did not answer (`alone`).",
+        "tunnel",
+    ),
     MetricSpec("icmp_unreachable_rate_limited", "ICMP errors suppressed by the rate limit."),
     MetricSpec("icmp_unreachable_sent", "ICMP errors sent for undeliverable packets."),
     MetricSpec("lookup_cache_hits", "Lookups answered from the cache: no map server answered."),
@@ -82,7 +87,10 @@ RESPONSE_S = 400.0  # Registrations are renewed more often than this.
 
 
 def ready(status: Status) -> Health:
-    """Check that this host is registered, and that a map server has responded recently."""
+    """Check that this host is registered, and that a map server has responded recently.
+
+    Unreachable peers do not count, or one host that is switched off would make others unready.
+    """
     ages = [
         server.last_response_s for server in status.servers if server.last_response_s is not None
     ]
@@ -98,6 +106,9 @@ def page(status: Status) -> Iterator[Metric]:
     rtts = {server.name: server.rtt_ms and server.rtt_ms / 1e3 for server in status.servers}
     ages = {server.name: server.last_response_s for server in status.servers}
     preferred = {server.name: float(server.preferred) for server in status.servers}
+    # Alerts depend on the difference: a peer that is switched off is no fault of this host.
+    own_problems = sum(problem.peer is None for problem in status.problems)
+    unreachable_peers = {problem.peer for problem in status.problems} - {None}
     for name, text, values, label in (
         ("build_info", "The version of wgmap.", {__version__: 1}, "version"),
         (
@@ -108,8 +119,14 @@ def page(status: Status) -> Iterator[Metric]:
         ),
         (
             "problems",
-            "Problems that `wgmap-agent status` reports.",
-            float(len(status.problems)),
+            "Problems that `wgmap-agent status` reports, except those with single peers.",
+            float(own_problems),
+            "",
+        ),
+        (
+            "unreachable_peers",
+            "Peers that `wgmap-agent status` reports as unreachable.",
+            float(len(unreachable_peers)),
             "",
         ),
         ("peers", "Peers (other agents with a tunnel to this one).", peers, "state"),

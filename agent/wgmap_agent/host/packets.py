@@ -1,8 +1,8 @@
 """IP packet I/O: the TUN device, direct sending into a device, and ICMP errors.
 
-Packets for destinations without an established tunnel are routed to the TUN. The device is
-persistent, so its addresses and the overlay's routes outlive the agent, and so do the connections
-that are bound to those addresses.
+The TUN has no address and no route. Packets for destinations without an established tunnel are
+redirected to it from the data interface, and packets that are written to it arrive on the data
+interface. The device is persistent, so the redirects outlive the agent.
 
 Only packets from peers are written to the TUN. The kernel treats them as received from outside, and
 would drop an IPv4 packet with one of this host's addresses as its source.
@@ -18,15 +18,16 @@ from io import FileIO
 
 from wgmap.addresses import IPAddress
 from wgmap.errors import UnavailableError
+from wgmap.net.buffers import set_send_buffer
+from wgmap.net.errors import named_errors
+from wgmap.net.udp import FAMILIES
 from wgmap_agent.core import packet as packets
-from wgmap_agent.host.kernel import FAMILIES
 
 SEND_BUFFER_BYTES = 4 << 20  # All packets that waited for a tunnel are sent in one burst.
 _TUNSETIFF = 0x400454CA  # linux/if_tun.h
 _TUNSETPERSIST = 0x400454CB
 _IFF_TUN = 0x0001
 _IFF_NO_PI = 0x1000
-_SO_SNDBUFFORCE = 32
 _ETHER_TYPES = {4: 0x0800, 6: 0x86DD}
 _ICMP = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}
 _REASONS = {
@@ -39,7 +40,7 @@ _REASONS = {
 class Tun(FileIO):
     """An open, non-blocking TUN device. The host receives the packets that are written to it.
 
-    ``take()`` returns the next packet that was routed to the device, or None.
+    ``take()`` returns the next packet that was redirected to the device, or None.
     """
 
     def __init__(self, name: str, *, persistent: bool = True) -> None:
@@ -50,6 +51,10 @@ class Tun(FileIO):
         self.take = partial(self.read, packets.MAX_PACKET)
         try:
             super().__init__("/dev/net/tun", "r+")
+        except OSError as error:
+            advice = "load the module tun; a container must be given this device"
+            raise UnavailableError(f"/dev/net/tun: {error.strerror}: {advice}") from error
+        try:
             os.set_blocking(self.fileno(), False)
             request = struct.pack("16sH22x", name.encode(), _IFF_TUN | _IFF_NO_PI)
             fcntl.ioctl(self, _TUNSETIFF, request)
@@ -57,17 +62,19 @@ class Tun(FileIO):
         except OSError as error:
             self.close()
             code = error.errno or errno.EIO
-            raise UnavailableError(f"{name}: {_REASONS.get(code, os.strerror(code))}") from error
+            reason = _REASONS.get(code, os.strerror(code))
+            raise UnavailableError(f"TUN device {name}: {reason}") from error
 
 
 class PacketSocket(socket.socket):
-    """Sends IP packets directly into a device, bypassing the routing table."""
+    """Sends IP packets directly into a device. They bypass nftables, and so the redirect."""
 
     def __init__(self, device: str) -> None:
-        """Open the socket. Raises OSError."""
-        # With protocol 0 the socket receives nothing.
-        super().__init__(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, 0)
-        self.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SEND_BUFFER_BYTES)
+        """Open the socket. Raises NetworkError."""
+        with named_errors(f"packet socket for {device}, which needs CAP_NET_RAW"):
+            # With protocol 0 the socket receives nothing.
+            super().__init__(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, 0)
+        set_send_buffer(self, SEND_BUFFER_BYTES)
         self._device = device
 
     def send_packet(self, packet: bytes) -> None:

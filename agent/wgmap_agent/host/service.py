@@ -5,6 +5,7 @@ the correct time, may appear later. The service waits for it, and ``wgmap-agent 
 """
 
 import asyncio
+import traceback
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
 from operator import attrgetter
@@ -67,7 +68,7 @@ class Service:
                 except (WgmapError, OSError) as error:
                     # The cause may go away, and only a running process can report it.
                     fix = "the agent tries again every second"
-                    self.problems.add(now(), self, str(error), fix)
+                    self.problems.add(now(), self, _describe(error), fix)
                     await asyncio.sleep(RETRY_S)
                     continue
                 self.loop = loop
@@ -180,3 +181,11 @@ class Service:
         self._latest_loop = loop
         await loop.open(stack)
         return loop
+
+
+def _describe(error: WgmapError | OSError) -> str:
+    """Return an error's message. An OSError names no call, so its line of code is added."""
+    if isinstance(error, WgmapError):
+        return str(error)
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"`{frame.line}` in {Path(frame.filename).name}: {error}"

@@ -34,12 +34,13 @@ from wgmap.lisp.sync_token import (
     SyncToken,
     marked,
 )
-from wgmap_agent.core.lookups import CONTACT
-from wgmap_chaos.workloads.lisp import NONCE, TTL_MINUTES, message_type
+from wgmap.protocol.nat_probe import Proof
+from wgmap_agent.core.nonces import Purpose, purpose_of
+from wgmap_chaos.workloads.lisp import NONCE, TTL_MINUTES, Probe, as_authentication, message_type
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 
 RETRY_S = 1.0
-PURPOSE_SHIFT = 62  # The two highest bits of a lookup's nonce give its purpose.
+WEIGHT = 100
 
 # Sends a datagram. Arguments: the packed source address, the datagram, and its destination.
 Send: TypeAlias = Callable[[bytes, bytes, tuple[str, int]], None]
@@ -53,8 +54,8 @@ class Change(Enum):
 
     NONE = auto()  # a renewal, which costs no log entry
     NONCE = auto()  # a log entry, but the mapping stays the same
-    PORT = auto()  # a log entry and a new version of the mapping
-    ADDRESS = auto()  # the same, and the control tunnel comes from the new address
+    WEIGHT = auto()  # a log entry and a new version of the mapping
+    ADDRESS = auto()  # the same, after a probe from the new address
 
 
 class Answer(NamedTuple):
@@ -82,7 +83,9 @@ class Client:
         # A new client knows no server's incarnation, and has no mappings to catch up on.
         self._tokens = dict.fromkeys(self.tunnels, SyncToken(UNKNOWN, NOTHING_HELD))
         self._address = member.underlay[0]
-        self._port = PORT
+        self._weight = WEIGHT
+        self._probe = Probe(member.control_address)
+        self._is_proven = False  # whether the servers have stored the current address
         self._nonce = 1
         self._registration = self._encode_registration()
         self._acknowledged = asyncio.Event()
@@ -93,19 +96,27 @@ class Client:
         """Send a registration, and repeat it until it is acknowledged."""
         if change is not Change.NONE:
             self._nonce += 1
-        if change is Change.PORT:
-            self._port = PORT + 1 if self._port == PORT else PORT
+        if change is Change.WEIGHT:
+            self._weight = WEIGHT - 1 if self._weight == WEIGHT else WEIGHT
         if change is Change.ADDRESS:
             first, second = self.member.underlay
             self._address = second if self._address == first else first
-        if change in (Change.PORT, Change.ADDRESS):
+            self._is_proven = False
+        if change in (Change.WEIGHT, Change.ADDRESS):
             self._registration = self._encode_registration()
         self._acknowledged.clear()
         while not self._acknowledged.is_set():
-            self.renew(server)
+            if self._is_proven:
+                self.renew(server)
+            else:  # The registration follows the answer.
+                destination = self.tunnels[server].server
+                self._transmit(self._probe.encode(destination.key), destination.endpoint)
             with suppress(TimeoutError):
                 async with asyncio.timeout(retry_s):
                     await self._acknowledged.wait()
+        if not self._is_proven:
+            self._is_proven = True
+            self._registration = self._encode_registration()
 
     def renew(self, server: str) -> None:
         """Send the current registration once."""
@@ -122,7 +133,12 @@ class Client:
         self.tunnels[server].send(codec.encode(request))
 
     def on_datagram(self, server: str, datagram: bytes) -> None:
-        """Handle a WireGuard datagram from a server."""
+        """Handle a WireGuard datagram from a server, or its answer to a probe."""
+        if proof := self._probe.read(datagram):
+            if not self._is_proven and proof.endpoint.address == self._address:
+                self._registration = self._encode_registration(proof)
+                self.renew(server)
+            return
         data = self.tunnels[server].receive(datagram)
         if data is None:
             return
@@ -140,7 +156,7 @@ class Client:
             self._on_notification(server, message, data)
 
     def _on_notification(self, server: str, message: MapNotify, data: bytes) -> None:
-        if message.nonce >> PURPOSE_SHIFT == CONTACT:
+        if purpose_of(message.nonce) is Purpose.CONTACT:
             locators = (locator for record in message.records for locator in record.locators)
             if peer := next(
                 (locator for locator in locators if locator.address.version == 4), None
@@ -155,7 +171,11 @@ class Client:
     def _transmit(self, data: bytes, endpoint: tuple[str, int]) -> None:
         self._send(self._address.packed, data, endpoint)
 
-    def _encode_registration(self) -> bytes:
-        locator = Locator(self._address, self._port, self.member.data_key.public, local=True)
+    def _encode_registration(self, *proofs: Proof) -> bytes:
+        locator = Locator(
+            self._address, PORT, self.member.data_key.public, weight=self._weight, local=True
+        )
         record = Record(Eid(host_prefix(self.member.eid)), (locator,), TTL_MINUTES)
-        return codec.encode(MapRegister(0, (record,), xtr=SyncToken(UNKNOWN, 0).xtr()))
+        return codec.encode(
+            MapRegister(0, (record,), as_authentication(proofs), xtr=SyncToken(UNKNOWN, 0).xtr())
+        )

@@ -1,4 +1,4 @@
-"""The data ports of simulated clients: handshakes, early packets, and an echo of UDP packets.
+"""The data ports of simulated clients: handshakes, resets, early packets, and an echo of UDP.
 
 They behave like agents, so that a real agent is measured as it works among other agents.
 """
@@ -6,13 +6,15 @@ They behave like agents, so that a real agent is measured as it works among othe
 import itertools
 import struct
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 from bench.support.clients.client import Send
 from bench.support.clients.members import Member
 from wgmap.clock import now
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.sealing import Head, Seal, Secrets, Type, read_head
+from wgmap_agent.core.agreement import Agreement, Step, Sync
+from wgmap_agent.core.early_crypto import Header, MessageType, Seal, Secrets, read_header
 from wgmap_chaos.workloads.noise import (
     INITIATION,
     RESPONSE,
@@ -28,6 +30,27 @@ IPV4_WITHOUT_OPTIONS = 0x45
 PROTOCOL_UDP = 17
 
 
+@dataclass(slots=True)
+class _Tunnel:
+    """One member's end of its tunnel to one peer."""
+
+    member: Member
+    peer: PublicKey
+    secrets: Secrets
+    agreement: Agreement = field(default_factory=Agreement)
+    indices: list[int] = field(default_factory=list)  # of its sessions, the oldest first
+    initiated_reset: int = 0  # the number of the last reset after which we have initiated
+
+    @property
+    def is_initiator(self) -> bool:
+        """Whether the member has the lower key, and so starts the handshake."""
+        return self.member.data_key.public < self.peer
+
+    def seal(self, contact: int) -> Seal:
+        """Return the keys of a contact that the peer began."""
+        return self.secrets.seals(contact, self.peer, asked=False)[0]
+
+
 class DataPlane:
     """The data tunnels of all clients. An ``address`` is a member's packed underlay address."""
 
@@ -35,20 +58,22 @@ class DataPlane:
         self._send = send
         self._indices = itertools.count(1)
         self._sessions: dict[int, Session] = {}  # by our index
-        self._indices_of_pair: dict[tuple[Member, PublicKey], list[int]] = {}
+        self._tunnels: dict[Member, dict[PublicKey, _Tunnel]] = {}
         self._handshakes: dict[int, tuple[Member, Handshake]] = {}  # that we have started
-        self._seals: dict[int, Seal] = {}  # by the nonce of the contact
+        self._contacts: dict[int, tuple[_Tunnel, Seal]] = {}  # by their nonce
         # Early packets that arrived before their notification, by the nonce of the contact.
         self._unannounced: dict[int, tuple[Member, bytes, bytes, tuple[str, int]]] = {}
 
     def on_contact(self, member: Member, address: bytes, nonce: int, peer: Locator) -> None:
         """Handle the notification that a peer has looked a member up."""
+        if nonce in self._contacts:
+            return  # A server repeats a notification until it is acknowledged.
         key = PublicKey(peer.key or b"")
-        self._seals[nonce] = Secrets(member.data_key).seals(nonce, key, asked=False)[0]
-        if member.data_key.public < key:  # The side with the lower key starts the handshake.
-            handshake = Handshake(member.data_key, key, now(), next(self._indices))
-            self._handshakes[handshake.index] = (member, handshake)
-            self._send(address, handshake.message, (str(peer.address), peer.port))
+        is_new = key not in self._tunnels.get(member, {})
+        tunnel = self._tunnel(member, key)
+        self._contacts[nonce] = (tunnel, tunnel.seal(nonce))
+        if is_new and tunnel.is_initiator:  # Like an agent, it initiates again only after a reset.
+            self._send(address, self._initiate(tunnel), (str(peer.address), peer.port))
         if early_packet := self._unannounced.pop(nonce, None):
             self.on_datagram(*early_packet)
 
@@ -56,27 +81,74 @@ class DataPlane:
         self, member: Member, address: bytes, datagram: bytes, source: tuple[str, int]
     ) -> None:
         """Handle a datagram from a peer. As in WireGuard, an invalid one is dropped silently."""
-        head = read_head(datagram)
-        if head is not None and head.contact not in self._seals:
+        header = read_header(datagram)
+        if header is not None and not self._find_contact(member, header, datagram):
             # This early packet has overtaken its notification.
-            self._unannounced[head.contact] = (member, address, datagram, source)
+            self._unannounced[header.contact] = (member, address, datagram, source)
             return
         with suppress(NoiseError, IndexError, KeyError, struct.error):
             replies = (
-                self._on_early(head, datagram) if head else self._on_wireguard(member, datagram)
+                self._on_early(header, datagram) if header else self._on_wireguard(member, datagram)
             )
             for reply in replies:
                 self._send(address, reply, source)
 
-    def _on_early(self, head: Head, datagram: bytes) -> list[bytes]:
-        """Return the acknowledgement of an early packet, and its echo."""
-        seal = self._seals[head.contact]
-        packet = seal.open(datagram) if head.type == Type.PACKET else None
-        if packet is None:
+    def _tunnel(self, member: Member, peer: PublicKey) -> _Tunnel:
+        tunnels = self._tunnels.setdefault(member, {})
+        if peer not in tunnels:
+            tunnels[peer] = _Tunnel(member, peer, Secrets(member.data_key))
+        return tunnels[peer]
+
+    def _find_contact(self, member: Member, header: Header, datagram: bytes) -> bool:
+        """Return whether a message has a contact. A known peer begins one without notification."""
+        if header.contact in self._contacts:
+            return True
+        for tunnel in self._tunnels.get(member, {}).values():
+            seal = tunnel.seal(header.contact)
+            if seal.open(datagram) is not None:
+                self._contacts[header.contact] = (tunnel, seal)
+                return True
+        return False
+
+    def _initiate(self, tunnel: _Tunnel) -> bytes:
+        """Start a handshake, and return its initiation."""
+        handshake = Handshake(tunnel.member.data_key, tunnel.peer, now(), next(self._indices))
+        self._handshakes[handshake.index] = (tunnel.member, handshake)
+        return handshake.message
+
+    def _on_early(self, header: Header, datagram: bytes) -> list[bytes]:
+        """Return the replies to a message of the peer's agent."""
+        tunnel, seal = self._contacts[header.contact]
+        payload = seal.open(datagram)
+        if payload is None:
             return []
-        replies = [seal.seal(Type.ACKNOWLEDGEMENT, head.number, head.contact.to_bytes(8))]
-        if reply := echo(packet):
-            replies.append(seal.seal(Type.PACKET, head.number, reply))
+        if header.type == MessageType.SYNC and (sync := Sync.decode(payload)):
+            return self._on_sync(tunnel, seal, sync)
+        if header.type == MessageType.MTU_PROBE:
+            return [seal.seal(MessageType.MTU_ANSWER, len(payload), b"")]
+        if header.type != MessageType.PACKET:
+            return []
+        replies = [
+            seal.seal(MessageType.ACKNOWLEDGEMENT, header.number, header.contact.to_bytes(8))
+        ]
+        if reply := echo(payload):
+            replies.append(seal.seal(MessageType.PACKET, header.number, reply))
+        return replies
+
+    def _on_sync(self, tunnel: _Tunnel, seal: Seal, sync: Sync) -> list[bytes]:
+        """Take part in a reset. A client has no timers: it relies on the agent's repeats."""
+        agreement = tunnel.agreement
+        was_off = agreement.step is Step.OFF
+        replies = []
+        if agreement.on_sync(sync, int(1e6 * now())):
+            replies.append(seal.seal(MessageType.SYNC, 0, agreement.message().encode()))
+        if was_off and agreement.step is not Step.OFF:
+            while tunnel.indices:
+                del self._sessions[tunnel.indices.pop()]
+        is_peer_open = sync == (agreement.theirs, agreement.ours, Step.OPEN)
+        if tunnel.is_initiator and is_peer_open and tunnel.initiated_reset != agreement.ours:
+            tunnel.initiated_reset = agreement.ours
+            replies.append(self._initiate(tunnel))
         return replies
 
     def _on_wireguard(self, member: Member, datagram: bytes) -> list[bytes]:
@@ -99,7 +171,7 @@ class DataPlane:
         return []
 
     def _add_session(self, member: Member, peer: PublicKey, session: Session) -> None:
-        indices = self._indices_of_pair.setdefault((member, peer), [])
+        indices = self._tunnel(member, peer).indices
         indices.append(session.index)
         self._sessions[session.index] = session
         if len(indices) > MAX_SESSIONS:

@@ -48,7 +48,7 @@ class Member:
 
     @property
     def enrolment(self) -> dict[str, object]:
-        """The peer for ``POST /v1/imports``. It may register its control tunnel's source."""
+        """The peer for ``POST /v1/imports``. It must prove its endpoints, as an agent does."""
         return {
             "name": f"c{self.number}",
             "prefixes": [str(host_prefix(self.eid))],

@@ -4,16 +4,12 @@
 """
 
 import asyncio
-import os
-import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial
 from random import Random
 
 from wgmap.addresses import IPAddress
-from wgmap.net.rtnetlink import PROTOCOL
-from wgmap_agent.host.desired import RULE_PRIORITY
+from wgmap.net.routes import PROTOCOL
 from wgmap_agent.host.firewall import table_name
 from wgmap_chaos.faults import processes, victims
 from wgmap_chaos.faults.fault import Effect, FaultType, against
@@ -25,31 +21,31 @@ from wgmap_chaos.lab.waiting import until
 from wgmap_cluster.interfaces.firewall import TABLES
 
 SPARE_ADDRESS = UNDERLAY4[254]  # no other host ever has it
-MARK = 30583  # an arbitrary fwmark
 ROUTES = 5000  # the size of a routing daemon's table
 
 # Things that network managers, other VPNs and scripts were seen to do. $0 is the TUN interface, $1
 # the data interface and $2 the control interface.
 INTERFERENCES = (
-    f"ip route flush proto {PROTOCOL}; ip -6 route flush proto {PROTOCOL}",
+    f"for x in -4 -6; do ip $x route flush table all proto {PROTOCOL}; done",
     "ip addr flush dev $0; ip addr flush dev $1; ip addr flush dev $2",
     "for x in $0 $1 $2; do ip link set $x down; ip link set $x up; done",
     "ip link set $0 down; ip link set $1 mtu 1300",
     "for x in $0 $1 $2; do sysctl -qw net.ipv6.conf.$x.disable_ipv6=1; done",
-    "for x in $(wg show $1 peers); do wg set $1 peer $x remove; done; ip route flush dev $0",
+    "for x in $(wg show $1 peers); do wg set $1 peer $x remove; done; "
+    f"ip route flush table all proto {PROTOCOL} dev $1",
     "for x in $(wg show $2 peers); do wg set $2 peer $x remove; done",
     "wg set $2 listen-port 0 private-key /dev/null",
     "wg set $1 listen-port 0 private-key /dev/null",
-    "for x in $0 $1 $2; do sysctl -qw net.ipv4.conf.$x.rp_filter=1; done",
+    "tc filter del dev $0 ingress; tc filter del dev $1 egress",
 )
-# Prints the last of the agent's policy rules, once for each address family.
-_SHOW_LAST_RULES = f"for x in -4 -6; do ip $x rule show priority {RULE_PRIORITY + 1}; done"
+_REMOVE_RULES = f"for x in -4 -6; do ip $x rule flush protocol {PROTOCOL}; done"
 # Prints the host's state, except for the parts that change as peers come and go.
 _SHOW_STATE = (
     "for x in $0 $1 $2; do ip -o link show $x; ip -o addr show $x; done; "
-    "for x in $0 $2; do ip route show dev $x; ip -6 route show dev $x; done; "
+    f"for x in -4 -6; do ip $x route show table all proto {PROTOCOL} "
+    '| sed "/ dev $1 .* mtu /d"; ip $x rule; done; '
     "wg show $2 peers; wg show $2 public-key; wg show $2 listen-port; wg show $1 listen-port; "
-    "for x in $0 $1 $2; do sysctl -n net.ipv4.conf.$x.rp_filter | grep -cx 1 || true; done"
+    "(tc filter show dev $0 ingress; tc filter show dev $1 egress) | grep -c mirred || true"
 )
 
 
@@ -78,31 +74,9 @@ async def meddled(lab: Lab, name: str, scripts: Sequence[str]) -> AsyncIterator[
     await until(is_repaired, f"{agent.name} has set everything again")
 
 
-@asynccontextmanager
-async def remove_rules(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Reconfigure an agent so that it needs policy rules, and remove them."""
-    agent = lab.agent(name)
-    pid = observation.agent_pid(agent.netns, agent.config)
-    assert pid is not None, f"{agent.name} runs"
-
-    async def has_rules(count: int) -> bool:
-        return len(await _run_script(agent, _SHOW_LAST_RULES)) == count
-
-    config = agent.config.read_text()
-    agent.config.write_text(f"{config}\n[underlay]\nfwmark = {MARK}\n")
-    os.kill(pid, signal.SIGHUP)
-    await until(partial(has_rules, 2), f"{agent.name} has policy rules of both families")
-    await processes.stop([pid])
-    try:
-        await _run_script(agent, f"for x in -4 -6; do ip $x rule flush protocol {PROTOCOL}; done")
-        assert await has_rules(0), "they are gone"
-    finally:
-        await processes.resume([pid])
-    yield Effect((agent.name,), data=True)
-    await until(partial(has_rules, 2), f"{agent.name} has set its policy rules again")
-    agent.config.write_text(config)
-    os.kill(pid, signal.SIGHUP)
-    await until(partial(has_rules, 0), f"{agent.name} needs no policy rules")
+def remove_rules(lab: Lab, name: str) -> AbstractAsyncContextManager[Effect]:
+    """Remove an agent's policy rules, as a network manager does with rules that are not its own."""
+    return meddled(lab, name, [_REMOVE_RULES])
 
 
 @asynccontextmanager
@@ -113,29 +87,26 @@ async def foreign_routes(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await _run_script(
         agent, f"{lines} | sed 's/.*/route add blackhole 172.20.& proto bgp/' | ip -batch -"
     )
-    assert len(await _run_script(agent, "ip route show proto bgp")) == ROUTES, "they are there"
-    yield Effect((agent.name,))
-    await _run_script(agent, "ip route flush proto bgp")
+    try:
+        assert len(await _run_script(agent, "ip route show proto bgp")) == ROUTES, "they are there"
+        yield Effect((agent.name,))
+    finally:
+        await _run_script(agent, "ip route flush proto bgp")
 
 
 @asynccontextmanager
-async def containers(lab: Lab, name: str) -> AsyncIterator[Effect]:
-    """Add Docker's bridge to a host, and delete the agent's nft table as a firewall reload does."""
+async def reload_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Delete an agent's nft table, as a reload of the host's firewall does."""
     agent = lab.agent(name)
-    table = f"table inet {table_name(agent.tun)}"
 
     async def has_chain() -> bool:
-        return any(
-            "chain containers" in line for line in await _run_script(agent, "nft list chains")
-        )
+        lines = await _run_script(agent, "nft list chains")
+        return any("chain established" in line for line in lines)
 
-    bridge = "ip link add docker0 up type bridge; ip addr add 172.17.0.1/16 dev docker0"
-    await _run_script(agent, bridge)
-    await until(has_chain, f"{agent.name} has rules for containers")
-    await _run_script(agent, f"nft delete {table}")
+    await until(has_chain, f"{agent.name} has firewall rules")
+    await _run_script(agent, f"nft delete table inet {table_name(agent.tun)}")
     yield Effect((agent.name,))
-    await until(has_chain, f"{agent.name} has its rules for containers again")
-    await _run_script(agent, "ip link delete docker0")
+    await until(has_chain, f"{agent.name} has set its firewall rules again")
 
 
 @asynccontextmanager
@@ -153,9 +124,11 @@ async def strict_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
             "packets 0 " in line for line in await _run_script(agent, "nft list table inet strict")
         )
 
-    await until(has_seen_packets, f"the firewall of {agent.name} sees packets")
-    yield Effect((agent.name,), data=True)
-    await _run_script(agent, "nft delete table inet strict")
+    try:
+        await until(has_seen_packets, f"the firewall of {agent.name} sees packets")
+        yield Effect((agent.name,), data=True)
+    finally:
+        await _run_script(agent, "nft delete table inet strict")
 
 
 @asynccontextmanager
@@ -168,10 +141,12 @@ async def unplugged(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await _run_script(
         agent, f"sysctl -qw net.ipv6.conf.{link}.keep_addr_on_down=1; ip link set {link} down"
     )
-    assert not await _run_script(agent, f"ip route show dev {link}"), "it has no network"
-    yield Effect((agent.name,), data=True)
-    add_routes = (f"ip route add {route}" for route in default_routes)
-    await _run_script(agent, "; ".join((f"ip link set {link} up", *add_routes)))
+    try:
+        assert not await _run_script(agent, f"ip route show dev {link}"), "it has no network"
+        yield Effect((agent.name,), data=True)
+    finally:
+        add_routes = (f"ip route add {route}" for route in default_routes)
+        await _run_script(agent, "; ".join((f"ip link set {link} up", *add_routes)))
 
     async def is_back() -> bool:
         return bool(await _run_script(agent, f"ip route show dev {link}"))
@@ -211,22 +186,29 @@ async def flush_firewall(lab: Lab, name: str) -> AsyncIterator[Effect]:
 async def move_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Give a server another underlay address during the block."""
     server = lab.server(name)
-    await _move(lab, server, server.underlay, SPARE_ADDRESS)
-    yield Effect((server.name,))
-    await _move(lab, server, SPARE_ADDRESS, server.underlay)
+    await _replace_address(server, server.underlay, SPARE_ADDRESS)
+    try:
+        await _wait_until_known(lab, server, SPARE_ADDRESS)
+        yield Effect((server.name,))
+    finally:
+        await _replace_address(server, SPARE_ADDRESS, server.underlay)
+    await _wait_until_known(lab, server, server.underlay)
 
 
-async def _move(lab: Lab, server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
-    """Change a server's address, and wait until the cluster has learned it; raises LabError."""
+async def _replace_address(server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
     for verb, address in (("add", new), ("del", old)):
         interface = f"{address}/{UNDERLAY4.prefixlen}"
         await _run_on_server(server, "ip", "address", verb, interface, "dev", server.underlay_port)
 
+
+async def _wait_until_known(lab: Lab, server: ServerEntry, address: IPAddress) -> None:
+    """Wait until the cluster has learned a server's address; raises LabError."""
+
     async def is_known() -> bool:
         cluster = await lab.get(server.name, "/v1/servers") or {"servers": ()}
-        return any(row["endpoint"].startswith(f"{new}:") for row in cluster["servers"])
+        return any(row["endpoint"].startswith(f"{address}:") for row in cluster["servers"])
 
-    await until(is_known, f"the cluster knows {server.name} at {new}")
+    await until(is_known, f"the cluster knows {server.name} at {address}")
 
 
 async def _run_on_server(server: ServerEntry, *argv: str) -> str:
@@ -256,9 +238,9 @@ KINDS = (
         agents=1,
     ),
     FaultType(
-        "an agent's host has containers",
+        "an agent's firewall is reloaded",
         "agents",
-        against(victims.any_agent, containers),
+        against(victims.any_agent, reload_firewall),
         servers=1,
         agents=1,
     ),

@@ -4,7 +4,7 @@ import asyncio
 import json
 import shutil
 import tomllib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import tomli_w
@@ -34,7 +34,7 @@ async def replaced(lab: Lab, name: str) -> AsyncIterator[Effect]:
         lab.new_keys[name] = keys["control_key"]
         daemons.start(lab.paths, name, server.netns, "wgmap-server")
         await until(lambda: _answers(lab, name), f"the new {name} answers")
-        await lab.change("POST", "/v1/servers", _body(server, keys), skip=name)
+        await lab.change("POST", "/v1/servers", _own_entry(server), skip=name)
         # The server is running already; this waits until it knows a leader.
         await asyncio.to_thread(lab.start_servers, name)
 
@@ -61,15 +61,12 @@ async def _answers(lab: Lab, name: str) -> bool:
     return await lab.get(name, "/v1/status") is not None
 
 
-def _body(server: ServerEntry, keys: Mapping[str, str]) -> dict[str, str]:
-    return {
-        "name": server.name,
-        "mesh_key": keys["mesh_key"],
-        "control_key": keys["control_key"],
-        "endpoint": str(server.underlay),
-        "mesh_address": str(server.mesh),
-        "control_address": str(server.control),
-    }
+def _own_entry(server: ServerEntry) -> dict[str, object]:
+    """Return a server's entry in its own bootstrap list, which is also the request to add it."""
+    entries: list[dict[str, object]] = tomllib.loads(server.config.read_text())["bootstrap"][
+        "server"
+    ]
+    return next(entry for entry in entries if entry["name"] == server.name)
 
 
 KINDS = (FaultType("replace a server", "servers", against(victims.any_server, replaced)),)

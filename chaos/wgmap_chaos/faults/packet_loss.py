@@ -47,7 +47,7 @@ class Losses:
 
 @contextmanager
 def losing(*losses: Loss) -> Iterator[Losses]:
-    """Apply losses during the block, at most one per interface. Raises LabError."""
+    """Apply losses during the block; only an interface's first is counted. Raises LabError."""
     installed: list[Loss] = []
     try:
         for loss in losses:

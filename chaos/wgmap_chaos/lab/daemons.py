@@ -77,8 +77,13 @@ class Daemons:
                     )
 
     def wait_answering(self, agent: Agent) -> None:
-        """Wait until an agent answers on its socket, registered or not."""
-        self._wait(agent, lambda: self._agent_status(agent) is not None, "it answers", AGENT_POLL_S)
+        """Wait until an agent has started, registered or not, or says why it cannot start."""
+
+        def has_started() -> bool:
+            status = self._agent_status(agent)
+            return status is not None and bool(status["servers"] or status["problems"])
+
+        self._wait(agent, has_started, "it answers", AGENT_POLL_S)
 
     def wait_registered(self, agent: Agent) -> None:
         """Wait until an agent is registered."""

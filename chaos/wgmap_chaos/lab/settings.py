@@ -26,12 +26,13 @@ def server_settings(topology: Topology, server: Server, keys: Mapping[str, Keys]
     }
 
 
-def _bootstrap(server: Server, keys: Keys) -> dict[str, str]:
+def _bootstrap(server: Server, keys: Keys) -> dict[str, Any]:
     return {
         "name": server.name,
         "mesh_key": keys["mesh_key"],
         "control_key": keys["control_key"],
         "endpoint": str(server.underlay[0].ip),
+        "other_endpoints": [str(server.underlay[1].ip)],
         "mesh_address": str(server.mesh),
         "control_address": str(server.control),
     }

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv6Address, ip_address, ip_network
 from typing import NamedTuple, TypeVar
 
-from wgmap.addresses import IPAddress, IPNetwork, host_prefix
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import (
     BEGINS,
@@ -29,7 +29,9 @@ from wgmap.lisp.messages import (
 )
 from wgmap.lisp.sync_token import CLONED, NOTHING_HELD, OF_REGISTRATION, TRACED, SyncToken
 from wgmap.protocol.dns import DNS_PORT
+from wgmap.protocol.nat_probe import MAX_PROOFS, Proof
 from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.workloads.lisp import as_authentication
 
 T = TypeVar("T")
 
@@ -75,7 +77,7 @@ class Knowledge:
 
     name: str
     control: IPv6Address
-    underlay: IPAddress  # the source of its control tunnels
+    underlay: IPAddress  # its own address, at which it receives
     subnets: tuple[IPNetwork, ...]  # each has at least 256 addresses
     victims: tuple[IPAddress, ...]  # overlay addresses of agents
     foreign_endpoints: tuple[IPAddress, ...]
@@ -95,6 +97,9 @@ class Attacker:
         self.key = next(iter(self.secrets))  # the data key of its last registration
         self.contacts = deque[int]([0], maxlen=REMEMBERED)  # nonces of lookups, by it and of it
         self._notifications = deque([MapNotify(0, ())], maxlen=REMEMBERED)
+        self.proofs = deque[Proof](maxlen=MAX_PROOFS)  # from answers to its probes, oldest first
+        # Proofs of endpoints that are not its own: other peers' ones, and expired ones.
+        self.stolen_proofs = deque[Proof](maxlen=REMEMBERED)
         self._nonce = 0  # of the last registration
         self._lookups = 0
         self._hosts = 0  # the number of addresses that it has registered
@@ -129,6 +134,7 @@ class Attacker:
             self._churn,
             self._flood,
             self.hide,
+            self._false_proof,
         )
         return self._pick(attacks)()
 
@@ -154,11 +160,23 @@ class Attacker:
         step = MAX_NONCE if self._number(64) == 1 else self._pick((1, 1, 1, 1 << 32, 0, -1))
         nonce = min(max(self._nonce + step, 0), MAX_NONCE)
         self._nonce = max(self._nonce, nonce)
-        message = MapRegister(nonce, records, want_notify=self._number(8) != 1, xtr=self._token())
+        proofs = as_authentication(self.proofs)
+        message = MapRegister(
+            nonce, records, proofs, want_notify=self._number(8) != 1, xtr=self._token()
+        )
         yield Datagram(encode(message))
 
+    def _false_proof(self) -> Iterator[Datagram]:
+        """Register a foreign endpoint with a cookie that is stolen, guessed, or of our endpoint."""
+        target = Endpoint(self._pick(self.knowledge.foreign_endpoints), DATA_PORT)
+        guessed = Proof(target, bytes(8), bytes(8))
+        redirected = [proof._replace(endpoint=target) for proof in self.proofs]
+        proof = self._pick(self._pick((self.stolen_proofs, redirected, [])) or [guessed])
+        locator = Locator(*proof.endpoint, self.key)
+        yield self._register([self._home()], [locator], [proof])
+
     def _largest_registration(self) -> Iterator[Datagram]:
-        locators = [self._locator(DATA_PORT + index) for index in range(MAX_LOCATORS)]
+        locators = [replace(self._locator(), weight=weight) for weight in range(MAX_LOCATORS)]
         yield self._register([self._home(), *self._new_hosts(MAX_PREFIXES - 1)], locators)
         yield from self._odd_lookup()
 
@@ -205,10 +223,17 @@ class Attacker:
     def _pick(self, options: Sequence[T]) -> T:
         return options[self._number(min(len(options), 256))]
 
-    def _register(self, prefixes: Sequence[IPNetwork], locators: Sequence[Locator]) -> Datagram:
+    def _register(
+        self,
+        prefixes: Sequence[IPNetwork],
+        locators: Sequence[Locator],
+        proofs: Sequence[Proof] = (),
+    ) -> Datagram:
         self._nonce = min(self._nonce + 1, MAX_NONCE)
         records = tuple(Record(Eid(prefix), tuple(locators), 44640) for prefix in prefixes)
-        return Datagram(encode(MapRegister(self._nonce, records)))
+        return Datagram(
+            encode(MapRegister(self._nonce, records, as_authentication(proofs or self.proofs)))
+        )
 
     def _request(self, addresses: Sequence[IPAddress], purpose: int) -> MapRequest:
         self._lookups += 1
@@ -235,8 +260,10 @@ class Attacker:
         since = self._pick((0, 1, OF_REGISTRATION, CLONED, TRACED))
         return SyncToken(incarnation, number, since).xtr()
 
-    def _locator(self, port: int = DATA_PORT) -> Locator:
-        return Locator(self.knowledge.underlay, port, self.key)
+    def _locator(self) -> Locator:
+        """Return a locator at its own address, with the port that it can prove."""
+        proven_port = self.proofs[-1].endpoint.port if self.proofs else DATA_PORT
+        return Locator(self.knowledge.underlay, proven_port, self.key)
 
     def _odd_locator(self) -> Locator:
         knowledge = self.knowledge
@@ -250,7 +277,7 @@ class Attacker:
         private = self._pick(others) if self._number(4) == 1 else None
         return Locator(
             address,
-            self._pick((DATA_PORT, DATA_PORT, 1, 65535)),
+            self._pick((self._locator().port, DATA_PORT, 1, 65535)),
             self.key,
             key_revoked=self._number(16) == 1,
             priority=self._pick((1, 0, 254, UNUSABLE)),

@@ -2,7 +2,7 @@
 
 It has a key, an EID and a mapping like an agent, but no data plane: no packets go to its endpoint.
 Each registration has a number that is both its nonce and its locator's port, so an answer shows
-which registration it reflects.
+which registration it reflects. It cannot prove those endpoints, so its enrolment allows them.
 """
 
 import asyncio
@@ -31,6 +31,7 @@ from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.lab.topology import CONTROL_PREFIX
 from wgmap_chaos.workloads.lisp import LispClient, Notification
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
+from wgmap_cluster.responder.answers import RELAY_PRIORITY
 
 HEDGE_S = 0.3  # after this the other servers are asked as well
 RETRY_S = 1.0  # a lookup is repeated at all of them
@@ -203,9 +204,13 @@ class SimulatedClient:
             except OSError:
                 continue  # an ICMP error of something sent before
             tunnel = self._tunnels.get(source)
-            message = None if tunnel is None else tunnel.receive(data)
-            if tunnel is not None and message is not None:
-                self._on_message(tunnel, message)
+            if tunnel is not None:
+                self._on_datagram(tunnel, data)
+
+    def _on_datagram(self, tunnel: Tunnel, data: bytes) -> None:
+        message = tunnel.receive(data)
+        if message is not None:
+            self._on_message(tunnel, message)
 
     def _on_message(self, tunnel: Tunnel, data: bytes) -> None:
         with suppress(CodecError):
@@ -242,6 +247,9 @@ class SimulatedClient:
 def shown(records: Sequence[Record]) -> int:
     """Return the number of the registration that an answer shows, 0 for none."""
     ports = [
-        locator.port for record in records for locator in record.locators if not locator.key_revoked
+        locator.port
+        for record in records
+        for locator in record.locators
+        if not locator.key_revoked and locator.priority != RELAY_PRIORITY
     ]
     return max(ports, default=0)

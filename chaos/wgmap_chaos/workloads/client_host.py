@@ -36,10 +36,11 @@ def create(lab: Topology) -> str:
 
 def servers(lab: Inventory) -> list[ServerEndpoint]:
     """Return the endpoints and current keys of the map servers; raises LabError."""
-    return [_endpoint(server) for server in lab.servers]
+    return [server_endpoint(server) for server in lab.servers]
 
 
-def _endpoint(server: ServerEntry) -> ServerEndpoint:
+def server_endpoint(server: ServerEntry) -> ServerEndpoint:
+    """Return the endpoint and the current key of one map server; raises LabError."""
     argv = ["wg", "show", server.control_interface, "public-key"]
     key = PublicKey.parse(shell.run(shell.inside(server.netns, argv)))
     return ServerEndpoint(server.name, (str(server.underlay), CONTROL_PORT), key, server.control)

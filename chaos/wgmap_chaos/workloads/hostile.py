@@ -26,7 +26,7 @@ from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.workloads import client_host
 from wgmap_chaos.workloads.attacks import Attacker, Datagram, Knowledge
 from wgmap_chaos.workloads.client import Identity, SimulatedClient
-from wgmap_chaos.workloads.lisp import NONCE, message_type
+from wgmap_chaos.workloads.lisp import NONCE, Probe, message_type
 from wgmap_chaos.workloads.operators import RETRY_S, operate
 from wgmap_chaos.workloads.tunnel import ServerEndpoint, Tunnel
 from wgmap_cluster.cli.client import Client
@@ -61,10 +61,13 @@ class HostileClient(SimulatedClient):
         self.sent = 0  # datagrams
         self.accepted: set[bytes] = set()  # nonces of registrations that a server acknowledged
         self._registered: set[bytes] = set()
+        self._probe = Probe(identity.control)
 
     async def send(self, datagrams: Iterable[Datagram], rate: float) -> None:
         """Send datagrams to one server, ``rate`` per second; copies count as one."""
         tunnel = self._rng.choice(list(self._tunnels.values()))
+        # Later attacks carry the cookie, also to other servers and after it has expired.
+        self._send(self._probe.encode(tunnel.server.key), tunnel.server.endpoint)
         for data, port, copies in datagrams:
             if port == LISP_PORT and message_type(data) == TYPE_MAP_REGISTER:
                 self._registered.add(data[NONCE])
@@ -72,6 +75,12 @@ class HostileClient(SimulatedClient):
                 tunnel.send(data, port)
             self.sent += copies
             await asyncio.sleep(1 / rate)
+
+    def _on_datagram(self, tunnel: Tunnel, data: bytes) -> None:
+        if proof := self._probe.read(data):
+            self.attacker.proofs.append(proof)
+        else:
+            super()._on_datagram(tunnel, data)
 
     def _on_message(self, tunnel: Tunnel, data: bytes) -> None:  # noqa: ARG002  # it answers nothing
         if message_type(data) != TYPE_MAP_NOTIFY:

@@ -4,6 +4,7 @@ Two transports carry it. ``client.SimulatedClient`` runs WireGuard in Python, an
 ``Voice`` uses a socket on a real agent's control interface.
 """
 
+import secrets
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv6Address
 from typing import NamedTuple
@@ -11,6 +12,7 @@ from typing import NamedTuple
 from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.codec import TYPE_MAP_NOTIFY, decode, encode
 from wgmap.lisp.messages import (
+    Authentication,
     Eid,
     Locator,
     MapNotify,
@@ -21,7 +23,10 @@ from wgmap.lisp.messages import (
     Record,
     RequestRecord,
 )
-from wgmap_agent.core.schedule import Recent
+from wgmap.protocol import nat_probe
+from wgmap.protocol.nat_probe import Proof
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.schedule import BoundedDict
 
 TTL_MINUTES = 60
 NONCE = slice(4, 12)  # the same in all messages that we use (RFC 9301, sections 5.2 to 5.7)
@@ -49,7 +54,7 @@ class LispClient:
         self._address = address
         self._nonces = nonces
         self._max_register_nonce = max_register_nonce
-        self._acks = Recent[bytes, bytes](_MAX_CACHED_ACKS)  # by the message without its nonce
+        self._acks = BoundedDict[bytes, bytes](_MAX_CACHED_ACKS)  # by the message without its nonce
 
     def register(
         self,
@@ -57,10 +62,11 @@ class LispClient:
         prefixes: Iterable[IPNetwork],
         locators: Sequence[Locator],
         instance: int = 0,
+        proofs: Iterable[Proof] = (),
     ) -> bytes:
         """Return a Map-Register that maps every prefix to the same locators."""
         records = (Record(Eid(prefix, instance), (*locators,), TTL_MINUTES) for prefix in prefixes)
-        return encode(MapRegister(nonce, tuple(records)))
+        return encode(MapRegister(nonce, tuple(records), as_authentication(proofs)))
 
     def lookup(
         self, eid: IPAddress, *, refresh: bool = False, subscribe: bool = False, instance: int = 0
@@ -89,6 +95,30 @@ class LispClient:
         ack = encode(MapNotifyAck(message.nonce, message.records))
         self._acks[content] = ack
         return Notification(ack, message.records)
+
+
+class Probe:
+    """One peer's probe of an endpoint, which may be sent to any server."""
+
+    def __init__(self, control_address: IPv6Address) -> None:
+        self._salt = secrets.token_bytes(nat_probe.SALT_BYTES)
+        self._nonce = nat_probe.peer_nonce(control_address.packed, self._salt)
+
+    def encode(self, server: PublicKey) -> bytes:
+        """Return the datagram for the server with this control key."""
+        return nat_probe.probe(nat_probe.mac_key(server), self._nonce)
+
+    def read(self, data: bytes) -> Proof | None:
+        """Return the proof in an answer; None if the datagram is no answer to this probe."""
+        reflection = nat_probe.read(data, self._nonce)
+        if reflection is None:
+            return None
+        return Proof(reflection.endpoint, self._salt, reflection.cookie)
+
+
+def as_authentication(proofs: Iterable[Proof]) -> Authentication:
+    """Return the authentication field of a Map-Register that carries these proofs."""
+    return Authentication(data=nat_probe.encode_proofs(proofs))
 
 
 def message_type(data: bytes) -> int:

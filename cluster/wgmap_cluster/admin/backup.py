@@ -82,6 +82,7 @@ class Head(Struct, frozen=True, array_like=True, tag=1):
     server: str
     servers: tuple[tuple[str, bytes], ...]  # names and public control keys
     version: int = 1  # the first version that reads all rows (``state.commands``)
+    confirmed: bool = True  # whether a quorum confirmed that no acknowledged change is missing
 
 
 class Rows(Struct, frozen=True, array_like=True, tag=2):
@@ -122,13 +123,15 @@ Frame: TypeAlias = Head | Rows | Keys
 _DECODER: Final[Decoder[Frame | End]] = Decoder(Frame | End)
 
 
-def write(state: State, index: int, wall: str, server: str, keys: Keys | None) -> Iterator[bytes]:
+def write(  # the fields of the head
+    state: State, index: int, wall: str, server: str, keys: Keys | None, *, confirmed: bool = True
+) -> Iterator[bytes]:
     """Yield a backup in pieces of bounded size. The state is copied before the first piece."""
     rows = [list(state.tables[table_of(kind)].values()) for kind in KEPT]
     servers = tuple((row.name, row.control_key) for row in state.servers.values())
     control_prefix = text(state.cluster.control_prefix)
     version = version_of_rows(chain.from_iterable(rows))
-    head = Head(state.cluster.id, control_prefix, index, wall, server, servers, version)
+    head = Head(state.cluster.id, control_prefix, index, wall, server, servers, version, confirmed)
     yield MAGIC
     digest = hashlib.sha256(MAGIC)
     count = 0

@@ -9,6 +9,7 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
+from wgmap_cluster.log.interface import Cause, Refusal
 from wgmap_cluster.log.raft.settings import MIB, Settings
 from wgmap_cluster.stream.proposer import ServerNote
 
@@ -16,6 +17,7 @@ from wgmap_cluster.stream.proposer import ServerNote
 MIN_FREE_BYTES = 4 * Settings().snapshot_bytes
 MAX_CLOCK_SKEW_S = 30  # between wall clocks; far above the age of a ServerNote
 CHECK_INTERVAL_S = 1.0
+SLOW_FSYNC_S = 0.3  # A renewal of the lease may wait for several fsyncs, and then comes too late.
 NO_LEADER = "no leader, so no changes are possible (established tunnels keep working)"
 
 
@@ -54,6 +56,8 @@ class ClusterFacts(NamedTuple):
     notes: Mapping[str, ServerNote | None]  # each server's last status, even if unreachable
     restoring: bool
     clones: Mapping[str, str]  # by the name of a cloned peer: a description of its two hosts
+    refusals: Mapping[str, Refusal] = {}  # by the name of the server at the other end
+    removed: str | None = None  # this server's name, if it was removed from the cluster
 
 
 class Problem(NamedTuple):
@@ -120,16 +124,45 @@ def _unreachable(cluster: ClusterFacts) -> list[str]:
     return [server["name"] for server in cluster.servers if server["state"] == "unreachable"]
 
 
+def _refusal_problem(other: str, refusal: Refusal) -> Problem:
+    """Describe a refusal between this server and the server ``other``."""
+    name = refusal.server
+    if refusal.cause is Cause.TOO_OLD:
+        return Problem(f"{name} is too old for the other servers", f"upgrade wgmap on {name}")
+    if refusal.cause is Cause.WIPED:
+        return Problem(
+            f"{name} is refused, because it has an empty or replaced disk",
+            f"on another server, run wgmap server remove {name}, then wgmap server add {name}",
+        )
+    # Neither end can know which of the two clusters has the data that the operator wants.
+    return Problem(
+        f"{other} belongs to another cluster than this server",
+        f"compare with wgmap status on {other}; in the cluster that you keep, replace the"
+        " other cluster's server (wgmap server remove, then wgmap server add)",
+    )
+
+
 def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
+    if cluster.removed is not None:  # Its view of the others is out of date.
+        yield Problem(
+            f"{cluster.removed} was removed from the cluster, and answers no agents",
+            "stop it and delete its state; to use the machine again, see wgmap server add",
+        )
+        return
+    # Refusals come first, because they explain a missing leader. Several servers may report one.
+    refusals = cluster.refusals
+    yield from dict.fromkeys(_refusal_problem(name, refusals[name]) for name in refusals)
     if cluster.leader is None:
         quorum = len(cluster.servers) // 2 + 1
         yield Problem(NO_LEADER, f"start and connect at least {quorum} of the servers")
     unreachable = _unreachable(cluster)
     alternative = "" if cluster.leader is None else ", or replace it"  # That needs a quorum.
     for name in unreachable:
-        yield Problem(f"{name} is unreachable", f"run wgmap doctor on {name}{alternative}")
+        if name not in refusals:
+            yield Problem(f"{name} is unreachable", f"run wgmap doctor on {name}{alternative}")
     notes = {name: note for name, note in cluster.notes.items() if note is not None}
     yield from filter(None, (disk_problem(name, note.free_bytes) for name, note in notes.items()))
+    yield from _slow_disk_problems(notes, unreachable)
     # Without a leader no server is authoritative, and the cause has been reported above.
     if cluster.leader is not None:
         yield from _authority_problems(cluster.servers)
@@ -159,6 +192,17 @@ def _authority_problems(servers: list[ServerView]) -> Iterator[Problem]:
         yield Problem(
             description, f"if it does not catch up, run journalctl -u wgmap-server on {name}"
         )
+
+
+def _slow_disk_problems(
+    notes: Mapping[str, ServerNote], unreachable: list[str]
+) -> Iterator[Problem]:
+    for name, note in notes.items():
+        if name not in unreachable and note.fsync_s is not None and note.fsync_s >= SLOW_FSYNC_S:
+            yield Problem(
+                f"{name} has a slow disk (an fsync takes {note.fsync_s:.1f} s)",
+                f"move other load off the disk of {name}, or give it a faster disk",
+            )
 
 
 def _clock_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]:

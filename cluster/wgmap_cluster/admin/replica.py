@@ -175,8 +175,7 @@ class Replica:
             raise UnavailableError("this server's replica takes no requests now: try again")
         answer = self._calls[number] = asyncio.get_running_loop().create_future()
         try:
-            async with asyncio.timeout(deadline_s + GRACE_S):
-                returned = await answer
+            returned = await self._wait_for_answer(answer, deadline_s + GRACE_S)
         except (ConnectionError, TimeoutError) as error:
             raise UnavailableError(LOST.format(method)) from error
         finally:
@@ -184,3 +183,13 @@ class Replica:
         if returned.refused is not None:
             raise (LogError if returned.ends else RefusedError)(returned.refused)
         return msgspec.convert(returned.value, CALLS[method][1])
+
+    async def _wait_for_answer(
+        self, answer: asyncio.Future[Returned], timeout_s: float
+    ) -> Returned:
+        """Wait for ``timeout_s``, and then for the log's extension. Raises TimeoutError."""
+        await asyncio.wait([answer], timeout=timeout_s)
+        # The extension is read only now, because the disks may have slowed down during the call.
+        extension_s = self.last_status.status.extension_s if self.last_status else 0.0
+        async with asyncio.timeout(extension_s):
+            return await answer

@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING
 import click
 
 from wgmap.cli.program import PATH
-from wgmap.errors import ConfigError
+from wgmap.errors import ConfigError, ExitCode
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, given, with_client
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.backup import RestoredView
+    from wgmap_cluster.admin.backup import Head
 
 NO_KEYS_NOTICE = (
     "the servers' private keys are NOT in this backup: if all servers are lost, every agent must"
@@ -30,7 +31,8 @@ NO_KEYS_NOTICE = (
 def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
     """Write a backup of the cluster.
 
-    An existing file is replaced only after the new backup has been verified.
+    An existing file is replaced only after the new backup has been verified. Without a quorum the
+    backup has what this server knows, it replaces no file, and the exit code is 3.
     """
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
 
@@ -46,6 +48,7 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
         "index": summary.head.index,
         "time": summary.head.wall,
         "server": summary.head.server,
+        "confirmed": summary.head.confirmed,
         "peers": summary.peers,
         "mappings": summary.mappings,
         "audit": summary.audit_entries,
@@ -59,11 +62,19 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
         secrets = f"shared secrets of LISP clients ({summary.lisp_secrets})"
         notice += f"\nwgmap: {secrets} ARE in it: keep it private"
     text = f"{file}: {summary.peers} peers, {summary.mappings} mappings"
-    return Report(value, text, notice=notice)
+    if summary.head.confirmed:
+        return Report(value, text, notice=notice)
+    notice += (
+        "\nwgmap: no quorum of servers confirms this backup: it has the changes up to index"
+        f" {summary.head.index}, and lacks any enrolment, change or revocation that has not reached"
+        f" {summary.head.server}. If the other servers are lost for good, restore this server's"
+        " state directory, which may have more (docs/recovery.md)"
+    )
+    return Report(value, text, ExitCode.UNCONFIRMED, notice)
 
 
 @click.command()
-@click.argument("file", type=PATH, help="A file written by `wgmap backup`.")
+@click.argument("file", type=PATH, help="A file written by `wgmap backup`, or a state directory.")
 @click.option(
     "--revoke",
     type=PATH,
@@ -85,24 +96,42 @@ def restore(
     decrypt_with: Path | None,
     keys_dir: Path | None,
 ) -> Report:
-    """Restore a backup into an empty cluster."""
+    """Restore a backup, or a stopped server's state directory, into an empty cluster.
+
+    A state directory is only read. All changes in its log are restored, including the last ones,
+    which the server did not yet know to be committed.
+    """
     from wgmap_cluster.cli import backup_file  # noqa: PLC0415  # slow to import
 
     if (decrypt_with is None) != (keys_dir is None):
         raise ConfigError("--decrypt-with and --keys-dir require each other")
     client.progress.say(f"checking {file}")
-    summary = backup_file.verify(file)
+    warnings = []
+    if file.is_dir():
+        from wgmap_cluster.cli import stopped_server  # noqa: PLC0415  # slow to import
+
+        if decrypt_with is not None:
+            raise ConfigError(f"{file} is a directory, whose keys are not encrypted: copy them")
+        salvage = stopped_server.read(file)
+        summary, chunks = backup_file.verify(file, salvage.chunks)
+        if salvage.uncommitted:
+            warnings.append(
+                f"changes that were stored, but not known to be committed: {salvage.uncommitted};"
+                " they are restored, and wgmap audit shows those of operators"
+            )
+    else:
+        summary, chunks = backup_file.verify(file, backup_file.read_chunks(file))
     if decrypt_with is not None and keys_dir is not None:
         written = backup_file.extract_keys(file, summary, decrypt_with, keys_dir)
         text = "\n".join([*written, "next: put them into the state directories"])
         return Report({"written": written}, text)
     revoked = [] if revoke is None else backup_file.read_peer_names(revoke)
-    body = backup_file.restore_request(file, revoked, client.progress)
-    return _restore_report(client.change("POST", "/v1/restore", body))
+    body = backup_file.restore_request(chunks, revoked, client.progress)
+    view = client.change("POST", "/v1/restore", body)
+    return _restore_report(view, [*warnings, *_differences(view, summary.head)])
 
 
-def _restore_report(view: "RestoredView") -> Report:
-    """Report the restored state, with a warning for each difference from the old cluster."""
+def _restore_report(view: "RestoredView", warnings: list[str]) -> Report:
     lines = [
         f"restored {view['peers']} peers and {view['mappings']} mappings"
         f" of cluster {view['backup_of']} as of {view['backup_time']}",
@@ -110,15 +139,27 @@ def _restore_report(view: "RestoredView") -> Report:
     ]
     if view["revoked"]:
         lines.append(f"revoked: {', '.join(view['revoked'])}")
+    return Report(view, "\n".join(lines), notice="\nwgmap: ".join(warnings))
+
+
+def _differences(view: "RestoredView", head: "Head") -> list[str]:
+    """Return a warning for each difference from the old cluster."""
+    lost = f"after {view['backup_time']}"
+    if not head.confirmed:
+        lost = "but had not reached the surviving server"
     warnings = [
-        f"what was enrolled, changed or revoked after {view['backup_time']} is not known here;"
+        f"what was enrolled, changed or revoked {lost} is not known here;"
         " your own records or the old servers' logs may show it",
     ]
+    # Agents learn the list of servers from any server whose key they know.
+    replaced = {*view["servers_missing"], *view["servers_rekeyed"]}
+    is_any_kept = any(name not in replaced for name, _ in head.servers)
+    rekeyed = "agents learn the new keys of" if is_any_kept else "agents must be given new keys of"
     for label, names in (
         ("to be revoked, but not in the backup", view["not_in_backup"]),
         ("servers not in this cluster", view["servers_missing"]),
-        ("agents must be given new keys of", view["servers_rekeyed"]),
+        (rekeyed, view["servers_rekeyed"]),
     ):
         if names:
             warnings.append(f"{label}: {', '.join(names)}")
-    return Report(view, "\n".join(lines), notice="\nwgmap: ".join(warnings))
+    return warnings

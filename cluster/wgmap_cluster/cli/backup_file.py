@@ -11,12 +11,12 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, tee
 from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.cli.progress import Progress
-from wgmap.errors import ConfigError
+from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.admin.backup import BackupError, Head, Keys, Rows, read, unseal
@@ -42,14 +42,15 @@ def has_keys(path: Path) -> bool:
     """Return whether a file is a backup that includes a server's keys."""
     with suppress(ConfigError):
         # The keys directly follow the header.
-        return path.is_file() and Keys in map(type, islice(read(_read_chunks(path)), 2))
+        return path.is_file() and Keys in map(type, islice(read(read_chunks(path)), 2))
     return False
 
 
 def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Summary:
     """Write a backup to a temporary file, verify it, and rename it to ``path``.
 
-    So ``path`` always holds a complete backup. Raises BackupError if the data is damaged.
+    So ``path`` always holds a complete backup. Raises BackupError if the data is damaged, and
+    ConflictError if a backup that no quorum has confirmed would replace a file.
     """
     try:
         descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
@@ -59,7 +60,12 @@ def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Summary:
                 file.writelines(_with_progress(chunks, None, progress))
                 file.flush()
                 os.fsync(file.fileno())
-            summary = _summarize(temporary)
+            summary = _summarize(read_chunks(temporary))
+            if not summary.head.confirmed and path.exists() and path.stat().st_size:
+                raise ConflictError(
+                    f"no quorum of servers confirms this backup, so it may have less than {path},"
+                    " which is kept: write to another file"
+                )
             temporary.rename(path)
         finally:
             temporary.unlink(missing_ok=True)
@@ -69,30 +75,33 @@ def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Summary:
     return summary
 
 
-def verify(path: Path) -> Summary:
-    """Read a whole backup. Raises ConfigError if it is damaged."""
+def verify(path: Path, chunks: Iterable[bytes]) -> tuple[Summary, list[bytes]]:
+    """Check the backup from ``path``, and return it whole. Raises ConfigError if it is damaged."""
+    # Checking while reading rejects a large file of another kind at its first bytes.
+    to_check, to_keep = tee(chunks)
     try:
-        return _summarize(path)
+        return _summarize(to_check), list(to_keep)
     except BackupError as error:
         raise ConfigError(f"{path}: {error}") from error
 
 
-def restore_request(path: Path, revoked: list[str], progress: Progress) -> Iterator[bytes]:
+def restore_request(chunks: list[bytes], revoked: list[str], progress: Progress) -> Iterator[bytes]:
     """Yield the body of ``POST /v1/restore``: one line of JSON options, then the backup.
 
     The digest in the options lets the server recognize and resume an interrupted restore.
     """
-    with path.open("rb") as file:
-        digest = hashlib.file_digest(file, "sha256")
+    digest = hashlib.sha256()
+    for chunk in chunks:
+        digest.update(chunk)
     digest.update("\n".join(revoked).encode())
     yield json.dumps({"digest": digest.hexdigest(), "revoke": revoked}).encode() + b"\n"
-    yield from _with_progress(_read_chunks(path), path.stat().st_size, progress)
+    yield from _with_progress(chunks, sum(map(len, chunks)), progress)
     progress.say("waiting until the whole backup is committed")
 
 
 def read_peer_names(path: Path) -> list[str]:
     """Return the first word of each line, sorted. Lines that start with # are comments."""
-    data = b"".join(_read_chunks(path))
+    data = b"".join(read_chunks(path))
     if len(data) > MAX_REVOKE_BYTES:
         raise ConfigError(f"{path}: over {MAX_REVOKE_BYTES} bytes")
     try:
@@ -131,12 +140,12 @@ def extract_keys(backup: Path, summary: Summary, key_file: Path, keys_dir: Path)
     return written
 
 
-def _summarize(path: Path) -> Summary:
+def _summarize(chunks: Iterable[bytes]) -> Summary:
     heads: list[Head] = []
     keys: list[Keys] = []
     counts: Counter[type] = Counter()
     lisp_secrets = 0
-    for frame in read(_read_chunks(path)):
+    for frame in read(chunks):
         match frame:
             case Head():
                 heads.append(frame)
@@ -151,7 +160,8 @@ def _summarize(path: Path) -> Summary:
     return Summary(heads[0], keys, counts[Peer], counts[Mapping], counts[Audit], lisp_secrets)
 
 
-def _read_chunks(path: Path) -> Iterator[bytes]:
+def read_chunks(path: Path) -> Iterator[bytes]:
+    """Yield the bytes of a file. Raises ConfigError."""
     try:
         with path.open("rb") as file:
             while chunk := file.read(CHUNK_BYTES):

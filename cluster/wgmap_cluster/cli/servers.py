@@ -51,6 +51,13 @@ def list_servers(client: Client) -> Report:
     metavar="ADDRESS[:PORT]",
     help="Its underlay address, and the port of its control interface.",
 )
+@click.option(
+    "--other-endpoint",
+    "other_endpoints",
+    multiple=True,
+    metavar="ADDRESS[:PORT]",
+    help="A further address at which hosts reach it, usually its IPv6 address. May be repeated.",
+)
 @click.option("--mesh-address", required=True, metavar="ADDRESS", help="Its address in the mesh.")
 @click.option(
     "--control-address",
@@ -59,7 +66,7 @@ def list_servers(client: Client) -> Report:
     help="Its address in the control tunnels.",
 )
 @with_client
-def add_server(client: Client, name: str, **options: str) -> Report:
+def add_server(client: Client, name: str, **options: str | tuple[str, ...]) -> Report:
     """Add a running, empty server to the cluster."""
     client.progress.watch(lambda: describe_joining(client.path, name))
     return _report(client.change("POST", "/v1/servers", {"name": name, **options}))

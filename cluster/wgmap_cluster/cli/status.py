@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from wgmap.cli.status import format_health
+from wgmap.errors import ExitCode
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, with_client
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
@@ -31,8 +32,9 @@ SERVER_COLUMNS = {
 
 
 @click.command()
+@click.option("--check", is_flag=True, help="Exit with 1 unless the cluster is healthy.")
 @with_client
-def status(client: Client) -> Report:
+def status(client: Client, check: bool) -> Report:
     """Show the cluster as this server sees it."""
     view: StatusView = client.get("/v1/status")
     paragraphs = (
@@ -40,7 +42,8 @@ def status(client: Client) -> Report:
         format_fields(view, CLUSTER_FIELDS),
         format_table(_server_rows(view), SERVER_COLUMNS),
     )
-    return Report(view, "\n\n".join(paragraphs))
+    has_failed = check and view["health"]["state"] != "healthy"
+    return Report(view, "\n\n".join(paragraphs), ExitCode.FAILED if has_failed else ExitCode.OK)
 
 
 def _server_rows(view: "StatusView") -> Iterator[Row]:

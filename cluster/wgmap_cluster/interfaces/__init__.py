@@ -8,6 +8,5 @@ tunnels survive a restart of the server.
   control tunnel of a revoked peer.
 - ``mesh`` maintains the tunnels and routes to the other servers.
 - ``firewall`` filters the traffic from control tunnels, and relays between them.
-- ``endpoints`` finds the underlay address of a control tunnel, to validate registrations.
 - ``activity`` detects silent peers, for ``control`` and ``mesh``.
 """

@@ -15,15 +15,14 @@ from wgmap.addresses import IPAddress, IPNetwork, control_address, host_prefix
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.net.iproute import Network
-from wgmap.net.routes import Route
-from wgmap.net.rtnetlink import SCOPE_UNIVERSE
+from wgmap.net.routes import MIN_MTU, SCOPE_UNIVERSE, Route
 from wgmap.wg import probe
 from wgmap.wg.device import Backend, Device, DeviceConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
-MTU = 1420
+CONTROL_MTU = 1420  # for relayed packets; the route to the agents has MIN_MTU
 RETRY_S = 1.0
 _LOG = Log("interfaces")
 
@@ -33,6 +32,8 @@ class TunnelSpec:
     """The desired configuration of a WireGuard interface.
 
     ``prefix`` is routed through the interface. If it is None, the caller routes each peer.
+    That route has the smallest MTU, because a narrow path may drop larger packets without an ICMP
+    error. The kernel fragments longer messages inside the tunnel.
     """
 
     interface: str
@@ -40,6 +41,7 @@ class TunnelSpec:
     port: int
     address: IPAddress
     prefix: IPNetwork | None = None
+    mtu: int = CONTROL_MTU
 
 
 def control_tunnel(config: ServerConfig) -> TunnelSpec | None:
@@ -76,7 +78,7 @@ def mesh_tunnel(config: ServerConfig) -> TunnelSpec | None:
     if own is None:
         raise ConfigError("[mesh] requires a [[bootstrap.server]] of this server: its addresses")
     key = _load_own_key(config, MESH_KEY, own.mesh_key)
-    return TunnelSpec(mesh.interface, key, mesh.port, own.mesh_address)
+    return TunnelSpec(mesh.interface, key, mesh.port, own.mesh_address, mtu=MIN_MTU)
 
 
 def _load_own_key(config: ServerConfig, name: str, expected: bytes | None) -> PrivateKey:
@@ -120,14 +122,16 @@ async def configure_network(network: Network, spec: TunnelSpec) -> None:
     the servers' underlay through its control tunnel.
     """
     await network.forbid_forwarding(spec.interface)
-    await network.up(spec.interface, MTU)
+    await network.up(spec.interface, spec.mtu)
     own = ip_interface(host_prefix(spec.address))
     await network.add_address(spec.interface, own)
-    for assigned in (await network.addresses()).get(spec.interface, ()):
-        if assigned.scope == SCOPE_UNIVERSE and assigned.address != own:
-            await network.delete_address(spec.interface, assigned.address)
+    index = network.index(spec.interface)
+    for address in await network.addresses():
+        if address.index == index and address.scope == SCOPE_UNIVERSE and address.interface != own:
+            await network.delete_address(spec.interface, address.interface)
     if spec.prefix is not None:
-        await network.set_routes(spec.interface, [Route(spec.prefix, spec.interface, spec.address)])
+        route = Route(spec.prefix, spec.interface, spec.address, mtu=MIN_MTU)
+        await network.set_routes(spec.interface, [route])
 
 
 def interface_index(interface: str) -> int:

@@ -2,7 +2,8 @@
 
 A server proposes commands. The log commits them on a quorum of servers, and every server applies
 them to its ``StateMachine`` in the same order. ``raft.log.RaftLog`` implements the interface, and
-docs/replication.md lists the guarantees. Every ``deadline_s`` is a timeout in seconds.
+docs/replication.md lists the guarantees. Every ``deadline_s`` is a timeout in seconds. Except in
+``ask``, the log adds ``LogStatus.extension_s`` to it, which is 0 unless disks or paths are slow.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -71,6 +72,23 @@ class Member:
     store: bytes = field(default=b"", compare=False)
 
 
+class Cause(Enum):
+    """The reason why one server refuses a connection with another. Values are sent on the wire."""
+
+    WIPED = "wiped"  # Its disk is not the disk with which it became a member.
+    OTHER_CLUSTER = "other cluster"
+    TOO_OLD = "too old"  # It supports no protocol version that the other server supports.
+    REMOVED = "removed"
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """A refused connection. ``cause`` applies to ``server``, which may be either end."""
+
+    cause: Cause
+    server: str
+
+
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
     """This server's view of another server."""
@@ -78,6 +96,7 @@ class MemberStatus:
     name: str
     connected: bool
     note: bytes  # its latest note (see ReplicatedLog.publish), or b"" if none has arrived
+    refusal: Refusal | None = None  # set while one of the two servers refuses the other
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +108,9 @@ class LogStatus:
     term: int
     applied: int  # the index of the last applied entry
     others: dict[str, MemberStatus] = field(default_factory=dict)
+    removed: bool = False  # The leader has told this server that it is no longer a member.
+    fsync_s: float = 0.0  # the median duration of this server's last fsyncs
+    extension_s: float = 0.0  # added to deadlines now, because of slow disks or long round trips
 
 
 class StateMachine(Protocol):

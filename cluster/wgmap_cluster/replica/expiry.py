@@ -1,7 +1,8 @@
 """The replicated clock and the expiry of registrations. The leader decides, and all servers apply.
 
 The state machine reads no clock, so the leader proposes the time: the last replicated value plus
-the time that has passed on the leader since.
+the time that has passed on the leader since. This clock stops without a leader, so invitations also
+have a deadline in wall time (``state.invitations``).
 
 A new leader restarts every peer's grace period, because a server that died may have received
 renewals that it never replicated. So does a leader that was suspended or stopped: it received no

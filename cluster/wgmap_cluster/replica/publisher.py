@@ -47,6 +47,7 @@ from wgmap_cluster.stream.messages import (
     PeerQuery,
     Propose,
     ProposeResult,
+    Removed,
     ReplicaStatus,
     ResponderNote,
     Returned,
@@ -125,8 +126,14 @@ class Session:
             self._publisher.counters["feed.dropped"] += 1
 
     def send_status(self) -> None:
-        """Send the server's status at once: without a quorum, the queue might never be sent."""
-        self._link.send(self._publisher.status())
+        """Send the server's status at once: without a quorum, the queue might never be sent.
+
+        A responder is told only of the server's removal.
+        """
+        if self.is_admin:
+            self._link.send(self._publisher.status())
+        elif self._publisher.log.status().removed:
+            self._link.send(Removed())
 
     async def _send_loop(self) -> None:
         await self._attached.wait()
@@ -235,8 +242,7 @@ class Session:
         """Resume the stream at the follower's index, if its tables belong to this cluster."""
         self._reported_index = message.index
         self.is_admin = message.is_admin
-        if self.is_admin:
-            self.send_status()
+        self.send_status()
         # A replica that has just started may not know yet the ID of its cluster.
         cluster = self._machine.state.cluster.id or message.cluster
         if message.index and message.cluster == cluster:
@@ -328,10 +334,9 @@ class Publisher:
         return [session for session in self._sessions if not session.is_admin]
 
     def send_status(self) -> None:
-        """Send the server's status to the admin process."""
+        """Send the server's status to all followers."""
         for session in self._sessions:
-            if session.is_admin:
-                session.send_status()
+            session.send_status()
 
     def served_index(self) -> int | None:
         """Return the log index that all responders have reached, or None without responders."""

@@ -28,7 +28,7 @@ from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredE
 
 BOOTSTRAP_RETRY_S = 0.3
 PUBLISH_S = 0.1
-RENEWALS = 8  # renewals per lease duration, and so also the maximum in flight
+RENEWALS = 8  # per lease duration
 # A full collection runs once an hour: operators' requests leave more garbage than datagrams do.
 FULL_GC_EVERY = 360
 # Counting the reachable agents dumps the device, which takes longer with more peers. So the pause
@@ -80,6 +80,7 @@ class Replica:
             served=self.publisher.served_index(),
             free_bytes=free_bytes(self._config.server.state_dir),
             wall_s=int(datetime.now(UTC).timestamp()),
+            fsync_s=round(status.fsync_s, 1),
         )
 
     def status(self) -> ReplicaStatus:
@@ -142,9 +143,11 @@ class Replica:
         staleness_s = self._config.server.staleness_s
         until = now() + staleness_s
         index = await self.log.read_barrier(staleness_s)
+        # Slow disks extend the barrier's deadline, but never the lease: it bounds staleness.
+        if index is not None:
+            self._caught_up.set()
         if index is not None and max(now(), self._lease_until) < until:
             self._lease_until = until
-            self._caught_up.set()
             self.publisher.send_lease(until)
         has_lease = now() < self._lease_until
         if has_lease and not self._had_lease:

@@ -16,6 +16,7 @@ from its own copy of the replicated state, which the replica process streams to 
   itself is made by the state machine, in ``wgmap_cluster.state``.
 
 ``joining`` serves hosts with an invitation, ``dns`` name queries, and ``reflector`` NAT probes.
+The answers to those carry ``cookies``, which prove the endpoints in a registration.
 
 The other modules support these: ``tables`` (prefix matching), ``answers`` (record encoding),
 ``subscriptions``, ``limits`` and ``backlog`` (overload), and ``actions`` (the service's outputs).

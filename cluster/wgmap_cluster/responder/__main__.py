@@ -14,7 +14,6 @@ import os
 import random
 import socket
 import sys
-from functools import partial
 from pathlib import Path
 
 from wgmap.config import load
@@ -22,8 +21,8 @@ from wgmap.daemon import log
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError
 from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.interfaces.endpoints import ControlTunnels
-from wgmap_cluster.interfaces.setup import control_tunnel, open_interface, relay_key
+from wgmap_cluster.interfaces.setup import control_tunnel, relay_key
+from wgmap_cluster.responder.cookies import SECRET_BYTES, Cookies
 from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.reflector import Reflector
@@ -80,14 +79,14 @@ def _build_settings(config: ServerConfig, lisp_socket: socket.socket) -> Setting
 async def _run(
     config: ServerConfig, lisp_socket: socket.socket, other_sockets: list[socket.socket]
 ) -> None:
-    open_device = partial(open_interface, config.control.interface)
-    tunnels = ControlTunnels(None if config.control.insecure_listen else open_device)
+    control = control_tunnel(config)
+    cookies = Cookies(os.urandom(SECRET_BYTES)) if control else None
     # Nonces must be unpredictable, so they come from the operating system.
-    service = Service(_build_settings(config, lisp_socket), random.SystemRandom(), tunnels)
+    service = Service(_build_settings(config, lisp_socket), random.SystemRandom(), cookies)
     responder = Responder(service, lisp_socket, config.server.state_dir)
     probe_sockets = [sock for sock in other_sockets if sock.type == socket.SOCK_RAW]
-    if probe_sockets and (control := control_tunnel(config)):
-        Reflector(probe_sockets, control.port, control.key.public, service.counters)
+    if control and cookies:
+        Reflector(probe_sockets, control.port, control.key.public, cookies, service.counters)
     for sock in other_sockets:
         if sock not in probe_sockets:
             DnsServer(sock, service.follower, service.counters, service.budget).start()

@@ -11,12 +11,11 @@ import struct
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from functools import cache, lru_cache, partial
-from ipaddress import IPv6Address
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from wgmap.addresses import prefix_from_bytes, relay_address
+from wgmap.addresses import prefix_from_bytes, relay_prefix
 from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Record
 from wgmap.lisp.records import (
     AFI_LCAF,
@@ -33,6 +32,7 @@ from wgmap.lisp.records import (
     encode_record,
 )
 from wgmap.wg.keys import KEY_BYTES, PublicKey
+from wgmap_cluster.agent_config import control_endpoints
 from wgmap_cluster.responder.tables import AddressSpace, Tables
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.prefixes import covers, host, is_host
@@ -57,6 +57,7 @@ _A_BIT_OFFSET = 6  # the byte of a record that has the A bit
 _P_BIT_OFFSET = 7
 _NO_MULTICAST = 255  # as a locator's multicast priority
 _LCAF_HEADER_BYTES = 8
+_IPV6_BYTES = 16
 _KEY_HEADER = struct.pack("!BBBBH", 1, 0, WIREGUARD_KEY_ALGORITHM, 0, KEY_BYTES)
 _pack_record_header = struct.Struct("!IBBBBH").pack
 _pack_lcaf_header = partial(struct.Struct("!H2xBxH").pack, AFI_LCAF)  # takes type and length
@@ -80,7 +81,7 @@ class Answers:
         self._cache: OrderedDict[int, PeerRecords] = OrderedDict()
 
     def invalidate(self, peer: int) -> None:
-        """Drop a peer's cached records, after a change of its mappings or of their holes."""
+        """Drop a peer's cached records, after a change of its name, mappings or their holes."""
         self._cache.pop(peer, None)
 
     def peer_records(self, peer: int) -> PeerRecords:
@@ -127,19 +128,22 @@ class Answers:
             return records
         if mapping.key in truncated:
             piece = self.piece_around(mapping, eid)
-            # The piece may already be there, with all its locators or with only the first.
-            if not any(self._encode(piece, position) in records for position in (0, FULL_RECORDS)):
+            # The piece may already be there, in any of the three forms that ``_encode`` has.
+            forms = (self._encode(piece, position) for position in (0, 1, FULL_RECORDS))
+            if not any(form in records for form in forms):
                 records = [*records, self._encode(piece, len(records))]
         return mark_partial(records)
 
     def _encode(self, mapping: Mapping, position: int) -> bytes:
         """Encode a mapping for agents, as the record at ``position`` among those of its peer."""
         peer = self._tables.peers[mapping.peer]
-        if self._relay and mapping.data_key:
+        # A relay address ends like the IPv6 control address. A peer that was enrolled with an IPv4
+        # address has no control tunnel, and so cannot be relayed.
+        if self._relay and mapping.data_key and len(peer.control_address) == _IPV6_BYTES:
             mapping = _with_relay_locator(mapping, peer.control_address, self._relay)
         if position >= FULL_RECORDS:
             mapping = replace(mapping, locators=mapping.locators[:1])
-        return encode_mapping(mapping, peer_id=peer.id)
+        return encode_mapping(mapping, peer_id=peer.id, peer_name="" if position else peer.name)
 
     def encode_withdrawal(self, last: Mapping) -> bytes:
         """Encode the record for a peer that has no mapping left: its last mapping, with TTL 0."""
@@ -195,10 +199,12 @@ def _separating_length(boundary: bytes, address: bytes) -> int:
     return min(boundary[0], common_length + 1)
 
 
-def encode_mapping(mapping: Mapping, *, early: bool = True, peer_id: int = 0) -> bytes:
+def encode_mapping(
+    mapping: Mapping, *, early: bool = True, peer_id: int = 0, peer_name: str = ""
+) -> bytes:
     """Encode a mapping as an authoritative record.
 
-    ``early`` and ``peer_id`` have the same meaning as in ``wgmap.lisp.messages.Record``.
+    The keywords have the same meaning as in ``wgmap.lisp.messages.Record``. A name needs an ID.
     """
     prefix = mapping.prefix
     locators = mapping.locators
@@ -217,7 +223,7 @@ def encode_mapping(mapping: Mapping, *, early: bool = True, peer_id: int = 0) ->
             record += _encode_keyed_locator(locator, mapping.data_key)
         else:
             record += _encode_plain_locator(locator)
-    return record + encode_extension(peer_id) if peer_id else record
+    return record + encode_extension(peer_id, peer_name) if peer_id else record
 
 
 def _encode_plain_locator(locator: rows.Locator) -> bytes:
@@ -290,29 +296,39 @@ def without_key(mapping: Mapping) -> Mapping:
 
 
 def _with_relay_locator(mapping: Mapping, control_address: bytes, server: PublicKey) -> Mapping:
-    """Append the peer's relay address at this server as its last locator, if it may need a relay.
+    """Append the peer's relay address at this server as its last locator.
 
-    A peer may need one if it is behind a NAT or has no locator. It can also ask for one, by
-    registering its control address with its data port. Answers about other peers stay short.
+    The relay is every peer's last resort. A peer that has registered its control address thereby
+    gives the port, and with a weight other than 0 says that it is likely to need the relay.
     """
-    indirect = [
-        locator
-        for locator in mapping.locators
-        if locator.private_address or locator.address == control_address
-    ]
-    if mapping.locators and not indirect:
-        return mapping
-    ports = [locator.port for locator in indirect if locator.address == control_address]
-    direct = [locator for locator in mapping.locators if locator.address != control_address]
-    address = relay_address(server, IPv6Address(control_address), mapping.instance).packed
-    relay = rows.Locator(address, ports[0] if ports else DEFAULT_PORT, RELAY_PRIORITY, 100)
-    return replace(mapping, locators=(*direct, relay))
+    port = DEFAULT_PORT
+    weight = 0
+    locators = []
+    for locator in mapping.locators:
+        if locator.address == control_address:
+            port = locator.port
+            weight = locator.weight
+        else:
+            locators.append(locator)
+    address = _relay_network(server, mapping.instance) + control_address[8:]
+    locators.append(rows.Locator(address, port, RELAY_PRIORITY, weight))
+    return replace(mapping, locators=tuple(locators))
+
+
+@lru_cache(maxsize=1024)
+def _relay_network(server: PublicKey, instance: int) -> bytes:
+    """Return the first half of ``relay_address``, whose objects would delay each lookup."""
+    return relay_prefix(server, instance).network_address.packed[:8]
 
 
 def _server_mapping(instance: int, server: Server) -> Mapping:
-    locator = rows.Locator(server.underlay, server.control_port, 1, 100)
+    """Return a server's mapping. The priorities of its locators keep the order of its endpoints."""
+    locators = tuple(
+        rows.Locator(endpoint.address.packed, endpoint.port, priority, 100)
+        for priority, endpoint in enumerate(control_endpoints(server), 1)
+    )
     prefix = host(server.control_address)
-    return Mapping(instance, prefix, 0, server.control_key, (locator,), SERVERS_TTL_MINUTES, 0)
+    return Mapping(instance, prefix, 0, server.control_key, locators, SERVERS_TTL_MINUTES, 0)
 
 
 @lru_cache(maxsize=4096)

@@ -115,11 +115,14 @@ class DnsServer:
     def answer(self, data: bytes, source: str, now: float) -> bytes | None:
         """Return the response to a query from the control address ``source``.
 
-        Returns None if the sender is unknown or over its budget, or if the query is malformed.
+        Returns None if the sender is unknown or over its budget, if the query is malformed, or if
+        this server was removed.
         """
         sender = self._follower.tables.peer_at(source)
         price = QUERY_PRICE * packet_count(len(data))
-        if sender is None:
+        if self._follower.is_removed:
+            self._counters["rejected.server_removed"] += 1
+        elif sender is None:
             self._counters["rejected.unknown_source"] += 1
         elif not self._budget.requests.allows(sender.number, now, price):
             self._counters["rejected.names_limited"] += 1

@@ -65,12 +65,19 @@ def _collect_mapping_effects(
 
 
 def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects: Effects) -> None:
+    old = tables.peers.get(number)
     if new is None or new.revoked:
         effects.removed_peers[number] = None
+    elif _is_renamed(old, new):
+        effects.changed[number] = None
     # An enrolled prefix is cut out of other peers' wider mappings (a *hole*, see ``answers``), so
     # their records change with it.
-    for place in _enrolled_prefixes(tables.peers.get(number)) ^ _enrolled_prefixes(new):
+    for place in _enrolled_prefixes(old) ^ _enrolled_prefixes(new):
         effects.changed |= {mapping.peer: None for mapping in tables.covering_mappings(place)}
+
+
+def _is_renamed(old: Peer | None, new: Peer | None) -> bool:
+    return old is not None and new is not None and old.name != new.name
 
 
 def _enrolled_prefixes(peer: Peer | None) -> set[Place]:
@@ -90,7 +97,8 @@ def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
         before = old.peer_mappings.get(subject, {})
         after = new.peer_mappings.get(subject, {})
         may_have_other_holes = not all(is_host(prefix) for _, prefix in after)
-        if before != after or may_have_other_holes:
+        is_renamed = _is_renamed(old.peers.get(subject), new.peers.get(subject))
+        if before != after or may_have_other_holes or is_renamed:
             effects.changed[subject] = None
         effects.withdrawn += [before[place] for place in before.keys() - after.keys()]
     if old.index:  # In the first snapshot, all revocations are history rather than news.
@@ -115,6 +123,7 @@ class Follower:
         self.lease_until = 0.0
         self.has_tables = False  # True after the first complete snapshot
         self.is_attached = False  # True while the replica is connected
+        self.is_removed = False  # True while this server is known to be no member of the cluster
         self._loading: Tables | None = None  # the snapshot that is being received
         self._retired: list[Iterator[Effects]] = []
 

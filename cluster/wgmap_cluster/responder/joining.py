@@ -16,12 +16,12 @@ from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
 from wgmap_cluster.state import commands, invitations
-from wgmap_cluster.state.commands import Join, Origin
+from wgmap_cluster.state.commands import Join, Origin, Reason
 from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
 MAX_IN_FLIGHT = 256  # joins that are being committed; further requests are dropped and counted
 MAX_IN_FLIGHT_PER_INVITATION = MAX_IN_FLIGHT // 4
-PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter.
+PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter, unless disks are slow.
 MAX_NAME_LENGTH = 40  # This leaves room for a number that makes the name unique.
 _PLACEHOLDER_ORIGIN = Origin("replica", "", "")  # The replica fills in the origin and the time.
 
@@ -82,6 +82,8 @@ class Joining:
         if (pending := self._pending.pop(result.number, None)) is None:
             return
         answer = self._answer_from_tables(pending.command) or Answer(Status.UNAVAILABLE)
+        if result.refused is Reason.EXPIRED:  # The tables may not show that yet.
+            answer = Answer(Status.REFUSED, str(Reason.EXPIRED))
         yield Send(pending.source, encode(answer))
 
     def _answer_from_tables(self, command: Join) -> Answer | None:

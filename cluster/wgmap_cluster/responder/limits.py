@@ -18,7 +18,7 @@ Rate: TypeAlias = tuple[float, int]  # events per second, and burst size
 # The extra price, in typical registrations, of a change with a prefix that is wider than a host.
 # The prefix has to be split around other peers' prefixes again, which takes up to 5 ms.
 WIDE_PREFIX_PRICE = 16
-PACKET_BYTES = 1400  # the approximate payload of one packet in a control tunnel
+PACKET_BYTES = 1232  # the UDP payload of one packet in a control tunnel, whose route has 1,280
 MAX_REQUEST_BYTES = 1500  # of a Map-Request; 32 IPv6 records with an instance ID take 1,024
 MAX_JOIN_BYTES = 512  # of a join request; this release sends at most 300
 

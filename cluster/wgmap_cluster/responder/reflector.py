@@ -1,5 +1,7 @@
 """Answers NAT probes: tells an agent from which public address and port its probe arrived.
 
+The answer carries a cookie, with which the agent can register that endpoint (``cookies``).
+
 Probes arrive on the control interface's UDP port, which WireGuard owns, so they are read from raw
 sockets (``wgmap.net.rawport``). ``wgmap.protocol.nat_probe`` defines the messages.
 """
@@ -11,12 +13,13 @@ from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 
-from wgmap.addresses import IPAddress
+from wgmap.addresses import Endpoint, IPAddress
 from wgmap.clock import now
 from wgmap.net import rawport
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.responder.cookies import Cookies
 
 MAX_ANSWERS_PER_S = 50_000  # for all agents together
 SOURCE_RATE = (500.0, 2000)  # per second, and burst; many agents may be behind one NAT
@@ -27,11 +30,17 @@ class Reflector:
     """Answers probes on raw IPv4 and IPv6 sockets."""
 
     def __init__(
-        self, sockets: Iterable[socket.socket], port: int, key: PublicKey, counters: Counter[str]
+        self,
+        sockets: Iterable[socket.socket],
+        port: int,
+        key: PublicKey,
+        cookies: Cookies,
+        counters: Counter[str],
     ) -> None:
         """Start answering on the running loop. ``port`` and ``key`` are the control interface's."""
         self._port = port
         self._mac_key = nat_probe.mac_key(key)
+        self._cookies = cookies
         self._counters = counters
         self._total_limit = RateLimiter(MAX_ANSWERS_PER_S, MAX_ANSWERS_PER_S // 10)
         self._source_limit = RateLimiter(*SOURCE_RATE)
@@ -49,7 +58,7 @@ class Reflector:
 
     def _answer(self, sock: socket.socket, probe: rawport.Received) -> None:
         unix_time = int(time.clock_gettime(time.CLOCK_REALTIME))
-        answer = nat_probe.answer(self._mac_key, probe.data, probe.source, unix_time)
+        answer = nat_probe.answer(self._mac_key, probe.data, probe.source, unix_time, self._issue)
         if answer is None:  # A sender that does not know our key must not use up the limits.
             self._counters["probe.rejected"] += 1
         elif not self._admit(probe.source.address):
@@ -57,6 +66,9 @@ class Reflector:
         else:
             rawport.answer(sock, probe, self._port, answer)
             self._counters["probe.answered"] += 1
+
+    def _issue(self, nonce: bytes, source: Endpoint) -> bytes:
+        return self._cookies.issue(nonce, source, now())
 
     def _admit(self, source: IPAddress) -> bool:
         """Charge a probe to its source's limit and, if that allows it, to the total limit."""

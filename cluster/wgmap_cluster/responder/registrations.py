@@ -6,10 +6,12 @@ The source address identifies the peer, because the control tunnel authenticates
 client must also sign the message with its LISP key. A peer may register only prefixes inside those
 that it was enrolled with.
 
-Locators follow the *RLOC rule*, so that no peer can direct the others' traffic at a victim: each
-must be the underlay address of the peer's control tunnel, or an address that an operator allowed.
-A host behind a NAT may be left without any locator, and is then reached through a relay. A peer
-can also ask for a relay by registering its own control address.
+Locators follow the *RLOC rule*, so that no peer can direct the others' traffic at a victim. Each
+must be an endpoint at which the peer has shown that it receives (``cookies``), or lie in a prefix
+that an operator allowed. A proof holds for as long as the endpoint stays in the peer's mappings, so
+a renewal needs no cookie, and any server accepts it. An agent may be left without any locator, and
+is then reached through a relay. It gives the relay its data port by registering its own control
+address. On a server without control tunnels, a peer's source address counts as its own.
 
 A registration that changes nothing is a *renewal*. It is acknowledged from the tables while the
 lease is valid; without a lease it is dropped, and the agent tries another server. Any other
@@ -20,10 +22,10 @@ RFC 9301 has no negative answer to a Map-Register, so a refused one is only coun
 """
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Container, Hashable, Iterable, Iterator
 from itertools import islice, repeat
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct, structs
 
@@ -31,14 +33,14 @@ from wgmap.addresses import PRIVATE, IPAddress, prefix_from_bytes, prefix_to_byt
 from wgmap.daemon.metrics.histogram import Histogram
 from wgmap.lisp.auth import sign_like, verify
 from wgmap.lisp.codec import decode, map_notify_header
-from wgmap.lisp.messages import MAX_TTL_MINUTES, AuthAlgorithm, Eid, Locator, MapRegister, Record
+from wgmap.lisp.messages import MAX_TTL_MINUTES, AuthAlgorithm, Eid, MapRegister, Record
 from wgmap.lisp.records import encode_record
 from wgmap.lisp.sync_token import CLONED, SyncToken
-from wgmap.wg.device import DeviceError
-from wgmap_cluster.interfaces.endpoints import FRESH_DUMP_S, MAX_DUMP_AGE_S, ControlTunnels
+from wgmap.protocol import nat_probe
 from wgmap_cluster.rate_limit import RateLimiter
-from wgmap_cluster.responder.actions import Action, AwaitDump, RefusedError, Send
+from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.answers import encode_mapping
+from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
 from wgmap_cluster.state import commands, registration
@@ -52,7 +54,7 @@ from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult, Source
 
 MAX_CACHED_RENEWALS = 1 << 17  # of about 600 bytes each; then the oldest is evicted
 MAX_IN_FLIGHT = 4096  # registrations being committed; further ones are dropped and counted
-PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter.
+PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter, unless disks are slow.
 RENEW_INTERVAL_S = 5.0  # between two batches of renewals in the Raft log
 WITHDRAWAL_TTL = 0
 _PRIVATE_PREFIXES = tuple(map(prefix_to_bytes, PRIVATE))
@@ -64,6 +66,7 @@ _COUNTER_BY_REASON = {
     Reason.DATA_KEY_TAKEN: "data_key_taken",
     Reason.LIMIT: "limit",
 }
+PackedEndpoint: TypeAlias = tuple[bytes, int]  # an address and a port
 
 
 class ValidRegistration(Struct, frozen=True):
@@ -97,21 +100,17 @@ def _parse_and_authenticate(peer: Peer, datagram: bytes) -> MapRegister:
     return message
 
 
-def _unproven_addresses(peer: Peer, message: MapRegister) -> set[IPAddress]:
-    """Return the locator addresses that are valid only if the control tunnel comes from them."""
-    addresses = [locator.address for record in message.records for locator in record.locators]
-    return {
-        address for address in addresses if not _is_inside(address, peer.spec.allowed_endpoints)
-    }
-
-
 def _build_command(
-    state: State, peer: Peer, message: MapRegister, underlay: IPAddress | None
+    state: State,
+    peer: Peer,
+    message: MapRegister,
+    proven: Container[PackedEndpoint],
+    allowed: Iterable[bytes],
 ) -> tuple[Register, int]:
     """Return the command for a Map-Register, and the number of locators that were dropped.
 
-    ``underlay`` is the address from which the peer's control tunnel comes. If it is None, only
-    locators that an operator allowed are accepted. Raises RefusedError.
+    The peer may register the endpoints in ``proven``, and any address in the prefixes ``allowed``.
+    Raises RefusedError.
     """
     records = message.records
     if not 0 < len(records) <= MAX_PREFIXES:
@@ -120,16 +119,15 @@ def _build_command(
     keys = {locator.key or b"" for record in records for locator in record.locators} or {b""}
     if len(instances) > 1 or len(keys) > 1:
         raise RefusedError("invalid", f"{peer.name}: several instances or keys in one registration")
-    relay_request = (host(peer.control_address),) if peer.control_key else ()
-    allowed = (*peer.spec.allowed_endpoints, *relay_request)
     overlay = state.overlay(peer.instance)
-    accepted = [tuple(_accept_locators(record, underlay, allowed, overlay)) for record in records]
+    accepted = [tuple(_accept_locators(record, proven, allowed, overlay)) for record in records]
     offers = tuple(map(_build_offer, records, accepted))
     for record, offer in zip(records, offers, strict=True):
         if len(offer.locators) > MAX_LOCATORS:
             raise RefusedError("limit", peer.name)
         lacks_locators = offer.ttl_minutes and not offer.locators
-        if lacks_locators and not any(map(_is_behind_nat, record.locators)):
+        can_be_relayed = any(locator.key for locator in record.locators)
+        if lacks_locators and not can_be_relayed:
             raise RefusedError("no_locator", peer.name)
     command = Register(peer.control_address, message.nonce, instances.pop(), keys.pop(), offers)
     try:
@@ -149,7 +147,10 @@ def _build_offer(record: Record, locators: tuple[LocatorRow, ...]) -> Offer:
 
 
 def _accept_locators(
-    record: Record, underlay: IPAddress | None, allowed: Iterable[bytes], overlay: Iterable[bytes]
+    record: Record,
+    proven: Container[PackedEndpoint],
+    allowed: Iterable[bytes],
+    overlay: Iterable[bytes],
 ) -> Iterator[LocatorRow]:
     """Yield the locators of a record that are usable and satisfy the RLOC rule."""
     for locator in record.locators:
@@ -158,40 +159,35 @@ def _accept_locators(
             continue
         if address.is_multicast or address.is_unspecified:
             continue
-        if address == underlay or _is_inside(address, allowed):
-            yield _locator_row(locator, overlay)
+        is_proven = (address.packed, locator.port) in proven
+        if is_proven or _is_inside(address, allowed):
+            own = _disclosed_address(locator.private_address, overlay)
+            yield LocatorRow(
+                address.packed, locator.port, locator.priority, locator.weight, own, is_proven
+            )
 
 
 def _is_inside(address: IPAddress, prefixes: Iterable[bytes]) -> bool:
     return any(map(covers, prefixes, repeat(host(address.packed))))
 
 
-def _is_behind_nat(locator: Locator) -> bool:
-    """Return whether a locator is an agent's and has a private address."""
-    address = locator.private_address or locator.address
-    return locator.key is not None and _is_inside(address, _PRIVATE_PREFIXES)
+def _disclosed_address(own: IPAddress | None, overlay: Iterable[bytes]) -> bytes:
+    """Return the stored form of a host's own address behind a NAT, or b"" if there is no NAT.
 
-
-def _locator_row(locator: Locator, overlay: Iterable[bytes]) -> LocatorRow:
-    """Convert a locator to its stored form.
-
-    Other agents send packets to its private address, so that address is kept only if it really is
-    private. It must also be outside the overlay, or those packets would loop into the tunnels.
+    Other agents send packets to this address although nothing proves it, so it is kept only if it
+    is private. It must also be outside the overlay, or those packets would loop into the tunnels.
+    Any other address becomes the unspecified one, which says only that there is a NAT.
     """
-    private = locator.private_address
-    packed = b""
-    if private and _is_inside(private, _PRIVATE_PREFIXES) and not _is_inside(private, overlay):
-        packed = private.packed
-    return LocatorRow(
-        locator.address.packed, locator.port, locator.priority, locator.weight, packed
-    )
+    if own is None:
+        return b""
+    is_harmless = _is_inside(own, _PRIVATE_PREFIXES) and not _is_inside(own, overlay)
+    return own.packed if is_harmless else bytes(len(own.packed))
 
 
 class RenewalResult(NamedTuple):
     """The outcome of a registration that changed nothing."""
 
     answer: bytes  # the Map-Notify, or b"" if the peer asked for none
-    underlay: IPAddress | None  # of the control tunnel at that time
     dropped_locators: int
 
 
@@ -234,10 +230,10 @@ class Registrations:
     """Serves the Map-Registers of enrolled peers. ``len()`` counts those being committed."""
 
     def __init__(
-        self, follower: Follower, tunnels: ControlTunnels, counters: Counter[str], budget: Budget
+        self, follower: Follower, cookies: Cookies | None, counters: Counter[str], budget: Budget
     ) -> None:
         self._follower = follower
-        self._tunnels = tunnels
+        self._cookies = cookies
         self._counters = counters
         self._budget = budget
         self._renewal_cache = RenewalCache()
@@ -254,27 +250,19 @@ class Registrations:
     def __len__(self) -> int:
         return len(self._in_flight)
 
-    def serve(
-        self, peer: Peer, data: bytes, source: Source, now: float, *, after_dump: bool
-    ) -> Iterator[Action]:
-        """Serve a Map-Register from ``peer``. Raises RefusedError and CodecError.
-
-        If its locators need a newer dump of the control interface, this yields AwaitDump, and the
-        datagram comes here a second time with ``after_dump`` set.
-        """
+    def serve(self, peer: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
+        """Serve a Map-Register from ``peer``. Raises RefusedError and CodecError."""
         state = self._follower.tables
-        underlay = self._underlay_address(peer, MAX_DUMP_AGE_S)
-        cached = self._renewal_cache.get(state, peer, data)
-        if cached is not None and cached.underlay == underlay:
+        if cached := self._renewal_cache.get(state, peer, data):
             yield from self._answer_renewal(peer, source, cached, Effect.UNCHANGED, now)
             return
         message = _parse_and_authenticate(peer, data)
-        addresses = _unproven_addresses(peer, message)
-        may_need_dump = addresses and not after_dump
-        if may_need_dump and self._underlay_address(peer, FRESH_DUMP_S) not in addresses:
-            yield AwaitDump(data, source, peer, addresses)
-            return
-        command, dropped = _build_command(state, peer, message, underlay)
+        proven = self._proven_endpoints(peer, message, now)
+        allowed = peer.spec.allowed_endpoints
+        # An agent's control address stands for the relay. Without tunnels it is a real address.
+        if peer.control_key or self._cookies is None:
+            allowed += (host(peer.control_address),)
+        command, dropped = _build_command(state, peer, message, proven, allowed)
         valid = ValidRegistration(peer, message, command, dropped, source, now)
         is_cloned = message.xtr is not None and SyncToken.of(message.xtr).since == CLONED
         if is_cloned and self._clone_limit.allows(peer.number, now):
@@ -287,7 +275,7 @@ class Registrations:
                 self._budget.registers.charge(peer.number, now, WIDE_PREFIX_PRICE)
             yield from self._commit(valid)
             return
-        result = RenewalResult(self._encode_answer(valid, outcome), underlay, dropped)
+        result = RenewalResult(self._encode_answer(valid, outcome), dropped)
         yield from self._answer_renewal(peer, source, result, outcome, now)
         # A withdrawal is not cached. The cache notices that a prefix has a new owner only by the
         # loss of its mapping, and a withdrawn prefix has none.
@@ -295,11 +283,26 @@ class Registrations:
         if outcome is Effect.UNCHANGED and not withdraws and not peer.spec.lisp_key:
             self._renewal_cache.put(state, peer, data, result)
 
-    def _underlay_address(self, peer: Peer, max_age_s: float) -> IPAddress | None:
+    def _proven_endpoints(
+        self, peer: Peer, message: MapRegister, now: float
+    ) -> set[PackedEndpoint]:
+        """Return the endpoints that a peer has proved before or proves now. Raises RefusedError."""
+        if self._cookies is None or peer.spec.lisp_key:  # A signature takes the place of proofs.
+            return set()
         try:
-            return self._tunnels.underlay_address(peer, max_age_s)
-        except DeviceError as error:
-            raise RefusedError("tunnel_unknown", str(error)) from error
+            proofs = nat_probe.decode_proofs(message.authentication.data)
+        except ValueError as error:
+            raise RefusedError("invalid", f"{peer.name}: {error}") from error
+        proven = {
+            (locator.address, locator.port)
+            for mapping in self._follower.tables.mappings_of(peer.number)
+            for locator in mapping.locators
+            if locator.is_proven
+        }
+        for proof in proofs:
+            if self._cookies.verify(proof, peer.control_address, now):
+                proven.add((proof.endpoint.address.packed, proof.endpoint.port))
+        return proven
 
     def _answer_renewal(
         self, peer: Peer, source: Source, result: RenewalResult, outcome: Effect, now: float

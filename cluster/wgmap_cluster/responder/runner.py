@@ -14,10 +14,8 @@ from wgmap.clock import now
 from wgmap.daemon import collector
 from wgmap.daemon.log import Log
 from wgmap.net.udp import SocketAddress, UdpEndpoint
-from wgmap.wg.device import DeviceError
 from wgmap_cluster import watchdog
-from wgmap_cluster.interfaces.endpoints import FRESH_DUMP_S
-from wgmap_cluster.responder.actions import Action, AwaitDump, Requeue, Send
+from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.backlog import Backlog, is_lookup
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.stream.messages import SOCKET_NAME, Link, ToFollower, ToReplica, connect
@@ -35,7 +33,6 @@ SINGLE_SOURCE_SLICE_S = 0.0001
 # cycles are rare here (tasks, a connection), so collecting often keeps little garbage alive.
 GC_INTERVAL_S = 1.0
 GC_MAX_NEW_OBJECTS = 5000
-MAX_DUMP_WAITERS = 4096  # registrations that wait for a dump of the control interface
 _LOG = Log("responder")
 
 
@@ -47,7 +44,6 @@ class Responder:
         self._service = service
         self._udp = UdpEndpoint(udp, self._on_datagram, READS_PER_TURN, after=self._on_batch_read)
         self._backlog = Backlog(service.counters)
-        self._dump_waiters: set[asyncio.Task[None]] = set()
         self._replica_socket = state_dir / SOCKET_NAME
         self._link: Link[ToReplica, ToFollower] | None = None
         self._is_reading = False  # True once the first snapshot has arrived
@@ -181,20 +177,5 @@ class Responder:
             elif isinstance(action, Requeue):
                 self._backlog.add(action.data, action.source, now(), action.deadline)
                 self._schedule_serve()
-            elif isinstance(action, AwaitDump):
-                if len(self._dump_waiters) >= MAX_DUMP_WAITERS:
-                    self._service.counters["shed.look"] += 1
-                    continue
-                task = asyncio.create_task(self._requeue_after_dump(action))
-                self._dump_waiters.add(task)
-                task.add_done_callback(self._dump_waiters.discard)
             elif self._link is None or not self._link.send(action):
                 self._service.counters["feed.dropped"] += 1
-
-    async def _requeue_after_dump(self, action: AwaitDump) -> None:
-        try:
-            await self._service.tunnels.locate(action.peer, action.addresses)
-            self._execute([Requeue(action.data, action.source, now() + FRESH_DUMP_S)])
-        except DeviceError as error:
-            self._service.counters["rejected.tunnel_unknown"] += 1
-            _LOG.warning("cannot tell where a control tunnel comes from", reason=error)

@@ -21,9 +21,9 @@ from wgmap.lisp.codec import (
 )
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
-from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError
+from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.joining import Joining
 from wgmap_cluster.responder.limits import Budget, Settings, packet_count, register_price
@@ -39,6 +39,7 @@ from wgmap_cluster.stream.messages import (
     Lease,
     PeerQuery,
     ProposeResult,
+    Removed,
     ReplicaStatus,
     ResponderNote,
     Returned,
@@ -50,15 +51,16 @@ NOTE_EVERY_S = 1.0  # between two reports of the counters to the replica
 # An agent counts as reachable in the period in which it sent something, and in the next one.
 REACHABLE_PERIOD_S = 30.0
 _REGISTER_HEADER_BYTES = 16  # up to the authentication data (RFC 9301, section 5.6)
-_NO_AUTHENTICATION = bytes(4)  # the header's Key ID, Algorithm ID and length in a control tunnel
+_KEY_AND_ALGORITHM = slice(12, 14)  # the Key ID and the Algorithm ID in that header
+_UNSIGNED = bytes(2)  # their values in a control tunnel
 _LOG = Log("responder.service")
 
 
 class Service:
     """The state and the decisions of one responder."""
 
-    def __init__(self, settings: Settings, rng: random.Random, tunnels: ControlTunnels) -> None:
-        self.tunnels = tunnels
+    def __init__(self, settings: Settings, rng: random.Random, cookies: Cookies | None) -> None:
+        """``cookies`` is None on a server without a control interface, which answers no probes."""
         self.counters: Counter[str] = Counter()
         self.follower = Follower(settings.relay)
         self.budget = Budget(settings)
@@ -68,7 +70,7 @@ class Service:
         self._lookups = Lookups(
             self.follower, self._notifier, self._refreshes, self.counters, self.budget
         )
-        self._registrations = Registrations(self.follower, tunnels, self.counters, self.budget)
+        self._registrations = Registrations(self.follower, cookies, self.counters, self.budget)
         self._joining = Joining(self.follower, self.counters)
         self._join_limit = RateLimiter(*settings.joins)
         self._next_note_at = 0.0
@@ -84,6 +86,9 @@ class Service:
         The sender must be an enrolled peer or an invited host, and within its rate limit. This
         check is cheap and precedes the backlog, so one peer's flood leaves room for the others.
         """
+        if self.follower.is_removed:
+            self.counters["rejected.server_removed"] += 1
+            return False
         peer = self.follower.tables.peer_at(source[0])
         if peer is None:
             is_invited = self.follower.tables.invitation_at(source[0]) is not None
@@ -137,7 +142,7 @@ class Service:
         if message_type in (TYPE_MAP_REQUEST, TYPE_ENCAPSULATED):
             return self._lookups.serve(peer, data, source, now, deadline)
         if message_type == TYPE_MAP_REGISTER:
-            return self._on_map_register(data, source, peer, now, after_dump=deadline is not None)
+            return self._on_map_register(data, source, peer, now)
         if message_type == TYPE_MAP_NOTIFY_ACK:
             return self._on_map_notify_ack(data, peer, now)
         is_lisp = message_type in (TYPE_MAP_REPLY, TYPE_MAP_NOTIFY)
@@ -149,19 +154,18 @@ class Service:
         return reports + self._notifier.outboxes.on_agent_message(peer, token, now)
 
     def _on_map_register(
-        self, data: bytes, source: Source, peer: Peer, now: float, *, after_dump: bool
+        self, data: bytes, source: Source, peer: Peer, now: float
     ) -> Iterator[Action]:
-        if not after_dump:
-            self.counters["registration.received"] += 1
-            # A signed message is from a plain LISP client, whose xTR-ID is not a sync token.
-            has_token = (
-                data[0] & XTR_ID_BIT
-                and data[12:_REGISTER_HEADER_BYTES] == _NO_AUTHENTICATION
-                and len(data) >= _REGISTER_HEADER_BYTES + SYNC_TOKEN_BYTES
-            )
-            token = data[-SYNC_TOKEN_BYTES:] if has_token else b""
-            yield from self._notifier.outboxes.on_agent_message(peer, token, now)
-        yield from self._registrations.serve(peer, data, source, now, after_dump=after_dump)
+        self.counters["registration.received"] += 1
+        # A signed message is from a plain LISP client, whose xTR-ID is not a sync token.
+        has_token = (
+            data[0] & XTR_ID_BIT
+            and data[_KEY_AND_ALGORITHM] == _UNSIGNED
+            and len(data) >= _REGISTER_HEADER_BYTES + SYNC_TOKEN_BYTES
+        )
+        token = data[-SYNC_TOKEN_BYTES:] if has_token else b""
+        yield from self._notifier.outboxes.on_agent_message(peer, token, now)
+        yield from self._registrations.serve(peer, data, source, now)
 
     # -------------------------------------------------------------------------- the replica
 
@@ -189,7 +193,9 @@ class Service:
                 return self._on_frame(message, now)
             case Lease(until):
                 self.follower.lease_until = until
-                return []
+                self.follower.is_removed = False
+            case Removed():
+                self.follower.is_removed = True
             case ProposeResult():
                 return [
                     *self._registrations.on_propose_result(message, now),
@@ -201,7 +207,8 @@ class Service:
             case PeerQuery():
                 return [self._notifier.list_contacts(message, now)]
             case Returned() | ReplicaStatus():
-                return []  # These are meant for the admin process.
+                pass  # These are meant for the admin process.
+        return []
 
     def _on_frame(self, frame: Frame, now: float) -> list[Action]:
         previous_tables = self.follower.tables

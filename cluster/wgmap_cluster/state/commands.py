@@ -47,6 +47,8 @@ MAX_BATCH = 2048  # peers in one Renew or Expire
 
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock
+# The servers' Unix time when a command was proposed (``stream.proposer``); 0 if it is unknown.
+WallTime = Annotated[int, Meta(ge=0, le=2**52)]
 Text = Annotated[str, Meta(max_length=256)]
 
 
@@ -72,7 +74,8 @@ def check(
 
 def check_server(server: Server) -> None:
     """Check the form of a server's addresses and keys; raises ValueError."""
-    addresses = server.underlay, server.mesh_address, server.control_address
+    addresses = [server.underlay, server.mesh_address, server.control_address]
+    addresses += [endpoint.address for endpoint in server.other_endpoints]
     check(addresses, keys=(server.mesh_key, server.control_key))
     if not all(addresses):
         raise ValueError("a server without an address")
@@ -206,6 +209,7 @@ class Expire(Command, frozen=True, tag=7):
 
     clock: Time
     peers: Annotated[tuple[Long, ...], Meta(max_length=MAX_BATCH)] = ()
+    wall_s: WallTime = 0
 
 
 class SetServer(Command, frozen=True, tag=8):
@@ -291,6 +295,7 @@ class Invite(Command, frozen=True, tag=15):
     uses: Annotated[int, Meta(ge=1, lt=1 << 32)]
     replaces: bool
     origin: Origin
+    wall_s: WallTime = 0
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
@@ -305,6 +310,7 @@ class Join(Command, frozen=True, tag=16):
     control_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     host: Name  # its own host name
     origin: Origin
+    wall_s: WallTime = 0
 
 
 class Withdraw(Command, frozen=True, tag=17):

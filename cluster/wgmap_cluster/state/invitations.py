@@ -1,4 +1,9 @@
-"""Rules for invitations, and for the hosts that join with them: their names and addresses."""
+"""Rules for invitations, and for the hosts that join with them: their names and addresses.
+
+An invitation expires by the earlier of two clocks. The replicated clock never goes back, but stops
+without a leader. The wall time in the commands covers such an outage, but may be wrong, so it can
+only shorten an invitation's life.
+"""
 
 from collections.abc import Iterator
 
@@ -54,6 +59,7 @@ def invite(state: State, command: commands.Invite) -> Applied:
         expires=state.cluster.clock + command.valid_s,
         uses=command.uses,
         replaces=existing.number if existing else 0,
+        deadline=command.wall_s + command.valid_s if command.wall_s else 0.0,
     )
     detail = "; ".join((f"{name}, {command.uses} to join", *spec.describe_options()))
     audit_rows = record(state, command.origin, ("invite", command.id, detail))
@@ -81,6 +87,20 @@ def end_reason(state: State, invitation: Invitation) -> tuple[Reason, str] | Non
     if invitation.expires <= state.cluster.clock:
         return Reason.EXPIRED, ""
     return None
+
+
+def expire_overdue(state: State, command: commands.Expire) -> Iterator[Invitation]:
+    """Yield the invitations that are past their deadline, as expired by the replicated clock.
+
+    They thus stay expired if the wall time goes back.
+    """
+    for invitation in state.invitations.values():
+        if invitation.expires > command.clock and _is_overdue(invitation, command.wall_s):
+            yield replace(invitation, expires=command.clock)
+
+
+def _is_overdue(invitation: Invitation, wall_s: int) -> bool:
+    return 0 < invitation.deadline <= wall_s
 
 
 def delete_old(state: State, clock: float) -> Iterator[Tombstone]:
@@ -117,6 +137,8 @@ def join(state: State, command: commands.Join) -> Applied:
         return Applied(subjects=0)
     if refusal := end_reason(state, invitation):
         raise RefusedError(*refusal)
+    if _is_overdue(invitation, command.wall_s):  # After an outage, a join may precede any Expire.
+        raise RefusedError(Reason.EXPIRED)
     if invitation.replaces:
         peer = state.peers[invitation.replaces]  # By now another peer may have its former name.
         name = peer.name

@@ -23,7 +23,7 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
     """The values that an operator sets for a peer. A new field comes last and has a default."""
 
     prefixes: Prefixes = ()  # in the overlay; the peer may register these, and prefixes inside them
-    allowed_endpoints: Prefixes = ()  # in the underlay, besides the source of its control tunnel
+    allowed_endpoints: Prefixes = ()  # in the underlay, besides the endpoints that it proves
     lisp_key: Annotated[bytes, Meta(max_length=128)] = b""  # the secret of a plain LISP client
     lisp_auth: Annotated[int, Meta(ge=0, le=255)] = 0  # an AuthAlgorithm
     limit: Annotated[int, Meta(ge=0, le=MAX_PREFIXES)] = 0  # 0 means MAX_PREFIXES

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
-from wgmap_cluster.state.invitations import delete_old
+from wgmap_cluster.state.invitations import delete_old, expire_overdue
 from wgmap_cluster.state.peers import withdraw
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Registration, Row, next_version
@@ -121,11 +121,11 @@ def renew(state: State, command: commands.Renew) -> Applied:
 
 
 def expire(state: State, command: commands.Expire) -> Applied:
-    """Advance the clock, and remove old invitations and the mappings of expired peers.
+    """Advance the clock, end or remove invitations, and remove the mappings of expired peers.
 
     A listed peer that has renewed its registration in the meantime keeps its mappings.
     """
-    rows: list[Row] = list(delete_old(state, command.clock))
+    rows: list[Row] = [*delete_old(state, command.clock), *expire_overdue(state, command)]
     for number in dict.fromkeys(command.peers):
         last = state.registrations.get(number)
         if last is not None and last.ttl_minutes and expires_at(last) <= command.clock:

@@ -24,6 +24,7 @@ Name = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z")]
 Key = Annotated[bytes, Meta(max_length=32)]  # of WireGuard; b"": none
 Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
 MAX_LOCATORS = 8  # of a mapping
+MAX_OTHER_ENDPOINTS = 3  # of a server; the format pins it, whatever ``wgmap.addresses`` allows
 # Map-Versions: 12 bits, 1 to 4095, in the circular order of RFC 9302, section 6.
 NO_VERSION = 0  # the null Map-Version, which means "unknown"
 HIGHEST_VERSION = 4095
@@ -56,8 +57,18 @@ class Cluster(Base, frozen=True, tag=0):
     key = property(lambda _: 0)
 
 
+class ServerEndpoint(Struct, frozen=True, gc=False, array_like=True):
+    """An address and a UDP port at which agents reach a map server's control interface."""
+
+    address: Address
+    port: Port
+
+
 class Server(Base, frozen=True, tag=1):
-    """A map server. ``underlay`` is the outer address at which its two WireGuard ports listen."""
+    """A map server. ``underlay`` is the outer address at which its two WireGuard ports listen.
+
+    Agents may also reach it at ``other_endpoints``, for example in the other address family.
+    """
 
     name: Name
     mesh_key: Key
@@ -67,6 +78,9 @@ class Server(Base, frozen=True, tag=1):
     mesh_port: Port
     mesh_address: Address
     control_address: Address
+    other_endpoints: Annotated[
+        tuple[ServerEndpoint, ...], Meta(max_length=MAX_OTHER_ENDPOINTS)
+    ] = ()
 
     key = property(attrgetter("name"))
 
@@ -105,7 +119,8 @@ class Locator(Struct, frozen=True, gc=False, array_like=True):
     port: Port
     priority: Octet
     weight: Octet
-    private_address: Address = b""
+    private_address: Address = b""  # behind a NAT; all zeros if it is not disclosed
+    is_proven: bool = False  # the peer has shown that it receives there
 
 
 class Mapping(Base, frozen=True, tag=4):
@@ -180,6 +195,7 @@ class Invitation(Base, frozen=True, tag=9):
     replaces: Word  # number of the peer whose name and prefixes the host takes over; 0: none
     joined: Word = 0
     last: str = ""  # the peer that joined last
+    deadline: float = 0.0  # Unix time at which it expires at the latest; 0: none
 
     key = property(attrgetter("id"))
 

@@ -63,6 +63,10 @@ class Lease(Message, frozen=True, tag=3):
     until: float
 
 
+class Removed(Message, frozen=True, tag=15):
+    """Replica: this server was removed, so the responder must be silent until the next lease."""
+
+
 class Propose(Message, frozen=True, tag=4):
     """Responder: a request to commit a command."""
 
@@ -182,7 +186,7 @@ CALLS: dict[str, tuple[Any, Any]] = {
     "ask": (tuple[str, bytes, float], bytes | None),
 }
 ToFollower: TypeAlias = (
-    Frame | Lease | ProposeResult | BarrierDone | PeerQuery | Returned | ReplicaStatus
+    Frame | Lease | Removed | ProposeResult | BarrierDone | PeerQuery | Returned | ReplicaStatus
 )
 ToReplica: TypeAlias = Attach | Propose | Cloned | Barrier | ResponderNote | ContactsReply | Call
 TO_REPLICA = msgspec.msgpack.Decoder(tuple[ToReplica, ...])

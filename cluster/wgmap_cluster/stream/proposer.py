@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
+from statistics import median_high
 from typing import Self
 
 import msgspec
@@ -18,7 +19,16 @@ from wgmap import __version__
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_cluster.log.interface import Member, MemberStatus, OperatorsLog, Outcome, Proposal
-from wgmap_cluster.state.commands import VERSION, Command, Origin, encode, version_of
+from wgmap_cluster.state.commands import (
+    VERSION,
+    Command,
+    Expire,
+    Invite,
+    Join,
+    Origin,
+    encode,
+    version_of,
+)
 
 RETRY_DEADLINE_S = 1.5  # for all attempts at one command together
 MAX_ATTEMPTS = 3
@@ -45,7 +55,8 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     reads: int = VERSION  # the newest version of commands that it supports
     release: str = __version__  # of the running process
     free_bytes: int | None = None  # on the file system of its state directory
-    wall_s: int | None = None  # its Unix time, used only to warn operators of clock skew
+    wall_s: int | None = None  # its Unix time, for invitations and to warn of clock skew
+    fsync_s: float | None = None  # LogStatus.fsync_s, rounded so that notes seldom change
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""
@@ -86,12 +97,21 @@ class Proposer:
         Raises UpgradeRequiredError, or CommandError if the command is too large for the log. In
         both cases nothing was proposed.
         """
+        if isinstance(command, Expire | Invite | Join):
+            command = msgspec.structs.replace(command, wall_s=self._wall_s())
         version = version_of(command)
         if version > 1:
             require_version_support(
                 version, self.name, self._log.members(), self._log.status().others
             )
         return await self._log.propose(encode(command), deadline_s)
+
+    def _wall_s(self) -> int:
+        """Return the median Unix time of the connected servers, which outvotes a wrong clock."""
+        others = self._log.status().others.values()
+        notes = (ServerNote.decode(other.note) for other in others if other.connected)
+        clocks = [note.wall_s for note in notes if note and note.wall_s is not None]
+        return median_high([int(datetime.now(UTC).timestamp()), *clocks])
 
     async def propose_with_retry(self, command: Command) -> Proposal:
         """Propose an idempotent command, and retry if it fails, as it does when the leader dies.

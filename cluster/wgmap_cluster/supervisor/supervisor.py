@@ -1,11 +1,13 @@
 """The commands ``wgmap-server run`` and ``wgmap-server reload``.
 
 ``run`` opens the sockets and supervises the three child processes. ``reload`` sends SIGHUP to a
-running supervisor, which restarts its children and writes the result to the state directory.
+running supervisor, which restarts its children if their files have changed, and writes the result
+to the state directory.
 """
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import os
 import signal
@@ -36,7 +38,9 @@ from wgmap_cluster.supervisor.sockets import (
 )
 
 PIDS_FILE = "pids.json"  # in the state directory
-RELOAD_RESULT_FILE = "reload.txt"  # in the state directory; an error message, or empty on success
+RELOAD_RESULT_FILE = "reload.txt"  # in the state directory; an error message, or one of these:
+RELOADED = "reloaded"
+UNCHANGED = "unchanged"
 RELOAD_TIMEOUT_S = 60.0
 SETTINGS_THAT_NEED_RESTART = ("server.name", "server.state_dir", "control", "mesh")
 _LOG = Log("supervisor")
@@ -89,6 +93,7 @@ class Supervisor:
         """Prepare children that read the file at ``path``. The responder inherits ``sockets``."""
         self._path = path
         self._config = config
+        self._digests = _file_digests(path, config)  # of the files that the children have read
         self._state_dir = config.server.state_dir
         arguments = ["--config", str(path)]
         descriptors = [sock.fileno() for sock in sockets]
@@ -144,36 +149,54 @@ class Supervisor:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, requested.set)
         while True:
             await requested.wait()
-            requested.clear()
-            failure = await self._reload()
-            # After another signal the file may have changed again, so all callers get the result
-            # of the next reload.
-            if not requested.is_set():
-                state_dir.write(self._state_dir / RELOAD_RESULT_FILE, failure, durable=False)
+            results = []
+            # After another signal the file may have changed again, so all callers wait for the
+            # next reload.
+            while requested.is_set():
+                requested.clear()
+                results.append(await self._reload())
+            result = results[-1]
+            if result == UNCHANGED and RELOADED in results:
+                result = RELOADED
+            state_dir.write(self._state_dir / RELOAD_RESULT_FILE, result, durable=False)
 
     async def _reload(self) -> str:
-        """Restart the children one by one. Returns an error message, or "" on success.
+        """Restart the children one by one. Returns RELOADED, UNCHANGED or an error message.
 
         Datagrams wait in the socket while the responder restarts, and the responder answers while
         the replica restarts. An invalid configuration changes nothing.
         """
-        failure = ""
         try:
-            check_reload(self._path, self._config)
+            digests = _file_digests(self._path, check_reload(self._path, self._config))
+            if digests == self._digests:
+                _LOG.info("nothing to reload")
+                return UNCHANGED
+            self._digests = []  # After a timeout, the children may have read different files.
             async with asyncio.timeout(RELOAD_TIMEOUT_S):
                 await self._responder.restart()
                 await self._replica.stop()
                 # The admin process is ready only once it has the new replica's state.
                 await self._admin.restart()
-            _LOG.info("reloaded")
         except (WgmapError, TimeoutError) as error:
             failure = str(error) or "the new processes are not ready in time: see the server's log"
             _LOG.error("reload failed", reason=failure)
-        return failure
+            return failure
+        self._digests = digests
+        _LOG.info("reloaded")
+        return RELOADED
 
 
-def check_reload(path: Path, running: ServerConfig) -> None:
-    """Raise ConfigError if the configuration at ``path`` is invalid or requires a restart."""
+def _file_digests(path: Path, config: ServerConfig) -> list[bytes]:
+    """Hash the files that the children read only at their start. Unreadable files are left out."""
+    digests = []
+    for file in filter(None, (path, config.admin.certificate, config.admin.key)):
+        with contextlib.suppress(OSError):  # The child that needs the file reports this.
+            digests.append(hashlib.sha256(file.read_bytes()).digest())
+    return digests
+
+
+def check_reload(path: Path, running: ServerConfig) -> ServerConfig:
+    """Load the file at ``path``. Raises ConfigError if it is invalid or requires a restart."""
     new = load(path, ServerConfig)
     changed = [
         name
@@ -188,11 +211,13 @@ def check_reload(path: Path, running: ServerConfig) -> None:
     if new.admin.tokens is not None:
         new.admin.tls()
         TokenFile(new.admin.tokens)
+    return new
 
 
-def reload(path: Path) -> None:
+def reload(path: Path) -> bool:
     """Make the running server reload the configuration at ``path``, and wait for the result.
 
+    Returns False if the file, the certificate and its key are unchanged, so nothing was restarted.
     Raises ConfigError if the configuration is invalid or requires a restart, and WgmapError if no
     server runs or the reload times out.
     """
@@ -211,5 +236,7 @@ def reload(path: Path) -> None:
         if time.monotonic() > deadline:
             raise WgmapError(f"not reloaded within {RELOAD_TIMEOUT_S:.0f} s: see the server's log")
         time.sleep(0.05)
-    if failure := result_file.read_text():
-        raise ConfigError(failure)
+    result = result_file.read_text()
+    if result not in (RELOADED, UNCHANGED):
+        raise ConfigError(result)
+    return result == RELOADED

@@ -8,13 +8,18 @@ from wgmap.cli.output import bad, bold, good, warn
 MAX_OTHER_PROBLEMS = 3  # More would push the rest of the status off the screen.
 
 
-def format_health(state: str, summary: str, problems: Sequence[Mapping[str, Any]]) -> str:
+def format_health(
+    state: str, summary: str, problems: Sequence[Mapping[str, Any]], subject: str = ""
+) -> str:
     """Format the state and the next step on one line, and further problems below it.
 
     Each problem has the keys ``what`` and ``fix``. ``summary`` already describes the first problem.
+    With a ``subject`` the line begins "SUBJECT is STATE".
     """
     colour = {"healthy": good, "degraded": warn}.get(state, bad)
     headline = colour(f"{state}: {summary}")
+    if subject:
+        headline = f"{bold(subject)} is {headline}"
     if not problems:
         return headline
     first, *others = problems

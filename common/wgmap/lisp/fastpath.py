@@ -6,6 +6,7 @@ Any other record, even one that differs in a reserved bit, is left to ``records.
 property test checks that both decoders agree.
 """
 
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from struct import Struct
 
@@ -19,6 +20,7 @@ from wgmap.lisp.records import (
     AUTHORITATIVE,
     KEY_REVOKED,
     LOCAL,
+    NO_EXTENSION,
     PROBED,
     REACHABLE,
     TYPE_AFI_LIST,
@@ -37,7 +39,9 @@ _INSTANCE = Struct("!6sIH")  # an LCAF 2 after its AFI: header, instance, inner 
 _INSTANCE_HEAD = {AFI_IPV4: bytes((0, 0, 2, 0, 0, 10)), AFI_IPV6: bytes((0, 0, 2, 0, 0, 22))}
 _IPV4_ADDRESS = Struct("!I")
 _IPV6_ADDRESS = Struct("!16s")
-_LOCATOR_AFI_OFFSET = 26  # in a locator; the AFI of its address determines its layout
+_LOCATOR_LENGTH_OFFSET = 12  # of the outer LCAF's Length, which determines a locator's layout
+_LOCATOR_HEADER_BYTES = 14  # up to the end of that field
+_MAX_CACHED_LOCATORS = 16  # enough for one peer
 _ACTIONS = {int(action): action for action in Action}
 
 
@@ -71,9 +75,10 @@ def _fixed_parts(size: int) -> tuple[bytes, bytes]:
     return before_port, before_key_flags
 
 
+# By the size of a locator: its AFI, its layout and its constant bytes.
 _LOCATORS = {
-    AFI_IPV4: (_locator_layout(4), *_fixed_parts(4)),
-    AFI_IPV6: (_locator_layout(16), *_fixed_parts(16)),
+    _locator_layout(size).size: (afi, _locator_layout(size), *_fixed_parts(size))
+    for afi, size in ((AFI_IPV4, 4), (AFI_IPV6, 16))
 }
 
 
@@ -99,13 +104,20 @@ def _read(reader: Reader) -> Record | None:
     while len(locators) < count and (locator := _read_locator(reader)):
         locators.append(locator)
     unread = count - len(locators)
-    # The extension that carries the peer ID counts as the last locator.
-    peer_id = read_extension(reader) if unread == 1 else 0
-    if peer_id is None or unread > 1:
+    # The extension that carries the peer's ID and name counts as the last locator.
+    extension = read_extension(reader) if unread == 1 else NO_EXTENSION
+    if extension is None or unread > 1:
         return None
-    authoritative = bool(action_byte & AUTHORITATIVE)
+    peer_id, peer_name = extension
     return Record(
-        eid, tuple(locators), ttl, action, authoritative, version & VERSION_MASK, peer_id=peer_id
+        eid,
+        tuple(locators),
+        ttl,
+        action,
+        bool(action_byte & AUTHORITATIVE),
+        version & VERSION_MASK,
+        peer_id=peer_id,
+        peer_name=peer_name,
     )
 
 
@@ -129,25 +141,31 @@ def _read_prefix(reader: Reader, afi: int, length: int) -> IPNetwork | None:
 
 
 def _read_locator(reader: Reader) -> Locator | None:
-    afi = reader.ahead(_LOCATOR_AFI_OFFSET, 2)
-    if afi not in _LOCATORS:
+    size = _LOCATOR_HEADER_BYTES + reader.ahead(_LOCATOR_LENGTH_OFFSET, 2)
+    if size not in _LOCATORS or size > reader.left:
         return None
-    layout, expected_head, expected_middle = _LOCATORS[afi]
-    start = reader.offset
-    fields = reader.unpack(layout)
-    if fields is None:
-        return None
-    priority, weight, m_priority, m_weight, flags, head, port, _, address = fields[:9]
+    locator = _decode_locator(reader.take(size))
+    if locator is None:
+        reader.offset -= size
+    return locator
+
+
+@lru_cache(_MAX_CACHED_LOCATORS)
+def _decode_locator(data: bytes) -> Locator | None:
+    """Decode a locator. It is cached because each record of a peer repeats the same locators."""
+    expected_afi, layout, expected_head, expected_middle = _LOCATORS[len(data)]
+    fields = layout.unpack(data)
+    priority, weight, m_priority, m_weight, flags, head, port, afi, address = fields[:9]
     middle, key_flags, key_length, key, key_afi, key_address = fields[9:]
     if (
         head != expected_head
         or middle != expected_middle
         or key_length != KEY_BYTES
+        or afi != expected_afi
         or key_afi != afi
         or key_address != address
         or not port
     ):
-        reader.offset = start
         return None
     return Locator(
         _address(address),

@@ -89,6 +89,7 @@ class Record:
     early: bool = True  # False: its virtual network has early packets switched off
     peer_id: int = 0  # 64 bits, chosen by the map servers; 0: none
     partial: bool = False  # its peer has further prefixes that did not fit into the message
+    peer_name: str = ""  # only in the first record of a peer; for people, never an identity
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ addresses. This module interprets such a tree as an EID or a locator. An encoded
 self-contained, so a server can encode it once and append it to headers from ``codec``.
 """
 
+import re
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from struct import Struct
@@ -408,34 +409,75 @@ def encode_locator(locator: Locator) -> bytes:
 # |            Length             |     Rsvd3     |   OUI ...     |
 # |            ... OUI            |        Peer ID, 64 bits ...   |
 # +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
+# |     Type      |         Value length          |   Value ...   |  attributes, by rising type
+# +-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+-+
 _EXTENSION_HEAD = bytes((255, 0, 255, 0, 0, 0)) + _write_lcaf(TYPE_VENDOR_SPECIFIC, b"")[:-2]
 _VENDOR = b"\0\x02wg"  # Rsvd3, and an OUI from the locally administered range
 _EXTENSION = Struct(f"!{len(_EXTENSION_HEAD)}sH{len(_VENDOR)}sQ")
-_EXTENSION_LENGTH = len(_VENDOR) + 8
+_EXTENSION_LENGTH = len(_VENDOR) + 8  # without attributes
+_ATTRIBUTE = Struct("!BH")
+ATTRIBUTE_NAME = 1
+NO_EXTENSION = (0, "")  # the peer ID and name of a record without the extension
+# The rule of enrolment. Names are printed on terminals, so no other character may pass.
+_PEER_NAME = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 
 
-def read_extension(reader: Reader) -> int | None:
-    """Read wgmap's extension of a record, and return its peer ID.
+def read_extension(reader: Reader) -> tuple[int, str] | None:
+    """Read wgmap's extension of a record, and return the peer's ID and name ("" if it has none).
 
-    Returns None, and reads nothing, if the next locator is an ordinary one. Bytes after the peer
-    ID are reserved for later versions and skipped.
+    Returns None, and reads nothing, if the next locator is not a valid extension.
     """
     start = reader.offset
     fields = reader.unpack(_EXTENSION)
     if fields is not None:
         head, length, vendor, peer_id = fields
-        unknown = length - _EXTENSION_LENGTH
-        if head == _EXTENSION_HEAD and vendor == _VENDOR and 0 <= unknown <= reader.left:
-            reader.take(unknown)
-            return int(peer_id)
+        attribute_bytes = length - _EXTENSION_LENGTH
+        if head == _EXTENSION_HEAD and vendor == _VENDOR and 0 <= attribute_bytes <= reader.left:
+            name = _read_attributes(reader.take(attribute_bytes))
+            if name is not None:
+                return peer_id, name
     reader.offset = start
     return None
 
 
-def encode_extension(peer_id: int) -> bytes:
-    """Encode wgmap's extension, which counts as a record's last locator. Raises ValueError."""
-    peer_id = wire.bits(peer_id, 64, "peer ID")
-    return _EXTENSION.pack(_EXTENSION_HEAD, _EXTENSION_LENGTH, _VENDOR, peer_id)
+def _read_attributes(data: bytes) -> str | None:
+    """Return the peer's name or "", or None if the attributes are malformed.
+
+    Unknown types belong to later versions and are skipped. Types must rise, which limits the work.
+    """
+    name = ""
+    offset = 0
+    previous_kind = 0
+    while offset + _ATTRIBUTE.size <= len(data):
+        kind, length = _ATTRIBUTE.unpack_from(data, offset)
+        start = offset + _ATTRIBUTE.size
+        offset = start + length
+        if kind <= previous_kind:
+            return None
+        previous_kind = kind
+        if kind == ATTRIBUTE_NAME:
+            if not _PEER_NAME.fullmatch(data, start, offset):
+                return None
+            name = data[start:offset].decode()
+    return name if offset == len(data) else None
+
+
+def encode_extension(peer_id: int, peer_name: str = "") -> bytes:
+    """Encode wgmap's extension, which counts as a record's last locator.
+
+    The values are not checked, because the responder takes them from validated rows.
+    """
+    name = peer_name.encode()
+    attributes = _ATTRIBUTE.pack(ATTRIBUTE_NAME, len(name)) + name if name else b""
+    length = _EXTENSION_LENGTH + len(attributes)
+    return _EXTENSION.pack(_EXTENSION_HEAD, length, _VENDOR, peer_id) + attributes
+
+
+def _encode_checked_extension(record: Record) -> bytes:
+    if record.peer_name and not _PEER_NAME.fullmatch(record.peer_name.encode()):
+        msg = f"peer name: {record.peer_name!r} is not a valid name"
+        raise ValueError(msg)
+    return encode_extension(wire.bits(record.peer_id, 64, "peer ID"), record.peer_name)
 
 
 # --------------------------------------------------------------------------------------- records
@@ -467,9 +509,10 @@ def read_record(reader: Reader) -> Record:
         raise reader.error(f"ACT {action_byte >> ACTION_SHIFT}", start + 6)
     eid = read_prefix(reader, length)
     locators = [_read_locator(reader) for _ in range(count - 1)]
-    peer_id = read_extension(reader) if count else 0
-    if peer_id is None:
+    extension = read_extension(reader) if count else NO_EXTENSION
+    if extension is None:
         locators.append(_read_locator(reader))
+    peer_id, peer_name = extension or NO_EXTENSION
     return Record(
         eid,
         tuple(locators),
@@ -478,8 +521,9 @@ def read_record(reader: Reader) -> Record:
         authoritative=bool(action_byte & AUTHORITATIVE),
         version=version,
         early=not reserved & NOT_EARLY,
-        peer_id=peer_id or 0,
+        peer_id=peer_id,
         partial=bool(reserved & PARTIAL),
+        peer_name=peer_name,
     )
 
 
@@ -489,8 +533,8 @@ def encode_record(record: Record) -> bytes:
     action_byte |= AUTHORITATIVE * record.authoritative
     flags = NOT_EARLY * (not record.early) | PARTIAL * record.partial
     locators = tuple(map(encode_locator, record.locators))
-    if record.peer_id:
-        locators += (encode_extension(record.peer_id),)
+    if record.peer_id or record.peer_name:
+        locators += (_encode_checked_extension(record),)
     count = count_of(locators, "locators of a record")
     head = (
         wire.unsigned(record.ttl_minutes, 4, "TTL"),

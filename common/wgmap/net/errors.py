@@ -2,6 +2,8 @@
 
 import errno
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from wgmap.errors import WgmapError
 
@@ -13,3 +15,12 @@ class NetworkError(WgmapError):
         self.errno = code
         name = errno.errorcode.get(code, str(code))
         super().__init__(f"{operation}: {os.strerror(code)} ({name})")
+
+
+@contextmanager
+def named_errors(operation: str) -> Iterator[None]:
+    """Turn an OSError, which says only why a call failed, into a NetworkError that names it."""
+    try:
+        yield
+    except OSError as error:
+        raise NetworkError(operation, error.errno or errno.EIO) from error

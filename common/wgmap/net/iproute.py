@@ -1,7 +1,4 @@
-"""Asynchronous access to the links, addresses and routes of a network namespace, with pyroute2.
-
-Servers and ``wgmap-agent join`` use this. The agent's daemon uses ``rtnetlink``, which is faster.
-"""
+"""The links, addresses, routes, rules and redirects of a network namespace, with pyroute2."""
 
 import asyncio
 import errno
@@ -18,43 +15,58 @@ from collections.abc import (
     Iterator,
 )
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Self
 
 from pyroute2 import AsyncIPRoute
+from pyroute2.netlink import rtnl
 from pyroute2.netlink.exceptions import NetlinkDumpInterrupted, NetlinkError
 from pyroute2.netlink.nlsocket import NetlinkRequest
-from pyroute2.netlink.rtnl.fibmsg import FR_ACT_BLACKHOLE
+from pyroute2.netlink.rtnl import ifaddrmsg
+from pyroute2.netlink.rtnl.ifinfmsg import IFF_RUNNING, IFF_UP
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
-from wgmap.net import netlink, sysctl
-from wgmap.net import rtnetlink as rtnl
+from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.net import netlink, sysctl, tc
 from wgmap.net.errors import NetworkError
-from wgmap.net.routes import MAIN_TABLE, IPInterface, Route
-from wgmap.net.rtnetlink import IPV6_DEFAULT_METRIC, PROTOCOL, SCOPE_LINK, SCOPE_UNIVERSE
+from wgmap.net.routes import (
+    MAIN_TABLE,
+    PROTOCOL,
+    SCOPE_LINK,
+    SCOPE_UNIVERSE,
+    Action,
+    Address,
+    IPInterface,
+    Link,
+    Redirect,
+    Route,
+    Rule,
+)
+from wgmap.net.udp import FAMILIES
 
 DUMP_RETRY_DELAYS_S = (0.01, 0.03, 0.1, 0.3)
 RULE_PRIORITY = 4342
+_IPV6_DEFAULT_METRIC = 1024
 _SIOCGIFINDEX = 0x8933
 _IFREQ = struct.Struct("=16si20x")  # name, index
-_FAMILIES = (socket.AF_INET, socket.AF_INET6)
 _ALREADY_GONE = {errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENETDOWN}
+_NOT_PREFERRED = ifaddrmsg.IFA_F_DADFAILED | ifaddrmsg.IFA_F_DEPRECATED | ifaddrmsg.IFA_F_TENTATIVE
+_ALL_BITS = 0xFFFFFFFF  # as a mask; as the value of an attribute it means "not set"
+_ROUTE_PROTOCOL_OFFSET = 5  # in struct rtmsg
+_ADDRESS_EVENTS = rtnl.RTMGRP_IPV4_IFADDR | rtnl.RTMGRP_IPV6_IFADDR
+_ROUTE_EVENTS = rtnl.RTMGRP_IPV4_ROUTE | rtnl.RTMGRP_IPV6_ROUTE
+_RULE_EVENTS = rtnl.RTMGRP_IPV4_RULE | rtnl.RTMGRP_IPV6_RULE
 
 
-@dataclass(frozen=True, slots=True)
-class AddressState:
-    """An address of an interface; ``flags`` and ``scope`` as in ifaddrmsg (rtnetlink(7))."""
+def route_protocol(event: netlink.Frame) -> int | None:
+    """Return the protocol of the route that an event is about; None for all other events.
 
-    interface: str
-    address: IPInterface
-    scope: int
-    flags: int
-
-    @property
-    def usable(self) -> bool:
-        """Whether new connections may use it: global, and not tentative, failed or deprecated."""
-        return self.scope == SCOPE_UNIVERSE and not self.flags & rtnl.UNUSABLE_ADDRESS
+    The event is not decoded, because a routing daemon can cause thousands a second.
+    """
+    is_route = event.kind in {rtnl.RTM_NEWROUTE, rtnl.RTM_DELROUTE}
+    if is_route and len(event.body) > _ROUTE_PROTOCOL_OFFSET:
+        return event.body[_ROUTE_PROTOCOL_OFFSET]
+    return None
 
 
 class ChangeListener:
@@ -64,13 +76,15 @@ class ChangeListener:
     therefore misses no change.
     """
 
-    def __init__(self, *, include_rules: bool = False) -> None:
+    def __init__(self, *, include_rules: bool = False, include_filters: bool = False) -> None:
         """Listen in the network namespace of the calling thread. Raises NetworkError."""
-        groups = rtnl.LINK_EVENTS | rtnl.ADDRESS_EVENTS | rtnl.ROUTE_EVENTS
+        groups = rtnl.RTMGRP_LINK | _ADDRESS_EVENTS | _ROUTE_EVENTS
         if include_rules:
-            groups |= rtnl.RULE_EVENTS
+            groups |= _RULE_EVENTS
+        if include_filters:
+            groups |= rtnl.RTMGRP_TC
         with _network_errors("listening to changes"):
-            self._socket = netlink.listen(socket.NETLINK_ROUTE, groups)
+            self.socket = netlink.listen(socket.NETLINK_ROUTE, groups)
 
     def __enter__(self) -> Self:
         return self
@@ -80,16 +94,16 @@ class ChangeListener:
 
     def close(self) -> None:
         """Stop listening."""
-        self._socket.close()
+        self.socket.close()
 
     async def wait(self) -> None:
         """Return after the next change, or when events were lost. Raises NetworkError."""
         loop = asyncio.get_running_loop()
         with _network_errors("listening to changes", {errno.ENOBUFS, errno.EPROTO}):
             while True:
-                datagram = await loop.sock_recv(self._socket, netlink.RECEIVE_BYTES)
+                datagram = await loop.sock_recv(self.socket, netlink.RECEIVE_BYTES)
                 events = netlink.parse_frames(datagram)
-                if any(rtnl.route_protocol(event) != PROTOCOL for event in events):
+                if any(route_protocol(event) != PROTOCOL for event in events):
                     return
 
 
@@ -101,6 +115,7 @@ class Network:
 
     def __init__(self) -> None:
         self._netlink = AsyncIPRoute(strict_check=True)
+        self._netlink.register_policy(rtnl.RTM_NEWTFILTER, tc.FilterMessage)
         self._dump_lock = asyncio.Lock()
 
     async def __aenter__(self) -> Self:
@@ -112,6 +127,12 @@ class Network:
     async def __aexit__(self, *_: object) -> None:
         self._netlink.close()
         self._inet.close()
+
+    @property
+    def port(self) -> int:
+        """The netlink port in the events that our own requests cause."""
+        port: int = self._netlink.getsockname()[0]
+        return port
 
     def changes(self) -> ChangeListener:
         """Start listening for changes."""
@@ -135,6 +156,14 @@ class Network:
                 await asyncio.sleep(delay_s)
             return [message async for message in await start()]
 
+    async def _request(self, message: Any, kind: int, mode: str) -> AsyncIterator[Any]:
+        """Send a message for which pyroute2 has no method. ``mode`` is its name for the flags."""
+        flags = NetlinkRequest.flags[mode]
+        request = NetlinkRequest(self._netlink, message, msg_type=kind, msg_flags=flags)
+        await request.send()
+        replies: AsyncIterator[Any] = request.response()
+        return replies
+
     # Links
 
     def index(self, interface: str) -> int:
@@ -148,12 +177,78 @@ class Network:
         index: int = _IFREQ.unpack(reply)[1]
         return index
 
-    async def up(self, interface: str, mtu: int | None = None) -> None:
-        """Bring a link up, and set its MTU if one is given."""
-        options = {} if mtu is None else {"mtu": mtu}
+    async def link(self, index: int) -> Link:
+        """Return the interface with an index (ENODEV if there is none)."""
+        with _network_errors(f"interface number {index}"):
+            [message] = await self._netlink.link("get", index=index)
+        return Link(
+            index,
+            name=message.get_attr("IFLA_IFNAME"),
+            mtu=message.get_attr("IFLA_MTU"),
+            is_up=bool(message["flags"] & IFF_UP),
+            has_carrier=bool(message["flags"] & IFF_RUNNING),
+        )
+
+    async def add_link(self, interface: str, kind: str) -> None:
+        """Create an interface of a kind, unless the name is taken."""
+        with _network_errors(f"create {interface}", {errno.EEXIST}):
+            await self._netlink.link("add", ifname=interface, kind=kind)
+
+    async def delete_link(self, interface: str) -> None:
+        """Delete an interface if it exists."""
+        with _network_errors(f"delete {interface}", {errno.ENODEV}):
+            await self._netlink.link("del", index=self.index(interface))
+
+    async def up(self, interface: str, mtu: int | None = None, queue: int | None = None) -> None:
+        """Bring a link up. Set its MTU, and the length of its queue in packets, if given."""
+        options = {name: value for name, value in (("mtu", mtu), ("txqlen", queue)) if value}
         with _network_errors(f"{interface} up"):
             index = self.index(interface)
             await self._netlink.link("set", index=index, state="up", **options)
+
+    # Redirects
+
+    async def set_redirect(self, redirect: Redirect) -> None:
+        """Create or replace our filter on an interface. An error names missing kernel modules."""
+        index = self.index(redirect.interface)
+        message = tc.definition(redirect, index, self.index(redirect.target))
+        with _network_errors("tc qdisc, which needs the kernel module sch_ingress", {errno.EEXIST}):
+            await self._netlink.tc("add", "clsact", index)
+        with _network_errors("tc filter, which needs the kernel modules cls_bpf and act_mirred"):
+            async for _ in await self._request(message, rtnl.RTM_NEWTFILTER, "replace"):
+                pass
+
+    async def has_redirect(self, redirect: Redirect) -> bool:
+        """Return whether a redirect is in place. It is not after its target was recreated."""
+        index = self.index(redirect.interface)
+        target_index = self.index(redirect.target)
+
+        def start() -> Awaitable[AsyncIterator[Any]]:
+            return self._request(tc.selector(redirect, index), rtnl.RTM_GETTFILTER, "dump")
+
+        with _network_errors(f"list tc filters of {redirect.interface}"):
+            messages = await self._dump(start)
+        return any(tc.matches(message, redirect, target_index) for message in messages)
+
+    # Rules
+
+    async def rules(self) -> list[Rule]:
+        """Return the policy rules of all programs, without selectors that ``Rule`` lacks."""
+        messages = []
+        with _network_errors("list rules"):
+            for family in FAMILIES.values():
+                messages += await self._dump(partial(self._netlink.rule, "dump", family=family))
+        return [_parse_rule(message) for message in messages]
+
+    async def add_rule(self, rule: Rule) -> None:
+        """Add a policy rule unless it exists."""
+        with _network_errors(f"add rule {rule.priority}", {errno.EEXIST}):
+            await self._netlink.rule("add", **_rule_fields(rule))
+
+    async def delete_rule(self, rule: Rule) -> None:
+        """Delete a policy rule if it exists."""
+        with _network_errors(f"delete rule {rule.priority}", {errno.ENOENT}):
+            await self._netlink.rule("del", **_rule_fields(rule))
 
     async def forbid_forwarding(self, interface: str) -> None:
         """Drop packets that arrive on an interface and are not for this machine. Idempotent.
@@ -162,18 +257,14 @@ class Network:
         forwarding. Rules refer to an interface by name and outlive it, so our rules for interfaces
         that no longer exist are removed here.
         """
-        await self._remove_stale_rules()
-        for family in _FAMILIES:
-            with _network_errors(f"rule for {interface}", {errno.EEXIST}):
-                await self._netlink.rule("add", **_blackhole_rule(interface, family))
-
-    async def _remove_stale_rules(self) -> None:
-        for message in await self._dump_rules():
-            name = message.get_attr("FRA_IIFNAME")
-            is_ours = message.get_attr("FRA_PROTOCOL") == PROTOCOL
-            if is_ours and message["action"] == FR_ACT_BLACKHOLE and not self._exists(name):
-                with _network_errors(f"rule for {name}", {errno.ENOENT}):
-                    await self._netlink.rule("del", **_blackhole_rule(name, message["family"]))
+        for rule in await self.rules():
+            is_ours = rule.protocol == PROTOCOL and rule.action == Action.BLACKHOLE
+            if is_ours and not self._exists(rule.input_interface or ""):
+                await self.delete_rule(rule)
+        # Local addresses stay reachable, because the rule that looks them up has priority 0.
+        blackhole = partial(Rule, priority=RULE_PRIORITY, action=Action.BLACKHOLE)
+        for family in FAMILIES:
+            await self.add_rule(blackhole(family=family, input_interface=interface))
 
     def _exists(self, interface: str) -> bool:
         try:
@@ -183,13 +274,6 @@ class Network:
                 raise
             return False
 
-    async def _dump_rules(self) -> list[Any]:
-        rules = []
-        with _network_errors("list rules"):
-            for family in _FAMILIES:
-                rules += await self._dump(partial(self._netlink.rule, "dump", family=family))
-        return rules
-
     # Addresses
 
     async def add_address(
@@ -198,7 +282,7 @@ class Network:
         """Add an address unless it exists. An IPv6 address is usable at once (nodad)."""
         if address.version == 6:
             sysctl.allow_ipv6(interface)
-        flags = {"flags": rtnl.IFA_F_NODAD} if address.version == 6 else {}
+        flags = {"flags": ifaddrmsg.IFA_F_NODAD} if address.version == 6 else {}
         with _network_errors(f"add {address} to {interface}", {errno.EEXIST}):
             fields = self._address_fields(interface, address)
             await self._netlink.addr("add", **fields, **flags, scope=scope)
@@ -208,19 +292,12 @@ class Network:
         with _network_errors(f"delete {address} from {interface}", _ALREADY_GONE):
             await self._netlink.addr("del", **self._address_fields(interface, address))
 
-    async def addresses(self) -> dict[str, tuple[AddressState, ...]]:
-        """Return all addresses by interface. Interfaces without an address are left out."""
-        by_interface: dict[str, list[AddressState]] = {}
+    async def addresses(self) -> list[Address]:
+        """Return the IP addresses of all interfaces."""
         with _network_errors("list addresses"):
-            names = {
-                link["index"]: link.get_attr("IFLA_IFNAME")
-                for link in await self._dump(partial(self._netlink.link, "dump"))
-            }
-            for message in await self._dump(partial(self._netlink.addr, "dump")):
-                # A link created between the two dumps is skipped. Its event causes another call.
-                if (name := names.get(message["index"])) is not None:
-                    by_interface.setdefault(name, []).append(_parse_address(name, message))
-        return {name: tuple(states) for name, states in by_interface.items()}
+            messages = await self._dump(partial(self._netlink.addr, "dump"))
+        families = FAMILIES.values()
+        return [_parse_address(message) for message in messages if message["family"] in families]
 
     def _address_fields(self, interface: str, address: IPInterface) -> dict[str, Any]:
         return {
@@ -231,28 +308,23 @@ class Network:
 
     # Routes
 
-    async def routes(self, interface: str, table: int = MAIN_TABLE) -> list[Route]:
-        """Return our routes (PROTOCOL) through an interface. The kernel does the filtering."""
+    async def routes(self, interface: str, table: int | None = MAIN_TABLE) -> list[Route]:
+        """Return our routes (PROTOCOL) through an interface, in one table or in all (None).
+
+        The kernel does the filtering.
+        """
         with _network_errors(f"list routes of {interface}"):
             index = self.index(interface)
-            dumps = [await self._dump_routes(family, index, table) for family in _FAMILIES]
+            dumps = [await self._dump_routes(family, index, table) for family in FAMILIES.values()]
         return [_parse_route(interface, message) for dump in dumps for message in dump]
 
-    async def _dump_routes(self, family: int, index: int, table: int) -> list[Any]:
-        async def start() -> AsyncIterator[Any]:
+    async def _dump_routes(self, family: int, index: int, table: int | None) -> list[Any]:
+        def start() -> Awaitable[AsyncIterator[Any]]:
             message = rtmsg()
             message["family"] = family
             message["proto"] = PROTOCOL
-            message["attrs"] = [["RTA_OIF", index], ["RTA_TABLE", table]]
-            request = NetlinkRequest(
-                self._netlink,
-                message,
-                msg_type=rtnl.RTM_GETROUTE,
-                msg_flags=netlink.NLM_F_REQUEST | netlink.NLM_F_DUMP,
-            )
-            await request.send()
-            replies: AsyncIterator[Any] = request.response()
-            return replies
+            message["attrs"] = [["RTA_OIF", index], ["RTA_TABLE", table or 0]]
+            return self._request(message, rtnl.RTM_GETROUTE, "dump")
 
         try:
             return await self._dump(start)
@@ -267,13 +339,37 @@ class Network:
         """Replace our routes through an interface in one table; return whether any changed."""
         desired = {route.identity: route for route in wanted}
         current = {route.identity: route for route in await self.routes(interface, table)}
-        changes = [("replace", new) for key, new in desired.items() if current.get(key) != new]
-        changes += [("del", old) for key, old in current.items() if key not in desired]
-        for command, route in changes:
-            ignored = _ALREADY_GONE if command == "del" else ()
-            with _network_errors(f"route {route.prefix}", ignored):
-                await self._netlink.route(command, **self._route_fields(route))
-        return bool(changes)
+        changed = [new for key, new in desired.items() if current.get(key) != new]
+        obsolete = [old for key, old in current.items() if key not in desired]
+        for route in changed:
+            await self.replace_route(route)
+        for route in obsolete:
+            await self.delete_route(route)
+        return bool(changed or obsolete)
+
+    async def replace_route(self, route: Route) -> None:
+        """Create a route, or replace the route with the same identity."""
+        with _network_errors(f"route {route.prefix}"):
+            await self._netlink.route("replace", **self._route_fields(route))
+
+    async def delete_route(self, route: Route) -> None:
+        """Delete a route if it exists and is ours."""
+        with _network_errors(f"route {route.prefix}", _ALREADY_GONE):
+            await self._netlink.route("del", **self._route_fields(route))
+
+    async def interface_to(self, address: IPAddress) -> str | None:
+        """Return the interface through which an address is routed, or None without a route."""
+        message = rtmsg()
+        message["family"] = FAMILIES[address.version]
+        message["dst_len"] = address.max_prefixlen
+        message["attrs"] = [["RTA_DST", str(address)]]
+        try:
+            [route] = [
+                reply async for reply in await self._request(message, rtnl.RTM_GETROUTE, "get")
+            ]
+        except NetlinkError:
+            return None
+        return (await self.link(route.get_attr("RTA_OIF"))).name
 
     def _route_fields(self, route: Route) -> dict[str, Any]:
         fields = {
@@ -284,10 +380,12 @@ class Network:
             "scope": SCOPE_LINK if route.prefix.version == 4 else SCOPE_UNIVERSE,
         }
         # IPv6 always needs a metric: without one, a deletion removes the first route of any metric.
-        if metric := route.metric or (IPV6_DEFAULT_METRIC if route.prefix.version == 6 else 0):
+        if metric := route.metric or (_IPV6_DEFAULT_METRIC if route.prefix.version == 6 else 0):
             fields["priority"] = metric
         if route.source is not None:
             fields["prefsrc"] = str(route.source)
+        if route.mtu:
+            fields["metrics"] = {"mtu": route.mtu}
         return fields
 
 
@@ -305,39 +403,75 @@ def _network_errors(operation: str, ignored: Container[int] = ()) -> Iterator[No
             raise NetworkError(operation, code) from error
 
 
-def _blackhole_rule(interface: str, family: int) -> dict[str, Any]:
-    # Local addresses stay reachable, because the rule that looks them up has priority 0.
-    return {
-        "family": family,
-        "priority": RULE_PRIORITY,
-        "iifname": interface,
-        "action": "FR_ACT_BLACKHOLE",
-        "protocol": PROTOCOL,
+def _rule_fields(rule: Rule) -> dict[str, Any]:
+    fields: dict[str, Any] = {
+        "family": FAMILIES[rule.family],
+        "priority": rule.priority,
+        "action": int(rule.action),
+        "table": rule.table or None,
+        "suppress_prefixlen": rule.suppress_prefixlen,
+        "goto": rule.goto,
+        "iifname": rule.input_interface,
+        "protocol": rule.protocol,
     }
+    if rule.destination is not None:
+        fields["dst"] = str(rule.destination)
+    if rule.fwmark is not None:
+        fields |= {"fwmark": rule.fwmark, "fwmask": _ALL_BITS}
+    if (port := rule.udp_source_port) is not None:
+        fields |= {"ip_proto": socket.IPPROTO_UDP, "sport_range": f"{port}:{port}"}
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def _parse_rule(message: Any) -> Rule:
+    suppress_prefixlen = message.get_attr("FRA_SUPPRESS_PREFIXLEN")
+    ports = message.get_attr("FRA_SPORT_RANGE")
+    return Rule(
+        family=4 if message["family"] == socket.AF_INET else 6,
+        priority=message.get_attr("FRA_PRIORITY") or 0,
+        action=message["action"],
+        table=message.get_attr("FRA_TABLE") or 0,
+        suppress_prefixlen=None if suppress_prefixlen == _ALL_BITS else suppress_prefixlen,
+        goto=message.get_attr("FRA_GOTO"),
+        fwmark=message.get_attr("FRA_FWMARK"),
+        destination=_parse_destination(message, "FRA_DST") if message["dst_len"] else None,
+        input_interface=message.get_attr("FRA_IIFNAME"),
+        udp_source_port=int(ports.partition(":")[0]) if ports else None,
+        is_vrf=bool(message.get_attr("FRA_L3MDEV")),
+        protocol=message.get_attr("FRA_PROTOCOL") or 0,
+    )
+
+
+def _parse_destination(message: Any, attribute: str) -> IPNetwork:
+    default = "0.0.0.0" if message["family"] == socket.AF_INET else "::"
+    address = message.get_attr(attribute) or default
+    # The kernel accepts a rule whose prefix has host bits.
+    return ipaddress.ip_network((address, message["dst_len"]), strict=False)
 
 
 def _parse_route(interface: str, message: Any) -> Route:
-    default = "0.0.0.0" if message["family"] == socket.AF_INET else "::"
-    address = ipaddress.ip_address(message.get_attr("RTA_DST") or default)
+    prefix = _parse_destination(message, "RTA_DST")
     source = message.get_attr("RTA_PREFSRC")
     metric = message.get_attr("RTA_PRIORITY") or 0
-    if address.version == 6 and metric == IPV6_DEFAULT_METRIC:
+    if prefix.version == 6 and metric == _IPV6_DEFAULT_METRIC:
         metric = 0
     return Route(
-        prefix=ipaddress.ip_network((address, message["dst_len"])),
+        prefix=prefix,
         interface=interface,
         source=None if source is None else ipaddress.ip_address(source),
         metric=metric,
         table=message.get_attr("RTA_TABLE") or message["table"],
+        mtu=message.get_nested("RTA_METRICS", "RTAX_MTU") or 0,
     )
 
 
-def _parse_address(interface: str, message: Any) -> AddressState:
+def _parse_address(message: Any) -> Address:
     # On a point-to-point link IFA_ADDRESS is the remote address, and IFA_LOCAL is ours.
     text = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
-    return AddressState(
-        interface,
+    flags = message.get_attr("IFA_FLAGS") or message["flags"]
+    return Address(
+        message["index"],
         ipaddress.ip_interface((text, message["prefixlen"])),
         message["scope"],
-        message.get_attr("IFA_FLAGS") or message["flags"],
+        is_preferred=not flags & _NOT_PREFERRED,
     )

@@ -1,7 +1,7 @@
 """Netlink framing (netlink(7)): messages, attributes and sockets.
 
-This is the only parser of netlink frames. ``rtnetlink``, ``wgmap.wg.genl`` and the agent's firewall
-build on it. Constants have the names of linux/netlink.h.
+``wgmap.wg.genl`` and ``nftsets`` build on this, because pyroute2 is too slow for the path of a
+first packet. Constants have the names of linux/netlink.h.
 """
 
 import errno
@@ -24,8 +24,6 @@ NLM_F_REQUEST = 0x1
 NLM_F_ACK = 0x4
 NLM_F_DUMP_INTR = 0x10  # the table changed during a dump, so entries may be missing
 NLM_F_DUMP = 0x300
-NLM_F_REPLACE = 0x100
-NLM_F_EXCL = 0x200
 NLM_F_CREATE = 0x400
 
 NLA_F_NESTED = 0x8000
@@ -34,8 +32,6 @@ NLA_TYPE_MASK = 0x3FFF
 RECEIVE_BYTES = 64 * 1024
 MAX_DUMP_ATTEMPTS = 5
 
-_SOL_NETLINK = 270
-_NETLINK_GET_STRICT_CHK = 12
 _MESSAGE_HEADER = struct.Struct("=IHHII")  # nlmsghdr: length, type, flags, sequence, port
 _SEQUENCE_START = 8  # offsets in nlmsghdr
 _SEQUENCE_END = 12
@@ -160,46 +156,47 @@ class Netlink:
     The kernel handles a request during the system call, so this does not stall an event loop.
     """
 
-    def __init__(self, protocol: int = socket.NETLINK_ROUTE) -> None:
+    def __init__(self, protocol: int) -> None:
         """Open the socket. Raises OSError."""
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
-        # With strict checking the kernel filters a dump by the header of the request.
-        self._socket.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
         self._socket.bind((0, 0))
         self.port: int = self._socket.getsockname()[0]  # marks the events that we caused
         self.close = self._socket.close
         self._sequence = 0
 
-    def ask(self, message: bytes) -> list[bytes]:
-        """Send a request that has NLM_F_ACK or NLM_F_DUMP, and return the bodies of the replies.
+    def ask(self, *messages: bytes) -> list[bytes]:
+        """Send a request, and return the bodies of the replies.
 
+        One of its messages must have NLM_F_ACK or NLM_F_DUMP. The first error ends the request.
         An interrupted dump is repeated; the last attempt is returned even if it was interrupted
         too. Raises NetworkError.
         """
         bodies: list[bytes] = []
         try:
             for _ in range(MAX_DUMP_ATTEMPTS):
-                bodies, is_interrupted = self._exchange(message)
+                bodies, is_interrupted = self._exchange(messages)
                 if not is_interrupted:
                     break
         except OSError as error:
             raise NetworkError("netlink", error.errno or errno.EIO) from error
         return bodies
 
-    def _exchange(self, message: bytes) -> tuple[list[bytes], bool]:
+    def _exchange(self, messages: tuple[bytes, ...]) -> tuple[list[bytes], bool]:
         self._sequence = next_sequence(self._sequence)
-        self._socket.send(with_sequence(message, self._sequence))
+        self._socket.send(b"".join(with_sequence(message, self._sequence) for message in messages))
         bodies: list[bytes] = []
         all_flags = 0
         while True:
             for frame in parse_frames(self._socket.recv(RECEIVE_BYTES)):
+                if frame.sequence != self._sequence:  # a further error of an earlier request
+                    continue
                 all_flags |= frame.flags
                 code = frame.error_code()
                 if code is None:
                     bodies.append(frame.body)
-                elif frame.sequence == self._sequence:
-                    if code:
-                        raise NetworkError("refused by the kernel", code)
+                elif code:
+                    raise NetworkError("refused by the kernel", code)
+                else:
                     return bodies, bool(all_flags & NLM_F_DUMP_INTR)
 
 

@@ -12,12 +12,13 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
 from wgmap.addresses import Endpoint, IPAddress
+from wgmap.net.buffers import set_receive_buffer
 from wgmap.net.socket_filter import IF_EQUAL, RETURN, Instruction, attach_filter
-from wgmap.net.udp import SO_RCVBUFFORCE
 
 _MAX_DATAGRAM = 65535
 _UDP_HEADER = struct.Struct("!HHHH")  # RFC 768: source port, destination port, length, checksum
 _UDP_DESTINATION_PORT_OFFSET = 2
+_UDP_LENGTH_OFFSET = 4
 _UDP_CHECKSUM_OFFSET = 6
 _IPV4_SOURCE = slice(12, 16)  # in the IPv4 header (RFC 791, section 3.1)
 _IPV4_DESTINATION = slice(16, 20)
@@ -32,6 +33,10 @@ _LOAD_UDP_OFFSET = {
 }
 _LOAD_HALF = 0x48  # BPF_LD | BPF_H | BPF_IND: relative to X
 _LOAD_BYTE = 0x50  # BPF_LD | BPF_B | BPF_IND
+_LOAD_PACKET_LENGTH = 0x80  # BPF_LD | BPF_W | BPF_LEN
+_ADD_X = 0x0C  # BPF_ALU | BPF_ADD | BPF_X
+_COPY_TO_X = 0x07  # BPF_MISC | BPF_TAX
+_IF_EQUAL_TO_X = 0x1D  # BPF_JMP | BPF_JEQ | BPF_X
 
 
 class Received(NamedTuple):
@@ -52,7 +57,7 @@ def open_raw(
     sock = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP)
     try:
         attach_filter(sock, _build_filter(family, port, types))
-        sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, receive_buffer)
+        set_receive_buffer(sock, receive_buffer)
         if family == socket.AF_INET6:
             # IPv6 requires a UDP checksum, and the kernel fills it in.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _UDP_CHECKSUM_OFFSET)
@@ -66,7 +71,11 @@ def open_raw(
 def _build_filter(
     family: socket.AddressFamily, port: int, types: Collection[int]
 ) -> list[Instruction]:
-    """Return a BPF program that checks the destination port, then the message's first byte."""
+    """Return a BPF program that checks the port, the message's first byte and the length.
+
+    A raw socket gets the whole packet whatever its UDP header says, so a false length would evade a
+    firewall's limit on it.
+    """
     count = len(types)
     return [
         _LOAD_UDP_OFFSET[family],
@@ -74,6 +83,12 @@ def _build_filter(
         (IF_EQUAL, 0, count + 1, port),
         (_LOAD_BYTE, 0, 0, _UDP_HEADER.size),
         *((IF_EQUAL, count - position, 0, kind) for position, kind in enumerate(types)),
+        (RETURN, 0, 0, 0),
+        (_LOAD_HALF, 0, 0, _UDP_LENGTH_OFFSET),
+        (_ADD_X, 0, 0, 0),
+        (_COPY_TO_X, 0, 0, 0),
+        (_LOAD_PACKET_LENGTH, 0, 0, 0),
+        (_IF_EQUAL_TO_X, 1, 0, 0),
         (RETURN, 0, 0, 0),
         (RETURN, 0, 0, _MAX_DATAGRAM),
     ]
@@ -106,11 +121,16 @@ def send(sock: socket.socket, to: Endpoint, port: int, message: bytes) -> None:
 
 def answer(sock: socket.socket, request: Received, port: int, message: bytes) -> None:
     """Reply from ``port`` and from the address that the request was sent to. Raises OSError."""
-    remote = request.source
-    own_address = request.destination.packed
+    send_from(sock, Endpoint(request.destination, port), request.source, message)
+
+
+def send_from(sock: socket.socket, source: Endpoint, remote: Endpoint, message: bytes) -> None:
+    """Send a message from a port and from one of the host's addresses. Raises OSError."""
+    own_address = source.address.packed
+    port = source.port
     length = _UDP_HEADER.size + len(message)
     datagram = _UDP_HEADER.pack(port, remote.port, length, 0) + message
-    if isinstance(request.destination, IPv6Address):
+    if isinstance(source.address, IPv6Address):
         packet_info = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, own_address + bytes(4)
     else:
         # A translator to IPv6 may drop a datagram without a checksum (RFC 7915, section 4.5).

@@ -14,18 +14,33 @@ RETURN = 0x06  # BPF_RET | BPF_K: the value is the number of bytes to keep
 _WHOLE_PACKET = 0xFFFFFFFF
 _PACKET_TYPE = 0xFFFFF004  # SKF_AD_OFF + SKF_AD_PKTTYPE
 _ARRIVAL_INTERFACE = 0xFFFFF008  # SKF_AD_OFF + SKF_AD_IFINDEX
+_MARK = 0xFFFFF014  # SKF_AD_OFF + SKF_AD_MARK
 _SO_ATTACH_FILTER = 26
 _SO_BINDTOIFINDEX = 62
 _INSTRUCTION = struct.Struct("HBBI")  # sock_filter
 
 
+def encode_program(program: Sequence[Instruction]) -> bytes:
+    """Encode a program as an array of ``struct sock_filter``."""
+    return b"".join(_INSTRUCTION.pack(*instruction) for instruction in program)
+
+
 def attach_filter(sock: socket.socket, program: Sequence[Instruction]) -> None:
     """Replace the socket's filter; raises OSError."""
-    code = ctypes.create_string_buffer(
-        b"".join(_INSTRUCTION.pack(*instruction) for instruction in program)
-    )
+    code = ctypes.create_string_buffer(encode_program(program))
     sock_fprog = struct.pack("HL", len(program), ctypes.addressof(code))
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, sock_fprog)
+
+
+def require_mark(sock: socket.socket, mark: int) -> None:
+    """Restrict a UDP or TCP socket to packets with a firewall mark; raises OSError."""
+    program = [
+        (LOAD_WORD, 0, 0, _MARK),
+        (IF_EQUAL, 0, 1, mark),
+        (RETURN, 0, 0, _WHOLE_PACKET),
+        (RETURN, 0, 0, 0),
+    ]
+    attach_filter(sock, program)
 
 
 def bind_to_interface(sock: socket.socket, interface: str) -> None:

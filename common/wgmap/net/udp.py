@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from wgmap.addresses import IPAddress
+from wgmap.net.buffers import set_receive_buffer
 from wgmap.net.errors import NetworkError
 from wgmap.net.socket_filter import bind_to_interface
 
+FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}  # by IP version
 MAX_DATAGRAM = 65_535  # bytes
 RECEIVE_BUFFER_BYTES = 4 << 20
-SO_RCVBUFFORCE = 33  # asm-generic/socket.h; not limited by net.core.rmem_max
 BATCH_SIZE = 64  # datagrams that are read before the event loop may do other work
 SocketAddress: TypeAlias = tuple[Any, ...]  # as recvfrom returns it: address as text, port, ...
 Handler: TypeAlias = Callable[[bytes, SocketAddress], None]
@@ -46,7 +47,7 @@ def open_socket(
     With ``is_shared``, other programs may bind the port on all addresses (SO_REUSEADDR), as a
     host's DNS resolver often does. Packets then go to the most specific socket.
     """
-    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+    family = FAMILIES[address.version]
     sock = None
     try:
         sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -55,7 +56,7 @@ def open_socket(
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_shared)
         if interface is not None:
             bind_to_interface(sock, interface)
-        _set_receive_buffer(sock, receive_buffer)
+        set_receive_buffer(sock, receive_buffer)
         sock.bind((str(address), port))
     except OSError as error:
         if sock is not None:
@@ -63,13 +64,6 @@ def open_socket(
         location = f"[{address}]:{port}" + (f" on {interface}" if interface else "")
         raise NetworkError(f"UDP socket {location}", error.errno or errno.EIO) from error
     return sock
-
-
-def _set_receive_buffer(sock: socket.socket, size: int) -> None:
-    try:
-        sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, size)
-    except PermissionError:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
 
 
 class UdpEndpoint:

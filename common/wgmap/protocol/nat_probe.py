@@ -8,39 +8,49 @@ the source that the server saw. WireGuard owns both ports, and drops these messa
    +---------------+-----------------------------------------------+
    |     0xE3      |                       0                       |  probe, 48 bytes
    +---------------+-----------------------------------------------+
-   |                        Nonce (96 bits)                        |  random
-   |     0 (128 bits): padding, so that the answer is shorter      |
+   |                        Nonce (96 bits)                        |  see ``peer_nonce``
+   |    0 (128 bits): padding, so that the answer is no longer     |
    |                         MAC (128 bits)                        |  of all preceding bytes
    +---------------------------------------------------------------+
 
    +---------------+---------------+-------------------------------+
-   |     0xE4      |       0       |        Port, inverted         |  answer, 40 bytes
+   |     0xE4      |       0       |        Port, inverted         |  answer, 48 bytes
    +---------------+---------------+-------------------------------+
    |                        Nonce (96 bits)                        |  of the probe
    |                  Address, inverted (128 bits)                 |  IPv4 as ::ffff:a.b.c.d
    |                        Time (64 bits)                         |  seconds since 1970
+   |                       Cookie (64 bits)                        |  opaque
    +---------------------------------------------------------------+
 
 Port and address are inverted because some NATs rewrite their own address wherever it appears in a
 packet. As with WireGuard's mac1, a sender that does not know the server's public key is ignored.
+
+To register the endpoint, the agent echoes the cookie to the same server as a ``Proof``, in the
+Authentication Data of its Map-Register. A proof has 34 bytes: the address (16, IPv4 as above, but
+not inverted), the port (2), the salt of the nonce (8) and the cookie (8).
 """
 
 import hmac
 import struct
+from collections.abc import Callable, Iterable
 from hashlib import blake2s
 from ipaddress import IPv6Address
 from typing import NamedTuple
 
-from wgmap.addresses import Endpoint
+from wgmap.addresses import Endpoint, IPAddress
 from wgmap.wg.keys import PublicKey
 
 PROBE = 0xE3  # message types
 ANSWER = 0xE4
 NONCE_BYTES = 12
+SALT_BYTES = 8
+COOKIE_BYTES = 8
 PROBE_BYTES = 48
+MAX_PROOFS = 8  # in one Map-Register; a mapping has no more endpoints
 _LABEL = b"wgmap probe"
 _MAC_BYTES = 16
-_ANSWER = struct.Struct("!BxH12s16sQ")
+_ANSWER = struct.Struct(f"!BxH{NONCE_BYTES}s16sQ{COOKIE_BYTES}s")
+_PROOF = struct.Struct(f"!16sH{SALT_BYTES}s{COOKIE_BYTES}s")
 _NONCE = slice(4, 4 + NONCE_BYTES)
 _PORT_MASK = (1 << 16) - 1
 _ADDRESS_MASK = (1 << 128) - 1
@@ -52,11 +62,28 @@ class Reflection(NamedTuple):
 
     endpoint: Endpoint
     time: int  # seconds since 1970
+    cookie: bytes
+
+
+class Proof(NamedTuple):
+    """A peer's evidence, for one map server, that it receives packets at an endpoint."""
+
+    endpoint: Endpoint
+    salt: bytes  # from which the probe's nonce was derived
+    cookie: bytes
 
 
 def mac_key(server: PublicKey) -> bytes:
     """Derive the MAC key for probes to a map server from its public control key."""
     return blake2s(_LABEL + server).digest()
+
+
+def peer_nonce(control_address: bytes, salt: bytes) -> bytes:
+    """Derive a probe's nonce from a peer's packed control address and SALT_BYTES random bytes.
+
+    This ties the cookie to the peer, without showing on the underlay which peer is probing.
+    """
+    return blake2s(control_address + salt, digest_size=NONCE_BYTES).digest()
 
 
 def probe(key: bytes, nonce: bytes) -> bytes:
@@ -65,27 +92,68 @@ def probe(key: bytes, nonce: bytes) -> bytes:
     return head + _mac(key, head)
 
 
-def answer(key: bytes, data: bytes, source: Endpoint, time: int) -> bytes | None:
-    """Encode the answer to a probe from ``source``; return None if the probe is invalid."""
+def answer(
+    key: bytes,
+    data: bytes,
+    source: Endpoint,
+    time: int,
+    issue_cookie: Callable[[bytes, Endpoint], bytes],
+) -> bytes | None:
+    """Encode the answer to a probe from ``source``; return None if the probe is invalid.
+
+    ``issue_cookie`` returns the cookie for a nonce and a source.
+    """
     if len(data) != PROBE_BYTES or data[0] != PROBE:
         return None
     if not hmac.compare_digest(_mac(key, data[:-_MAC_BYTES]), data[-_MAC_BYTES:]):
         return None
-    address = int(source.address) | (_IPV4_MAPPED if source.address.version == 4 else 0)
-    inverted = (address ^ _ADDRESS_MASK).to_bytes(16)
-    return _ANSWER.pack(ANSWER, source.port ^ _PORT_MASK, data[_NONCE], inverted, time)
+    nonce = nonce_of(data)
+    inverted = (_to_ipv6(source.address) ^ _ADDRESS_MASK).to_bytes(16)
+    cookie = issue_cookie(nonce, source)
+    return _ANSWER.pack(ANSWER, source.port ^ _PORT_MASK, nonce, inverted, time, cookie)
+
+
+def nonce_of(data: bytes) -> bytes:
+    """Return the nonce of a probe or an answer, without validating the message."""
+    return data[_NONCE]
 
 
 def read(data: bytes, nonce: bytes) -> Reflection | None:
     """Decode the answer to the probe with this nonce; return None if ``data`` is anything else."""
     if len(data) != _ANSWER.size or data[0] != ANSWER:
         return None
-    _, port, echoed_nonce, inverted, time = _ANSWER.unpack(data)
+    _, port, echoed_nonce, inverted, time, cookie = _ANSWER.unpack(data)
     if echoed_nonce != nonce or port == _PORT_MASK:
         return None
-    address = IPv6Address(int.from_bytes(inverted) ^ _ADDRESS_MASK)
-    endpoint = Endpoint(address.ipv4_mapped or address, port ^ _PORT_MASK)
-    return Reflection(endpoint, time)
+    address = _from_ipv6(int.from_bytes(inverted) ^ _ADDRESS_MASK)
+    return Reflection(Endpoint(address, port ^ _PORT_MASK), time, cookie)
+
+
+def encode_proofs(proofs: Iterable[Proof]) -> bytes:
+    """Encode proofs as the Authentication Data of a Map-Register."""
+    return b"".join(
+        _PROOF.pack(_to_ipv6(endpoint.address).to_bytes(16), endpoint.port, salt, cookie)
+        for endpoint, salt, cookie in proofs
+    )
+
+
+def decode_proofs(data: bytes) -> list[Proof]:
+    """Decode the result of ``encode_proofs``. Raises ValueError, also above MAX_PROOFS."""
+    if len(data) % _PROOF.size or len(data) > MAX_PROOFS * _PROOF.size:
+        raise ValueError(f"{len(data)} bytes are not up to {MAX_PROOFS} proofs")
+    return [
+        Proof(Endpoint(_from_ipv6(int.from_bytes(address)), port), salt, cookie)
+        for address, port, salt, cookie in _PROOF.iter_unpack(data)
+    ]
+
+
+def _to_ipv6(address: IPAddress) -> int:
+    return int(address) | (_IPV4_MAPPED if address.version == 4 else 0)
+
+
+def _from_ipv6(number: int) -> IPAddress:
+    address = IPv6Address(number)
+    return address.ipv4_mapped or address
 
 
 def _mac(key: bytes, data: bytes) -> bytes:

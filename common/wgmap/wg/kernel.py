@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Iterator
 from contextlib import closing, contextmanager
 
 from wgmap.net import netlink
-from wgmap.net import rtnetlink as rtnl
 from wgmap.net.errors import NetworkError
+from wgmap.net.iproute import Network
 from wgmap.wg import genl
 from wgmap.wg.device import DeviceConfig, DeviceError, DeviceState, PeerState
 
@@ -170,7 +170,9 @@ class KernelBackend:
         """
         device = await _attach(interface)
         try:
-            _create_link(interface)
+            with _device_errors(interface, "cannot create it"):
+                async with Network() as network:
+                    await network.add_link(interface, "wireguard")
             await _check_is_wireguard(device)
         except DeviceError:
             await device.close()
@@ -184,45 +186,29 @@ class KernelBackend:
             if interface in dict(socket.if_nameindex()).values():
                 await _check_is_wireguard(device)
                 with _device_errors(interface, "cannot remove"):
-                    _change_link(interface, rtnl.RTM_DELLINK)
+                    async with Network() as network:
+                        await network.delete_link(interface)
         finally:
             await device.close()
 
 
 async def available() -> bool:
     """Return whether the kernel has WireGuard. Its module is loaded if necessary."""
-    channel = Channel()
     try:
-        return await channel.resolve()
+        with closing(Channel()) as channel:
+            return await channel.resolve()
     except OSError:
         return False
-    finally:
-        channel.close()
 
 
 async def _attach(interface: str) -> KernelDevice:
-    channel = Channel()
+    with _device_errors(interface, "cannot open a generic netlink socket"):
+        channel = Channel()
     with _device_errors(interface, "no WireGuard"):
         if await channel.resolve():
             return KernelDevice(interface, channel)
     channel.close()
     raise DeviceError(interface, errno.EOPNOTSUPP, "the kernel has no WireGuard")
-
-
-def _create_link(interface: str) -> None:
-    kind = netlink.attribute(rtnl.IFLA_INFO_KIND, b"wireguard")
-    link_info = netlink.attribute(rtnl.IFLA_LINKINFO, kind)
-    try:
-        _change_link(interface, rtnl.RTM_NEWLINK, rtnl.CREATE_NEW, link_info)
-    except NetworkError as error:
-        if error.errno != errno.EEXIST:
-            raise DeviceError(interface, error.errno, "cannot create it") from error
-
-
-def _change_link(interface: str, kind: int, flags: int = 0, attributes: bytes = b"") -> None:
-    name = netlink.string_attribute(rtnl.IFLA_IFNAME, interface)
-    with closing(netlink.Netlink()) as connection:
-        connection.ask(rtnl.request(kind, flags, rtnl.LinkHeader(), name, attributes))
 
 
 async def _check_is_wireguard(device: KernelDevice) -> None:

@@ -18,6 +18,7 @@ from support.waiting import wait_until
 from wgmap.cli.checks import Finding
 from wgmap.errors import WgmapError
 from wgmap_agent.cli import doctor
+from wgmap_agent.config import NamesSection, load
 from wgmap_agent.core.registration import CLONE
 from wgmap_agent.host.control_client import request
 from wgmap_agent.host.dns import LISTEN
@@ -54,28 +55,36 @@ def filtered(lab: Lab, host: str, hook: str, rule: str) -> Iterator[None]:
 
 
 @contextmanager
-def other_vpn(lab: Lab, prefix: str = "10.66.0.0/16") -> Iterator[None]:
-    """Route the overlay, or a part of it, elsewhere by another program's policy rule."""
+def other_link(lab: Lab, script: str) -> Iterator[None]:
+    """Add the interface other0 to an agent's host, and run a script there."""
     netns = lab.file.agents[0].netns
-    rule = "to", "10.66.0.0/16", "lookup", "52", "priority", "5270"
-    lab.run(netns, "ip", "link", "add", "other0", "type", "veth", "peer", "name", "other1")
-    for end in ("other0", "other1"):
-        lab.run(netns, "ip", "link", "set", end, "up")
-    lab.run(netns, "ip", "route", "add", prefix, "dev", "other0", "table", "52")
-    lab.run(netns, "ip", "rule", "add", *rule)
+    lab.run(netns, "sh", "-ec", f"ip link add other0 up type bridge; {script}")
     try:
         yield
     finally:
-        lab.run(netns, "ip", "rule", "delete", *rule)
         lab.run(netns, "ip", "link", "delete", "other0")
 
 
 @contextmanager
-def narrow(lab: Lab) -> Iterator[None]:
+def other_vpn(lab: Lab) -> Iterator[None]:
+    """Route the overlay elsewhere, by a rule that the agent's cannot get in front of."""
+    agent = lab.file.agents[0]
+    script = "ip route add 10.66.0.0/16 dev other0 table 52; ip rule add lookup 52 priority 1"
+    with other_link(lab, script):
+        try:
+            wait_until(lambda: lab.agent_status(agent)["problems"], "the agent knows")
+            yield
+        finally:
+            lab.run(agent.netns, "ip", "rule", "delete", "priority", "1")
+    wait_until(lambda: not lab.agent_status(agent)["problems"], "the overlay is back")
+
+
+@contextmanager
+def narrow(lab: Lab, mtu: int = 1300) -> Iterator[None]:
     """Drop large packets on the path, without an ICMP error."""
     server = lab.file.servers[0]
     set_mtu = partial(lab.run, server.netns, "ip", "link", "set", server.underlay_port, "mtu")
-    set_mtu("1300")
+    set_mtu(str(mtu))
     try:
         yield
     finally:
@@ -120,7 +129,7 @@ def test_nothing_is_wrong_with_a_host_that_works(lab: Lab) -> None:
         resolver.unlink()
         resolver.parent.rmdir()
     assert ended.returncode == 0, ended.stdout + ended.stderr
-    for line in ("registered", "1420 bytes reach the map servers", "a1.wgmap is found"):
+    for line in ("registered", "1280 bytes reach the map servers", "a1.wgmap is found"):
         assert line in ended.stdout
     assert "WARN" not in ended.stdout
 
@@ -130,12 +139,11 @@ def test_nothing_is_wrong_with_a_host_that_works(lab: Lab) -> None:
     [
         (taken_port, "agent", "Address already in use"),
         *slow(
-            (other_vpn, "routes", "packets to 10.66.0.0/16 leave by other0"),
-            (partial(other_vpn, prefix="10.66.1.0/24"), "routes", "10.66.1.0/24 leave by other0"),
-            (narrow, "MTU", "packets of 1420 bytes do not reach the map servers"),
+            (other_vpn, "agent", "a rule routes them to other0"),
+            (narrow, "MTU", "packets of 1280 bytes do not reach the map servers"),
         ),
     ],
-    ids=["port", "other VPN", "other network", "MTU"],
+    ids=["port", "other VPN", "MTU"],
 )
 def test_what_is_wrong_is_named(lab: Lab, fault: Fault, check: str, detail: str) -> None:
     with fault(lab):
@@ -143,9 +151,17 @@ def test_what_is_wrong_is_named(lab: Lab, fault: Fault, check: str, detail: str)
     assert (finding.check, detail in finding.detail) == (check, True), finding
 
 
+@pytest.mark.slow
+def test_long_messages_cross_a_path_of_1360_bytes(lab: Lab) -> None:
+    """The query fills the control interface's MTU, so only its route makes it fit the path."""
+    agent = lab.file.agents[0]
+    with narrow(lab, 1360), Namespace(agent.netns).entered():
+        assert doctor._is_answered(load(agent.config), 1420 - doctor.HEADER_BYTES)
+
+
 def test_what_may_be_intended_is_a_warning(lab: Lab) -> None:
     """The resolver does not ask the agent, and a local network lies inside the overlay."""
-    with other_vpn(lab, "10.66.200.0/24"):
+    with other_link(lab, "ip address add 10.66.200.1/24 dev other0"):
         warnings = {finding.check: finding.detail for finding in found(lab, verdict="warn")}
     assert warnings == {
         "routes": "packets to 10.66.200.0/24 leave by other0, not by ours",
@@ -193,7 +209,7 @@ def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
 
     def is_taken() -> bool:
         with suppress(OSError):  # the agent has not ended yet
-            other.bind((str(LISTEN), 53))
+            other.bind((str(LISTEN), NamesSection().port))
         return bool(other.getsockname()[1])
 
     with other:
@@ -202,9 +218,8 @@ def test_a_dns_port_that_is_taken_is_named(lab: Lab) -> None:
         lab.start_agents(agent.name)
         wait_until(partial(is_connected, agent), "the agent has its tunnels")
         [finding] = found(lab)
-    lab.run(agent.netns, "kill", "-HUP", str(lab.file.agents[0].pids["agent"]))
     wait_until(lambda: not (lab.agent_status(agent) or {})["problems"], "it has the port")
-    assert "this host finds no peers by their names" in finding.detail
+    assert f"their names: UDP socket {LISTEN}:342: Address already in use" in finding.detail
 
 
 @pytest.mark.slow

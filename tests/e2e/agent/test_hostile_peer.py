@@ -14,9 +14,9 @@ import pytest
 
 from support.builders.forged_packets import udp6_frame
 from support.flows import PORT, exchange
-from support.lanes import slow
 from support.netns import Namespace
-from support.processes.agents import AgentHost, Sections
+from support.overlay import is_up
+from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
@@ -26,8 +26,7 @@ from wgmap_agent.host.packets import Tun
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
 DATA_PORT = 51820
-CONTROL_PORT = 51822
-MARKED: Sections = {"underlay": {"fwmark": 4242}}
+CONTROL_PORT = 51823  # the agent's
 IP_TRANSPARENT = 19  # lets a socket send from an address that its host does not have
 FLOOD = 30_000  # messages: several times what the agent's socket holds
 MESSAGES_PER_S = 2_000  # as docs/architecture.md says
@@ -49,15 +48,12 @@ def udp_socket(namespace: Namespace, address: str, port: int = 0) -> socket.sock
 async def connect(bed: Fleet) -> None:
     await exchange(bed.a2.namespace, bed.a1.namespace, bed.a1.eids[0], 3)
 
-    def is_up() -> bool:
-        routes = [
-            agent.data in agent.namespace.ip("route", "get", address)
-            for agent, other in (bed.agents, bed.agents[::-1])
-            for address in other.eids
-        ]
-        return all(routes)
+    await eventually(lambda: is_up(bed.a1.namespace, *bed.a2.eids), "the victim uses the tunnel")
+    await eventually(lambda: is_up(bed.a2.namespace, *bed.a1.eids), "the attacker uses it")
 
-    await eventually(is_up, "the tunnel is in use")
+
+def has_rules_for_networks(agent: AgentHost) -> bool:
+    return "@up4_24" in agent.namespace.run("nft", "list", "ruleset")
 
 
 def catch_wireguard_packet(attacker: AgentHost, victim: AgentHost) -> bytes:
@@ -102,7 +98,7 @@ def counting(agent: AgentHost, endpoint: str) -> Iterator[Callable[[str], int]]:
         }}
         chain last {{
             type filter hook postrouting priority 1000
-            oifname {{ "{agent.tun}", "{agent.data}" }} udp sport {DATA_PORT} counter name looped
+            oifname "{agent.data}" udp sport {DATA_PORT} counter name looped
         }}
     }}"""
 
@@ -130,12 +126,15 @@ async def attack(bed: Fleet, source: str, send: Callable[[str, bytes], None]) ->
         assert count("looped") == 0, source
 
 
-@pytest.mark.parametrize("sections", [{}, *slow(MARKED)], ids=["no mark", "mark"])
-async def test_a_tunnel_is_never_routed_into_itself(tmp_path: Path, sections: Sections) -> None:
-    async with fleet(tmp_path, 0, sections=sections) as bed:
+async def test_a_tunnel_is_never_routed_into_itself(tmp_path: Path) -> None:
+    async with fleet(tmp_path, 0) as bed:
         victim = bed.a1
         attacker = bed.a2
         await connect(bed)
+        for family in ("-4", "-6"):  # Without a route the marked answers would not be sent at all.
+            victim.namespace.ip(family, "route", "add", "default", "dev", victim.port)
+        for agent in bed.agents:  # Each agent has written the rule for the other's network.
+            await eventually(partial(has_rules_for_networks, agent), "a rule for each set")
         for agent in bed.agents:  # the rule holds without them
             await asyncio.to_thread(agent.terminate)
 
@@ -161,7 +160,7 @@ async def test_the_control_tunnel_enters_no_tunnel(tmp_path: Path) -> None:
     async with fleet(tmp_path, 0) as bed:
         await connect(bed)
         with bed.a1.namespace.entered():
-            control = DataPort(socket.AF_INET6, CONTROL_PORT, mark=0)  # sends as the device does
+            control = DataPort(socket.AF_INET6, CONTROL_PORT, mark=0)  # routed into the overlay
         with closing(control):
             for address in (bed.a2.eids[1], "fd66::99", bed.server.address):
                 with pytest.raises(PermissionError):

@@ -11,6 +11,7 @@ import pytest
 from support.flows import exchange, flow
 from support.lanes import slow
 from support.netns import WIREGUARD_SOCKETS
+from support.overlay import is_up
 from support.processes.agents import PROGRAM, AgentHost
 from support.processes.fleet import Fleet, fleet, keeps_flowing
 from support.waiting import TIMEOUT_S, eventually
@@ -28,9 +29,8 @@ async def contact(bed: Fleet) -> None:
 
 
 def leads_to(agent: AgentHost, other: AgentHost) -> bool:
-    """Return whether an agent's kernel routes both EIDs of the other into the tunnel."""
-    routes = [agent.namespace.ip("route", "get", eid) for eid in other.eids]
-    return all(f"dev {agent.data} " in route for route in routes)
+    """Return whether an agent's kernel sends packets to both EIDs of the other into the tunnel."""
+    return is_up(agent.namespace, *other.eids)
 
 
 def states(agent: AgentHost) -> list[str]:
@@ -61,6 +61,7 @@ async def test_a_killed_agent_takes_no_packet_with_it_and_a_new_one_adopts(
         [peer] = bed.a1.status()["peers"]
         assert set(peer["eids"]) == {str(prefix) for prefix in bed.a2.prefixes}
         assert not bed.a1.counter("handshake_resets_data")
+        assert not bed.a1.counter("handshake_resets_alone")
 
 
 @pytest.mark.parametrize("family", [1, *slow(0)], ids=["ipv6", "ipv4"])
@@ -91,8 +92,10 @@ async def test_down_removes_everything_and_nothing_else(tmp_path: Path, running:
             assert not [name for name in a1.interfaces if name in links]
             assert not [n for n in a1.interfaces if (WIREGUARD_SOCKETS / f"{n}.sock").exists()]
             assert a1.carriers() == set()
-            routes = a1.namespace.ip("route") + a1.namespace.ip("-6", "route")
-            assert "proto 87" not in routes
+            for family in ("-4", "-6"):
+                assert "proto 87" not in a1.namespace.ip(family, "route", "show", "table", "all")
+                assert "proto 87" not in a1.namespace.ip(family, "rule")
+            assert a1.namespace.run("nft", "list", "tables") == ""
             assert not a1.socket.exists()
         assert a1.port in a1.namespace.ip("-o", "link")
         assert "10.77.1.0/24" in a1.namespace.ip("route")
@@ -144,6 +147,8 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
         await eventually(lambda: states(a1) == ["up"])  # It needs a device dump.
         status = json.loads(a1.ask("status", "--json"))
         assert set(status) == {
+            "name",
+            "eids",
             "version",
             "registered",
             "servers",
@@ -165,6 +170,7 @@ async def test_the_commands_answer_as_the_contract_says(tmp_path: Path) -> None:
             "rx",
             "tx",
             "state",
+            "name",
         }
         assert 0 <= peer["last_handshake_s"] <= now() - began
         text = await asyncio.to_thread(a1.ask, "status", "--all")

@@ -115,7 +115,7 @@ async def test_senders_get_an_icmp_error_and_what_fits_passes(
 async def test_an_mtu_that_does_not_fit_is_reduced(tmp_path: Path, mtu: int, fits_mtu: int) -> None:
     with two_agents(tmp_path, mtu, 1492) as (_, server, a1, _two):
         async with serving(server, a1):
-            await eventually(lambda: f"mtu {fits_mtu} " in a1.namespace.ip("link", "show", a1.tun))
+            await eventually(lambda: f"mtu {fits_mtu} " in a1.namespace.ip("link", "show", a1.data))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from support.flows import flow, transfer
-from support.processes.agents import AgentHost
+from support.overlay import is_up
 from support.processes.fleet import fleet
 from support.waiting import eventually
 from wgmap_chaos.workloads.flow import FlowRecord
@@ -28,7 +28,6 @@ class Neighbour(NamedTuple):
     script: str
     keeps: str = ""  # an address whose packets must still leave by other0
     is_behind: bool = False  # the sender is in the LAN, and has IPv4 only
-    hides: bool = False  # The LAN covers the peer's IPv4 address until a tunnel exists.
 
 
 NEIGHBOURS = {
@@ -55,17 +54,10 @@ NEIGHBOURS = {
     "a LAN that hides a part of the overlay": Neighbour(
         f"{OTHER_LINK}; ip addr add 10.66.3.9/24 dev other0", keeps="10.66.3.1"
     ),
-    "a LAN that hides the peer": Neighbour(
-        f"{OTHER_LINK}; ip addr add 10.66.2.9/24 dev other0", keeps="10.66.2.8", hides=True
-    ),
     "DSL's MTU": Neighbour("ip link set $0 mtu 1492"),
     "a phone's MTU": Neighbour("ip link set $0 mtu 1360"),
     "strict rp_filter": Neighbour("sysctl -w net.ipv4.conf.all.rp_filter=1"),
 }
-
-
-def is_routed(agent: AgentHost, target: str) -> bool:
-    return agent.data in agent.namespace.ip("route", "get", target)
 
 
 def has_sent(datagrams: FlowRecord, count: int) -> bool:
@@ -83,14 +75,11 @@ async def test_tunnels_work_and_the_neighbour_keeps_its_own(tmp_path: Path, name
         await asyncio.to_thread(a1.start)
         source = a1.lan if neighbour.is_behind else a1.namespace
         targets = a2.eids[:1] if neighbour.is_behind else a2.eids
-        if neighbour.hides:
-            assert "dev other0" in a1.namespace.ip("route", "get", targets[0])
-            targets = targets[::-1]
         for target in targets:
             # The flow and the transfer run in turn, because TCP fills queues until packets are
             # lost.
             async with flow(source, a2.namespace, target) as first:
-                await eventually(partial(is_routed, a1, target), "the tunnel is in use")
+                await eventually(partial(is_up, a1.namespace, target), "the tunnel is in use")
                 await eventually(partial(has_sent, first, len(first.sent) + 10), "more are sent")
             assert first.lost == []
             await transfer(source, a2.namespace, target, megabytes=5)

@@ -83,11 +83,11 @@ async def test_other_prefixes_are_used_after_a_reload(tmp_path: Path) -> None:
     """A prefix that is removed from the overlay loses its route."""
     async with fleet(tmp_path, 0) as bed:
         edit(bed.a1, '"fd88::/16"', '"fd88::/16", "fd99::/16"')
-        routes = ("-6", "route", "show", "fd99::/16")
-        assert bed.a1.tun not in bed.a1.namespace.ip(*routes)
+        routes = ("-6", "route", "show", "table", "all", "fd99::/16")
+        assert bed.a1.data not in bed.a1.namespace.ip(*routes)
         hang_up(bed.a1)
-        await eventually(lambda: bed.a1.tun in bed.a1.namespace.ip(*routes))
+        await eventually(lambda: bed.a1.data in bed.a1.namespace.ip(*routes))
         edit(bed.a1, ', "fd99::/16"', "")
         hang_up(bed.a1)
-        await eventually(lambda: bed.a1.tun not in bed.a1.namespace.ip(*routes))
+        await eventually(lambda: bed.a1.data not in bed.a1.namespace.ip(*routes))
         await contact(bed, 1)

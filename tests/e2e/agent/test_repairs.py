@@ -1,10 +1,12 @@
 """The agent restores every route, address, rule and peer that another program removes."""
 
+import asyncio
 import itertools
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 
@@ -13,8 +15,10 @@ from support.lanes import slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.waiting import eventually
+from wgmap.net.nftsets import PrefixSet
 from wgmap_agent.core.types import Entry, Interface, Kind, State, StateChange
-from wgmap_agent.host.kernel import Kernel
+from wgmap_agent.host.firewall import table_name
+from wgmap_agent.host.kernel import Kernel, open_kernel
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 
@@ -22,14 +26,15 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 # change itself.
 NOTICED_S = 20.0
 TABLE = 4342
-MARKED = {"underlay": {"fwmark": 4242, "table": TABLE}}  # without a mark there are no policy rules
-# These scripts change a value without removing its entry. $0 is the data interface.
+T = TypeVar("T")
+# These scripts change a value without removing its entry. $0 is the data interface, $1 the TUN.
 CHANGES = (
     "wg set $0 peer $(wg show $0 peers) allowed-ips 10.66.99.0/24",
     "wg set $0 peer $(wg show $0 peers) persistent-keepalive 7",
     "wg set $0 fwmark 0",
     "ip link set $0 mtu 1300",
-    "sysctl -w net.ipv4.conf.$0.rp_filter=1",
+    "nft add rule inet wgmap_$1 established accept",
+    "nft add element inet wgmap_$1 blocked6_128 { fd00::1 }",
 )
 
 
@@ -40,13 +45,30 @@ class Host:
         names = zip(("tun", "control", "data"), agent.interfaces, strict=True)
         self.agent = agent
         self.names = {Interface(kind): name for kind, name in names}
-        with agent.namespace.entered():
-            self.kernel = Kernel(self.names, TABLE)
+
+    def _in_kernel(self, action: Callable[[Kernel], Awaitable[T]]) -> T:
+        """Run an action in another thread, because this thread's event loop is busy."""
+
+        async def act() -> T:
+            async with open_kernel(self.names, TABLE) as kernel:
+                return await action(kernel)
+
+        def run() -> T:
+            with self.agent.namespace.entered():
+                return asyncio.run(act())
+
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(run).result()
 
     def state(self) -> State:
         """Return the kernel's state, and the devices and peers from ``wg`` without counters."""
-        with self.agent.namespace.entered():  # /proc/sys is that of the reader
-            state = self.kernel.read()
+
+        async def read(kernel: Kernel) -> State:
+            return await kernel.read() | kernel.firewall.read_elements()
+
+        state = self._in_kernel(read)
+        ruleset = self.agent.namespace.run("nft", "--terse", "list ruleset")
+        state[Kind.FIREWALL, table_name(self.agent.tun)] = sorted(ruleset.splitlines())
         for device in (Interface.CONTROL, Interface.DATA):
             shown = self.agent.namespace.run("wg", "show", self.names[device], "dump")
             own, *peers = (line.split("\t") for line in shown.splitlines())
@@ -71,9 +93,13 @@ class Host:
                 run("wg", "set", self.names[device], "peer", str(key), "remove")
             case Kind.FIREWALL, _:
                 run("nft", "flush", "ruleset")
+            case Kind.REDIRECT, Interface() as one:
+                run("tc", "qdisc", "delete", "dev", self.names[one], "clsact")
+            case Kind.UP, prefix:
+                target = f"inet {table_name(self.agent.tun)} {PrefixSet.of(Kind.UP, prefix).name}"
+                run("nft", f"delete element {target} {{ {prefix.network_address} }}")
             case _:
-                with self.agent.namespace.entered():
-                    self.kernel.apply(StateChange(*entry, value, None))
+                self._in_kernel(lambda kernel: kernel.apply(StateChange(*entry, value, None)))
 
 
 def chosen(state: State, *, each: bool) -> Iterator[tuple[Entry, object]]:
@@ -92,27 +118,28 @@ async def contact(bed: Fleet) -> None:
 
 @pytest.mark.parametrize("each", [False, *slow(True)])
 async def test_what_others_remove_is_set_again(tmp_path: Path, each: bool) -> None:
-    async with fleet(tmp_path, 0, sections=MARKED) as bed:
-        bed.a1.namespace.ip("link", "add", "docker0", "type", "bridge")  # for NAT rules
+    async with fleet(tmp_path, 0) as bed:
         await contact(bed)
         host = Host(bed.a1)
-        with closing(host.kernel):
-            routes = {(Kind.ROUTE, prefix) for prefix in bed.a2.prefixes}
-            late = {*routes, (Kind.FIREWALL, host.kernel.firewall.name)}
-            await eventually(lambda: late <= host.state().keys(), "the tunnel is in use")
-            before = host.state()
-            assert {kind for kind, _ in before} == set(Kind), "a kind that nothing here removes"
 
-            def is_repaired(kind: Kind, times_before: int) -> bool:
-                # The count proves the removal, which may be repaired before the test can look.
-                return host.times_set(kind) > times_before and host.state() == before
+        def is_in_use() -> bool:
+            rules = bed.a1.namespace.run("nft", "list ruleset")
+            return all(f"@{PrefixSet.of(Kind.UP, wide).name}" in rules for wide in bed.a2.prefixes)
 
-            for entry, value in chosen(before, each=each):
-                kind = entry[0]
-                times_before = host.times_set(kind)
-                host.remove(entry, value)
-                await eventually(partial(is_repaired, kind, times_before), str(entry), NOTICED_S)
-            for script in CHANGES:
-                bed.a1.namespace.run("sh", "-ec", script, host.names[Interface.DATA])
-                await eventually(lambda: host.state() == before, script, NOTICED_S)
+        await eventually(is_in_use, "the tunnel is in use")
+        before = host.state()
+        assert {kind for kind, _ in before} == set(Kind) - {Kind.BLOCKED}, "nothing removes a kind"
+
+        def is_repaired(kind: Kind, times_before: int) -> bool:
+            # The count proves the removal, which may be repaired before the test can look.
+            return host.times_set(kind) > times_before and host.state() == before
+
+        for entry, value in chosen(before, each=each):
+            kind = entry[0]
+            times_before = host.times_set(kind)
+            host.remove(entry, value)
+            await eventually(partial(is_repaired, kind, times_before), str(entry), NOTICED_S)
+        for script in CHANGES:
+            bed.a1.namespace.run("sh", "-ec", script, bed.a1.data, bed.a1.tun)
+            await eventually(lambda: host.state() == before, script, NOTICED_S)
         await contact(bed)

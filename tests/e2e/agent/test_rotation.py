@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from support.flows import exchange, flow
-from support.lanes import slow
 from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet, keeps_flowing
 from support.waiting import eventually
@@ -63,9 +62,9 @@ async def flows(bed: Fleet) -> AsyncIterator[tuple[FlowRecord, FlowRecord]]:
         await asyncio.gather(keeps_flowing(there), keeps_flowing(back))
 
 
-@pytest.mark.parametrize("delay_ms", [20, *slow(0)])
-async def test_an_established_flow_loses_nothing(tmp_path: Path, delay_ms: float) -> None:
-    async with fleet(tmp_path, delay_ms) as bed:
+async def test_an_established_flow_loses_nothing(tmp_path: Path) -> None:
+    """``test_rotation_series.py`` has the other cases."""
+    async with fleet(tmp_path, 20) as bed:
         await contact(bed)
         for _ in range(2):
             async with flows(bed) as (there, back):
@@ -73,21 +72,6 @@ async def test_an_established_flow_loses_nothing(tmp_path: Path, delay_ms: float
                 await rotated(bed.a1, key)
             assert (there.lost, back.lost) == ([], [])
             assert data_peer(bed.a2) == key
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("delay_ms", [0, 20])
-async def test_both_ends_rotate_at_once(tmp_path: Path, delay_ms: float) -> None:
-    async with fleet(tmp_path, delay_ms) as bed:
-        await contact(bed)
-        # Each end removes the other's old key, so packets in transit are lost. The simulator
-        # counts them (tests/sim/agent/test_sessions.py).
-        async with flows(bed):
-            new = await asyncio.gather(rotate(bed.a1), rotate(bed.a2))
-            await asyncio.gather(*map(rotated, (bed.a1, bed.a2), new))
-        assert (data_peer(bed.a2), data_peer(bed.a1)) == tuple(new)
-        # Notifications brought the new keys: neither end had to notice a silent tunnel.
-        assert [agent.counter("tunnel_event_quiet") for agent in bed.agents] == [0, 0]
 
 
 STEPS_S = (0.0, 0.15)

@@ -1,15 +1,13 @@
 """An agent routes for a network, also if the overlay covers addresses of the underlay."""
 
 import asyncio
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from support.flows import exchange
 from support.lanes import slow
-from support.netns import command
-from support.processes.agents import OVERLAY, PROGRAM, AgentHost, Sections
+from support.processes.agents import OVERLAY, AgentHost, Sections
 from support.processes.fleet import Fleet, fleet
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
@@ -63,13 +61,13 @@ async def test_an_overlay_that_covers_the_underlay_does_not_swallow_the_tunnels(
                 agent.namespace.ip("route", "get", "192.0.3.99", *mark)
                 for mark in ((), ("mark", "0x77676d"))
             )
-            assert f"dev {agent.tun}" in plain
+            assert f"dev {agent.data}" in plain
             assert f"dev {agent.port}" in marked
 
 
 @pytest.mark.slow
 async def test_prefixes_outside_the_overlay_are_left_alone(tmp_path: Path) -> None:
-    """Split tunnelling: nothing of the main table changes, with a mark or without one."""
+    """Split tunnelling: nothing of the main table changes, whatever the overlay covers."""
     plain: Sections = {}
     for number, sections in enumerate((plain, COVERING)):
         directory = tmp_path / str(number)
@@ -89,38 +87,13 @@ async def test_prefixes_outside_the_overlay_are_left_alone(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_down_takes_the_rules_away_and_so_does_a_start_without_a_mark(tmp_path: Path) -> None:
-    async with fleet(tmp_path, 0, sections=COVERING) as bed:
-        host = bed.a1
-        rules = command("ip", "-n", host.namespace.name, "rule")
-        assert "fwmark 0x77676d" in rules
-        await asyncio.to_thread(host.terminate)
-        await asyncio.to_thread(host.ask, "down", "--config", str(host.config))
-        assert "4342" not in command("ip", "-n", host.namespace.name, "rule")
-        assert "4342" not in command("ip", "-n", host.namespace.name, "-6", "rule")
-        await asyncio.to_thread(host.start)
-        again = command("ip", "-n", host.namespace.name, "rule")
-        assert sorted(again.splitlines()) == sorted(rules.splitlines())
-        await asyncio.to_thread(host.terminate)
-        host.write_config([bed.server])
-        await asyncio.to_thread(host.start)
-        assert "4342" not in command("ip", "-n", host.namespace.name, "rule")
-        assert "10.66.0.0/16" in host.namespace.ip("route")
-        assert "10.66.0.0/16" not in host.namespace.ip("route", "show", "table", "4342")
-
-
-@pytest.mark.slow
-async def test_without_a_mark_such_a_configuration_is_refused(tmp_path: Path) -> None:
-    async with fleet(tmp_path, 0, count=1) as bed:
+async def test_another_table_replaces_the_old_one(tmp_path: Path) -> None:
+    async with fleet(tmp_path, 0) as bed:
         host = bed.a1
         await asyncio.to_thread(host.terminate)
-        host.write_config([bed.server], {"agent": {"overlay": WIDE}})
-        done = await asyncio.to_thread(
-            subprocess.run,
-            [str(PROGRAM), "run", "--config", str(host.config)],
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert done.returncode == 2
-        assert "set underlay.fwmark" in done.stderr
+        host.write_config([bed.server], {"underlay": {"table": 5000, "fwmark": 7}})
+        await asyncio.to_thread(host.start)
+        assert "lookup 4342" not in host.namespace.ip("rule")
+        routes = host.namespace.ip("route", "show", "table", "all", "10.66.0.0/16").splitlines()
+        assert ["table 5000" in route for route in routes] == [True]
+        await all_ways(bed)

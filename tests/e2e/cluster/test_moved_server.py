@@ -6,6 +6,7 @@ import pytest
 
 from support.lab import Lab
 from support.waiting import wait_until
+from wgmap_agent.host.store import learned_servers
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 NEW = "192.0.2.99"
@@ -32,8 +33,11 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
         return endpoint.rpartition(":")[0]
 
     def is_asked_there() -> bool:
-        endpoints = lab.run(agent.netns, "wg", "show", agent.control_interface, "endpoints")
-        return NEW in endpoints
+        """The agent may have changed to the server's IPv6 endpoint while the old one was dead."""
+        learned = learned_servers(agent.state_dir)
+        moved = [info for info in learned if str(info.endpoint.address) == NEW]
+        in_use = lab.run(agent.netns, "wg", "show", agent.control_interface, "endpoints").split()
+        return any(str(endpoint) in in_use for info in moved for endpoint in info.endpoints)
 
     move(old, NEW)
     try:

@@ -11,6 +11,7 @@ from wgmap.net import rawport
 from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.responder import reflector
+from wgmap_cluster.responder.cookies import Cookies
 
 pytestmark = pytest.mark.netns
 RATE = 20
@@ -27,7 +28,7 @@ async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) ->
         udp.bind(("127.0.0.1", 0))
         address = udp.getsockname()
         with rawport.open_raw(socket.AF_INET, address[1], (nat_probe.PROBE,), 1 << 20) as raw:
-            reflector.Reflector([raw], address[1], key, counters)
+            reflector.Reflector([raw], address[1], key, Cookies(bytes(32)), counters)
             for _ in range(PROBES):
                 udp.sendto(probe, address)
             await eventually(lambda: counters.total() == PROBES, "all probes are read")
@@ -52,7 +53,7 @@ async def test_one_source_cannot_use_up_the_answers_of_others(
         other.bind(("127.0.0.2", 0))
         address = flood.getsockname()
         with rawport.open_raw(socket.AF_INET, address[1], (nat_probe.PROBE,), 1 << 20) as raw:
-            reflector.Reflector([raw], address[1], key, counters)
+            reflector.Reflector([raw], address[1], key, Cookies(bytes(32)), counters)
             for _ in range(PROBES):
                 flood.sendto(probe, address)
             await eventually(lambda: counters.total() == PROBES, "the flood is read")

@@ -60,7 +60,7 @@ def end(*servers: ServerEntry) -> None:
     """Kill all processes of these servers at once."""
     ended = [pid for server in servers for pid in pids(server)]
     for pid in ended:
-        with suppress(ProcessLookupError):  # a server that was removed ends by itself
+        with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not any(map(removal.alive, ended)), "they are gone")
 
@@ -220,6 +220,12 @@ def test_the_leader_is_removed_under_load(four: Lab) -> None:
     with lookups(four):
         four.wgmap("server", "remove", leader, server=rest[0])
         wait_until(lambda: together(four, rest), "the others")
+    removed = four.file.server(leader)
+    wait_until(lambda: "was removed" in four.status(removed)["health"]["text"], "it says so")
+    eid = str(four.file.agents[0].eids[0])
+    lookup = execute(program("wgmap"), "--socket", str(removed.admin_socket), "resolve", eid)
+    assert lookup.returncode != 0
+    assert "was removed" in lookup.stderr
     refused = execute(
         program("wgmap"),
         "--socket",

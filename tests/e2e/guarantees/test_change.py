@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 
 from support.lab import Lab
-from support.lisp_client import KEY, Voice, ports, silenced
+from support.lisp_client import KEY, Voice, silenced
 from support.netns import paused
 from support.waiting import TIMEOUT_S, wait_until
-from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.host.control_client import request
@@ -274,7 +274,8 @@ def test_several_locators_come_back_whole_and_in_order(lab: Lab, base: int) -> N
                 assert len(reply.records) == 2
                 for record in reply.records:
                     assert [
-                        (str(at.address), at.port, at.priority, at.weight) for at in record.locators
+                        (str(at.address), at.port, at.priority, at.weight)
+                        for at in record.locators[:-1]  # The last one is the relay.
                     ] == wanted
             shown = json.loads(lab.wgmap("resolve", str(agent.eids[0]), "--json"))["endpoints"]
             assert [at["address"] for at in shown] == [at for at, *_ in wanted]
@@ -294,23 +295,30 @@ def test_nobody_aims_the_fleet_at_a_third_address(lab: Lab, base: int) -> None:
 
 
 def aim(lab: Lab, agent: AgentEntry, victim: IPAddress, server: ServerEntry, base: int) -> None:
+    """Register the victim through a control tunnel whose packets have its address as source."""
+    rule = f"type filter hook postrouting priority 400; udp dport 51822 ip saddr set {victim};"
     with silenced(lab, "a4"), Voice(agent) as voice:
-        there = Locator(agent.underlay[0], 51820, voice.key)
-        # The control: in a registration with both addresses, the agent's own is accepted.
-        mixed = voice.register(
-            server, voice.register_bytes(base + 90, Locator(victim, 51820, voice.key), there)
-        )
-        assert mixed is not None
-        addresses = {str(at.address) for record in mixed.records for at in record.locators}
-        assert addresses == {str(agent.underlay[0])}
-        alone = voice.register_bytes(base + 91, Locator(victim, 51820, voice.key))
-        for each in lab.file.servers:
-            assert voice.register(each, alone, wait_s=0.8) is None
-            reply = wait_until(partial(voice.ask, each, agent.eids[0], refresh=True))
-            assert ports(reply) == {51820}
-            assert {
-                str(at.address) for record in reply.records for at in record.locators
-            } == addresses
+        proof = wait_until(partial(voice.probe, server))
+        own = Locator(*proof.endpoint, voice.key)
+        third = Locator(victim, own.port, voice.key)
+        redirected = proof._replace(endpoint=Endpoint(victim, own.port))
+        forged = voice.register_bytes(base + 90, third, own, proofs=(redirected, proof))
+
+        def stored() -> list[str]:
+            mapping = lab.resolve(agent.eids[0], server)
+            return [f"{at['address']}:{at['port']}" for at in mapping["endpoints"]]
+
+        def is_committed() -> bool:
+            voice.send(server, forged)  # The answer goes to the victim.
+            return str(proof.endpoint) in stored()
+
+        wait_until(partial(voice.ask, server, agent.eids[0]), "the tunnel has a session")
+        lab.run(agent.netns, "nft", f"table ip forge {{ chain out {{ {rule} }}; }}")
+        try:
+            wait_until(is_committed, "the endpoint that was proved is accepted")
+        finally:
+            lab.run(agent.netns, "nft", "delete table ip forge")
+        assert stored() == [str(proof.endpoint)]
 
 
 def test_after_a_move_the_new_outer_address_is_accepted(lab: Lab) -> None:
@@ -333,4 +341,25 @@ def test_after_a_move_the_new_outer_address_is_accepted(lab: Lab) -> None:
         lab.run(agent.netns, "ip", "addr", "add", old, "dev", port, check=False)
         lab.run(agent.netns, "ip", "addr", "del", new, "dev", port, check=False)
         wait_until(lambda: served(old), "the old address is back")
+        lab.wgmap("peer", "set", "a4", *AS_THE_LAB)
+
+
+@pytest.mark.slow
+def test_a_host_that_loses_ipv4_goes_on_with_ipv6(lab: Lab) -> None:
+    """Its control tunnels and its mapping change to the servers' other family."""
+    agent = lab.file.agent("a4")
+    lab.wgmap("peer", "set", "a4", "--no-allowed-endpoints")
+    ipv4 = f"{agent.underlay[0]}/24"
+
+    def served() -> set[str]:
+        return {endpoint["address"] for endpoint in lab.resolve(agent.eids[0])["endpoints"]}
+
+    try:
+        lab.run(agent.netns, "ip", "addr", "del", ipv4, "dev", agent.underlay_port)
+        wait_until(lambda: served() == {str(agent.underlay[1])}, "only IPv6 is served")
+        lab.forget(agent, lab.file.agents[0])
+        assert lab.ping(agent, lab.file.agents[0]) is not None
+    finally:
+        lab.run(agent.netns, "ip", "addr", "add", ipv4, "dev", agent.underlay_port, check=False)
+        wait_until(lambda: str(agent.underlay[0]) in served(), "IPv4 is back")
         lab.wgmap("peer", "set", "a4", *AS_THE_LAB)

@@ -1,36 +1,52 @@
-"""The agent reads and repairs its routes, addresses and rules, and leaves others' alone."""
+"""The agent reads and repairs its routes, addresses, rules and sets, and leaves others' alone."""
 
+import errno
 import ipaddress
 import json
-import threading
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+import socket
+from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
+from typing import Any
 
 import pytest
+import pytest_asyncio
+from pyroute2.netlink.exceptions import NetlinkError
 
 from support.netns import Namespace, Netbed, netbed
-from support.waiting import wait_until
-from wgmap.net.routes import MAIN_TABLE, Rule
-from wgmap.net.rtnetlink import PROTOCOL
+from support.overlay import up_prefixes
+from support.waiting import eventually
+from wgmap.addresses import IPNetwork
+from wgmap.net.errors import NetworkError
+from wgmap.net.routes import MAIN_TABLE, PROTOCOL, Action, Rule
 from wgmap_agent.core import reconcile
 from wgmap_agent.core.problems import Problems
-from wgmap_agent.core.schedule import Schedule
+from wgmap_agent.core.schedule import Timers
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Interface, Kind, RouteEntry, State, StateChange
 from wgmap_agent.host import firewall
-from wgmap_agent.host.kernel import DUMMY, Changed, Kernel
+from wgmap_agent.host.kernel import Changed, Kernel, open_kernel
 
 pytestmark = pytest.mark.netns
 
 TUN = Interface.TUN
 DATA = Interface.DATA
+TABLE = 4342
 EID4 = ipaddress.ip_network("10.66.1.1/32")
 EID6 = ipaddress.ip_network("fd66::1/128")
 PEER4 = ipaddress.ip_network("10.66.2.1/32")
 PEER6 = ipaddress.ip_network("fd66::2/128")
 OVERLAY4 = ipaddress.ip_network("10.66.0.0/16")
 OVERLAY6 = ipaddress.ip_network("fd66::/64")
+NARROW_MTU = 1290
+RULES = (
+    Rule(family=4, priority=10, table=MAIN_TABLE, destination=EID4, suppress_prefixlen=31),
+    Rule(family=4, priority=11, action=Action.GOTO, goto=13, fwmark=7),
+    Rule(family=6, priority=11, action=Action.GOTO, goto=13, destination=EID6),
+    Rule(family=6, priority=11, table=MAIN_TABLE, input_interface="lo", udp_source_port=51820),
+    Rule(family=4, priority=12, table=TABLE),
+    Rule(family=6, priority=12, table=TABLE),
+    Rule(family=4, priority=13, action=Action.NOP),
+)
 
 
 @pytest.fixture
@@ -47,162 +63,189 @@ def host(bed: Netbed) -> Namespace:
     return namespace
 
 
-@pytest.fixture
-def kernel(bed: Netbed, host: Namespace) -> Iterator[Kernel]:
+@pytest_asyncio.fixture
+async def kernel(bed: Netbed, host: Namespace) -> AsyncIterator[Kernel]:
     with host.entered():
-        kernel = Kernel({kind: bed.name(kind[0]) for kind in Interface}, MAIN_TABLE)
-        yield kernel
-        kernel.close()
+        async with open_kernel({kind: bed.name(kind[0]) for kind in Interface}, TABLE) as kernel:
+            yield kernel
 
 
 def desired() -> State:
     state: State = {(Kind.LINK, interface): 1400 for interface in (TUN, DATA)}
-    state |= {
-        (Kind.ADDRESS, (interface, eid)): True for interface in (TUN, DATA) for eid in (EID4, EID6)
-    }
-    state[Kind.ADDRESS, (DATA, DUMMY)] = True
-    state[Kind.RULE, Rule(family=4, priority=4342, table=MAIN_TABLE, fwmark=7)] = True
-    state[Kind.RULE, Rule(family=6, priority=4342, table=254, udp_source_port=51820)] = True
-    state[Kind.RULE, Rule(family=4, priority=4342, table=254, destination=OVERLAY4)] = True
+    state |= {(Kind.REDIRECT, interface): True for interface in (TUN, DATA)}
+    state |= {(Kind.ADDRESS, (DATA, eid)): True for eid in (EID4, EID6)}
+    state |= {(Kind.RULE, rule): True for rule in RULES}
     for overlay, peer, eid in ((OVERLAY4, PEER4, EID4), (OVERLAY6, PEER6, EID6)):
-        state[Kind.ROUTE, overlay] = RouteEntry(TUN, eid.network_address)
-        state[Kind.ROUTE, peer] = RouteEntry(DATA, eid.network_address, 1290)
+        state[Kind.ROUTE, overlay] = RouteEntry(DATA, eid.network_address)
+        state[Kind.ROUTE, peer] = RouteEntry(DATA, eid.network_address, NARROW_MTU)
     return state
 
 
 def difference(actual: State, state: State) -> list[StateChange]:
-    known = reconcile.Reconciler(Schedule(), Problems())
+    known = reconcile.Reconciler(Timers(), Problems())
     known.start(actual, {})
     return known.changes(0.0, state, ())
 
 
-def repair(kernel: Kernel, state: State) -> int:
+async def repair(kernel: Kernel, state: State) -> int:
     """Apply the differences from the desired state, and return their number."""
-    changes = difference(kernel.read(), state)
+    changes = difference(await kernel.read(), state)
     for change in changes:
-        kernel.apply(change)
-    assert kernel.read() == state
+        await kernel.apply(change)
+    assert await kernel.read() == state
     return len(changes)
 
 
-def test_everything_is_made_and_read_back(kernel: Kernel, host: Namespace) -> None:
-    host.run("sysctl", "-qw", "net.ipv4.conf.all.rp_filter=1")
-    assert repair(kernel, desired()) == len(desired())
-    assert repair(kernel, desired()) == 0
+async def test_everything_is_made_and_read_back(kernel: Kernel, host: Namespace) -> None:
+    assert await repair(kernel, desired()) == len(desired())
+    assert await repair(kernel, desired()) == 0
     assert "src 10.66.1.1" in host.ip("route", "get", "10.66.2.1")
+    [tun] = json.loads(host.ip("-json", "link", "show", kernel.names[TUN]))
+    assert tun["txqlen"] >= Settings().max_lookups, "it holds a burst of first packets"
 
 
 @pytest.mark.parametrize(
     "fault",
     [
-        f"ip route flush proto {PROTOCOL}; ip -6 route flush proto {PROTOCOL}",
-        "ip addr del 10.66.1.1/32 dev {t}",
-        "ip addr flush dev {d}; ip addr flush dev {t}",
+        f"ip route flush table {TABLE}; ip -6 route flush table {TABLE}",
+        "ip addr del 10.66.1.1/32 dev {d}",
         "ip link set {t} down",
         "ip link set {d} down; ip link set {d} up",
         "ip link set {d} mtu 1300",
         "ip rule flush; ip rule add table main pref 32766; ip -6 rule flush",
         "sysctl -w net.ipv6.conf.all.disable_ipv6=1",
-        "sysctl -w net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.{d}.rp_filter=1",
+        "tc qdisc del dev {d} clsact",
+        "tc filter del dev {t} ingress",
     ],
 )
-def test_what_others_do_is_noticed_and_repaired(
+async def test_what_others_do_is_noticed_and_repaired(
     kernel: Kernel, host: Namespace, bed: Netbed, fault: str
 ) -> None:
-    repair(kernel, desired())
+    await repair(kernel, desired())
     kernel.changed()
     host.run("sh", "-c", fault.format(t=bed.name("t"), d=bed.name("d")))
-    wait_until(lambda: kernel.changed() is Changed.STATE, "an event")
-    assert repair(kernel, desired()) > 0
+    await eventually(lambda: kernel.changed() is Changed.STATE, "an event")
+    assert await repair(kernel, desired()) > 0
 
 
-@pytest.mark.timeout(60)
-def test_the_tun_holds_a_burst_of_first_packets(kernel: Kernel, host: Namespace) -> None:
-    repair(kernel, desired())
-    [link] = json.loads(host.run("ip", "-json", "link", "show", kernel.names[Interface.TUN]))
-    assert link["txqlen"] >= Settings().max_lookups
+async def test_a_recreated_interface_counts_as_gone(kernel: Kernel, host: Namespace) -> None:
+    """Sockets stay bound to the old interface, even if the new interface has the same name."""
+    await kernel.read()
+    host.ip("link", "del", kernel.names[TUN])
+    host.ip("link", "add", kernel.names[TUN], "type", "bridge")
+    with pytest.raises(NetworkError) as caught:
+        await kernel.read()
+    assert caught.value.errno == errno.ENODEV
 
 
-def test_routes_change_while_the_state_is_read(kernel: Kernel, host: Namespace) -> None:
-    """A comparison reads in a thread. Neither thread may consume the other's netlink replies."""
-    repair(kernel, desired())
-    entry = (Kind.ROUTE, PEER4)
-    stop = threading.Event()
-    route = desired()[entry]
+async def test_a_missing_kernel_module_is_named(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*_: Any) -> None:
+        raise NetlinkError(errno.ENOENT)  # the kernel's answer to an unknown classifier or action
 
-    def read() -> int:
-        with host.entered():
-            count = 0
-            while not stop.is_set():
-                assert len(kernel.read()) >= len(desired()) - 1
-                count += 1
-        return count
-
-    with ThreadPoolExecutor(1) as pool:
-        reading = pool.submit(read)
-        try:
-            for _ in range(1000):
-                kernel.apply(StateChange(*entry, route, None))
-                kernel.apply(StateChange(*entry, None, route))
-        finally:
-            stop.set()
-        assert reading.result() > 0
-    assert kernel.read() == desired()
+    monkeypatch.setattr(kernel.network, "_request", refuse)
+    with pytest.raises(NetworkError, match="kernel modules cls_bpf and act_mirred"):
+        await kernel.apply(StateChange(Kind.REDIRECT, DATA, None, True))
 
 
-def test_what_is_left_over_goes_and_what_is_not_ours_stays(
+@pytest.mark.parametrize("peer", [PEER4, PEER6], ids=["ipv4", "ipv6"])
+async def test_a_narrow_route_limits_connected_sockets_and_forwarded_packets(
+    kernel: Kernel, host: Namespace, bed: Netbed, peer: IPNetwork
+) -> None:
+    guest = bed.namespace("g")
+    bed.veth(host, guest, ["10.77.1.1/24", "fd88::1/64"], ["10.77.1.2/24", "fd88::2/64"])
+    host.run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+    guest.ip("route", "add", "default", "via", "10.77.1.1" if peer.version == 4 else "fd88::1")
+    wide = {entry: value for entry, value in desired().items() if entry != (Kind.ROUTE, peer)}
+    await repair(kernel, wide)
+    target = str(peer.network_address)
+    family = socket.AF_INET if peer.version == 4 else socket.AF_INET6
+    option = (socket.IPPROTO_IP, 14) if peer.version == 4 else (socket.IPPROTO_IPV6, 24)  # *_MTU
+    with socket.socket(family, socket.SOCK_DGRAM) as connected:
+        connected.connect((target, 9))
+        assert connected.getsockopt(*option) == 1400
+        await repair(kernel, desired())
+        connected.send(b"x")  # Like a TCP segment, this revalidates the socket's route.
+        assert connected.getsockopt(*option) == NARROW_MTU
+    answer = guest.run("ping", "-nc1", "-W30", "-Mdo", "-s1300", target, check=False)
+    assert f"mtu={NARROW_MTU}" in answer.replace(" = ", "=")
+
+
+async def test_what_is_left_over_goes_and_what_is_not_ours_stays(
     kernel: Kernel, host: Namespace, bed: Netbed
 ) -> None:
-    repair(kernel, desired())
+    await repair(kernel, desired())
     data = bed.name("d")
     own = f"proto {PROTOCOL}"
     host.ip(*f"route add 10.66.3.1/32 dev {data} {own} table 99".split())
-    host.ip(*f"route add 10.66.3.1/32 dev {data} {own}".split())
+    host.ip(*f"route add 10.66.3.1/32 dev {data} {own} table {TABLE} metric 5".split())
     host.ip(*f"addr add 10.66.1.9/24 dev {data}".split())
     host.ip(*f"rule add table 99 pref 9 protocol {PROTOCOL}".split())
-    assert repair(kernel, desired()) == 4
+    assert await repair(kernel, desired()) == 4
     foreign = f"10.66.4.1/32 dev {data}", "10.66.2.1/32 dev lo", "10.66.0.0/16 dev lo"
     for route in foreign:
         host.ip("route", "add", *route.split())
     host.ip("rule", "add", "table", "99", "pref", "9")
-    assert repair(kernel, desired()) == 0
+    host.ip(*f"rule add iif server0 blackhole pref 8 protocol {PROTOCOL}".split())
+    assert await repair(kernel, desired()) == 0
     del (state := desired())[Kind.ROUTE, PEER4], state[Kind.ROUTE, OVERLAY4]
-    assert repair(kernel, state) == 2
+    assert await repair(kernel, state) == 2
     routes = host.ip("route", "show")
     assert all(route.replace("/32", "") in routes for route in foreign)
-    assert "lookup 99" in host.ip("rule")
+    await kernel.remove_rules()
+    priorities = [line.partition(":")[0] for line in host.ip("rule").splitlines()]
+    assert priorities == ["0", "8", "9", "32766", "32767"]
 
 
-def test_our_own_changes_are_not_reported(kernel: Kernel, host: Namespace) -> None:
-    routes = [change for change in difference(desired(), {}) if change.kind is Kind.ROUTE]
-
-    def ours() -> Changed:
-        for change in routes:
-            kernel.apply(change)
-            kernel.apply(StateChange(*change[:2], None, change.old))
-        return kernel.changed()
-
+async def test_our_own_changes_are_not_reported(kernel: Kernel, host: Namespace) -> None:
     def theirs() -> Changed:
         host.ip("route", "replace", "198.51.100.0/24", "dev", "lo")
         return kernel.changed()
 
-    repair(kernel, desired())
+    await repair(kernel, desired())
+    routes = [change for change in difference(desired(), {}) if change.kind is Kind.ROUTE]
     # On a busy machine the links themselves report changes for a while.
-    wait_until(lambda: ours() is Changed.NOTHING, "silence about our own routes")
-    wait_until(lambda: theirs() is Changed.FOREIGN_ROUTES, "somebody else's route")
-    host.ip("addr", "add", "198.51.100.1/32", "dev", "lo")
-    wait_until(lambda: kernel.changed() is Changed.STATE, "somebody else's address")
+    for _ in range(1000):
+        for change in routes:
+            await kernel.apply(change)
+            await kernel.apply(StateChange(*change[:2], None, change.old))
+        kernel.firewall.update_elements([StateChange(Kind.UP, PEER4, None, True)])
+        if kernel.changed() is Changed.NOTHING:
+            break
+    else:
+        pytest.fail("our own changes are reported")
+    await eventually(lambda: theirs() is Changed.FOREIGN_ROUTES, "somebody else's route")
+    host.run("nft", "flush", "set", "inet", kernel.firewall.name, "up4_32")
+    await eventually(lambda: kernel.changed() is Changed.STATE, "somebody else's element")
 
 
-def test_nat_rules_for_the_most_prefixes_and_odd_names_are_read_back(bed: Netbed) -> None:
-    own = [EID4, *(ipaddress.ip_network(f"10.77.{number}.0/25") for number in range(63))]
-    bridges = ["docker0", 'br"', "br*", "br\udcff"]
-    rules = firewall.container_chain(bridges, ["tun+", "data"], [EID4.network_address], own)
-    with bed.namespace("nat").entered():
-        table = firewall.Table("tun+")
-        with closing(table.events[0]):
-            table.write(rules)
-            assert table.read() == rules
-            table.write(None)
-            assert table.read() is None
-    assert '\niifname { "docker0" } ' in rules
+def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
+    """There are more elements than fit into one transaction, and a set for each length."""
+    hosts = [ipaddress.ip_network((int(PEER6.network_address) + n, 128)) for n in range(2500)]
+    prefixes = {*hosts, PEER4, *(PEER4.supernet(new_prefix=length) for length in range(1, 32))}
+    expected = {(Kind.UP, prefix): True for prefix in prefixes}
+    namespace = bed.namespace("nft")
+    with namespace.entered(), closing(firewall.Table("tun+")) as table:
+        assert (table.read_rules(), table.read_elements()) == (None, {})
+        assert table.update_elements([StateChange(*entry, None, True) for entry in expected])
+        for overlay in ([OVERLAY4], [OVERLAY4, PEER4, OVERLAY6]):
+            rules = firewall.overlay_chains("data+", table.prefix_sets, overlay, [EID4], 7)
+            table.write_rules(rules)
+            assert (table.read_rules(), table.read_elements()) == (rules, expected)
+        assert up_prefixes(namespace) == prefixes
+
+        for _ in range(2):
+            assert not table.update_elements(
+                [StateChange(*entry, True, None) for entry in expected]
+            )
+            assert table.read_elements() == {}
+        namespace.run("nft", f"add rule inet {table.name} overlay accept")
+        assert table.read_rules() == firewall.OTHER_RULES
+        namespace.run("nft", "flush ruleset")
+        namespace.run("nft", f"table inet {table.name} {{ set up4_32 {{ type mark; }}; }}")
+        rules = firewall.overlay_chains("data", firewall.HOST_SETS, [OVERLAY4], [], 7)
+        table.write_rules(rules)
+        assert table.read_rules() == rules
+        table.write_rules(None)
+        assert namespace.run("nft", "list", "tables") == ""

@@ -55,7 +55,7 @@ def test_a_senders_packet_comes_out_and_it_hears_why_it_is_rejected(
     packet = taken(device.take, "a packet")
     assert packet.endswith(b"first")
     with host.entered():
-        answer = ip.error(packet, Refusal.PROHIBITED)
+        answer = ip.icmp_error(packet, Refusal.PROHIBITED)
         assert answer is not None
         send_error(*answer)
     with pytest.raises(OSError, match=r"No route to host|Permission denied"):

@@ -74,6 +74,7 @@ async def test_a_control_interface_as_the_configuration_says(
     route = server.ip("route", "get", "fd77:676d:6170::1234")
     assert f"dev {spec.interface}" in route
     assert f"src {OWN}" in route
+    assert "mtu 1280" in server.ip("-6", "route", "show", str(CONTROL))
     await device.close()
 
 

@@ -14,8 +14,7 @@ from support.netns import Namespace, Netbed, netbed
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import ChangeListener, Network
-from wgmap.net.routes import Route
-from wgmap.net.rtnetlink import PROTOCOL
+from wgmap.net.routes import PROTOCOL, Route
 
 pytestmark = pytest.mark.netns
 
@@ -70,15 +69,14 @@ async def test_addresses_are_added_and_deleted_twice_without_harm(
 ) -> None:
     for _ in range(2):
         await ready(network, port)
-    states = {state.address: state for state in (await network.addresses())[port]}
-    assert states[EID4].usable
-    assert states[EID6].usable
-    assert states[EID4].interface == port
+    states = {state.interface: state for state in await network.addresses()}
+    assert states[EID4].is_preferred
+    assert states[EID6].is_preferred
+    assert states[EID4].index == network.index(port)
     for _ in range(2):
         for address in (EID4, EID6):
             await network.delete_address(port, address)
-    left = (await network.addresses()).get(port, ())
-    assert not {EID4, EID6} & {state.address for state in left}
+    assert not {EID4, EID6} & {state.interface for state in await network.addresses()}
 
 
 async def test_the_second_address_outlives_the_first(network: Network, port: str) -> None:
@@ -88,7 +86,7 @@ async def test_the_second_address_outlives_the_first(network: Network, port: str
     await network.add_address(port, first)
     await network.add_address(port, second)
     await network.delete_address(port, first)
-    addresses = [state.address for state in (await network.addresses())[port]]
+    addresses = [state.interface for state in await network.addresses()]
     assert second in addresses
     assert first not in addresses
 
@@ -116,14 +114,14 @@ async def test_only_the_difference_is_applied(
     goes = Route(NET6, port)
     await network.set_routes(port, [Route(NET4, port), stays, goes])
     assert set(await network.routes(port)) == {Route(NET4, port), stays, goes}
-    mark = ("proto", str(PROTOCOL), "scope", "link", "mtu", "1333")
+    mark = ("proto", str(PROTOCOL), "scope", "link", "advmss", "1333")
     namespace.ip("route", "replace", str(stays.prefix), "dev", port, *mark)
     assert await network.set_routes(port, [moved, stays])
     assert set(await network.routes(port)) == {moved, stays}
     assert not await network.set_routes(port, [moved, stays])
     routes = namespace.ip("route", "show", "dev", port)
     assert "10.77.0.0/16" in routes
-    assert "mtu 1333" in routes, "what is as wanted is not written again"
+    assert "advmss 1333" in routes, "what is as wanted is not written again"
 
 
 async def test_metrics_and_tables_are_kept_apart(network: Network, port: str) -> None:
@@ -264,4 +262,4 @@ async def test_listings_at_one_time_and_one_that_was_cancelled_are_whole(
             network.routes(port), network.addresses(), network.routes(port)
         )
         assert sorted(routes, key=str) == sorted(again, key=str) == sorted(wanted, key=str)
-        assert {state.address for state in addresses[port]} >= {EID4, EID6}
+        assert {state.interface for state in addresses} >= {EID4, EID6}

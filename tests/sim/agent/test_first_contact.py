@@ -1,26 +1,38 @@
-"""First contact under every single fault: the 5 s stall of WireGuard never shows."""
+"""First contact under each single fault: WireGuard's 5 s stall never delays an application."""
 
-import ipaddress
+from ipaddress import ip_address
 
 import pytest
 
-from support.agent_sim.host import Host, ip_packet
-from support.agent_sim.lab import DELAYS, EXACT, Lab, lab_with
-from support.agent_sim.world import Fault
+from support.sim.agents.application import ONE_WAY, ip_packet
+from support.sim.agents.lab import DELAYS, ROUNDING_S, Lab, start_lab
+from support.sim.agents.network import ALWAYS, Fault
 from wgmap_agent.core.settings import Settings
+
+each_delay = pytest.mark.parametrize("delay", DELAYS)
+each_order = pytest.mark.parametrize("reverse", [False, True])  # True: the sender's key is higher
+
+
+def late_notifications(seconds: float, count: int = 3) -> Fault:
+    return Fault("ctl.data.push", delay_s=seconds, count=count)
+
+
+def late_replies(seconds: float) -> Fault:
+    return Fault("ctl.data.reply", delay_s=seconds, count=ALWAYS)
+
 
 FAULTS: dict[str, tuple[Fault, ...]] = {
     "none": (),
-    "push 30 ms late": (Fault("ctl.data.push", drop=False, late=0.03, count=3),),
-    "push 60 ms late": (Fault("ctl.data.push", drop=False, late=0.06, count=3),),
-    "push 100 ms late": (Fault("ctl.data.push", drop=False, late=0.1, count=3),),
+    "push 30 ms late": (late_notifications(0.03),),
+    "push 60 ms late": (late_notifications(0.06),),
+    "push 100 ms late": (late_notifications(0.1),),
     "first push lost": (Fault("ctl.data.push"),),
     "the push lost twice": (Fault("ctl.data.push", count=2),),
     "acks of the first pushes lost": (Fault("ctl.data.ack", count=3),),
     "first initiation of the initiator lost": (Fault("data.init", source="a1"),),
     "first response lost": (Fault("data.response", source="a2"),),
     "first initiation of the destination lost": (
-        Fault("ctl.data.push", drop=False, late=0.1, count=3),
+        late_notifications(0.1),
         Fault("data.init", source="a2"),
     ),
     "first reply lost": (Fault("ctl.data.reply"),),
@@ -29,350 +41,323 @@ FAULTS: dict[str, tuple[Fault, ...]] = {
     "first early packet lost": (Fault("early.packet", source="a1"),),
     "first early answer lost": (Fault("early.packet", source="a2", count=2),),
     "acks of early packets lost": (Fault("early.ack", count=3),),
-    "early packets are dropped": (Fault("early", count=10**9),),
+    "early packets are dropped": (Fault("early", count=ALWAYS),),
 }
 
 
-def bound(delay: float) -> float:
-    """The longest that a first reply may take: 1 s and four round trips."""
+def limit_s(delay: float) -> float:
+    """Return the longest time that a first answer may take: 1 s and four round trips."""
     return 1 + 8 * delay
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
 @pytest.mark.parametrize("fault", FAULTS)
-def test_one_side_pulls(delay: float, fault: str) -> None:
+def test_one_host_starts_the_contact(delay: float, fault: str) -> None:
     for seed in range(3):
-        lab = lab_with(delay, FAULTS[fault], seed=seed)
-        first, second = lab.hosts
-        first.ping(second.eid)
-        assert lab.first_answer(first) <= bound(delay), lab.story()
-        lab.world.run(10)
-        lab.check_quiet()
+        lab = start_lab(delay, *FAULTS[fault], seed=seed)
+        alice, bob = lab.hosts
+        assert lab.time_ping(alice, bob) <= limit_s(delay), lab.trace()
+        lab.run(10)
+        lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-def test_without_faults_it_takes_two_round_trips(delay: float) -> None:
-    lab = lab_with(delay)
-    first, second = lab.hosts
-    first.ping(second.eid)
-    assert lab.first_answer(first) == pytest.approx(lab.contact_s, abs=EXACT), lab.story()
+@each_delay
+@each_order
+def test_without_faults_it_takes_two_round_trips(delay: float, reverse: bool) -> None:
+    lab = start_lab(delay)
+    alice, bob = reversed(lab.hosts) if reverse else lab.hosts
+    assert lab.time_ping(alice, bob) == pytest.approx(4 * delay, abs=ROUNDING_S), lab.trace()
+    lab.run(12)
+    assert lab.is_up()
+    assert len(alice.app.received) == len(bob.app.received) == 1
+    assert lab.resets() == 0
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
 @pytest.mark.parametrize("late", [0.001, 0.01, 0.03, 0.1])
-def test_an_initiation_that_overtakes_the_push_costs_little(delay: float, late: float) -> None:
-    """So does the early packet. It is kept until the notification comes."""
-    push = Fault("ctl.data.push", drop=False, late=delay + late, count=3)
-    lab = lab_with(delay, (push,))
-    first, second = lab.hosts
-    first.ping(second.eid)
-    assert lab.first_answer(first) <= lab.contact_s + late + EXACT, lab.story()
-    lab.world.run(10)
-    lab.check_quiet()
+def test_a_packet_that_overtakes_the_notification_waits_only_for_it(
+    delay: float, late: float
+) -> None:
+    lab = start_lab(delay, late_notifications(delay + late))
+    alice, bob = lab.hosts
+    assert lab.time_ping(alice, bob) <= lab.first_contact_s + late + ROUNDING_S, lab.trace()
+    lab.run(10)
+    lab.assert_quiet()
 
 
-@pytest.mark.parametrize("far", DELAYS)
-def test_the_servers_are_near_the_initiator(far: float) -> None:
-    """Push and initiation have the same way to go: whatever holds the push up, it comes second."""
-    lab = lab_with(0.0)
-    first, second = lab.hosts
-    lab.world.delays[frozenset(("a1", "a2"))] = far
-    for server in lab.servers:
-        lab.world.delays[frozenset(("a2", server.info.name))] = far
-    lab.world.faults.append(Fault("ctl.data.push", drop=False, late=0.004, count=3))
-    first.ping(second.eid)
-    assert lab.first_answer(first) <= 6 * far + 0.004 + EXACT, lab.story()
-    lab.world.run(10)
-    lab.check_quiet()
+@pytest.mark.parametrize("distance_s", DELAYS)
+def test_the_servers_are_near_the_initiator(distance_s: float) -> None:
+    """Notification and initiation travel the same distance, so a small delay reorders them."""
+    lab = start_lab(0.0, late_notifications(0.004))
+    alice, bob = lab.hosts
+    for machine in (alice, *lab.servers):
+        lab.network.set_delay(machine, bob, distance_s)
+    assert lab.time_ping(alice, bob) <= 6 * distance_s + 0.004 + ROUNDING_S, lab.trace()
+    lab.run(10)
+    lab.assert_quiet()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("apart", [0.0, 0.01, 0.05, 0.15])
-def test_simultaneous_setup(delay: float, fault: str, apart: float) -> None:
-    lab = lab_with(delay, FAULTS[fault], seed=1)
-    first, second = lab.hosts
-    first.ping(second.eid)
-    lab.world.after(apart, lambda: second.ping(first.eid))
-    assert lab.first_answer(first) <= bound(delay), lab.story()
-    assert lab.first_answer(second) <= bound(delay), lab.story()
-    lab.world.run(10)
-    lab.check_quiet()
+@pytest.mark.parametrize("apart_s", [0.0, 0.01, 0.05, 0.15])
+def test_both_hosts_start_the_contact(delay: float, fault: str, apart_s: float) -> None:
+    lab = start_lab(delay, *FAULTS[fault], seed=1)
+    alice, bob = lab.hosts
+    first = alice.app.ping(bob.eid)
+    lab.run(apart_s)
+    assert lab.time_ping(bob, alice) <= limit_s(delay), lab.trace()
+    assert lab.time_answer(alice, [first]) <= limit_s(delay), lab.trace()
+    lab.run(10)
+    lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
 @pytest.mark.parametrize("both", [False, True])
-def test_jitter_and_datagrams_out_of_order(delay: float, both: bool) -> None:
-    """Servers see the lookups in different orders; pushes, answers and initiations race."""
+def test_jitter_reorders_datagrams(delay: float, both: bool) -> None:
+    """Servers see lookups in different orders, and notifications race replies and initiations."""
     for seed in range(10):
-        lab = lab_with(delay, seed=seed)
-        lab.world.jitter = delay / 2 + 0.005
-        first, second = lab.hosts
-        first.ping_every(0.03, second.eid, 20)
+        lab = start_lab(delay, seed=seed)
+        lab.network.jitter_s = delay / 2 + 0.005
+        alice, bob = lab.hosts
+        pings = alice.app.ping_every(0.03, bob.eid, 20)
         if both:
-            second.ping_every(0.03, first.eid, 20)
-        assert lab.first_answer(first) <= bound(delay), lab.story()
-        lab.world.run(10)
-        lab.check_quiet()
+            bob.app.ping_every(0.03, alice.eid, 20)
+        assert lab.time_answer(alice, pings) <= limit_s(delay), lab.trace()
+        lab.run(10)
+        lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-def test_the_first_hundred_packets_are_not_lost(delay: float) -> None:
-    lab = lab_with(delay)
-    first, second = lab.hosts
-    for _ in range(120):
-        first.ping(second.eid)
-    lab.world.run(2)
-    assert list(first.app.answered)[:100] == list(first.app.sent)[:100]
+@each_delay
+def test_the_first_hundred_packets_arrive_in_order(delay: float) -> None:
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    pings = [alice.app.ping(bob.eid) for _ in range(120)]
+    lab.run(2)
+    assert list(alice.app.answered)[:100] == pings[:100]
 
 
 @pytest.mark.parametrize("delay", DELAYS[1:])
-def test_what_still_comes_out_of_the_tun_pushes_nothing_out(delay: float) -> None:
-    """WireGuard's stage drops its oldest packets: those are the ones that were held first."""
-    lab = lab_with(delay)
-    first, second = lab.hosts
+def test_packets_left_in_the_tun_displace_no_others(delay: float) -> None:
+    """WireGuard drops its oldest staged packets, which are the first packets of the contact."""
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
     for _ in range(100):
-        first.ping(second.eid)
-    assert lab.world.run(1, lambda: bool(first.routes)), lab.story()
-    late = ip_packet(first.eid, second.eid, b"x")  # was queued in the TUN before the route
+        alice.app.ping(bob.eid)
+    lab.wait_until(lambda: alice.kernel.up_prefixes, 1)
+    queued_in_tun = ip_packet(alice.eid, bob.eid, ONE_WAY)
     for _ in range(100):
-        first.event("packet", late)
-    lab.world.run(2)
-    assert len(first.app.answered) == 100
+        alice.call(alice.agent.on_packet, queued_in_tun)
+    lab.run(2)
+    assert not alice.app.unanswered
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
 def test_queued_packets_survive_a_handshake_reset(delay: float) -> None:
-    lab = lab_with(delay, FAULTS["first initiation of the initiator lost"])
-    first, second = lab.hosts
+    lab = start_lab(delay, *FAULTS["first initiation of the initiator lost"])
+    alice, bob = lab.hosts
     for _ in range(100):
-        first.ping(second.eid)
-    lab.world.run(3)
-    assert len(first.app.answered) == 100, lab.story()
+        alice.app.ping(bob.eid)
+    lab.run(3)
+    assert not alice.app.unanswered, lab.trace()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
 @pytest.mark.parametrize("both", [False, True])
 @pytest.mark.parametrize("fault", [*FAULTS, "push 400 ms late"])
-def test_nothing_of_a_steady_flow_is_lost(delay: float, fault: str, both: bool) -> None:
-    """What is sent while first contact is under way comes through as well, whatever is reset."""
-    late = (Fault("ctl.data.push", drop=False, late=0.4, count=3),)
-    lab = lab_with(delay, FAULTS.get(fault, late))
-    first, second = lab.hosts
-    first.ping_every(0.03, second.eid, 60)
+def test_a_steady_flow_loses_nothing(delay: float, fault: str, both: bool) -> None:
+    """Packets that are sent during the contact arrive too, even if the handshake is reset."""
+    lab = start_lab(delay, *FAULTS.get(fault, [late_notifications(0.4)]))
+    alice, bob = lab.hosts
+    alice.app.ping_every(0.03, bob.eid, 60)
     if both:
-        second.ping_every(0.03, first.eid, 60)
-    lab.world.run(5)
-    for host in lab.hosts:
-        assert host.app.answered.keys() == host.app.sent.keys(), lab.story()
-    lab.check_quiet()
+        bob.app.ping_every(0.03, alice.eid, 60)
+    lab.run(5)
+    assert alice.app.unanswered == bob.app.unanswered == [], lab.trace()
+    lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
+@each_order
 @pytest.mark.parametrize("late", [0.1, 0.3, 0.6, 1.0, 1.5])
-@pytest.mark.parametrize("reverse", [False, True])
-def test_an_answer_that_comes_late_loses_nothing(delay: float, late: float, reverse: bool) -> None:
-    """The other side was notified in time, and has begun to initiate by itself."""
-    lab = lab_with(delay, (Fault("ctl.data.reply", drop=False, late=late, count=100),))
-    first, second = reversed(lab.hosts) if reverse else lab.hosts
-    first.ping(second.eid)
-    assert lab.first_answer(first) <= bound(delay) + late, lab.story()
-    lab.world.run(15)
-    lab.check_quiet()
+def test_a_late_map_reply_loses_nothing(delay: float, late: float, reverse: bool) -> None:
+    """The destination was notified in time, and has started a handshake by itself."""
+    lab = start_lab(delay, late_replies(late))
+    alice, bob = reversed(lab.hosts) if reverse else lab.hosts
+    assert lab.time_ping(alice, bob) <= limit_s(delay) + late, lab.trace()
+    lab.run(15)
+    lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
 @pytest.mark.parametrize("late", [0.32, 0.4, 0.5])
 def test_a_notification_after_the_first_repeat_finds_every_packet(
     delay: float, late: float
 ) -> None:
-    """By then the first copies were dropped, and their repeats are there."""
-    lab = lab_with(delay, (Fault("ctl.data.push", drop=False, late=late, count=10),))
-    one, other = lab.hosts
-    one.ping_every(0.1, other.eid, 6)
-    lab.world.run(delay + late + lab.contact_s + 0.1)
-    waited = {body: at for body, at in one.app.sent.items() if at < lab.world.now - 4 * delay - 0.1}
-    assert one.app.answered.keys() >= waited.keys(), lab.story()
+    """By then the destination has dropped the first copies, and holds their repeats."""
+    lab = start_lab(delay, late_notifications(late, count=10))
+    alice, bob = lab.hosts
+    alice.app.ping_every(0.1, bob.eid, 6)
+    lab.run(delay + late + lab.first_contact_s + 0.1)
+    sent_at = [alice.app.pings[number] for number in alice.app.unanswered]
+    assert all(time >= lab.now - 4 * delay - 0.1 for time in sent_at), lab.trace()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
+@each_order
 @pytest.mark.parametrize("late", [0.0, 0.3, 1.0])
-@pytest.mark.parametrize("reverse", [False, True])
-def test_held_packets_outlive_a_session_that_the_other_side_forgot(
+def test_queued_packets_outlive_a_session_that_the_peer_forgot(
     delay: float, late: float, reverse: bool
 ) -> None:
-    """It took the initiation twice: it answered, and has another session than we do."""
-    reply = Fault("ctl.data.reply", drop=False, late=late, count=100)
-    lab = lab_with(delay, (reply, Fault("data.init", drop=False, twice=True)))
-    first, second = reversed(lab.hosts) if reverse else lab.hosts
-    if late:  # the first initiation is the other's, and nobody knows it
-        lab.world.faults[1] = Fault("data.init", source=first.name, drop=False, twice=True)
-    for _ in range(3):
-        first.ping(second.eid)
-    lab.world.run(15)
-    assert list(first.app.answered) == list(first.app.sent), lab.story()
-    lab.check_quiet()
+    """The peer accepts an initiation twice, and so has another session than the initiator."""
+    lab = start_lab(delay, late_replies(late))
+    alice, bob = reversed(lab.hosts) if reverse else lab.hosts
+    # With a late reply the first initiation is Bob's, which Alice drops because she lacks his key.
+    initiator = alice.name if late else None
+    lab.network.faults.append(Fault("data.init", source=initiator, duplicate=True))
+    pings = [alice.app.ping(bob.eid) for _ in range(3)]
+    lab.run(15)
+    assert list(alice.app.answered) == pings, lab.trace()
+    lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-def test_what_was_answered_is_not_sent_again(delay: float) -> None:
-    """Though the other side begins again right after that."""
-    lab = lab_with(delay)
-    first, second = lab.hosts
-    first.ping(second.eid)
-    lab.first_answer(first)
-    lab.world.run(2.5)
-    second.reboot()
-    lab.world.run(0.5)
-    second.ping(first.eid)
-    lab.first_answer(second)
-    assert set(second.app.asked.values()) == {1}
+@each_delay
+def test_an_acknowledged_packet_is_not_sent_again_in_a_later_contact(delay: float) -> None:
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    lab.time_ping(alice, bob)
+    lab.run(2.5)
+    bob.reboot()
+    lab.run(0.5)
+    lab.time_ping(bob, alice)
+    assert bob.app.delivery(alice.app.pings).is_exactly_once
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-def test_a_hundred_at_once_do_not_overflow_a_receiver(delay: float) -> None:
-    """They leave in portions, in order, and those that come meanwhile behind them."""
-    lab = lab_with(delay)
-    first, second = lab.hosts
-    second.data.buffer = first.data.buffer = 90
-    for _ in range(100):
-        first.ping(second.eid)
-    assert lab.first_answer(first) == pytest.approx(lab.contact_s, abs=EXACT)
-    first.ping_every(0.005, second.eid, 40)
-    lab.world.run(2)
-    answered, sent = list(first.app.answered), list(first.app.sent)
-    assert [one for one in answered if one in sent[:100]] == sent[:100]
-    assert len(answered) >= 138  # there is no room for the very next ones
+@each_delay
+def test_a_burst_does_not_overflow_the_receiver(delay: float) -> None:
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    for host in lab.hosts:
+        host.data.socket_capacity = 90
+    burst = [alice.app.ping(bob.eid) for _ in range(100)]
+    assert lab.time_answer(alice, burst) == pytest.approx(lab.first_contact_s, abs=ROUNDING_S)
+    alice.app.ping_every(0.005, bob.eid, 40)
+    lab.run(2)
+    assert [number for number in alice.app.answered if number in burst] == burst
+    assert len(alice.app.unanswered) <= 2  # Packets right behind the burst may find no room.
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-@pytest.mark.parametrize("was_reset", [False, True])
-def test_fifty_destinations_behind_one_peer(delay: float, was_reset: bool) -> None:
-    """WireGuard stages 128 packets of a peer, whoever they are to."""
-    lab = Lab(delay=delay, prefixes=("10.66.1.1/32", "10.66.2.0/24"))
+@each_delay
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_fifty_destinations_behind_one_peer(delay: float, is_reset: bool) -> None:
+    """WireGuard stages 128 packets for a peer, whatever their destinations are."""
+    lab = Lab(delay=delay, agents=1)
+    [alice] = lab.hosts
+    router = lab.add_host(2, subnets=["10.66.20.0/24"])
     lab.start()
-    first, second = lab.hosts
-    second.data.buffer = 90
-    lab.world.faults += [Fault("data.init", source="a1")] * was_reset
+    router.data.socket_capacity = 90
+    if is_reset:
+        lab.network.faults.append(Fault("data.init", source=alice.name))
     for number in range(4 * 50):
-        first.ping(ipaddress.ip_address(f"10.66.2.{1 + number % 50}"))
-    lab.world.run(3)
-    assert first.app.answered.keys() == first.app.sent.keys(), lab.story()
-    lab.check_quiet()
+        alice.app.ping(ip_address(f"10.66.20.{1 + number % 50}"))
+    lab.run(3)
+    assert not alice.app.unanswered, lab.trace()
+    lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
+@each_delay
 def test_fifty_peers_at_once(delay: float) -> None:
-    lab = lab_with(delay, agents=51)
-    first, *others = lab.hosts
-    for other in others:
-        first.ping(other.eid)
-    lab.world.run(bound(delay))
-    assert first.app.answered.keys() == first.app.sent.keys(), lab.story()
-    lab.world.run(10)
-    lab.check_quiet()
+    lab = start_lab(delay, agents=51)
+    alice, *peers = lab.hosts
+    for peer in peers:
+        alice.app.ping(peer.eid)
+    lab.run(limit_s(delay))
+    assert not alice.app.unanswered, lab.trace()
+    lab.run(10)
+    lab.assert_quiet()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-@pytest.mark.parametrize("before", [0.0, 0.05, 0.2, 0.5, 1.0])
-def test_the_destination_was_just_restarted(delay: float, before: float) -> None:
-    """The time counts from when its agent runs: it must first have a control tunnel again."""
-    lab = lab_with(delay)
-    first, second = lab.hosts
-    second.reboot()
-    lab.world.run(before)
-    first.ping(second.eid)
-    assert lab.first_answer(first) <= bound(delay) + 1.5, lab.story()
+@each_delay
+@pytest.mark.parametrize("uptime_s", [0.0, 0.05, 0.2, 0.5, 1.0])
+def test_the_destination_has_just_rebooted(delay: float, uptime_s: float) -> None:
+    """The destination needs a new control tunnel before it can be notified."""
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    bob.reboot()
+    lab.run(uptime_s)
+    assert lab.time_ping(alice, bob) <= limit_s(delay) + 1.5, lab.trace()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-def test_the_destinations_key_changed(delay: float) -> None:
-    lab = lab_with(delay)
-    first, second = lab.hosts
-    first.ping(second.eid)
-    lab.first_answer(first)
-    lab.world.run(1)
-    second.reboot(new_key=9)
-    assert lab.world.run(5, lab.is_settled)
-    first.app.answered.clear()
-    first.app.sent.clear()
-    first.ping_every(0.1, second.eid, 20)  # the first ones still go to the old key
-    assert lab.first_answer(first) <= bound(delay), lab.story()
+@each_delay
+def test_the_destination_has_rebooted_with_a_new_key(delay: float) -> None:
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    lab.time_ping(alice, bob)
+    lab.run(1)
+    bob.reboot(new_key=9)
+    lab.wait_until(lab.is_registered, 5)
+    pings = alice.app.ping_every(0.1, bob.eid, 20)  # The first may still go to the old key.
+    assert lab.time_answer(alice, pings) <= limit_s(delay), lab.trace()
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-@pytest.mark.parametrize("dead", [1, 2])
-def test_dead_servers_cost_one_hedge_once(delay: float, dead: int) -> None:
-    """Whichever died a moment ago, and however many: the others are asked after one delay."""
+@each_delay
+@pytest.mark.parametrize("dead_servers", [1, 2])
+def test_dead_servers_delay_only_one_lookup(delay: float, dead_servers: int) -> None:
+    """Whichever servers have just died, the others are asked after one hedging delay."""
     for seed in range(8):
-        lab = lab_with(delay, seed=seed, agents=3)
-        for number in range(dead):
+        lab = start_lab(delay, seed=seed, agents=3)
+        for number in range(dead_servers):
             lab.servers[(seed + number) % 3].die()
-        first, second, third = lab.hosts
-        first.ping(second.eid)
-        assert lab.first_answer(first) <= lab.contact_s + lab.hedge_s + EXACT, lab.story()
-        lab.world.run(1)
-        forget(first)
-        first.ping(third.eid)
-        assert lab.first_answer(first) == pytest.approx(lab.contact_s, abs=EXACT), lab.story()
+        alice, bob, carol = lab.hosts
+        expected_s = lab.first_contact_s
+        assert lab.time_ping(alice, bob) <= expected_s + lab.hedge_s + ROUNDING_S, lab.trace()
+        lab.run(1)
+        assert lab.time_ping(alice, carol) == pytest.approx(expected_s, abs=ROUNDING_S)
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-def test_a_server_alone_is_asked_and_notifies(delay: float) -> None:
-    """One lookup for each first contact, while no server is unresponsive."""
-    lab = lab_with(delay, agents=8)
-    first, *others = lab.hosts
-    before = first.status().counters
-    for other in others:
-        forget(first)
-        first.ping(other.eid)
-        assert lab.first_answer(first) == pytest.approx(lab.contact_s, abs=EXACT), lab.story()
-    grown = {name: n - before.get(name, 0) for name, n in first.status().counters.items()}
-    assert not grown.get("lookup_hedged")
-    assert grown["lookup_sent"] - grown.get("mapping_refreshed", 0) == len(others)
+@each_delay
+def test_a_contact_needs_one_lookup_while_all_servers_answer(delay: float) -> None:
+    lab = start_lab(delay, agents=8)
+    alice, *peers = lab.hosts
+    before = alice.status().counters
+
+    def increase(counter: str) -> int:
+        return alice.counter(counter) - before.get(counter, 0)
+
+    for peer in peers:
+        assert lab.time_ping(alice, peer) == pytest.approx(lab.first_contact_s, abs=ROUNDING_S)
+    assert increase("lookup_hedged") == 0
+    assert increase("lookup_sent") - increase("mapping_refreshed") == len(peers)
 
 
-def test_slow_servers_lose_preference() -> None:
-    """Which of the three it is does not matter: the median stays where it was."""
-    for slow in range(3):
-        lab = lab_with(0.02, agents=9)
-        lab.world.faults.append(
-            Fault("ctl.data.reply", source=f"ms{slow + 1}", count=10**6, drop=False, late=0.4)
-        )
-        first, *others = lab.hosts
-        took = []
-        for other in others:
-            forget(first)
-            first.ping(other.eid)
-            took.append(lab.first_answer(first))
-            lab.world.run(0.5)
-        assert max(took) <= lab.contact_s + lab.hedge_s + EXACT
-        assert sorted(took)[4] == pytest.approx(lab.contact_s, abs=EXACT)
+@pytest.mark.parametrize("slow_server", ["ms1", "ms2", "ms3"])
+def test_a_slow_server_does_not_change_the_median(slow_server: str) -> None:
+    slow_replies = Fault("ctl.data.reply", source=slow_server, count=ALWAYS, delay_s=0.4)
+    lab = start_lab(0.02, slow_replies, agents=9)
+    alice, *peers = lab.hosts
+    times = []
+    for peer in peers:
+        times.append(lab.time_ping(alice, peer))
+        lab.run(0.5)
+    assert max(times) <= lab.first_contact_s + lab.hedge_s + ROUNDING_S
+    assert sorted(times)[4] == pytest.approx(lab.first_contact_s, abs=ROUNDING_S)
 
 
-def forget(host: Host) -> None:
-    host.app.sent.clear()
-    host.app.answered.clear()
-
-
-def test_no_server_at_all_refuses_the_senders_and_holds_nothing() -> None:
-    lab = lab_with(0.02)
-    for server in lab.servers:
-        server.die()
-    first, second = lab.hosts
+def test_without_any_server_senders_get_errors_and_nothing_stays_queued() -> None:
+    lab = start_lab(0.02)
+    lab.kill_servers()
+    alice, bob = lab.hosts
     for _ in range(5):
-        first.ping(second.eid)
-    lab.world.run(12)
-    assert first.app.refused == 5
-    lab.check_quiet()
+        alice.app.ping(bob.eid)
+    lab.run(12)
+    assert alice.app.errors == 5
+    lab.assert_quiet()
 
 
-def test_without_retries_the_stall_shows() -> None:
-    """The check can fail: WireGuard alone repeats an initiation after 5 s."""
-    never = Settings(early_packets=False, first_retry_s=1e9, retry_s=1e9, retry_max_s=1e9)
-    lab = lab_with(0.02, (Fault("data.init"),), settings=never)
-    first, second = lab.hosts
-    first.ping(second.eid)
-    assert lab.first_answer(first) > 5
+def test_without_the_agents_retries_the_stall_shows() -> None:
+    """This proves that the other tests can fail: WireGuard repeats an initiation only after 5 s."""
+    no_retries = Settings(early_packets=False, first_retry_s=1e9, retry_s=1e9, retry_max_s=1e9)
+    lab = start_lab(0.02, Fault("data.init"), settings=no_retries)
+    alice, bob = lab.hosts
+    assert lab.time_ping(alice, bob) > 5

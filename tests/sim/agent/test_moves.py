@@ -1,83 +1,91 @@
-"""Both ends move while servers are dead, or nothing can be committed: in virtual time."""
+"""Both ends of a tunnel move while a server is dead, or while nothing can be committed."""
 
 import pytest
 
-from support.agent_sim.host import Host
-from support.agent_sim.lab import Lab
 from support.lanes import slow
+from support.sim.agents.host import Host
+from support.sim.agents.lab import Lab, start_lab
 
-DELAYS = (0.0, 0.02, *slow(0.08))
-PERIOD = 0.01  # of the application's packets
-MEDIAN, WORST = 0.3, 1.0  # the targets, in seconds
+each_delay = pytest.mark.parametrize("delay", [0.0, 0.02, *slow(0.08)])
+MEDIAN_OUTAGE_S = 0.3
+MAX_OUTAGE_S = 1.0
 
 
-def flowing(delay: float, seed: int) -> Lab:
-    """Two agents with a flow that continues for a while, both ways."""
-    lab = Lab(delay=delay, seed=seed)
-    lab.start()
-    first, second = lab.hosts
-    first.ping(second.eid)
-    lab.first_answer(first)
-    lab.world.run(3.1 + 0.37 * seed)  # the readings of the devices fall differently
-    first.ping_every(PERIOD, second.eid, 2000)
-    lab.world.run(0.4)
+def start_with_flow(delay: float, seed: int) -> Lab:
+    """Return a lab in which the first host pings the second every 10 ms."""
+    lab = start_lab(delay, seed=seed)
+    alice, bob = lab.hosts
+    lab.time_ping(alice, bob)
+    lab.run(3.1 + 0.37 * seed)  # This varies the time until the next device dump.
+    alice.app.ping_every(0.01, bob.eid, 2000)
+    lab.run(0.4)
     return lab
 
 
-def both_move(lab: Lab) -> None:
+def move_both(lab: Lab) -> None:
     for host in lab.hosts:
         host.move(f"192.0.2.{90 + host.number}")
 
 
-def silence(lab: Lab, host: Host) -> float:
-    """Return how long nothing came back from now on."""
-    began = lab.world.now
-    host.app.answered.clear()
-    assert lab.world.run(20, lambda: bool(host.app.answered)), lab.story()
-    return min(host.app.answered.values()) - began
+def time_next_answer(lab: Lab, host: Host) -> float:
+    started_at = lab.now
+    answered = len(host.app.answered)
+    lab.wait_until(lambda: len(host.app.answered) > answered, 20)
+    return lab.now - started_at
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delay", DELAYS)
-@pytest.mark.parametrize("dead", [0, 1, 2])
-def test_both_move_while_a_server_is_dead(delay: float, dead: int) -> None:
-    """Whoever prefers it has not noticed yet: it costs less than two hedges."""
-    took = []
+@each_delay
+@pytest.mark.parametrize("dead_server", range(3))
+def test_both_move_while_a_server_is_dead(delay: float, dead_server: int) -> None:
+    """An agent that prefers this server has not noticed its death yet."""
+    outages = []
     for seed in range(5):
-        lab = flowing(delay, seed)
-        lab.servers[dead].die()
-        lab.world.run(0.3)
-        both_move(lab)
-        took.append(silence(lab, lab.hosts[0]))
-        lab.world.run(5)
-        lab.check_quiet()
+        lab = start_with_flow(delay, seed)
+        lab.servers[dead_server].die()
+        lab.run(0.3)
+        move_both(lab)
+        outages.append(time_next_answer(lab, lab.hosts[0]))
+        lab.run(5)
+        lab.assert_quiet()
     if delay <= 0.02:
-        assert sorted(took)[2] < MEDIAN, took
-    assert max(took) < WORST + 4 * delay, took
+        assert sorted(outages)[2] < MEDIAN_OUTAGE_S, outages
+    assert max(outages) < MAX_OUTAGE_S + 4 * delay, outages
 
 
-@pytest.mark.parametrize("delay", DELAYS)
-def test_both_move_and_nothing_is_committed_for_a_while(delay: float) -> None:
-    """As in an election: registers are not acknowledged, and repeated until they are."""
-    election = 0.6
-    for seed in range(5):
-        lab = flowing(delay, seed)
-        lab.log.quorum = False
-        both_move(lab)
-        lab.world.after(election, lambda log=lab.log: setattr(log, "quorum", True))  # type: ignore[misc]
-        assert silence(lab, lab.hosts[0]) < election + WORST, lab.story()
-        lab.world.run(5)
-        lab.check_quiet()
-
-
-@pytest.mark.parametrize("delay", DELAYS)
-def test_every_server_is_notified_of_a_move(delay: float) -> None:
-    """Each pushes by itself, to where it saw the agent last."""
-    lab = flowing(delay, 1)
-    first = lab.hosts[0]
-    first.move("192.0.2.91")
-    lab.world.run(2 * delay + 0.01)
+@pytest.mark.parametrize("dead_server", [0, *slow(1, 2)])
+def test_both_move_when_no_living_server_has_their_subscriptions(dead_server: int) -> None:
+    """Servers have restarted, and the agents have not subscribed again when the third one dies."""
+    lab = start_with_flow(0.02, seed=dead_server)
     for server in lab.servers:
-        endpoint = server.device.read().peers[first.control_key].endpoint
+        server.subscribers.clear()
+    lab.servers[dead_server].die()
+    move_both(lab)
+    assert time_next_answer(lab, lab.hosts[0]) < MAX_OUTAGE_S, lab.trace()
+
+
+@each_delay
+def test_both_move_during_an_election(delay: float) -> None:
+    """Registrations are repeated until the servers can commit and acknowledge them."""
+    election_s = 0.6
+    for seed in range(5):
+        lab = start_with_flow(delay, seed)
+        lab.log.has_quorum = False
+        move_both(lab)
+        lab.after(election_s, setattr, lab.log, "has_quorum", True)
+        assert time_next_answer(lab, lab.hosts[0]) < election_s + MAX_OUTAGE_S, lab.trace()
+        lab.run(5)
+        lab.assert_quiet()
+
+
+@each_delay
+def test_every_server_learns_of_a_move(delay: float) -> None:
+    """Each server sends its notifications to the endpoint at which it last saw the agent."""
+    lab = start_with_flow(delay, 1)
+    alice = lab.hosts[0]
+    alice.move("192.0.2.91")
+    lab.run(2 * delay + 0.01)
+    for server in lab.servers:
+        endpoint = server.device.peers[alice.control.key].endpoint
         assert endpoint is not None
-        assert endpoint.address == first.underlay[0]
+        assert endpoint.address == alice.address

@@ -1,201 +1,108 @@
-"""What the agent promises of first packets, known peers, one-way flows and new keys.
-
-``tests/unit/agent/core`` asks the same of hosts with one map server that always answers. Here
-control tunnels have handshakes too, and there are three servers.
-"""
-
-from collections.abc import Callable
-from functools import partial
+"""Flows lose no packet while their session is created, reset, or replaced for a new key."""
 
 import pytest
 
-from support.agent_sim import loop
-from support.agent_sim.host import Host, ip_packet
-from support.agent_sim.lab import DELAYS, EXACT, Lab, lab_with
-from support.agent_sim.world import Fault
 from support.lanes import slow
+from support.sim.agents.host import Host
+from support.sim.agents.lab import DELAYS, ROUNDING_S, Lab, start_lab
+from support.sim.agents.network import ALWAYS, Fault
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.types import Kind
 
 each_delay = pytest.mark.parametrize("delay", DELAYS)
-each_order = pytest.mark.parametrize("reverse", [False, True])  # who has the lower key
-SILENCE_S = 200.0  # WireGuard has no session after it
-EARLY_DROPPED = Fault("early", count=10**9)
-IN_THE_KERNEL = frozenset((Kind.LINK, Kind.ADDRESS, Kind.RULE, Kind.ROUTE))
+each_order = pytest.mark.parametrize("reverse", [False, True])  # True: Alice has the higher key
+INTERVAL_S = 0.01
 
 
 def pair(lab: Lab, reverse: bool) -> tuple[Host, Host]:
-    one, other = reversed(lab.hosts) if reverse else lab.hosts
-    return one, other
+    alice, bob = reversed(lab.hosts) if reverse else lab.hosts
+    return alice, bob
 
 
-def known(delay: float, reverse: bool) -> tuple[Lab, Host, Host]:
-    """Two hosts that had a tunnel, whose session is over."""
-    lab = lab_with(delay)
-    one, other = pair(lab, reverse)
-    one.ping(other.eid)
-    lab.world.run(SILENCE_S)
-    assert [host.status().peers[0].state for host in (one, other)] == ["idle", "idle"]
-    return lab, one, other
+class Stream:
+    """A packet every 10 ms from one host to another, without answers."""
+
+    def __init__(self, sender: Host, receiver: Host, seconds: float) -> None:
+        self._receiver = receiver
+        self._numbers = sender.app.send_every(INTERVAL_S, receiver.eid, int(seconds / INTERVAL_S))
+
+    @property
+    def lost(self) -> int:
+        return self._receiver.app.delivery(self._numbers).lost
+
+    def assert_delivered_exactly_once(self) -> None:
+        delivery = self._receiver.app.delivery(self._numbers)
+        assert delivery.is_exactly_once, f"{delivery}{self._receiver.world.format_log()}"
 
 
-def reply(lab: Lab, one: Host, other: Host) -> float:
-    """Return how long the next answer takes."""
-    one.app.sent.clear()
-    one.app.answered.clear()
-    one.ping(other.eid, f"{lab.world.now}".encode())
-    return lab.first_answer(one)
-
-
-def stream(lab: Lab, one: Host, other: Host, every: float, seconds: float) -> list[bytes]:
-    """Send packets that nobody answers, at a steady pace; return their content."""
-    packets = [f"{one.name} {number}".encode() for number in range(int(seconds / every))]
-    for number, body in enumerate(packets):
-        send = partial(one.send, ip_packet(one.eid, other.eid, b"\x01" + body))
-        lab.world.after(number * every, send)
-    return packets
-
-
-def check_once(host: Host, packets: list[bytes]) -> None:
-    """Check that nothing was lost or doubled."""
-    counts = [host.app.asked[one] for one in packets]
-    assert counts == [1] * len(packets), (counts.count(0), "lost of", len(packets))
+def start_streams(alice: Host, bob: Host, seconds: float) -> list[Stream]:
+    """Start a stream in each direction."""
+    return [Stream(alice, bob, seconds), Stream(bob, alice, seconds)]
 
 
 @each_delay
 @each_order
 @pytest.mark.parametrize("early", ["on", "off", "dropped"])
-def test_the_route_changes_under_a_stream(delay: float, reverse: bool, early: str) -> None:
-    lab = lab_with(delay, settings=Settings(early_packets=early != "off"))
-    lab.world.faults += [EARLY_DROPPED] * (early == "dropped")
-    one, other = pair(lab, reverse)
-    there, back = stream(lab, one, other, 0.01, 3), stream(lab, other, one, 0.01, 3)
-    one.ping(other.eid)
-    most = lab.contact_s + (EXACT if early == "on" else 4 * delay + 0.25)
-    assert lab.first_answer(one) <= most, lab.story()
-    lab.world.run(5)
-    check_once(other, there)
-    check_once(one, back)
-    lab.check_quiet()
+def test_the_tunnel_comes_up_under_two_streams(delay: float, reverse: bool, early: str) -> None:
+    lab = start_lab(delay, settings=Settings(early_packets=early != "off"))
+    if early == "dropped":
+        lab.network.faults.append(Fault("early", count=ALWAYS))
+    alice, bob = pair(lab, reverse)
+    streams = start_streams(alice, bob, 3)
+    handshake_s = ROUNDING_S if early == "on" else 4 * delay + 0.25
+    assert lab.time_ping(alice, bob) <= lab.first_contact_s + handshake_s, lab.trace()
+    lab.run(5)
+    for stream in streams:
+        stream.assert_delivered_exactly_once()
+    lab.assert_quiet()
 
 
-def test_a_handshake_in_progress_is_not_reset_when_the_peer_turns_out_to_be_near() -> None:
-    """The side with the higher key was notified in time, and has waited for long already."""
-    lab = lab_with(0.0, (Fault("ctl.data.reply", drop=False, late=0.125, count=1000),))
-    lab.world.jitter = 0.005
-    one, other = lab.hosts
-    one.ping_every(0.03, other.eid, 20)
-    lab.world.run(5)
-    assert one.app.answered.keys() == one.app.sent.keys(), lab.story()
-    assert other.counted("handshake_resets_data") == 0
-
-
-@pytest.mark.slow
-@each_delay
-@each_order
-def test_one_way_flow_of_300_s_is_left_alone(delay: float, reverse: bool) -> None:
-    lab = lab_with(delay)
-    one, other = pair(lab, reverse)
-    packets = stream(lab, one, other, 0.1, 300)
-    lab.world.run(305)
-    check_once(other, packets)
-    assert one.counted("handshake_resets_data") == other.counted("handshake_resets_data") == 0
-
-
-@each_delay
-def test_idle_hosts_ask_nothing(delay: float) -> None:
-    """A keepalive is no data: nobody answers one."""
-    lab = lab_with(delay)
-    one, other = lab.hosts
-    one.ping(other.eid)
-    lab.world.run(10)
-    reply(lab, one, other)
-    asked = [host.counted("lookup_sent") for host in lab.hosts]
-    lab.world.run(150)
-    assert [host.counted("lookup_sent") for host in lab.hosts] == asked, lab.story()
-
-
-@each_delay
-@each_order
-def test_a_known_peer_takes_one_round_trip(delay: float, reverse: bool) -> None:
-    lab, one, other = known(delay, reverse)
-    for first, second in ((one, other), (other, one)):
-        assert reply(lab, first, second) <= 2 * delay + EXACT, lab.story()
-        lab.world.run(SILENCE_S)
-    assert set(one.app.asked.values()) == set(other.app.asked.values()) == {1}
-
-
-CHANGES: dict[str, tuple[Callable[[Host, Host], None], int]] = {
-    "its agent restarted": (lambda _, other: other.restart(), 3),
-    "it rebooted": (lambda _, other: other.reboot(), 3),
-    "our agent restarted": (lambda one, _: one.restart(), 2),
-    "it moved": (lambda _, other: other.move("192.0.2.92"), 2),
-    "we moved": (lambda one, _: one.move("192.0.2.91"), 2),
-    "it has a new key": (lambda _, other: other.rotate(107), 2),
-    "we have a new key": (lambda one, _: one.rotate(107), 3),
-}
-
-
-@pytest.mark.slow
-@each_delay
-@each_order
-@pytest.mark.parametrize("what", CHANGES)
-def test_a_known_peer_has_changed_meanwhile(delay: float, reverse: bool, what: str) -> None:
-    lab, one, other = known(delay, reverse)
-    change, delays = CHANGES[what]
-    change(one, other)
-    lab.world.run(2)
-    other.app.asked.clear()
-    assert reply(lab, one, other) <= delays * delay + EXACT, lab.story()
-    lab.world.run(5)
-    assert list(other.app.asked.values()) == [1]
-
-
-@each_delay
-@each_order
-def test_a_known_peer_without_early_packets_waits_for_the_tunnel(
-    delay: float, reverse: bool
-) -> None:
-    lab, one, other = known(delay, reverse)
-    lab.world.faults.append(EARLY_DROPPED)
-    assert reply(lab, one, other) <= 8 * delay + 0.25, lab.story()
+def test_a_running_handshake_is_not_reset_when_the_peer_turns_out_to_be_near() -> None:
+    """The host with the higher key was notified in time, and has already waited for long."""
+    lab = start_lab(0.0, Fault("ctl.data.reply", delay_s=0.125, count=ALWAYS))
+    lab.network.jitter_s = 0.005
+    alice, bob = lab.hosts
+    alice.app.ping_every(0.03, bob.eid, 20)
+    lab.run(5)
+    assert not alice.app.unanswered, lab.trace()
+    assert bob.counter("handshake_resets_data") == 0
+    assert bob.counter("handshake_resets_alone") == 0
 
 
 @each_delay
 @each_order
 def test_a_new_key_loses_nothing(delay: float, reverse: bool) -> None:
-    lab = lab_with(delay)
-    one, other = pair(lab, reverse)
-    there, back = stream(lab, one, other, 0.01, 10), stream(lab, other, one, 0.01, 10)
-    lab.world.run(5)
-    one.rotate(107)
-    lab.world.run(8)
-    check_once(other, there)
-    check_once(one, back)
-    assert one.data.key == one.data_key
-    assert other.data.peers.keys() == {one.data_key}
-    lab.check_quiet()
+    lab = start_lab(delay)
+    alice, bob = pair(lab, reverse)
+    streams = start_streams(alice, bob, 10)
+    lab.run(5)
+    alice.rotate(107)
+    lab.run(8)
+    for stream in streams:
+        stream.assert_delivered_exactly_once()
+    assert alice.data.key == alice.data_key
+    assert bob.data.peers.keys() == {alice.data_key}
+    lab.assert_quiet()
 
 
 @each_delay
 @each_order
-def test_a_peer_that_has_not_learnt_of_the_new_key_gets_everything(
+def test_a_peer_that_has_not_heard_of_the_new_key_gets_everything(
     delay: float, reverse: bool
 ) -> None:
-    """No server tells it for some seconds: what goes again is sealed with the old key too."""
-    lab = lab_with(delay)
-    one, other = pair(lab, reverse)
-    one.ping_every(0.05, other.eid, 200)
-    lab.world.run(5)
-    lab.world.faults.append(Fault("ctl.data.push", destination=other.name, count=10**9))
-    one.rotate(107)
-    lab.world.run(4)
-    waited = [body for body, at in one.app.sent.items() if at < lab.world.now - 1]
-    assert one.app.answered.keys() >= set(waited), lab.story()
-    lab.world.faults.clear()
-    lab.world.run(8)
-    assert one.app.answered.keys() == one.app.sent.keys(), lab.story()
-    lab.check_quiet()
+    """No server notifies the peer for some seconds, so repeated packets use the old key as well."""
+    lab = start_lab(delay)
+    alice, bob = pair(lab, reverse)
+    alice.app.ping_every(0.05, bob.eid, 200)
+    lab.run(5)
+    lab.network.faults.append(Fault("ctl.data.push", destination=bob.name, count=ALWAYS))
+    alice.rotate(107)
+    lab.run(4)
+    sent_at = [alice.app.pings[number] for number in alice.app.unanswered]
+    assert all(time >= lab.now - 1 for time in sent_at), lab.trace()
+    lab.network.faults.clear()
+    lab.run(8)
+    assert not alice.app.unanswered, lab.trace()
+    lab.assert_quiet()
 
 
 @each_order
@@ -203,121 +110,146 @@ def test_a_peer_that_has_not_learnt_of_the_new_key_gets_everything(
 def test_a_peer_that_hears_of_the_new_key_first_gets_everything(
     dropped: str, reverse: bool
 ) -> None:
-    """The key is committed, and an election delays the acknowledgement."""
-    lab = lab_with(0.002)
-    one, other = pair(lab, reverse)
-    one.ping_every(0.05, other.eid, 200)
-    lab.world.run(3)
-    lab.world.faults.append(Fault(dropped, destination=one.name, count=10**9))
-    one.rotate(107)
-    lab.world.run(2)
-    lab.world.faults.clear()
-    lab.world.run(8)
-    assert one.app.answered.keys() == one.app.sent.keys(), lab.story()
-    assert other.data.peers.keys() == {one.data_key}
+    """The key is committed, but an election delays the acknowledgement to its owner."""
+    lab = start_lab(0.002)
+    alice, bob = pair(lab, reverse)
+    alice.app.ping_every(0.05, bob.eid, 200)
+    lab.run(3)
+    lab.network.faults.append(Fault(dropped, destination=alice.name, count=ALWAYS))
+    alice.rotate(107)
+    lab.run(2)
+    lab.network.faults.clear()
+    lab.run(8)
+    assert not alice.app.unanswered, lab.trace()
+    assert bob.data.peers.keys() == {alice.data_key}
 
 
 @each_delay
-def test_two_new_keys_at_once_lose_only_what_is_in_transit(delay: float) -> None:
-    """Each side drops the old session, in which the other one has just sent."""
-    lab = lab_with(delay)
-    one, other = lab.hosts
-    packets = stream(lab, one, other, 0.01, 10)
-    lab.world.run(5)
-    one.rotate(107)
-    other.rotate(108)
-    lab.world.run(8)
-    lost = sum(not other.app.asked[packet] for packet in packets)
-    assert lost <= delay / 0.01 + EXACT
-    assert (one.data.key, other.data.key) == (one.data_key, other.data_key)
-    lab.check_quiet()
+def test_two_new_keys_at_once_lose_only_packets_in_transit(delay: float) -> None:
+    """Each side drops the old session, in which the other side has just sent."""
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    streams = start_streams(alice, bob, 10)
+    lab.run(5)
+    alice.rotate(107)
+    bob.rotate(108)
+    lab.run(8)
+    for stream in streams:
+        assert stream.lost <= delay / INTERVAL_S + ROUNDING_S
+    assert all(host.data.key == host.data_key for host in lab.hosts)
+    assert lab.is_up()
+    lab.assert_quiet()
 
 
 @each_order
 @pytest.mark.parametrize("after_ms", range(50, 100, 10))
 def test_a_new_key_during_the_handshake_for_the_peers_new_key(after_ms: int, reverse: bool) -> None:
-    """That handshake may complete just before the second key switch ends its session."""
-    lab = lab_with(0.0)
-    one, other = lab.hosts
-    first, second = (108, 107) if reverse else (107, 108)
-    there, back = stream(lab, one, other, 0.01, 2), stream(lab, other, one, 0.01, 2)
-    lab.world.run(1.5)
-    one.rotate(first)
-    lab.world.run(after_ms / 1000)
-    other.rotate(second)
-    lab.world.run(1)
-    check_once(other, there)
-    check_once(one, back)
+    """The first key's handshake may complete just before the second key ends its session."""
+    lab = start_lab(0.0)
+    alice, bob = lab.hosts
+    streams = start_streams(alice, bob, 2)
+    lab.run(1.5)
+    alice.rotate(108 if reverse else 107)
+    lab.run(after_ms / 1000)
+    bob.rotate(107 if reverse else 108)
+    lab.run(1)
+    for stream in streams:
+        stream.assert_delivered_exactly_once()
 
 
-@pytest.mark.parametrize("after", [0.0, 0.03, *slow(0.06, 0.1)])
-def test_an_agent_restarts_in_the_middle_of_a_key_switch(after: float) -> None:
-    """The new key is on disk, and the device may still have the old one."""
-    lab = lab_with(0.02)
-    one, other = lab.hosts
-    one.ping_every(0.05, other.eid, 200)
-    lab.world.run(5)
-    one.rotate(107)
-    lab.world.run(after)
-    one.restart()
-    lab.world.run(5)
-    assert one.data.key == one.data_key
-    assert reply(lab, one, other) <= 0.1, lab.story()
+@pytest.mark.parametrize("message_cost_s", [0.008, *slow(0.002, 0.005)])
+def test_overloaded_agents_get_through_a_series_of_new_keys(message_cost_s: float) -> None:
+    """Repeated packets must not delay the messages of the reset, which would cause more repeats."""
+    lab = start_lab(0.002)
+    lab.checks_invariants = False
+    alice, bob = lab.hosts
+    streams = start_streams(alice, bob, 12)
+    lab.run(1)
+    for host in lab.hosts:
+        host.message_cost_s = message_cost_s
+    for number in range(4):
+        alice.rotate(110 + number)
+        lab.run(0.003 * number)
+        bob.rotate(120 + number)
+        lab.run(0.1)
+        lab.wait_until(lab.is_up, 5)
+    lab.run(12)
+    assert not any(host.counter("handshake_resets_alone") for host in lab.hosts)
+    assert [stream.lost for stream in streams] == [0, 0]
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.03, *slow(0.06, 0.1)])
+def test_an_agent_restarts_during_a_key_rotation(after_s: float) -> None:
+    """The new key is on the disk, and the device may still have the old one."""
+    lab = start_lab(0.02)
+    alice, bob = lab.hosts
+    alice.app.ping_every(0.05, bob.eid, 200)
+    lab.run(5)
+    alice.rotate(107)
+    lab.run(after_s)
+    alice.start()
+    lab.run(5)
+    assert alice.data.key == alice.data_key
+    assert lab.time_ping(alice, bob) <= 0.1, lab.trace()
 
 
 @pytest.mark.parametrize("down_ms", range(560, 610, 10))
-def test_a_peer_that_comes_back_as_the_wait_for_it_ends_loses_nothing(
-    down_ms: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its initiation would arrive between a dump, which is slow here, and the reset after it."""
-    monkeypatch.setattr(loop, "READ_S", 0.012)
-    lab = lab_with(0.02)
-    one, other = lab.hosts
-    one.ping(other.eid)
-    lab.world.run(0.4)
-    old, lowest = one.secret, 0
-    one.rotate(lowest)
-    lab.world.run(0.01)  # the other host will hear of the key, and wait for a handshake with it
-    one.stop()
-    lab.world.run(down_ms / 1000)
-    one.secret, one.secret_at = old, 0.0  # a real agent starts with the key of its device
-    one.start()
-    one.rotate(lowest)
-    assert lab.world.run(1, lambda: one.data.key == one.data_key)
-    packets = stream(lab, one, other, 0.01, 0.5)
-    lab.world.run(2)
-    check_once(other, packets)
+def test_a_peer_that_returns_just_as_the_wait_for_it_ends_loses_nothing(down_ms: int) -> None:
+    """The peer's initiation would arrive between a slow dump and the reset that follows it."""
+    lab = Lab(delay=0.02)
+    for host in lab.hosts:
+        host.dump_age_s = 0.012
+    lab.start()
+    alice, bob = lab.hosts
+    alice.app.ping(bob.eid)
+    lab.run(0.4)
+    old_secret = alice.data_secret
+    lowest_key = 0
+    alice.rotate(lowest_key)
+    lab.run(0.01)  # Bob will hear of the key, and wait for a handshake with it.
+    alice.stop()
+    lab.run(down_ms / 1000)
+    # A real agent starts with the key of its device, and then resumes the rotation.
+    alice.data_secret = old_secret
+    alice.data_secret_written_at = 0.0
+    alice.start()
+    alice.rotate(lowest_key)
+    lab.wait_until(lambda: alice.data.key == alice.data_key, 1)
+    stream = Stream(alice, bob, 0.5)
+    lab.run(2)
+    stream.assert_delivered_exactly_once()
 
 
-def test_a_reset_that_destroys_a_complete_handshake_loses_nothing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The higher key's initiation arrives between a dump, slow here, and the lower key's reset."""
-    monkeypatch.setattr(loop, "READ_S", 0.012)
-    watchful = Settings(poll_s=0.02)  # the higher key sees its session before that is replaced
-    destroyed = 0
+def test_a_handshake_that_completes_just_before_a_reset_loses_nothing() -> None:
+    """The higher key's initiation arrives between a slow dump and the lower key's reset."""
+    # With frequent dumps the higher key sees its session before that is replaced.
+    settings = Settings(poll_s=0.02)
+    resets = 0
     for late_ms in range(120, 240, 10):
-        late = Fault("data.init", first=2, drop=False, late=late_ms / 1000)
-        lab = lab_with(0.02, (late, Fault("data.init", count=2)), servers=1, settings=watchful)
-        one, other = lab.hosts
-        there, back = stream(lab, one, other, 0.01, 1), stream(lab, other, one, 0.01, 1)
-        lab.world.run(1.5)
-        check_once(other, there)
-        check_once(one, back)
-        destroyed += any("unknown session" in line for line in lab.world.log)
-    assert destroyed, "no initiation came at that moment"
+        lab = Lab(delay=0.02, servers=1, settings=settings)
+        for host in lab.hosts:
+            host.dump_age_s = 0.012
+        lab.start()
+        lab.network.faults.append(Fault("data.init", skip=2, delay_s=late_ms / 1000))
+        lab.network.faults.append(Fault("data.init", count=2))
+        alice, bob = lab.hosts
+        streams = start_streams(alice, bob, 1)
+        lab.run(1.5)
+        for stream in streams:
+            stream.assert_delivered_exactly_once()
+        assert alice.data.unreadable == bob.data.unreadable == 0
+        resets += lab.resets()
+    assert resets, "the faults provoked no reset"
 
 
-def test_others_change_the_kernel_and_the_device() -> None:
-    """What was removed is a difference, and comes back."""
-    lab = lab_with(0.02)
-    one, other = lab.hosts
-    one.ping(other.eid)
-    lab.world.run(2)
-    one.kernel.clear()
-    one.event("on_kernel_state", {}, IN_THE_KERNEL)
-    assert reply(lab, one, other) <= 0.04 + EXACT, lab.story()
-    one.check = lambda _: None  # the device differs from what the agent believes
-    one.data.peers.clear()
-    lab.world.run(1.1)
-    assert reply(lab, one, other) <= 1, lab.story()
+@each_delay
+def test_what_other_programs_remove_is_restored(delay: float) -> None:
+    lab = start_lab(delay)
+    alice, bob = lab.hosts
+    alice.app.ping(bob.eid)
+    lab.run(2)
+    alice.flush_kernel()
+    assert lab.time_ping(alice, bob) <= 2 * delay + ROUNDING_S, lab.trace()
+    alice.flush_data_device()
+    lab.run(1.1)
+    assert lab.time_ping(alice, bob) <= 1, lab.trace()

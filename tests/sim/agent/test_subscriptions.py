@@ -1,68 +1,56 @@
-"""A change reaches those who use a mapping, whichever server has died just before it."""
+"""A change reaches the agents that use a mapping, whichever server has died just before it."""
 
 import pytest
 
-from support.agent_sim.host import Host
-from support.agent_sim.lab import Lab, server_set
+from support.sim.agents.host import Host
+from support.sim.agents.lab import Lab, start_lab
 from wgmap_agent.core.settings import Settings
 
-LATER_S = Settings().staleness_s + 1.0  # by then the second server was asked
+SECOND_LOOKUP_S = Settings().staleness_s + 1.0  # After this time a second server has been asked.
 
 
-def met(delay: float, agents: int = 2, seed: int = 0) -> Lab:
-    """The first agent has asked for all others, and tunnels are up."""
-    lab = Lab(delay=delay, agents=agents, seed=seed)
-    lab.log.servers = server_set(lab.servers)
-    lab.start()
-    first, *others = lab.hosts
-    for other in others:
-        first.ping(other.eid)
-    assert lab.world.run(5, lambda: len(first.app.answered) == len(others)), lab.story()
+def start_with_tunnels(delay: float, agents: int = 2, seed: int = 0) -> Lab:
+    """Return a lab in which the first agent has had contact with all others."""
+    lab = start_lab(delay, agents=agents, seed=seed)
+    alice, *peers = lab.hosts
+    for peer in peers:
+        alice.app.ping(peer.eid)
+    lab.wait_until(lambda: not alice.app.unanswered, 5)
+    lab.run(SECOND_LOOKUP_S)
     return lab
 
 
 def has_two_subscriptions(host: Host) -> bool:
-    """Say whether at least two servers notify a host of the changes of each of its peers."""
-    return (
-        host.counted("now.peers_subscriptions_0") == host.counted("now.peers_subscriptions_1") == 0
-    )
+    """Return whether a host is subscribed to each of its peers at two servers or more."""
+    return not any(host.counter(f"now.peers_subscriptions_{count}") for count in (0, 1))
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.02])
-@pytest.mark.parametrize("side", ["who asked", "who was pushed"])
-@pytest.mark.parametrize("number", [0, 1, 2])
-def test_any_server_may_die_just_before_a_change(delay: float, side: str, number: int) -> None:
-    lab = met(delay, seed=number)
-    lab.world.run(LATER_S)
-    holder, moved = lab.hosts if side == "who asked" else reversed(lab.hosts)
-    assert has_two_subscriptions(holder), lab.story()
-    lab.servers[number].die()
-    moved.data.dead = True  # or its packets would tell where it is
-    moved.move("192.0.2.91")
-
-    def knows() -> bool:
-        endpoint = holder.data.peers[moved.data_key].endpoint
-        return endpoint is not None and str(endpoint.address) == "192.0.2.91"
-
+@pytest.mark.parametrize("role", ["requester", "destination"])
+@pytest.mark.parametrize("dead_server", range(3))
+def test_any_server_may_die_just_before_a_change(delay: float, role: str, dead_server: int) -> None:
+    lab = start_with_tunnels(delay, seed=dead_server)
+    subscriber, mover = lab.hosts if role == "requester" else reversed(lab.hosts)
+    assert has_two_subscriptions(subscriber), lab.trace()
+    lab.servers[dead_server].die()
+    mover.data.is_dead = True  # Otherwise its packets would reveal its new address.
+    mover.move("192.0.2.91")
     # A registration that goes to the dead server is repeated at the next one.
-    assert lab.world.run(1.0, knows), lab.story()
+    lab.wait_until(lambda: subscriber.data.peers[mover.data_key].endpoint == mover.endpoint, 1.0)
 
 
-def test_when_a_server_is_gone_for_good_everything_is_subscribed_to_at_two_others_again() -> None:
-    lab = met(0.02, agents=6)
-    lab.world.run(LATER_S)
+def test_the_subscriptions_at_a_lost_server_move_to_another() -> None:
+    lab = start_with_tunnels(0.02, agents=6)
     lab.servers[0].die()
-    lab.world.run(40)
-    assert has_two_subscriptions(lab.hosts[0]), lab.story()
+    lab.run(40)
+    assert has_two_subscriptions(lab.hosts[0]), lab.trace()
 
 
-def test_one_server_alone_is_not_asked_twice() -> None:
-    lab = Lab(servers=1)
-    lab.start()
-    first, second = lab.hosts
-    before = first.counted("mapping_refreshed")
-    first.ping(second.eid)
-    lab.first_answer(first)
-    lab.world.run(20)
-    assert first.counted("mapping_refreshed") == before
-    assert first.counted("now.peers_subscriptions_1") == 1
+def test_a_single_server_is_not_asked_twice() -> None:
+    lab = start_lab(0.0, servers=1)
+    alice, bob = lab.hosts
+    refreshed = alice.counter("mapping_refreshed")
+    lab.time_ping(alice, bob)
+    lab.run(20)
+    assert alice.counter("mapping_refreshed") == refreshed
+    assert alice.counter("now.peers_subscriptions_1") == 1

@@ -1,168 +1,177 @@
-"""The model shows what was measured of WireGuard: the stalls, and what ends them.
+"""The simulated WireGuard shows the stalls that were measured on real devices, and their cures.
 
-Without this the simulation of the engine would prove nothing.
+Without these tests the simulations of the agent would prove nothing.
 """
 
-import ipaddress
+from ipaddress import ip_address
 
 import pytest
 
-from support.agent_sim.wireguard import Device, Payload
-from support.agent_sim.world import Fault, World
+from support.sim.agents.keys import key_of
+from support.sim.agents.network import Datagram, Fault, Machine, Network
+from support.sim.agents.wireguard import Device, Payload
+from support.sim.agents.world import World
 from wgmap.addresses import Endpoint, host_prefix
 from wgmap.wg.device import PeerConfig
-from wgmap.wg.keys import PublicKey
+
+PORT = 51820
 
 
-class Side:
-    """A host with nothing but a device, driven by hand; it answers every first packet."""
+class PlainHost(Machine):
+    """A host with a WireGuard device that is configured by hand. It answers pings."""
 
-    def __init__(self, world: World, number: int) -> None:
-        self.world = world
-        self.address = ipaddress.ip_address(f"10.66.{number}.1")
-        self.endpoint = Endpoint(ipaddress.ip_address(f"192.0.2.{number}"), 51820)
-        self.key = PublicKey(bytes([number]) * 32)
-        self.received: list[tuple[bytes, float]] = []
-        own = self.endpoint
-        self.device = Device(world, f"h{number}", "data", self.key, lambda _: own, self._packet)
-        world.bind(own, f"h{number}", self.device)
+    def __init__(self, network: Network, number: int) -> None:
+        super().__init__(network, f"h{number}", (ip_address(f"192.0.2.{number}"),))
+        self.eid = ip_address(f"10.66.{number}.1")
+        self.device = Device(self, "data", key_of(number).public, PORT, self._on_packet)
+        self.received: list[object] = []
 
-    def add(self, other: "Side", keepalive_s: int | None = None) -> None:
-        allowed = (host_prefix(other.address),)
-        change = PeerConfig(other.key, other.endpoint, allowed, keepalive_s)
-        self.device.configure((change,))
+    def add_peer(self, peer: "PlainHost", keepalive_s: int | None = None) -> None:
+        endpoint = Endpoint(peer.addresses[0], PORT)
+        allowed_ips = (host_prefix(peer.eid),)
+        self.device.configure(PeerConfig(peer.device.key, endpoint, allowed_ips, keepalive_s))
 
-    def reset(self, other: "Side") -> None:
-        self.device.configure((PeerConfig(other.key, remove=True),))
-        self.add(other)
+    def reset_peer(self, peer: "PlainHost") -> None:
+        self.device.configure(PeerConfig(peer.device.key, remove=True))
+        self.add_peer(peer)
 
-    def send(self, other: "Side", data: bytes = b"ping") -> None:
-        self.device.send(Payload(self.address, other.address, data))
+    def send(self, peer: "PlainHost", content: bytes = b"ping") -> None:
+        self.device.send(Payload(self.eid, peer.eid, content))
 
-    def _packet(self, payload: Payload) -> None:
-        self.received.append((payload.data, self.world.now))
-        if payload.data == b"ping":
+    def is_answered_within(self, seconds: float) -> bool:
+        return self.world.run(seconds, lambda: b"pong" in self.received)
+
+    def time_answer(self) -> float:
+        """Run until a ping is answered, and return how long that took."""
+        started_at = self.world.now
+        assert self.is_answered_within(30), self.world.format_log()
+        return self.world.now - started_at
+
+    def receive(self, datagram: Datagram) -> None:
+        self.device.receive(datagram)
+
+    def _on_packet(self, payload: Payload) -> None:
+        self.received.append(payload.content)
+        if payload.content == b"ping":
             self.device.send(Payload(payload.destination, payload.source, b"pong"))
 
-    def answered(self) -> float | None:
-        return next((at for data, at in self.received if data == b"pong"), None)
+
+def strangers(delay: float) -> tuple[World, PlainHost, PlainHost]:
+    """Return two hosts whose devices have no peers."""
+    network = Network(World(seed=1), delay)
+    return network.world, PlainHost(network, 1), PlainHost(network, 2)
 
 
-def pair(delay: float) -> tuple[World, Side, Side]:
-    world = World(seed=1, delay=delay)
-    return world, Side(world, 1), Side(world, 2)
-
-
-def first_reply(world: World, side: Side) -> float:
-    assert world.run(30, lambda: side.answered() is not None), "\n".join(world.log)
-    answered = side.answered()
-    assert answered is not None
-    return answered
+def peers(delay: float) -> tuple[World, PlainHost, PlainHost]:
+    """Return two hosts that know each other, and have no session."""
+    world, alice, bob = strangers(delay)
+    alice.add_peer(bob)
+    bob.add_peer(alice)
+    return world, alice, bob
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.002, 0.02, 0.08])
-def test_one_side_initiating_takes_two_round_trips(delay: float) -> None:
-    world, a, b = pair(delay)
-    b.add(a)
-    a.add(b)
-    a.send(b)
-    assert first_reply(world, a) == pytest.approx(4 * delay)
+def test_a_first_packet_takes_two_round_trips(delay: float) -> None:
+    _, alice, bob = peers(delay)
+    alice.send(bob)
+    assert alice.time_answer() == pytest.approx(4 * delay)
 
 
 @pytest.mark.parametrize("delay", [0.002, 0.02, 0.08])
-def test_two_initiations_that_cross_cost_five_seconds(delay: float) -> None:
-    world, a, b = pair(delay)
-    a.add(b)
-    a.send(b)
-    b.add(a, keepalive_s=25)
-    assert first_reply(world, a) > 5
+def test_crossing_initiations_cost_five_seconds(delay: float) -> None:
+    _, alice, bob = peers(delay)
+    alice.send(bob)
+    bob.add_peer(alice, keepalive_s=25)
+    assert alice.time_answer() > 5
 
 
 def test_an_initiation_to_a_device_that_does_not_know_the_peer_costs_five_seconds() -> None:
-    world, a, b = pair(0.02)
-    a.add(b)
-    a.send(b)
-    world.after(0.03, lambda: b.add(a))
-    assert first_reply(world, a) > 5
+    world, alice, bob = strangers(0.02)
+    alice.add_peer(bob)
+    alice.send(bob)
+    world.after(0.03, bob.add_peer, alice)
+    assert alice.time_answer() > 5
 
 
-def test_neither_a_keepalive_nor_the_endpoint_again_helps_and_the_handshake_reset_does() -> None:
-    world, a, b = pair(0.02)
-    a.add(b)
-    a.send(b)
+def test_a_reset_ends_the_stall_but_a_keepalive_or_the_endpoint_does_not() -> None:
+    world, alice, bob = strangers(0.02)
+    alice.add_peer(bob)
+    alice.send(bob)
     world.run(0.1)
-    b.add(a)
-    a.add(b, keepalive_s=25)
-    assert not world.run(4, lambda: a.answered() is not None)
-    was_reset = world.now
-    a.reset(b)
-    a.send(b)
-    assert first_reply(world, a) - was_reset == pytest.approx(0.08)
+    bob.add_peer(alice)
+    alice.add_peer(bob, keepalive_s=25)
+    assert not alice.is_answered_within(4)
+    alice.reset_peer(bob)
+    alice.send(bob)
+    assert alice.time_answer() == pytest.approx(0.08)
 
 
-def test_a_lost_initiation_or_response_costs_five_seconds() -> None:
-    for kind in ("data.init", "data.response"):
-        world, a, b = pair(0.02)
-        world.faults.append(Fault(kind))
-        b.add(a)
-        a.add(b)
-        a.send(b)
-        assert first_reply(world, a) > 5
+@pytest.mark.parametrize("kind", ["data.init", "data.response"])
+def test_a_lost_handshake_message_costs_five_seconds(kind: str) -> None:
+    _, alice, bob = peers(0.02)
+    alice.network.faults.append(Fault(kind))
+    alice.send(bob)
+    assert alice.time_answer() > 5
 
 
-def test_setting_a_keepalive_from_zero_sends_at_once() -> None:
-    world, a, b = pair(0.02)
-    a.add(b)
-    b.add(a)
+def test_switching_keepalives_on_starts_a_handshake() -> None:
+    world, alice, bob = peers(0.02)
     world.run(1)
-    a.add(b, keepalive_s=25)
+    alice.add_peer(bob, keepalive_s=25)
     world.run(0.1)
-    assert b.device.read().peers[a.key].last_handshake is not None
+    assert bob.device.dump().peers[alice.device.key].last_handshake is not None
 
 
-def test_staging_keeps_the_newest_128_packets() -> None:
-    world, a, b = pair(0.02)
-    a.add(b)
-    b.add(a)
-    for number in range(200):
-        a.send(b, str(number).encode())
+def test_only_the_newest_128_packets_are_staged() -> None:
+    world, alice, bob = peers(0.02)
+    packets = [bytes((number,)) for number in range(200)]
+    for packet in packets:
+        alice.send(bob, packet)
     world.run(1)
-    assert [data for data, _ in b.received] == [str(n).encode() for n in range(72, 200)]
+    assert bob.received == packets[-128:]
 
 
-def test_an_endpoint_roams_with_an_authenticated_packet() -> None:
-    world, a, b = pair(0.02)
-    b.add(a)
-    a.add(b)
-    a.send(b)
-    first_reply(world, a)
-    moved = Endpoint(ipaddress.ip_address("192.0.2.77"), 51820)
-    world.bind(moved, "h1", a.device)
-    a.device._endpoint = lambda _: moved
-    a.send(b)
+def test_an_endpoint_follows_an_authenticated_packet() -> None:
+    world, alice, bob = peers(0.02)
+    alice.send(bob)
+    alice.time_answer()
+    new_address = ip_address("192.0.2.77")
+    alice.addresses = (new_address,)
+    alice.send(bob)
     world.run(0.1)
-    assert b.device.read().peers[a.key].endpoint == moved
+    assert bob.device.dump().peers[alice.device.key].endpoint == Endpoint(new_address, PORT)
 
 
-def test_an_initiation_right_after_another_is_dropped() -> None:
-    for apart, answered in ((0.01, False), (0.03, True)):
-        world, a, b = pair(0.0)
-        b.add(a)
-        a.add(b)
-        a.send(b)
-        world.run(apart, lambda: False)
-        a.received.clear()
-        a.reset(b)
-        a.send(b)
-        assert world.run(1, lambda: a.answered() is not None) is answered  # noqa: B023  # runs here
+@pytest.mark.parametrize(("interval_s", "is_accepted"), [(0.01, False), (0.03, True)])
+def test_an_initiation_right_after_another_is_dropped(interval_s: float, is_accepted: bool) -> None:
+    world, alice, bob = peers(0.0)
+    alice.send(bob)
+    world.run(interval_s)
+    alice.received.clear()
+    alice.reset_peer(bob)
+    alice.send(bob)
+    assert alice.is_answered_within(1) is is_accepted
 
 
-def test_a_full_socket_buffer_drops_what_comes_last() -> None:
-    world, a, b = pair(0.02)
-    b.device.buffer = 90
-    b.add(a)
-    a.add(b)
-    for number in range(100):
-        a.send(b, str(number).encode())
+def test_a_full_socket_drops_the_last_packets() -> None:
+    world, alice, bob = peers(0.02)
+    bob.device.socket_capacity = 90
+    packets = [bytes((number,)) for number in range(100)]
+    for packet in packets:
+        alice.send(bob, packet)
     world.run(1)
-    assert [data for data, _ in b.received] == [str(n).encode() for n in range(90)]
+    assert bob.received == packets[:90]
+
+
+def test_a_path_silently_drops_packets_above_its_mtu_in_one_direction() -> None:
+    world, alice, bob = peers(0.02)
+    alice.network.set_mtu(alice, bob, 1400)
+    largest = bytes(1400 - 60)  # A tunnel over IPv4 adds 60 bytes.
+    too_large = largest + b"\0"
+    alice.send(bob, largest)
+    alice.send(bob, too_large)
+    world.run(1)
+    bob.send(alice, too_large)
+    world.run(1)
+    assert bob.received == [largest]
+    assert alice.received == [too_large]

@@ -1,19 +1,9 @@
 """The whole log in virtual time. A failure names its seed: python -m support.sim.raft --seed N."""
 
-from collections.abc import Iterator
-
 import pytest
 
 from support.lanes import slow
 from support.sim.raft.world import simulate
-from wgmap import clock
-from wgmap_cluster.log.raft import library
-
-
-@pytest.fixture(autouse=True)
-def _real_clock_after() -> Iterator[None]:
-    yield
-    library.use_clock(clock.now)
 
 
 @pytest.mark.parametrize("first", [1, *slow(*range(11, 101, 10))])

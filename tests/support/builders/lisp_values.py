@@ -78,6 +78,7 @@ def tuples(values: st.SearchStrategy[object], least: int = 0) -> st.SearchStrate
 
 
 peer_ids = st.just(0) | st.integers(1, (1 << 64) - 1)
+peer_names = st.sampled_from(("", "a", "Web_1.example-org", "9" * 63))
 records = st.builds(
     Record,
     eids,
@@ -87,6 +88,7 @@ records = st.builds(
     flags,
     st.integers(0, 4095),
     peer_id=peer_ids,
+    peer_name=peer_names,
     partial=flags,
 )
 usual_records = st.builds(  # as map servers write them
@@ -113,6 +115,7 @@ usual_records = st.builds(  # as map servers write them
     flags,
     st.integers(0, 4095),
     peer_id=peer_ids,
+    peer_name=peer_names,
 )
 authentications = st.builds(Authentication, bytes_8, bytes_8, st.binary(max_size=40))
 map_requests = st.builds(

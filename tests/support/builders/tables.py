@@ -18,8 +18,7 @@ from wgmap.lisp.messages import (
     RequestRecord,
 )
 from wgmap.lisp.messages import Locator as Endpoint
-from wgmap_cluster.interfaces.endpoints import ControlTunnels
-from wgmap_cluster.responder.actions import Action, AwaitDump, Requeue, Send
+from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -165,7 +164,7 @@ class Network:
 
     def __init__(self, *rows: Row, settings: Settings = SETTINGS) -> None:
         self.now = 1000.0
-        self.service = Service(settings, random.Random(1), ControlTunnels(None))
+        self.service = Service(settings, random.Random(1), None)
         self.service.on_replica_attached(self.now)
         self.copy(1, CLUSTER, *rows)
         self.lease(3600.0)
@@ -237,7 +236,7 @@ def sent(actions: list[Action]) -> list[Send]:
 
 
 def told(actions: list[Action]) -> list[ToReplica]:
-    return [action for action in actions if not isinstance(action, Send | Requeue | AwaitDump)]
+    return [action for action in actions if not isinstance(action, Send | Requeue)]
 
 
 def replies(actions: list[Action]) -> list[MapReply]:

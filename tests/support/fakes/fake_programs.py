@@ -144,7 +144,8 @@ def _be_agent(section: dict[str, Any]) -> None:
     class Handler(socketserver.StreamRequestHandler):
         def handle(self) -> None:
             self.rfile.readline()
-            self.wfile.write(json.dumps({"ok": {"registered": registered}}).encode() + b"\n")
+            status = {"registered": registered, "servers": [{"name": "ms1"}], "problems": []}
+            self.wfile.write(json.dumps({"ok": status}).encode() + b"\n")
 
     Path(section["socket"]).unlink(missing_ok=True)
     with socketserver.UnixStreamServer(section["socket"], Handler) as server:

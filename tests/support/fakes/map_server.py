@@ -3,16 +3,20 @@
 It speaks LISP on port 4342 of a real WireGuard control interface in a namespace. It stores
 registrations and answers lookups with all prefixes of a peer. It notifies the destination of a
 lookup if the nonce asks for that, and subscribers of changes, until they acknowledge. Like a real
-server it rejects foreign prefixes and old nonces.
+server it rejects foreign prefixes and old nonces. It answers probes, but accepts every endpoint, as
+if an operator had allowed them all.
 """
 
 import asyncio
 import ipaddress
 import itertools
+import socket
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv6Address
 
+from support.fakes.reflector import reflect
 from support.netns import WIREGUARD_SOCKETS, Namespace, Netbed
 from support.waiting import wait_until
 from wgmap import addresses
@@ -31,7 +35,8 @@ from wgmap.lisp.messages import (
     Message,
     Record,
 )
-from wgmap.net import udp
+from wgmap.net import rawport, udp
+from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 CONTROL_PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
@@ -71,10 +76,16 @@ class MapServer:
         self._make_tunnel(bed)
         with namespace.entered():
             self._socket = udp.open_socket(self.address, LISP_PORT, self.interface)
+            self._probe_sockets = [
+                rawport.open_raw(family, endpoint.port, (nat_probe.PROBE,), 1 << 16)
+                for family in (socket.AF_INET, socket.AF_INET6)
+            ]
 
     def start(self) -> None:
         """Serve on the running loop."""
         asyncio.get_running_loop().add_reader(self._socket, self._drain)
+        for raw in self._probe_sockets:
+            asyncio.get_running_loop().add_reader(raw, self._answer_probe, raw)
 
     async def close(self) -> None:
         """Stop serving."""
@@ -83,6 +94,9 @@ class MapServer:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._socket.close()
+        for raw in self._probe_sockets:
+            asyncio.get_running_loop().remove_reader(raw)
+            raw.close()
 
     def enrol(self, control_key: PublicKey, prefixes: Iterable[IPNetwork]) -> Enrolled:
         """Accept a control tunnel and its prefixes."""
@@ -115,6 +129,12 @@ class MapServer:
         secret = self.key.encode()
         script = f"echo {secret} | wg set {self.interface} {' '.join(arguments)}"
         namespace.run("sh", "-c", script)
+
+    def _answer_probe(self, raw: socket.socket) -> None:
+        with suppress(OSError):  # There may be no route back.
+            probe = rawport.receive(raw)
+            if not self.silent and (answer := reflect(self.key.public, probe.data, probe.source)):
+                rawport.answer(raw, probe, self.endpoint.port, answer)
 
     def _drain(self) -> None:
         while True:

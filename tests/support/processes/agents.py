@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
+import psutil
 import tomli_w
 
 from support.diagnostics import agent_state
@@ -193,8 +194,13 @@ class AgentHost:
 
     def carriers(self) -> set[int]:
         """Return the pids of the wireguard-go processes in the namespace."""
-        own = {self.process.pid} if self.process is not None else set()
-        return {pid for pid in self.namespace.pids() if pid not in own and alive(pid)}
+        pids = set()
+        for pid in filter(alive, self.namespace.pids()):
+            # The agent also has short-lived children, such as nft.
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if psutil.Process(pid).name() == "wireguard-go":
+                    pids.add(pid)
+        return pids
 
 
 @dataclass

@@ -1,13 +1,18 @@
-"""A headless Chromium for testing the web UI."""
+"""A headless Chromium for testing the web UI.
+
+The page may redraw an element at any time, so callers never get one. They name it by a CSS
+selector: a read is a single script, and an action finds the element again if it was replaced.
+"""
 
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 from selenium import webdriver
+from selenium.common.exceptions import WebDriverException
 from selenium.webdriver import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
@@ -26,47 +31,151 @@ class Browser:
     """A browser window."""
 
     def __init__(self, driver: webdriver.Chrome) -> None:
-        self.driver = driver
+        self._driver = driver
 
     def open(self, address: str) -> None:
-        self.driver.get(address)
+        self._driver.get(address)
 
-    def one(self, selector: str) -> WebElement:
-        """Wait for an element and return it."""
-        return self.until(lambda: next(iter(self.all(selector)), None), selector)
+    def reload(self) -> None:
+        self._driver.refresh()
 
-    def all(self, selector: str) -> list[WebElement]:
-        elements: list[WebElement] = self.driver.find_elements(By.CSS_SELECTOR, selector)
-        return elements
+    def go(self, view: str) -> None:
+        """Switch to a view of the web UI, and wait until the page has done so."""
+        self.run("location.hash = arguments[0]", view)
+        self.wait_for(f'nav a[data-view="{view}"][aria-current]')
+
+    @contextmanager
+    def new_tab(self) -> Iterator[None]:
+        """Use a new tab for the block."""
+        first_tab = self._driver.current_window_handle
+        self._driver.switch_to.new_window("tab")
+        try:
+            yield
+        finally:
+            self._driver.close()
+            self._driver.switch_to.window(first_tab)
+
+    def run(self, script: str, *arguments: str) -> Any:
+        """Run the body of a JavaScript function and return its result; a promise is awaited."""
+        return self._driver.execute_script(script, *arguments)
+
+    def devtools(self, command: str, parameters: dict[str, Any]) -> None:
+        """Send a command of the Chrome DevTools Protocol."""
+        self._driver.execute_cdp_cmd(command, parameters)
+
+    def address(self) -> str:
+        return self._driver.current_url
+
+    def cookies(self) -> list[str]:
+        """Return the names of the page's cookies."""
+        return [cookie["name"] for cookie in self._driver.get_cookies()]
+
+    def count(self, selector: str) -> int:
+        """Return the number of elements that match now."""
+        return int(self.run("return document.querySelectorAll(arguments[0]).length", selector))
+
+    def attributes(self, selector: str, name: str) -> list[str]:
+        """Return an attribute of all elements that match now, in document order."""
+        script = """
+            const [selector, name] = arguments;
+            return [...document.querySelectorAll(selector)].map((node) => node.getAttribute(name));
+        """
+        return list(self.run(script, selector, name))
+
+    def attribute(self, selector: str, name: str) -> str:
+        """Wait for an element, and return one of its attributes."""
+        return self.until(lambda: self.attributes(selector, name), selector)[0]
+
+    def is_displayed(self, selector: str) -> bool:
+        script = "return document.querySelector(arguments[0])?.checkVisibility()"
+        return bool(self.run(script, selector))
 
     def text(self, selector: str) -> str:
-        text: str = self.driver.execute_script(
-            "return document.querySelector(arguments[0])?.textContent ?? ''", selector
-        )
-        return text
+        """Return the text of an element, or "" if it is missing or hidden."""
+        script = """
+            const element = document.querySelector(arguments[0]);
+            return element?.checkVisibility() ? element.textContent : "";
+        """
+        return str(self.run(script, selector))
+
+    def wait_for(self, selector: str) -> None:
+        """Wait until an element matches."""
+        self.until(lambda: self.count(selector), selector)
+
+    def wait_for_no(self, selector: str) -> None:
+        """Wait until no element matches."""
+        self.until(lambda: not self.count(selector), f"no {selector}")
+
+    def wait_for_focus(self, selector: str) -> None:
+        """Wait until the element that has the focus matches."""
+        script = "return document.activeElement.matches(arguments[0])"
+        self.until(lambda: self.run(script, selector), f"the focus on {selector}")
 
     def says(self, selector: str, text: str) -> None:
-        """Wait until an element contains this text."""
+        """Wait until a visible element contains this text."""
         self.until(lambda: text in self.text(selector), f"{selector}: {text}")
 
     def until(self, condition: Callable[[], T | None], what: str) -> T:
-        """Wait for a condition and return its value."""
+        """Wait for a condition and return its value.
+
+        An error of the driver means "not yet": the element is missing, covered or replaced, or
+        the page is reloading. The message of a timeout has the last error.
+        """
+        last_error = None
+
+        def attempt() -> T | None:
+            nonlocal last_error
+            try:
+                return condition()
+            except WebDriverException as error:
+                last_error = error.msg
+                return None
 
         def describe() -> str:
-            return f"{what}\npage: {self.text('body')[:300]}\nconsole: {self.troubles()[-10:]}"
+            page = self.text("body")[:300]
+            return f"{what}\nerror: {last_error}\npage: {page}\nconsole: {self.troubles()[-10:]}"
 
-        return wait_until(condition, describe)
+        return wait_until(attempt, describe)
+
+    def click(self, selector: str) -> None:
+        """Wait until an element can be clicked, and click it."""
+        self._act(selector, WebElement.click)
+
+    def type(self, selector: str, text: str) -> None:
+        """Wait until an element accepts keys, and type into it."""
+        self._act(selector, lambda element: element.send_keys(text))
+
+    def _act(self, selector: str, action: Callable[[WebElement], None]) -> None:
+        def attempt() -> bool:
+            element = self._driver.find_element(By.CSS_SELECTOR, selector)
+            if not element.is_enabled():
+                return False
+            action(element)
+            return True
+
+        self.until(attempt, f"{selector} accepts input")
 
     def keys(self, text: str) -> None:
         """Type into the element that has the focus."""
-        ActionChains(self.driver).send_keys(text).perform()
+        ActionChains(self._driver).send_keys(text).perform()
+
+    @contextmanager
+    def mouse_down(self, selector: str) -> Iterator[None]:
+        """Press the mouse button on an element, and release it after the block."""
+        self._act(
+            selector, lambda element: ActionChains(self._driver).click_and_hold(element).perform()
+        )
+        try:
+            yield
+        finally:
+            ActionChains(self._driver).release().perform()
 
     def shot(self, path: Path) -> None:
-        self.driver.save_screenshot(str(path))
+        self._driver.save_screenshot(str(path))
 
     def troubles(self) -> list[str]:
         """Return the console messages since the last call."""
-        return [entry["message"] for entry in self.driver.get_log("browser")]  # type: ignore[no-untyped-call]
+        return [entry["message"] for entry in self._driver.get_log("browser")]  # type: ignore[no-untyped-call]
 
 
 @contextmanager

@@ -22,9 +22,9 @@ from wgmap.lisp.sync_token import OF_REGISTRATION, TRACED, SyncToken
 from wgmap.wg.device import DeviceState, PeerState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.context import Context
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
-    Common,
     DeviceEntry,
     Interface,
     Kind,
@@ -43,7 +43,9 @@ PREFIXES = tuple(
 )
 HOSTS = tuple(map(ipaddress.ip_address, ("192.0.2.12", "10.66.2.9", "224.0.0.1", "2001:db8::1")))
 STEPS_S = (0.0, 0.0, 0.001, 0.02, 0.3, 3.0, 20.0, 200.0)
-SETTINGS = Settings(max_lookups=4, max_tunnels=3, known_peers=2, queued=50, early=20)
+SETTINGS = Settings(
+    max_lookups=4, max_tunnels=3, max_known_peers=2, max_queued_packets=50, max_early_packets=20
+)
 IN_THE_KERNEL = frozenset(Kind) - {Kind.DEVICE, Kind.PEER}
 ODD: tuple[Any, ...] = (
     None,
@@ -122,13 +124,13 @@ class Life:
         identity = replace(IDENTITY, data_key=own.public)
         saved = state_file(self.choices)
         rng = random.Random(1)
-        common = Common(identity, SETTINGS, rng, EPOCH, saved, UNDERLAY)
-        self.agent = Agent(common, own, State())
+        context = Context(SETTINGS, rng, EPOCH)
+        self.agent = Agent(context, identity, own, saved, State())
         self.state[Kind.DEVICE, Interface.DATA] = DeviceEntry(own.public, identity.data_port)
         devices = {
             interface: self.device(interface) for interface in (Interface.DATA, Interface.CONTROL)
         }
-        self.agent.start(self.now, {}, devices)
+        self.agent.start(self.now, {}, devices, UNDERLAY)
 
     def live(self) -> None:
         """Run all events, and check the limits after each."""
@@ -161,16 +163,16 @@ class Life:
 
     def packet(self) -> None:
         destination = self.choices.one(EIDS)
-        self.agent.packet(self.now, ip_packet(destination, self.choices.some(4)))
+        self.agent.on_packet(self.now, ip_packet(destination, self.choices.some(4)))
 
     def raw(self) -> None:
         """Feed arbitrary bytes to every input."""
         data = self.choices.some(self.choices.number(80))
         with suppress(ConfigError):
             control_client.parse(data)  # an operator's request
-        self.agent.packet(self.now, data)
-        self.agent.datagram(self.now, self.choices.one(SERVERS).control_address, data)
-        self.agent.early(self.now, Endpoint(self.choices.one(HOSTS), 51820), data)
+        self.agent.on_packet(self.now, data)
+        self.agent.on_server_message(self.now, self.choices.one(SERVERS).control_address, data)
+        self.agent.on_peer_message(self.now, Endpoint(self.choices.one(HOSTS), 51820), data)
 
     def told(self) -> None:
         """Send a lookup reply or a notification about a peer."""
@@ -187,7 +189,7 @@ class Life:
         if choices.number(2):
             message = MapNotify(contact, records)
         self.nonces.append(message.nonce)
-        self.agent.datagram(self.now, SERVERS[0].control_address, codec.encode(message))
+        self.agent.on_server_message(self.now, SERVERS[0].control_address, codec.encode(message))
 
     def server(self) -> None:
         """Send a well-formed server message with arbitrary content."""
@@ -201,7 +203,7 @@ class Life:
             xtr = SyncToken(bytes([choices.number(2)]) * 16, number, since).xtr()
             message = MapNotify(nonce, records, xtr=xtr if choices.number(4) else None)
         source = info(1 + choices.number(4)).control_address
-        self.agent.datagram(self.now, source, codec.encode(message))
+        self.agent.on_server_message(self.now, source, codec.encode(message))
 
     def record(self) -> Record:
         choices = self.choices
@@ -229,7 +231,7 @@ class Life:
         choices = self.choices
         head = bytes([0xE1 + choices.number(2), 0, 0, 0]) + choices.some(4)
         data = head + choices.one(tuple(self.nonces[-8:])).to_bytes(8) + choices.some(24)
-        self.agent.early(self.now, Endpoint(choices.one(HOSTS), 51820), data)
+        self.agent.on_peer_message(self.now, Endpoint(choices.one(HOSTS), 51820), data)
 
     def polled(self) -> None:
         interface = self.choices.one((Interface.DATA, Interface.CONTROL))
@@ -262,10 +264,10 @@ class Life:
 
     def moved(self) -> None:
         addresses: tuple[tuple[IPAddress, ...], ...] = ((), UNDERLAY, HOSTS[:1], HOSTS[3:])
-        self.agent.addresses(self.now, self.choices.one(addresses))
+        self.agent.on_addresses(self.now, self.choices.one(addresses))
 
     def rotated(self) -> None:
-        self.agent.rotate(self.now, self.choices.one(SECRETS))
+        self.agent.rotate_key(self.now, self.choices.one(SECRETS))
 
     def operator(self) -> None:
         eid = self.choices.one(EIDS)
@@ -280,24 +282,24 @@ class Life:
             self.take()
             if self.agent.deadline() > self.now:
                 break
-            self.agent.timer(self.now)
+            self.agent.on_timer(self.now)
         assert self.agent.deadline() > self.now, "the timer leaves something due"
         sizes = self.agent.status(self.now).counters
-        assert sizes["now.queued_packets"] <= SETTINGS.queued
+        assert sizes["now.queued_packets"] <= SETTINGS.max_queued_packets
         assert sizes["now.lookups_pending"] <= SETTINGS.max_lookups + 4
         peers = [entry for entry in self.state if entry[0] is Kind.PEER]
         assert len(peers) <= SETTINGS.max_tunnels + 8, "and those of map servers"
 
     def take(self) -> None:
-        replies = self.agent.replies(self.now)
+        replies = self.agent.take_replies(self.now)
         for _, datagram in replies.datagrams:
             message = codec.decode(datagram)
             if isinstance(message, MapRequest):
                 self.nonces.append(message.nonce)
-        effects = self.agent.effects(self.now)
-        for change in (*replies.lost, *effects.changes, *effects.routes):
+        effects = self.agent.take_effects(self.now)
+        for change in (*replies.lost, *effects.changes, *effects.elements):
             if self.choices.number(16) == 1:
-                self.agent.failed(self.now, change, "no space")
+                self.agent.on_change_failed(self.now, change, "no space")
             elif change.new is None:
                 self.state.pop((change.kind, change.name), None)
             else:

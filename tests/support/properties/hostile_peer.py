@@ -23,8 +23,9 @@ from support.builders.state_machine import (
     server,
 )
 from support.builders.tables import give, request
+from support.fakes.reflector import reflect
 from support.properties.agent import Choices
-from support.sim.registering import Registering, Tunnels
+from support.sim.registering import Registering
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
@@ -34,23 +35,24 @@ from wgmap.wg.device import DeviceState, PeerState
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
-from wgmap_agent.core.sealing import Secrets, Type, read_head
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.early_crypto import MessageType, Secrets, read_header
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
-    Common,
     DeviceEntry,
     Identity,
     Interface,
     Kind,
     PeerEntry,
+    Saved,
     ServerInfo,
     State,
 )
 from wgmap_chaos.checkers.hostile import MAX_PREFIXES
 from wgmap_chaos.workloads.attacks import DATA_PORT, Attacker, Datagram, Knowledge
 from wgmap_cluster.responder.actions import Action, Requeue, Send
+from wgmap_cluster.responder.cookies import PERIOD_S
 from wgmap_cluster.responder.dns import DnsServer
-from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import Expire, Invite, Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.stream.messages import Barrier, BarrierDone
@@ -80,6 +82,9 @@ def control(number: int) -> ipaddress.IPv6Address:
     return ipaddress.IPv6Address(address_of(key(number)))
 
 
+HOSTILE_SOURCE = str(control(HOSTILE)), LISP_PORT
+
+
 def eid(number: int) -> IPAddress:
     return ipaddress.ip_address(f"10.66.{number}.1")
 
@@ -98,13 +103,6 @@ def ip_packet(source: IPAddress, destination: IPAddress, payload: bytes) -> byte
     return header + source.packed + destination.packed + payload
 
 
-class OuterAddresses(Tunnels):
-    """Each control tunnel comes from its own host; a peer's number is that of its key."""
-
-    def underlay_address(self, peer: rows.Peer, max_age_s: float) -> IPAddress | None:  # noqa: ARG002
-        return endpoint(peer.number).address
-
-
 class MapServer(Registering):
     """A responder whose commands commit, and whose read barriers return, at once."""
 
@@ -119,7 +117,7 @@ class MapServer(Registering):
         driver.done(
             Invite("i", "{host}", 0, PeerSpec(), keys, 3600.0, INVITATION_USES, False, ORIGIN)
         )
-        super().__init__(driver, OuterAddresses())
+        super().__init__(driver)
 
     def do(self, actions: Iterable[Action]) -> list[Send]:
         sent: list[Send] = []
@@ -154,10 +152,10 @@ class Host:
             0, prefixes, OVERLAY, control(number), public, DATA_PORT, (SERVER,), 60, CONTROL
         )
         underlay = (endpoint(number).address,)
-        common = Common(identity, Settings(), random.Random(number), EPOCH, underlay=underlay)
-        self.agent = Agent(common, self.secret, State())
+        context = Context(Settings(), random.Random(number), EPOCH)
+        self.agent = Agent(context, identity, self.secret, Saved(), State())
         devices = {name: self.device(name) for name in (Interface.DATA, Interface.CONTROL)}
-        self.agent.start(now, {}, devices)
+        self.agent.start(now, {}, devices, underlay)
 
     def peers(self, interface: Interface = Interface.DATA) -> dict[PublicKey, PeerEntry]:
         return {
@@ -183,17 +181,18 @@ class Host:
         datagrams: list[bytes] = []
         early: list[tuple[Endpoint, bytes]] = []
         for _ in range(100):
-            replies = self.agent.replies(now)
+            replies = self.agent.take_replies(now)
             datagrams += [data for _, data in replies.datagrams]
             early += [(target, seal()) for target, seal in replies.early]
+            early += [(probe.destination, probe.data) for probe in replies.probes]
             self.delivered += replies.deliver
-            effects = self.agent.effects(now)
-            for change in (*replies.lost, *effects.changes, *effects.routes):
+            effects = self.agent.take_effects(now)
+            for change in (*replies.lost, *effects.changes, *effects.elements):
                 self.state[change.kind, change.name] = change.new
             for interface in effects.poll:
                 self.agent.on_device_dump(now, now, interface, self.device(interface))
             if self.agent.deadline() <= now:
-                self.agent.timer(now)
+                self.agent.on_timer(now)
             elif not effects.poll:
                 return datagrams, early
         raise AssertionError("the agent's timer always leaves something due")
@@ -223,6 +222,7 @@ class Siege:
             foreign_keys=self.foreign_keys,
         )
         self.attacker = Attacker(knowledge, self.choices.number)
+        self.steal_proofs()
         self.hides = self.choices.number(2) == 1  # just before its revocation
         self.is_revoked = False
         self.settle()
@@ -255,11 +255,25 @@ class Siege:
 
     # ------------------------------------------------------------------------------------ events
 
+    def steal_proofs(self) -> None:
+        """Give the attacker valid proofs of other peers, and an expired one of a former address."""
+        for number in (VICTIM, HONEST):
+            proof = self.server.prove(endpoint(number), (str(control(number)), LISP_PORT))
+            self.attacker.stolen_proofs.append(proof)
+        self.server.now -= 2 * PERIOD_S
+        self.attacker.stolen_proofs.append(self.server.prove(endpoint(OBSERVER), HOSTILE_SOURCE))
+        self.server.now += 2 * PERIOD_S
+
+    def probe(self) -> None:
+        self.attacker.proofs.append(self.server.prove(endpoint(HOSTILE), HOSTILE_SOURCE))
+
     def introduce(self) -> None:
+        self.probe()
         for datagram in self.attacker.introduce():
             self.send(datagram)
 
     def attack(self) -> None:
+        self.probe()
         # A long attack takes as much time as twenty other inputs, so most are cut short.
         count = None if self.choices.number(32) == 31 else 5
         for datagram in islice(self.attacker.attack(), count):
@@ -289,11 +303,13 @@ class Siege:
         destination = choices.one((eid(VICTIM), eid(VICTIM), eid(HONEST)))
         packet = ip_packet(source, destination, b"hostile")
         payload = choices.one((packet, packet, packet[:19], b"", b"\xff" * 8, bytes(60_000)))
-        kind = choices.one((Type.PACKET, Type.PACKET, Type.ACKNOWLEDGEMENT))
+        kind = choices.one((MessageType.PACKET, MessageType.PACKET, MessageType.ACKNOWLEDGEMENT))
         number = choices.one((1, 2, 3, 0, (1 << 32) - 1))
         own = endpoint(HOSTILE)
         origins = own, own, own._replace(port=1), endpoint(HONEST), Endpoint(SUBNETS[0][0], 1)
-        self.victim.agent.early(self.now, choices.one(origins), seal.seal(kind, number, payload))
+        self.victim.agent.on_peer_message(
+            self.now, choices.one(origins), seal.seal(kind, number, payload)
+        )
 
     def wait(self) -> None:
         self.advance(self.choices.one(STEPS_S))
@@ -303,7 +319,7 @@ class Siege:
     def packet(self) -> None:
         """Have an application of the victim send to the hostile peer, or to the honest one."""
         destination = self.choices.one((SUBNETS[0][0], SUBNETS[0][1], eid(HONEST)))
-        self.victim.agent.packet(self.now, ip_packet(eid(VICTIM), destination, b"victim"))
+        self.victim.agent.on_packet(self.now, ip_packet(eid(VICTIM), destination, b"victim"))
 
     def handshake(self) -> None:
         """Complete WireGuard's handshake with the victim, for each key that the attacker owns."""
@@ -320,7 +336,7 @@ class Siege:
     def rotate(self) -> None:
         """Give the honest agent a new data key, so that the attacker can take the former one."""
         self.honest.secret = PrivateKey(bytes([100 + len(self.foreign_keys)]) * 32)
-        self.honest.agent.rotate(self.now, self.honest.secret)
+        self.honest.agent.rotate_key(self.now, self.honest.secret)
         self.settle()
         self.foreign_keys.append(self.honest.secret.public)
 
@@ -370,19 +386,23 @@ class Siege:
         address = ipaddress.ip_address(sent.destination[0])
         for host in self.hosts:
             if address == host.agent.identity.control_address:
-                host.agent.datagram(self.now, SERVER.control_address, sent.datagram)
+                host.agent.on_server_message(self.now, SERVER.control_address, sent.datagram)
         if address == control(HOSTILE):
             assert not self.is_revoked, "the server talks to a revoked peer"
             if isinstance(message := decode(sent.datagram), MapNotify):
                 self.attacker.notified(message)
 
     def arrive_early(self, sender: Host, target: Endpoint, data: bytes) -> None:
+        if target == SERVER.endpoint:
+            seen = endpoint(sender.number)
+            answer = reflect(SERVER.control_key, data, seen, self.now, self.server.cookies)
+            sender.agent.on_peer_message(self.now, target, answer)
         for host in self.hosts:
             if target == endpoint(host.number):
-                host.agent.early(self.now, endpoint(sender.number), data)
-        if target.address == endpoint(HOSTILE).address and (head := read_head(data)):
-            self.attacker.contacts.append(head.contact)
-            self.reached["acknowledged"] += head.type == Type.ACKNOWLEDGEMENT
+                host.agent.on_peer_message(self.now, endpoint(sender.number), data)
+        if target.address == endpoint(HOSTILE).address and (header := read_header(data)):
+            self.attacker.contacts.append(header.contact)
+            self.reached["acknowledged"] += header.type == MessageType.ACKNOWLEDGEMENT
 
     # ------------------------------------------------------------------------------------ checks
 
@@ -404,7 +424,7 @@ class Siege:
             assert all(is_hostile(prefix.network_address) for prefix in prefixes)
             assert list(host.peers(Interface.CONTROL)) == [SERVER.control_key]
         for packet in self.victim.delivered:
-            header = ip.read(packet)
+            header = ip.read_header(packet)
             assert header is not None
             assert header.destination == eid(VICTIM)
             assert is_hostile(header.source), "the hostile peer speaks for another"
@@ -412,6 +432,9 @@ class Siege:
             self.reached["delivered"] += 1
         self.victim.delivered.clear()
         state = self.server.driver.machine.state
+        own = endpoint(HOSTILE).address.packed, control(HOSTILE).packed
+        for mapping in state.peer_mappings.get(HOSTILE, {}).values():
+            assert all(locator.address in own for locator in mapping.locators), "a foreign endpoint"
         assert len(state.peers) <= OBSERVER + INVITATION_USES
         self.reached["joined"] = len(state.peers) - OBSERVER
 
@@ -430,7 +453,7 @@ class Siege:
         packet = ip_packet(eid(VICTIM), eid(HONEST), str(self.now).encode())
         # These two have no WireGuard handshakes, so their tunnel may time out with the first try.
         for _ in range(2):
-            self.victim.agent.packet(self.now, packet)
+            self.victim.agent.on_packet(self.now, packet)
             self.settle()
             if packet in self.honest.delivered:
                 return

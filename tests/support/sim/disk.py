@@ -1,5 +1,6 @@
 """A disk in memory that loses what was not synced, tears writes, and can be full or broken."""
 
+from collections.abc import Callable
 from io import BytesIO
 from pathlib import Path
 from random import Random
@@ -48,6 +49,7 @@ class _SimFile(OutFile):
         self._check()
         self._disk.operate()
         self._disk.syncs += 1
+        self._disk.block(self._disk.sync_s)
         if self._disk.fail_syncs:
             raise LogError(f"{self._path}: cannot sync: Input/output error")
         self._inode.synced = len(self._inode.data)
@@ -57,9 +59,11 @@ class _SimFile(OutFile):
 
 
 class SimDisk(Disk):
-    """Renames are durable, as replace() promises."""
+    """Renames are durable, as replace() promises. ``block`` lets the time of a sync pass."""
 
-    def __init__(self) -> None:
+    def __init__(self, block: Callable[[float], None] = lambda _: None) -> None:
+        self.block = block
+        self.sync_s = 0.0
         self.files: dict[Path, _Inode] = {}
         self.incarnation = 0
         self.written = 0

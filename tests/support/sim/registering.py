@@ -2,23 +2,29 @@
 
 import ipaddress
 import random
+import secrets
 from collections.abc import Iterable
+from dataclasses import replace
 
 from support.builders.state_machine import CONTROL, Driver, address_of, key
 from support.builders.tables import give
-from wgmap.addresses import IPAddress
-from wgmap.lisp.codec import decode
-from wgmap.lisp.messages import MapNotify
-from wgmap_cluster.interfaces.endpoints import FRESH_DUMP_S, ControlTunnels
+from wgmap.addresses import Endpoint
+from wgmap.lisp.codec import decode, encode
+from wgmap.lisp.messages import MapNotify, MapRegister
+from wgmap.protocol import nat_probe
+from wgmap.protocol.nat_probe import Proof
+from wgmap_chaos.workloads.lisp import as_authentication
 from wgmap_cluster.replica.publisher import RESPONDER_TABLES
-from wgmap_cluster.responder.actions import Action, AwaitDump, Send
+from wgmap_cluster.responder.actions import Action, Send
+from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
 from wgmap_cluster.state.commands import Command, Refused
-from wgmap_cluster.state.rows import Peer, filter_rows
+from wgmap_cluster.state.rows import filter_rows
 from wgmap_cluster.stream.messages import Cloned, Frame, Lease, Propose, ProposeResult, Source
 
 OUTER = ipaddress.ip_address("192.0.2.11")
+HOME = Endpoint(OUTER, 51820)
 SETTINGS = Settings(CONTROL[0xFFFF], registers=None)
 
 
@@ -29,34 +35,25 @@ def agent(number: int = 1) -> Source:
 A1 = agent()
 
 
-class Tunnels(ControlTunnels):
-    """Control tunnels that all come from one address."""
-
-    def __init__(self) -> None:
-        super().__init__(None)
-        self.at: IPAddress = OUTER
-        self.seen_at: IPAddress | None = None  # the address in a stale device dump
-
-    def underlay_address(self, peer: Peer, max_age_s: float) -> IPAddress | None:
-        assert peer.number
-        if self.seen_at is None:
-            return self.at
-        return self.seen_at if max_age_s > FRESH_DUMP_S else None
+def with_proofs(datagram: bytes, *proofs: Proof) -> bytes:
+    """Return a Map-Register with these proofs in it."""
+    message = decode(datagram)
+    assert isinstance(message, MapRegister)
+    return encode(replace(message, authentication=as_authentication(proofs)))
 
 
 class Registering:
     """Applies proposals at once, or collects them in ``held`` if that is a list."""
 
-    def __init__(self, driver: Driver | None = None, tunnels: Tunnels | None = None) -> None:
+    def __init__(self, driver: Driver | None = None) -> None:
         self.driver = driver or Driver()
-        self.tunnels = tunnels or Tunnels()
+        self.cookies = Cookies(secrets.token_bytes())
         self.now = 1000.0
-        self.service = Service(SETTINGS, random.Random(1), self.tunnels)
+        self.service = Service(SETTINGS, random.Random(1), self.cookies)
         self.service.on_replica_attached(self.now)
         self.held: list[Propose] | None = None
         self.proposed: list[Propose] = []
         self.cloned: list[Cloned] = []
-        self.looks = 0
         self.index = 0
         self.copy()
         self.lease(1e6)
@@ -106,11 +103,6 @@ class Registering:
         for action in actions:
             if isinstance(action, Send):
                 sent.append(action)
-            elif isinstance(action, AwaitDump):
-                self.looks += 1
-                self.tunnels.seen_at = None
-                again = self.service.serve(action.data, action.source, self.now, self.now + 1)
-                sent += self.do(again)
             elif isinstance(action, Cloned):
                 self.cloned.append(action)
             elif isinstance(action, Propose):
@@ -120,6 +112,12 @@ class Registering:
                 else:
                     self.held.append(self.proposed[-1])
         return sent
+
+    def prove(self, endpoint: Endpoint = HOME, source: Source = A1) -> Proof:
+        """Return the proof that a peer gets for a probe from an endpoint."""
+        salt = bytes(nat_probe.SALT_BYTES)
+        nonce = nat_probe.peer_nonce(ipaddress.ip_address(source[0]).packed, salt)
+        return Proof(endpoint, salt, self.cookies.issue(nonce, endpoint, self.now))
 
     def send(self, datagram: bytes, source: Source = A1) -> list[bytes]:
         """Send a registration, and return the answers to its sender."""

@@ -9,7 +9,8 @@ from bench.support.clients.data_plane import MAX_SESSIONS, DataPlane, echo
 from bench.support.clients.members import Member
 from wgmap.lisp.messages import Locator
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.core.sealing import Secrets, Type, read_head
+from wgmap_agent.core.agreement import Agreement, Step, Sync
+from wgmap_agent.core.early_crypto import MessageType, Seal, Secrets, read_header
 from wgmap_chaos.workloads.noise import INITIATION, TRANSPORT, Handshake, answer
 
 NEAR = IPv4Address("10.66.1.1")
@@ -80,7 +81,7 @@ def test_an_early_packet_that_overtakes_its_notification_is_echoed() -> None:
     key = PrivateKey(b"\xff" * 32)
     nonce = 3 << 62
     [seal] = Secrets(key).seals(nonce, MEMBER.data_key.public, asked=True)
-    port.deliver(seal.seal(Type.PACKET, 1, udp(b"x")))
+    port.deliver(seal.seal(MessageType.PACKET, 1, udp(b"x")))
     assert not port.sent
     peer = Locator(IPv4Address(AGENT[0]), AGENT[1], key.public)
     port.plane.on_contact(MEMBER, ADDRESS, nonce, peer)
@@ -90,6 +91,46 @@ def test_an_early_packet_that_overtakes_its_notification_is_echoed() -> None:
         assert initiation[0] == INITIATION
         port.deliver(answer(key, initiation, 1).response)
         assert port.sent[-1][0] == TRANSPORT
-    heads = [read_head(acknowledgement), read_head(reply)]
-    assert [head and head.type for head in heads] == [Type.ACKNOWLEDGEMENT, Type.PACKET]
+    headers = [read_header(acknowledgement), read_header(reply)]
+    assert [header and header.type for header in headers] == [
+        MessageType.ACKNOWLEDGEMENT,
+        MessageType.PACKET,
+    ]
     assert (seal.open(reply) or b"")[28:] == b"x"
+
+
+def known_to(port: Port, key: PrivateKey) -> Seal:
+    """Make an agent known to the member; return the keys of a contact without a notification."""
+    port.plane.on_contact(
+        MEMBER, ADDRESS, 3 << 62, Locator(IPv4Address(AGENT[0]), AGENT[1], key.public)
+    )
+    port.sent.clear()
+    return Secrets(key).seals(7, MEMBER.data_key.public, asked=True)[0]
+
+
+def test_an_mtu_probe_is_answered_with_its_size() -> None:
+    port = Port()
+    seal = known_to(port, PrivateKey.generate())
+    port.deliver(seal.seal(MessageType.MTU_PROBE, 1420, bytes(1420)))
+    [reply] = port.sent
+    assert read_header(reply) == (MessageType.MTU_ANSWER, 1420, 7)
+    assert seal.open(reply) == b""
+
+
+@pytest.mark.parametrize("is_initiator", [False, True])
+def test_a_reset_is_agreed_and_the_lower_key_initiates_once(is_initiator: bool) -> None:
+    port = Port()
+    keys = (PrivateKey.generate() for _ in range(10_000))
+    key = next(key for key in keys if (MEMBER.data_key.public < key.public) == is_initiator)
+    seal = known_to(port, key)
+    agent = Agreement()
+    agent.begin(1)
+    for step in (Step.GONE, Step.OPEN):
+        port.deliver(seal.seal(MessageType.SYNC, 0, agent.message().encode()))
+        sync = Sync.decode(seal.open(port.sent.pop()) or b"")
+        assert sync is not None
+        agent.on_sync(sync, 1)
+        assert agent.step is step
+    for _ in range(2):
+        port.deliver(seal.seal(MessageType.SYNC, 0, agent.message().encode()))
+    assert [message[0] for message in port.sent] == [INITIATION] * is_initiator

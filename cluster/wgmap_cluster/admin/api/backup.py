@@ -65,7 +65,7 @@ class RestoredView(TypedDict):
     revoked: list[str]  # the names of the option "revoke" that are in the backup
     not_in_backup: list[str]  # the other names of that option
     servers_missing: list[str]  # in the backup, but not in this cluster
-    servers_rekeyed: list[str]  # in both, with different control keys; agents need the new key
+    servers_rekeyed: list[str]  # in both, with different control keys
 
 
 class Backups:
@@ -93,20 +93,26 @@ class Backups:
 
         The backup has every change that was acknowledged before the request, including the secrets
         of plain LISP clients. The audit trail, also the one in the backup, records who took it.
+
+        Without a quorum the backup has the changes that this server has applied, and its head says
+        that it is not confirmed. Then only this server's journal records who took it.
         """
         if self._running_backups >= MAX_BACKUPS:
             raise UnavailableError(f"{MAX_BACKUPS} backups are being taken already")
         self._running_backups += 1
         try:
-            if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
-                raise UnavailableError(
-                    "no quorum of servers: a backup might lack what was acknowledged"
-                )
+            confirmed = await self._log.read_barrier(BARRIER_TIMEOUT_S) is not None
             require_complete(self._machine.state)
             keys = None if encrypt_to is None else self._seal_keys(encrypt_to)
-            await self._audit_backup(origin, encrypt_to)
+            if confirmed:
+                await self._audit_backup(origin, encrypt_to)
+            else:
+                _log_unaudited(origin, "no quorum")
             machine = self._machine
-            for piece in backup.write(machine.state, machine.index, origin.wall, self._name, keys):
+            pieces = backup.write(
+                machine.state, machine.index, origin.wall, self._name, keys, confirmed=confirmed
+            )
+            for piece in pieces:
                 yield piece
         finally:
             self._running_backups -= 1
@@ -120,9 +126,7 @@ class Backups:
             await self._execute(Note("backup", self._name, detail, origin))
         except UpgradeRequiredError as error:
             # During an upgrade, or while a server is down, the backup matters more than its entry.
-            _LOG.warning(
-                "a backup is not in the audit trail", operator=origin.operator, reason=error
-            )
+            _log_unaudited(origin, str(error))
 
     def _seal_keys(self, recipient: PublicKey) -> Keys:
         private_keys = {
@@ -195,6 +199,10 @@ class Backups:
                 name for name, key in head.servers if control_keys.get(name, key) != key
             ],
         }
+
+
+def _log_unaudited(origin: Origin, reason: str) -> None:
+    _LOG.warning("a backup is not in the audit trail", operator=origin.operator, reason=reason)
 
 
 async def _split_first_line(pieces: Pieces) -> tuple[bytes, bytes]:

@@ -127,4 +127,7 @@ class Invitations:
 
 def _invited_server(row: Server) -> joining.InvitedServer:
     interface_id = int.from_bytes(row.control_address[8:])
-    return joining.InvitedServer(row.control_key, row.underlay, row.control_port, interface_id)
+    others = tuple((other.address, other.port) for other in row.other_endpoints)
+    return joining.InvitedServer(
+        row.control_key, row.underlay, row.control_port, interface_id, others
+    )

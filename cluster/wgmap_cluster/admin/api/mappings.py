@@ -13,7 +13,7 @@ from typing_extensions import TypedDict
 
 from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
 from wgmap.config import AddressField, NetworkField
-from wgmap.errors import ConfigError, NotFoundError
+from wgmap.errors import ConfigError, NotFoundError, UnavailableError
 from wgmap_cluster.admin.api.fields import InstanceNumber, format_key, peer_name
 from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, Cursor, Page, Search, SearchTerm, scan
 from wgmap_cluster.admin.api.route import Route
@@ -154,6 +154,8 @@ class Mappings:
     async def resolve(self, eid: NetworkField, instance: InstanceNumber = 0) -> ResolveView:
         """Show the most specific mapping that covers an address or prefix, as a lookup would."""
         authoritative = await self._log.read_barrier(self._staleness_s) is not None
+        if not authoritative and self._log.status().removed:
+            raise UnavailableError("this server was removed from the cluster: ask another server")
         state = self._machine.state
         place = (instance, prefix_to_bytes(eid))
         row = state.match(place)

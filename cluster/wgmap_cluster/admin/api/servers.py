@@ -14,6 +14,7 @@ In both cases, repeating the request on any server finishes the change.
 
 from ipaddress import ip_address
 
+from msgspec.structs import replace
 from typing_extensions import TypedDict
 
 from wgmap.addresses import Endpoint
@@ -23,6 +24,7 @@ from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.agent_config import control_endpoints
 from wgmap_cluster.bootstrap import server_row
 from wgmap_cluster.config import BootstrapServer, ServerConfig
 from wgmap_cluster.log.interface import (
@@ -54,6 +56,7 @@ class MemberView(TypedDict):
     member: bool  # whether it votes
     connected: bool  # to the server that answers the request
     endpoint: str | None
+    other_endpoints: list[str] | None
     mesh_address: str | None
     control_address: str | None
     mesh_key: str | None
@@ -109,6 +112,7 @@ class Servers:
         """Add a server that is running with an empty state, and wait until it votes.
 
         If a server of that name has other values, the status is 409: remove that server first.
+        Only its other endpoints can be changed by adding it again.
         """
         if self._config.mesh is None:
             raise ConfigError("this server has no [mesh]: no other can join it")
@@ -116,7 +120,8 @@ class Servers:
         if any(endpoint.address.is_loopback for endpoint in endpoints):
             raise ConfigError("this cluster was founded without [mesh]: no other can join it")
         row = server_row(self._config, body)
-        if self._machine.state.servers.get(body.name, row) != row:
+        existing = self._machine.state.servers.get(body.name, row)
+        if replace(existing, other_endpoints=row.other_endpoints) != row:
             raise ConflictError(f"{body.name} exists with other values; remove it first")
         await self._execute(SetServer(row, origin))
         address = Endpoint(body.mesh_address, self._config.mesh.raft_port)
@@ -164,7 +169,8 @@ class Servers:
             "leader": status.leader == name,
             "member": votes,
             "connected": name == self._name or (other is not None and other.connected),
-            "endpoint": str(Endpoint(ip_address(row.underlay), row.control_port)) if row else None,
+            "endpoint": str(control_endpoints(row)[0]) if row else None,
+            "other_endpoints": list(map(str, control_endpoints(row)[1:])) if row else None,
             "mesh_address": str(ip_address(row.mesh_address)) if row else None,
             "control_address": str(ip_address(row.control_address)) if row else None,
             "mesh_key": format_key(row.mesh_key) if row else None,

@@ -123,11 +123,17 @@ class Status:
         notes = self.collect_notes()
         servers = [self._server_view(name, note, log_status) for name, note in notes.items()]
         restoring = bool(state.cluster.restoring)
-        return ClusterFacts(log_status.leader, servers, notes, restoring, clones(state))
+        refusals = {
+            name: other.refusal for name, other in log_status.others.items() if other.refusal
+        }
+        removed = self._name if log_status.removed else None
+        return ClusterFacts(
+            log_status.leader, servers, notes, restoring, clones(state), refusals, removed
+        )
 
     def _server_view(self, name: str, note: ServerNote | None, log_status: LogStatus) -> ServerView:
         other = log_status.others.get(name)
-        if name != self._name and (other is None or not other.connected):
+        if name != self._name and (other is None or not other.connected or other.refusal):
             state = "unreachable"
             note = None  # Its last note is out of date.
         elif name == log_status.leader:

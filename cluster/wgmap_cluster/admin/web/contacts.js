@@ -4,7 +4,7 @@
 
 import { get } from "./api.js";
 import { ago, chip, column, draw, make } from "./dom.js";
-import { redrawn, walked } from "./rows.js";
+import { redraw, walked } from "./rows.js";
 
 const LIMIT = 300; // pairs in one request
 const NODES = 48; // peers that are drawn; the list has the others
@@ -86,20 +86,18 @@ export class Contacts {
       ? `Incomplete: ${view.unreachable_servers.join(", ")} did not respond.`
       : `Sent by ${view.servers.join(", ")} within the TTL.`;
     const seen = JSON.stringify([peer, view.contacts.map((contact) => [contact.peer, contact.notified_about, contact.notifications.map((notification) => notification.state), isNew(contact)])]);
-    const listed = view.contacts.slice(0, LISTED);
     if (seen !== this.drawn) {
       this.drawn = seen;
       this.picture.replaceChildren(this.map(peer, pairs));
-      redrawn(this.body, () => this.body.replaceChildren(...listed.map((contact) => this.row(contact))));
     }
-    listed.forEach((contact, index) => (this.body.children[index].children[2].textContent = ago(contact.notifications[0].age_s)));
+    redraw(this.body, view.contacts.slice(0, LISTED).map((contact) => this.row(contact)));
   }
 
   row(contact) {
     const [newest] = contact.notifications;
     const [word, kind] = STATES[newest.state];
     const open = () => this.open(contact.peer);
-    const cells = [contact.peer, contact.notified_about, "", make("span", {}, `${contact.notifications.map((notification) => notification.server).join(", ")} `, chip(word, kind))];
+    const cells = [contact.peer, contact.notified_about, ago(newest.age_s), make("span", {}, `${contact.notifications.map((notification) => notification.server).join(", ")} `, chip(word, kind))];
     const labels = [null, "notified about", "when", "by"];
     return make(
       "tr",

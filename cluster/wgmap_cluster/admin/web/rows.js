@@ -1,15 +1,32 @@
-// Keyboard navigation in tables, and redrawing their rows without losing the focus.
+// Keyboard navigation in tables, and redrawing their rows without losing the focus or a click.
 
 // Find the current row of a key: its element may have been replaced.
 export function rowOf(key) {
   return key ? document.querySelector(`tr[data-key="${CSS.escape(key)}"]`) : null;
 }
 
-// Redraw the rows of a table's body, and return the focus to the row that had it.
-export function redrawn(body, redraw) {
-  const at = body.contains(document.activeElement) ? document.activeElement.dataset.key : null;
-  redraw();
-  rowOf(at)?.focus({ preventScroll: true });
+// Show these rows in a table's body. A key that is already shown keeps its element, because the browser
+// drops a click if the element is replaced while the button is down.
+export function redraw(body, rows) {
+  const focused = document.activeElement;
+  const shown = new Map([...body.children].map((row) => [row.dataset.key, row]));
+  const wanted = rows.map((row) => {
+    const old = shown.get(row.dataset.key);
+    shown.delete(row.dataset.key);
+    if (old) updateCells(old, row);
+    return old ?? row;
+  });
+  for (const row of [...body.children]) if (!wanted.includes(row)) row.remove();
+  wanted.forEach((row, index) => {
+    if (body.children[index] !== row) body.insertBefore(row, body.children[index] ?? null);
+  });
+  if (body.contains(focused)) focused.focus({ preventScroll: true }); // Moving a row takes its focus.
+}
+
+function updateCells(old, row) {
+  [...row.cells].forEach((cell, index) => {
+    if (!cell.isEqualNode(old.cells[index])) old.cells[index].replaceChildren(...cell.childNodes);
+  });
 }
 
 // Go from the search field above the rows into them, and with j, k and arrows from row to row.

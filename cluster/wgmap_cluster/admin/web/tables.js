@@ -2,7 +2,7 @@
 
 import { page } from "./api.js";
 import { ago, chip, column, make, number } from "./dom.js";
-import { redrawn, walked } from "./rows.js";
+import { redraw, walked } from "./rows.js";
 
 const LIMIT = 60;
 const WAIT_MS = 200; // after the last key, before the server is asked
@@ -38,7 +38,7 @@ const KINDS = {
     what: "mappings",
     hint: "Search by peer, address, prefix, endpoint or key",
     head: ["Prefix", "Peer", "Endpoints", "Version"],
-    key: (row) => `${row.instance},${row.prefix}`,
+    key: (row) => `${row.instance},${row.prefix},${row.peer}`, // A kept row opens the peer that it was made for.
     cells: (row) => [mono(row.prefix), row.peer, mono(endpoints(row.endpoints).join(" ")), row.version],
     peer: (row) => row.peer,
   },
@@ -54,7 +54,6 @@ export class List {
     this.kind = KINDS[name];
     this.open = open;
     this.state = "";
-    this.rows = [];
     this.next = null;
     this.asked = null;
     this.input = make("input", {
@@ -105,11 +104,8 @@ export class List {
     if (this.state) query.set("state", this.state);
     const loaded = await this.ask(`${this.kind.path}?${query}`);
     if (!loaded) return;
-    this.rows = [];
-    redrawn(this.body, () => {
-      this.body.replaceChildren();
-      this.add(loaded);
-    });
+    redraw(this.body, loaded.rows.map((row) => this.row(row)));
+    this.summarize(loaded);
   }
 
   async more() {
@@ -117,7 +113,9 @@ export class List {
     const path = this.next;
     this.next = null;
     const loaded = await this.ask(path);
-    if (loaded) this.add(loaded);
+    if (!loaded) return;
+    this.body.append(...loaded.rows.map((row) => this.row(row)));
+    this.summarize(loaded);
   }
 
   // Fetch a page. Returns null if the request fails, or if a newer request has replaced it.
@@ -134,14 +132,13 @@ export class List {
     }
   }
 
-  add({ rows, total, next }) {
+  // Show the total, and offer the next page.
+  summarize({ total, next }) {
     this.next = next;
-    this.rows.push(...rows);
-    this.body.append(...rows.map((row) => this.row(row)));
     this.count.textContent = `${number(total)} ${total === 1 ? this.kind.what.slice(0, -1) : this.kind.what}`;
     this.watcher.disconnect();
     this.foot.replaceChildren();
-    if (!this.rows.length) this.foot.append(make("div", { class: "empty" }, `No ${this.kind.what} like that.`));
+    if (!this.body.children.length) this.foot.append(make("div", { class: "empty" }, `No ${this.kind.what} like that.`));
     if (next) {
       this.foot.append(make("button", { class: "more", type: "button", onclick: () => this.more() }, "more"));
       this.watcher.observe(this.foot);

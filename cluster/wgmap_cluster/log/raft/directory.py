@@ -1,16 +1,16 @@
 """Consistency of the write-ahead log and the snapshot in the state directory.
 
 ``load`` recovers the two files at startup. ``check_state`` inspects them without writing, for
-``wgmap-server check-state``.
+``wgmap-server check-state``, and ``replay`` reads the state from them, for ``wgmap restore``.
 """
 
 import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from wgmap_cluster.log.interface import LogError, Member
+from wgmap_cluster.log.interface import CannotApplyError, LogError, Member, StateMachine
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
-from wgmap_cluster.log.raft.membership import Membership, pack_members
+from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, Membership, pack_members
 from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
 from wgmap_cluster.log.raft.wal import LogImage, WriteAheadLog
 
@@ -115,6 +115,46 @@ def check_state(state_dir: Path, disk: Disk | None = None) -> StateReport:
         members=() if meta is None else tuple(member.name for member in meta.members),
         problems=tuple(problems),
     )
+
+
+def replay(state_dir: Path, machine: StateMachine) -> int:
+    """Give an empty ``machine`` the snapshot and every stored command, without writing.
+
+    Commands beyond the stored commit index are applied too, and their number is returned. Each of
+    them may have been acknowledged: a follower hears of a commit after the client does, and the
+    commit index reaches the disk later still. The others were requested, and were never answered
+    with success.
+
+    Raises LogError if the files are missing or damaged, and the errors of ``machine.restore``.
+    """
+    disk = Disk()
+    report = check_state(state_dir, disk)
+    if report.problems:
+        raise LogError("; ".join(report.problems))
+    wal_path = state_dir / WAL_NAME
+    wal = LogImage(wal_path, disk.read(wal_path))
+    if not wal.entries:
+        msg = f"{wal_path}: no such file"
+        raise LogError(msg)
+    entries = wal.entries
+    snapshots = SnapshotStore(disk, state_dir / SNAPSHOT_NAME)
+    if (meta := snapshots.meta) is not None:
+        machine.restore(snapshots.pieces())
+        # As in align_with_snapshot, a log without the snapshot's last entry is obsolete.
+        is_aligned = any((index, term) == (meta.index, meta.term) for _, index, term in entries)
+        entries = entries[meta.index - wal.first + 1 :] if is_aligned else []
+    uncommitted = 0
+    for command, index, _ in entries:
+        if command[:1] != COMMAND_ENTRY:
+            continue
+        try:
+            machine.apply(index, command[1:])
+        except (MemoryError, CannotApplyError):
+            raise
+        except Exception:  # noqa: BLE001, S112  # The servers skipped it too (RaftNode._apply).
+            continue
+        uncommitted += index > wal.commit
+    return uncommitted
 
 
 def _file_size(disk: Disk, path: Path) -> int:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from wgmap.wg.keyfile import sync_directory
 from wgmap_cluster.log.interface import LogError, TemporaryError
 
 _DISK_FULL = {errno.ENOSPC, errno.EDQUOT}
@@ -41,14 +42,6 @@ def _as_log_error(path: Path, action: str) -> Iterator[None]:
         # data that never reached the disk.
         is_temporary = error.errno in _DISK_FULL and action != "sync"
         raise (TemporaryError if is_temporary else LogError)(msg) from error
-
-
-def _sync_directory(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 class OutFile:
@@ -130,9 +123,9 @@ class Disk:
         with _as_log_error(target, "replace"):
             is_new = not target.exists()
             source.replace(target)
-            _sync_directory(target.parent)
+            sync_directory(target.parent)
             if is_new:  # The directory may be new too, and its own name not yet durable.
-                _sync_directory(target.parent.parent)
+                sync_directory(target.parent.parent)
 
     def remove(self, path: Path) -> None:
         """Remove a file if it exists."""

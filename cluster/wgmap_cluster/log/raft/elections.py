@@ -68,7 +68,7 @@ class Elections:
     def _start_pre_vote(self) -> None:
         core = self._core
         core.counters["prevotes"] += 1
-        self._next_pre_vote = now() + core.rng.uniform(0.5, 1.0) * core.settings.election_min_s
+        self._next_pre_vote = now() + core.rng.uniform(0.5, 1.0) * core.timeouts.election_min_s
         self._pre_vote_term = core.term + 1
         self._pre_votes = set()
         request = PreVote(self._pre_vote_term, core.wal.last, core.wal.last_term)
@@ -89,7 +89,7 @@ class Elections:
         On the leader itself, return whether a quorum has replied within that time.
         """
         core = self._core
-        since = now() - core.settings.election_min_s
+        since = now() - core.timeouts.election_min_s
         if core.is_leader:
             recent = {node.id for node, time in core.last_response.items() if time > since}
             return self.is_quorum(recent)

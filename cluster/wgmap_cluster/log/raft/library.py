@@ -30,6 +30,7 @@ from wgmap import clock
 from wgmap_cluster.log.interface import Role
 from wgmap_cluster.log.raft.messages import Message, RequestVote
 from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.raft.timeouts import Timeouts
 from wgmap_cluster.log.raft.wal import WriteAheadLog
 
 # Importing PySyncObj replaces socket.inet_ntop with a version that works only on Windows. Netlink
@@ -160,6 +161,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self.name = name
         self.wal = wal
         self.settings = settings
+        self.timeouts = Timeouts(settings)
         self.rng = rng
         self.counters: Counter[str] = Counter()  # since the start; see admin/metrics.py
         nodes = [Node(other) for other in sorted(others)]
@@ -285,6 +287,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     def library_tick(self) -> None:
         """Run the library's tick: elections, commit, apply and heartbeats, through the hooks."""
+        self.conf.leaderFallbackTimeout = self.timeouts.fallback_s
         self._onTick(0)
 
     # Hooks.
@@ -314,7 +317,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     # Overrides of the library's private methods.
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        return self.rng.uniform(self.settings.election_min_s, self.settings.election_max_s)
+        return self.rng.uniform(self.timeouts.election_min_s, self.timeouts.election_max_s)
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
         # The library asks this just before it starts an election, so pre-vote hooks in here.

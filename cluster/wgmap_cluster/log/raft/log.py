@@ -15,6 +15,7 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap_cluster.log.interface import (
     MAX_COMMAND_BYTES,
+    Cause,
     LogError,
     LogStatus,
     Member,
@@ -24,18 +25,25 @@ from wgmap_cluster.log.interface import (
     StateMachine,
     TemporaryError,
 )
-from wgmap_cluster.log.raft.disk import Disk
+from wgmap_cluster.log.raft.disk import Disk, sibling
 from wgmap_cluster.log.raft.library import now
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, TRANSFER_REQUEST, MembershipChange
 from wgmap_cluster.log.raft.messages import Answer, Ask
 from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
-from wgmap_cluster.log.raft.transport import MeshTransport, Transport, parse_address
+from wgmap_cluster.log.raft.transport import (
+    MeshTransport,
+    NotAdmittedError,
+    Transport,
+    parse_address,
+)
 from wgmap_cluster.log.raft.wal import DISK_ID_BYTES
 
 _LOG = Log("raft")
 
 MAX_NOTE_BYTES = 1024
+# This empty file marks a removed server, which no other server would tell again after a restart.
+REMOVED_NAME = "removed"
 _TRANSPORT_CHECK_S = 0.25
 _MAX_OUTGOING_ASKS = 64  # this server's requests that wait for a reply
 _MAX_INCOMING_ASKS = 16  # other servers' requests that are being handled
@@ -117,12 +125,15 @@ class RaftLog:
         self._wakeup: asyncio.Handle | None = None  # the next tick for new work
         self._earliest_wakeup = 0.0  # in the loop's time
         self._transport_check_due = 0.0
+        self._removed_at: float | None = None  # when this process learned of its removal
         self.failure: LogError | None = None  # the fatal error that stopped the log
 
     async def start(self) -> None:
         """Restore the state from disk and connect to the other servers. Raises LogError."""
         if self._node is not None:
             raise AssertionError("started twice")
+        if self._disk.read(self._state_dir / REMOVED_NAME) is not None:
+            self._set_removed()
         if not self._alone:
             self._transport = MeshTransport(self._own_member, self._settings, self._device, self)
         self._node = RaftNode(
@@ -154,9 +165,9 @@ class RaftLog:
     def _on_timer(self) -> None:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(self._settings.heartbeat_s / 2, self._on_timer)
-        if now() >= self._transport_check_due:
+        if self._node is not None and now() >= self._transport_check_due:
             self._transport_check_due = now() + _TRANSPORT_CHECK_S
-            self._transport.check()
+            self._transport.check(self._node.timeouts.connection_s)
         self._tick()
 
     def _schedule_tick(self) -> None:
@@ -223,17 +234,34 @@ class RaftLog:
             self._schedule_tick()
 
     def admit(self, name: str, identity: bytes) -> bool:
-        """Return whether a server may connect: it needs the right cluster ID and disk ID."""
+        """Return whether the log runs. Raises NotAdmittedError for a wrong cluster or disk ID."""
+        if self._node is None:
+            return False
         disk_id = identity[:DISK_ID_BYTES]
         cluster_id = identity[DISK_ID_BYTES:]
         own_cluster_id = self._cluster_id()
         if own_cluster_id and cluster_id and own_cluster_id != cluster_id:
             _LOG.error(f"{name} belongs to another cluster, {cluster_id.hex()}")
-            return False
-        if self._node is None or not self._node.others.admit(name, disk_id):
-            return False
+            raise NotAdmittedError(Cause.OTHER_CLUSTER, name)
+        if not self._node.others.admit(name, disk_id):
+            raise NotAdmittedError(Cause.WIPED, name)
         self._schedule_tick()  # The tick syncs a newly remembered disk ID.
         return True
+
+    def on_removed(self) -> None:
+        """Record the leader's notice that this server was removed, durably."""
+        self._set_removed()
+        path = self._state_dir / REMOVED_NAME
+        temporary = sibling(path, ".new")
+        try:
+            self._disk.create(temporary).close()
+            self._disk.replace(temporary, path)
+        except LogError as error:
+            self._fail(error)
+
+    def _set_removed(self) -> None:
+        _LOG.warning("this server was removed from the cluster")
+        self._removed_at = now()
 
     def identity(self) -> bytes:
         """Return this server's disk ID, followed by its cluster ID."""
@@ -260,9 +288,17 @@ class RaftLog:
         if self._node is None:
             return None
         index: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        self._node.reads.add(now() + deadline_s, _resolver(index))
+        began = now()
+        self._node.reads.add(began + deadline_s, _resolver(index))
         self._schedule_tick()
-        return await index
+        applied = await index
+        if applied is not None and self._removed_at is not None:
+            if began <= self._removed_at:
+                return None
+            # A leader answers only its members, so this server has been added again.
+            self._removed_at = None
+            self._disk.remove(self._state_dir / REMOVED_NAME)
+        return applied
 
     def status(self) -> LogStatus:
         """Return the current state of the log. Raises LogError while it is not running."""
@@ -270,9 +306,19 @@ class RaftLog:
         # Without a quorum no pre-vote succeeds, so a follower keeps its term and its last leader.
         # Do not report that leader once it has been silent for long.
         silence_s = now() - node.elections.leader_contact
-        has_leader = node.is_leader or silence_s < node.settings.connection_timeout_s
-        leader = node.leader if has_leader else None
-        return LogStatus(node.role, leader, node.term, node.last_applied, node.others.status())
+        has_leader = node.is_leader or silence_s < node.timeouts.connection_s
+        is_removed = self._removed_at is not None
+        leader = node.leader if has_leader and not is_removed else None
+        return LogStatus(
+            node.role,
+            leader,
+            node.term,
+            node.last_applied,
+            node.others.status(),
+            removed=is_removed,
+            fsync_s=node.timeouts.typical_fsync_s,
+            extension_s=node.timeouts.extension_s,
+        )
 
     def histograms(self) -> dict[str, Buckets]:
         """Return latency histograms by name (``fsync``); empty while the log is stopped."""
@@ -364,7 +410,8 @@ class RaftLog:
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
         """Transfer leadership and return the new leader. Raises RefusedError on timeout."""
-        deadline = now() + deadline_s
+        extension_s = self.status().extension_s
+        deadline = now() + deadline_s + extension_s
         initial_term = self.status().term
         reason = "no leader is known"
         while now() < deadline:
@@ -377,7 +424,7 @@ class RaftLog:
             request = TRANSFER_REQUEST + (target or "").encode()
             proposal = await self._propose(request, _TRANSFER_ATTEMPT_S)
             reason = proposal.reason
-            await self._wait_for_leader_after(status.term, _TRANSFER_ATTEMPT_S)
+            await self._wait_for_leader_after(status.term, _TRANSFER_ATTEMPT_S + extension_s)
         raise RefusedError(reason)
 
     async def _wait_for_leader_after(self, term: int, timeout_s: float) -> None:

@@ -213,9 +213,10 @@ class OtherServers:
         if time < self._note_due:
             return
         self._note_due = time + self._core.settings.note_interval_s
+        note = Note(self._own_note, self._core.timeouts.peak_fsync_s)
         for name in self._membership.others():
             if self._transport.connected(name):
-                self._core.send(name, Note(self._own_note))
+                self._core.send(name, note)
 
     def on_note(self, name: str, note: bytes) -> None:
         """Store another server's note."""
@@ -224,7 +225,12 @@ class OtherServers:
     def status(self) -> dict[str, MemberStatus]:
         """Return the connection state and latest note of every other member, by name."""
         return {
-            name: MemberStatus(name, self._transport.connected(name), self._notes.get(name, b""))
+            name: MemberStatus(
+                name,
+                self._transport.connected(name),
+                self._notes.get(name, b""),
+                self._transport.refusal(name),
+            )
             for name in sorted(self._membership.others())
         }
 

@@ -138,9 +138,10 @@ class ReadReply(Base, frozen=True, tag=13):
 
 
 class Note(Base, frozen=True, tag=14):
-    """The sender's latest note (``ReplicatedLog.publish``)."""
+    """The sender's latest note (``ReplicatedLog.publish``), and its ``Timeouts.peak_fsync_s``."""
 
     data: bytes
+    fsync_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
 class Ask(Base, frozen=True, tag=15):

@@ -7,6 +7,7 @@ acknowledgement that a power loss could undo.
 
 This module orders the steps, applies entries and manages snapshots. The rules of Raft are in
 ``elections``, ``replication``, ``proposals``, ``reads``, ``membership`` and ``transfer``.
+Their timeouts come from ``timeouts``.
 """
 
 import math
@@ -214,6 +215,8 @@ class RaftNode(RaftCore):
                 self.reads.on_reply(name, message)
             case messages.Note():
                 self.others.on_note(name, message.data)
+                self.timeouts.on_report(name, message.fsync_s)
+                self._update_timeouts()
             case messages.Ask() | messages.Answer():
                 self.on_message(name, message)
 
@@ -234,10 +237,24 @@ class RaftNode(RaftCore):
 
     def _sync(self) -> None:
         started = now()
-        if self.wal.sync():
-            duration_s = now() - started
-            self.fsyncs.observe(duration_s)
-            self.counters["slow_fsyncs"] += duration_s > _SLOW_SYNC_S
+        if not self.wal.sync():
+            return
+        duration_s = now() - started
+        self.fsyncs.observe(duration_s)
+        self.timeouts.on_fsync(duration_s)
+        is_slow = duration_s > _SLOW_SYNC_S
+        self.counters["slow_fsyncs"] += is_slow
+        if is_slow:
+            # Timers may have expired meanwhile, so all servers must learn the cause at once.
+            self._update_timeouts()
+            self.others.resend_note()
+            self.others.send_note_if_due(now())
+
+    def _update_timeouts(self) -> None:
+        transport = self._transport
+        connected = filter(transport.connected, self.voters())
+        round_trips_s = [(name, transport.round_trip_s(name)) for name in connected]
+        self.timeouts.update(round_trips_s, quorum=len(self.membership.members) // 2 + 1)
 
     def _transmit(self, queue: list[tuple[str, messages.Message]]) -> None:
         if not queue:
@@ -272,6 +289,7 @@ class RaftNode(RaftCore):
         if time < self._housekeeping_due:
             return
         self._housekeeping_due = time + _HOUSEKEEPING_S
+        self._update_timeouts()
         self.proposals.expire()
         if self.membership.expire_learner(is_leader=self.is_leader):
             self._update_members()
@@ -431,6 +449,7 @@ class RaftNode(RaftCore):
         today's leader, and it needs that leader for the rest of the log.
         """
         membership = self.membership
+        previous = membership.committed
         membership.refresh(self.wal.entries)
         membership.committed = membership.members_at(self.wal.entries, self.commit_index)
         self.set_voters(membership.others())
@@ -440,6 +459,12 @@ class RaftNode(RaftCore):
             self.add_learner(learner.name)
         self.others.prune_disk_ids()
         current = {member.name: member for member in membership.connectable()}
+        # Only the leader announces a removal. A follower may be replaying an old one, and a server
+        # of the same name may have been added since.
+        if self.is_leader:
+            for member in previous:
+                if member.name not in current:
+                    self._transport.dismiss(member.name)
         self._allowed = current if is_current or self.is_leader else self._allowed | current
         self._allows_former_members = len(self._allowed) > len(current)
         self._transport.set_members(tuple(self._allowed.values()))

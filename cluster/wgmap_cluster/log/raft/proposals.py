@@ -253,8 +253,8 @@ class Proposals:
                 self._complete(request_id, Proposal(Outcome.UNKNOWN, reason="a snapshot covers it"))
 
     def expire(self) -> None:
-        """Complete the proposals whose deadline has passed."""
-        time = now()
+        """Complete the proposals whose deadline, with the current extension, has passed."""
+        time = now() - self._core.timeouts.extension_s
         for request_id, pending in list(self._pending.items()):
             if pending.deadline >= time:
                 continue

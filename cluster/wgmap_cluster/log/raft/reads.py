@@ -170,7 +170,7 @@ class Reads:
         A request is never repeated on a timer. With a round trip longer than that timer, no read
         would ever succeed.
         """
-        time = now()
+        time = now() - self._core.timeouts.extension_s  # This extends all deadlines.
         leader = self._core.leader
         for request_id, request in list(self._requests.items()):
             request.reads = self._drop_expired(request.reads, time)

@@ -98,7 +98,7 @@ class Leader:
     def responsive_servers(self) -> set[str]:
         """Return the servers that have replied in this term, and within an election timeout."""
         core = self._core
-        since = now() - core.settings.election_min_s
+        since = now() - core.timeouts.election_min_s
         recent = {str(node.id) for node, time in core.last_response.items() if time > since}
         in_term = {name for name, (term, _) in self._replied_round.items() if term == core.term}
         return recent & in_term
@@ -193,8 +193,6 @@ class Leader:
     def on_append_reply(self, name: str, message: AppendReply) -> None:
         """Update a follower's ``match_index`` and ``next_index`` from its reply."""
         core = self._core
-        if self._elections.observe_term(message.term):
-            return
         node = self._record_reply(name, message.term, message.round)
         if node is None:
             return
@@ -216,9 +214,11 @@ class Leader:
         """Record the time and round of a reply, and return the follower's node.
 
         Returns None for a reply that must be ignored: this server is not the leader of its term
-        (P6), or does not replicate to its sender.
+        (P6), or does not replicate to its sender. A newer term makes this server step down.
         """
         core = self._core
+        if self._elections.observe_term(term):
+            return None
         if not core.is_leader or term != core.term:
             return None
         for node in core.match_index:
@@ -277,8 +277,6 @@ class Leader:
     def on_snapshot_reply(self, name: str, message: InstallSnapshotReply) -> None:
         """Continue a snapshot transfer, or return to sending entries once it is done."""
         core = self._core
-        if self._elections.observe_term(message.term):
-            return
         node = self._record_reply(name, message.term, message.round)
         if node is None:
             return

@@ -12,11 +12,14 @@ class Settings:
     ``fallback_s`` may not exceed ``election_min_s``, so that a leader without a quorum steps down
     before its followers time out and elect another. Followers whose connection breaks are faster
     than that. This is still safe, because the old leader can do nothing without a quorum.
+
+    Slow disks and long round trips extend the timeouts; see ``timeouts``.
     """
 
     heartbeat_s: float = 0.05
     election_min_s: float = 0.4  # The election timeout is random within this range.
     election_max_s: float = 0.8
+    election_limit_s: float = 8.0  # Measurements raise election_min_s to at most this.
     fallback_s: float = 0.4  # A leader steps down after this long without a quorum.
     connect_timeout_s: float = 1.0  # for connecting, and for the hello
     connection_timeout_s: float = 1.5  # A connection is closed after this much silence.

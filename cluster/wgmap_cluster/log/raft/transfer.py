@@ -64,7 +64,7 @@ class LeadershipTransfer:
         }
 
     def _pause_proposals(self) -> None:
-        self._proposals.paused_until = now() + self._core.settings.election_min_s
+        self._proposals.paused_until = now() + self._core.timeouts.election_min_s
 
     def tick(self) -> None:
         """Send TimeoutNow once the target has the whole log, or abort after the timeout."""
@@ -106,7 +106,7 @@ class Bridge:
             self._pre_votes.pop(name, None)
             return
         first, last = self._pre_votes.get(name, (time, time))
-        if time - last > _MAX_PRE_VOTE_GAP_S:
+        if time - last > _MAX_PRE_VOTE_GAP_S + core.timeouts.extension_s:
             first = time
         self._pre_votes[name] = (first, time)
         if time - self._last_request > _BACKOFF_RESET_S:

@@ -14,6 +14,9 @@ Two servers connect if their version ranges overlap, which allows rolling upgrad
 change a message, raise MAX_VERSION and send the message only to servers that support it. Raise
 MIN_VERSION once no supported upgrade starts from an older version.
 
+A server that refuses a member tells it why, in a last frame: ``REFUSAL_PREFIX``, then a ``Refusal``
+in msgpack. Both ends report it in their status. A malformed hello or a stranger gets no reply.
+
 Memory is bounded. A server that does not read is disconnected at a backlog of four windows, and at
 most 16 connections may wait for their hello.
 """
@@ -26,12 +29,13 @@ import struct
 from typing import Protocol
 
 import msgpack
+import msgspec
 
 from wgmap.addresses import Endpoint
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.net.socket_filter import bind_to_interface
-from wgmap_cluster.log.interface import LogError, Member, TemporaryError
+from wgmap_cluster.log.interface import Cause, LogError, Member, Refusal, TemporaryError
 from wgmap_cluster.log.raft.library import now
 from wgmap_cluster.log.raft.messages import MAX_FRAME_BYTES
 from wgmap_cluster.log.raft.settings import Settings
@@ -39,7 +43,10 @@ from wgmap_cluster.log.raft.settings import Settings
 _LOG = Log("raft")
 
 _LENGTH = struct.Struct("<I")
+_TCP_INFO_RTT = struct.Struct("=68xI")  # tcpi_rtt, in microseconds (linux/tcp.h)
 _HELLO = "wgmap-raft"
+REFUSAL_PREFIX = b"refused:"  # No other frame begins like this: all of them are msgpack arrays.
+_REFUSAL_SHOWN_S = 5.0  # A lasting refusal is repeated with every connection attempt.
 MIN_VERSION = 1
 MAX_VERSION = 1
 _MAX_UNIDENTIFIED = 16  # connections that have not sent their hello
@@ -50,6 +57,14 @@ _BIND_TIMEOUT_S = 5.0
 _BIND_RETRY_S = 0.1
 
 
+class NotAdmittedError(Exception):
+    """A member may not connect, for a reason that it must be told."""
+
+    def __init__(self, cause: Cause, server: str) -> None:
+        super().__init__(f"{server}: {cause.value}")
+        self.refusal = Refusal(cause, server)
+
+
 class TransportUser(Protocol):
     """The callbacks through which a transport reaches the log."""
 
@@ -57,7 +72,10 @@ class TransportUser(Protocol):
         """Return this server's identity for the hello: its disk ID and cluster ID."""
 
     def admit(self, name: str, identity: bytes) -> bool:
-        """Return whether the server ``name`` may connect with this identity."""
+        """Return whether ``name`` may connect now. Raises NotAdmittedError for a wrong identity."""
+
+    def on_removed(self) -> None:
+        """Handle the leader's notice that this server was removed from the cluster."""
 
     def on_frame(self, name: str, frame: bytes) -> None:
         """Handle a frame from a server."""
@@ -78,8 +96,8 @@ class Transport:
     async def stop(self) -> None:
         """Close the port and all connections."""
 
-    def check(self) -> None:
-        """Close connections that have timed out. Call this a few times per second."""
+    def check(self, timeout_s: float) -> None:
+        """Close connections that were silent for ``timeout_s``. Call this a few times a second."""
 
     def send(self, name: str, frame: bytes) -> None:
         """Buffer a frame until ``flush``, or drop it if the server is not connected."""
@@ -95,8 +113,19 @@ class Transport:
         """Return the number of bytes that wait to be sent to the server ``name``."""
         return 0
 
+    def round_trip_s(self, name: str) -> float:  # noqa: ARG002
+        """Return the network's round-trip time to the server ``name``, or 0 if it is unknown."""
+        return 0.0
+
     def drop(self, name: str, reason: str) -> None:
         """Close a connection after a protocol error. It is dialled again later."""
+
+    def dismiss(self, name: str) -> None:
+        """Tell the server ``name``, if it is connected, that it was removed, and disconnect it."""
+
+    def refusal(self, name: str) -> Refusal | None:  # noqa: ARG002
+        """Return the current refusal between this server and ``name``, by either of them."""
+        return None
 
     def set_members(self, members: tuple[Member, ...]) -> None:
         """Keep connections to exactly these servers."""
@@ -113,8 +142,10 @@ class _Connection(asyncio.Protocol):
         self._owner = owner
         self.dialled = dialled
         self.peer: str | None = None
+        self.is_refused = False  # If set, all input is ignored.
         self.closed = asyncio.Event()
         self.last_read = now()
+        self.round_trip_s = 0.0
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._out: list[bytes] = []
@@ -132,11 +163,25 @@ class _Connection(asyncio.Protocol):
         name = None if self._transport is None else self._transport.get_extra_info("peername")
         return "" if name is None else str(name[0])
 
+    def measure_round_trip(self) -> None:
+        """Read TCP's smoothed round-trip time (RFC 6298), which no fsync delays."""
+        if self._transport is None:
+            return
+        sock = self._transport.get_extra_info("socket")
+        with contextlib.suppress(OSError):  # The socket may have just been closed.
+            tcp_info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size)
+            (round_trip_us,) = _TCP_INFO_RTT.unpack(tcp_info)
+            self.round_trip_s = round_trip_us / 1e6
+
     def data_received(self, data: bytes) -> None:
-        self.last_read = now()
-        self._buffer += data
+        if not self.is_refused:
+            self.last_read = now()
+            self._buffer += data
+            self._deliver_frames()
+
+    def _deliver_frames(self) -> None:
         start = 0
-        while len(self._buffer) - start >= _LENGTH.size:
+        while not self.is_refused and len(self._buffer) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer, start)
             if length > (_MAX_HELLO_BYTES if self.peer is None else MAX_FRAME_BYTES):
                 self.abort(f"a frame of {length} bytes")
@@ -191,6 +236,7 @@ class MeshTransport(Transport):
         self._members: dict[str, Member] = {}
         self._connections: dict[str, _Connection] = {}
         self._unidentified: set[_Connection] = set()
+        self._refusals: dict[str, tuple[Refusal, float]] = {}  # with their times, by member
         self._dialling: dict[str, asyncio.Task[None]] = {}
         self._server: asyncio.Server | None = None
         self._running = False
@@ -321,10 +367,28 @@ class MeshTransport(Transport):
         if connection is not None:
             connection.abort(reason)
 
+    def dismiss(self, name: str) -> None:
+        """Tell the server ``name``, if it is connected, that it was removed, and disconnect it."""
+        connection = self._connections.get(name)
+        if connection is not None:
+            self._refuse(connection, Refusal(Cause.REMOVED, name))
+
+    def refusal(self, name: str) -> Refusal | None:
+        """Return the current refusal between this server and ``name``, by either of them."""
+        if name not in self._refusals:
+            return None
+        refusal, time = self._refusals[name]
+        return refusal if now() - time < _REFUSAL_SHOWN_S else None
+
     def backlog(self, name: str) -> int:
         """Return the number of bytes that wait to be sent to the server ``name``."""
         connection = self._connections.get(name)
         return 0 if connection is None else connection.backlog()
+
+    def round_trip_s(self, name: str) -> float:
+        """Return the round-trip time to the server ``name`` at the last ``check``, or 0."""
+        connection = self._connections.get(name)
+        return 0.0 if connection is None else connection.round_trip_s
 
     def set_members(self, members: tuple[Member, ...]) -> None:
         """Keep connections to exactly these servers. A changed address closes the connection."""
@@ -337,12 +401,13 @@ class MeshTransport(Transport):
             self._dialling.pop(name).cancel()
         self._dial_missing()
 
-    def check(self) -> None:
-        """Close connections that have timed out, and follow a recreated interface."""
+    def check(self, timeout_s: float) -> None:
+        """Close silent connections, measure round trips, and follow a recreated interface."""
         self._rebind_if_recreated()
         time = now()
         for connection in list(self._connections.values()):
-            if time - connection.last_read > self._settings.connection_timeout_s:
+            connection.measure_round_trip()
+            if time - connection.last_read > timeout_s:
                 connection.abort("unresponsive")
         for connection in list(self._unidentified):
             if time - connection.last_read > self._settings.connect_timeout_s:
@@ -406,15 +471,57 @@ class MeshTransport(Transport):
 
     def on_frame(self, connection: _Connection, frame: bytes) -> None:
         """Pass a complete frame to the log, or handle it as the connection's hello."""
-        if connection.peer is not None:
+        if frame.startswith(REFUSAL_PREFIX):
+            self._on_refusal(connection, frame)
+        elif connection.peer is not None:
+            # An accepted hello does not end a refusal, because the other end may still refuse ours.
+            self._refusals.pop(connection.peer, None)
             self._user.on_frame(connection.peer, frame)
         elif connection in self._unidentified:
             self._on_hello(connection, frame)
 
+    def _refuse(self, connection: _Connection, refusal: Refusal) -> None:
+        """Send a refusal, and leave it to the other end or to ``check`` to close the connection.
+
+        Closing it here could cause a TCP reset, with which the other end may lose the frame.
+        """
+        connection.send(REFUSAL_PREFIX + msgspec.msgpack.encode(refusal))
+        connection.flush()
+        connection.is_refused = True
+        connection.last_read = now()
+        self.on_connection_lost(connection)
+        self._unidentified.add(connection)
+
+    def _on_refusal(self, connection: _Connection, frame: bytes) -> None:
+        """Close the connection, and record the refusal if its sender is known to be a member."""
+        was_admitted = connection.peer is not None
+        name = connection.peer or connection.dialled
+        connection.abort("refused")
+        try:
+            refusal = msgspec.msgpack.decode(frame.removeprefix(REFUSAL_PREFIX), type=Refusal)
+        except msgspec.DecodeError:
+            return
+        if name is None or refusal.server not in (name, self._own.name):
+            return
+        if refusal.cause is not Cause.REMOVED:
+            self._refusals[name] = (refusal, now())
+        elif was_admitted and refusal.server == self._own.name:
+            self._user.on_removed()
+
     def _on_hello(self, connection: _Connection, frame: bytes) -> None:
-        name = self._verify_hello(connection, frame)
-        if name is None:
+        hello = self._verify_hello(connection, frame)
+        if hello is None:
             connection.abort("not a configured server")
+            return
+        name, versions, identity = hello
+        try:
+            self._check_versions(name, *versions)
+            if not self._user.admit(name, identity):
+                connection.abort("stopping")
+                return
+        except NotAdmittedError as error:
+            self._refusals[name] = (error.refusal, now())
+            self._refuse(connection, error.refusal)
             return
         self._unidentified.discard(connection)
         replaced = self._connections.get(name)
@@ -426,8 +533,10 @@ class MeshTransport(Transport):
             self._send_hello(connection, name)
         self._user.on_connection_change(name)
 
-    def _verify_hello(self, connection: _Connection, frame: bytes) -> str | None:
-        """Return the sender's name, or None if the hello is invalid or the sender not admitted."""
+    def _verify_hello(
+        self, connection: _Connection, frame: bytes
+    ) -> tuple[str, tuple[int, int], bytes] | None:
+        """Return a hello's name, versions and identity; None if it is invalid or a stranger's."""
         try:
             magic, versions, name, receiver, identity, *_ = msgpack.unpackb(frame)
         except (ValueError, TypeError, msgpack.UnpackException):
@@ -435,27 +544,24 @@ class MeshTransport(Transport):
         member = self._members.get(name) if isinstance(name, str) else None
         if member is None or magic != _HELLO or receiver != self._own.name:
             return None
-        if not _is_compatible(versions):
-            _LOG.error(
-                f"{name} uses an incompatible protocol version",
-                detail=f"it supports {versions!r}, this server {MIN_VERSION} to {MAX_VERSION}",
-            )
-            return None
         remote = ipaddress.ip_address(connection.remote_address().partition("%")[0])
         if remote != parse_address(member).address or name != (connection.dialled or name):
             return None
-        if not isinstance(identity, bytes) or not self._user.admit(name, identity):
-            return None
-        return member.name
+        match versions, identity:
+            case [int(oldest), int(newest)], bytes():
+                return member.name, (oldest, newest), identity
+            case _:
+                return None
 
-
-def _is_compatible(versions: object) -> bool:
-    """Return whether the version range of a hello overlaps this server's range."""
-    match versions:
-        case [int(oldest), int(newest)]:
-            return oldest <= MAX_VERSION and newest >= MIN_VERSION
-        case _:
-            return False
+    def _check_versions(self, name: str, oldest: int, newest: int) -> None:
+        """Raise NotAdmittedError unless the version range of ``name`` overlaps this server's."""
+        if oldest <= MAX_VERSION and newest >= MIN_VERSION:
+            return
+        _LOG.error(
+            f"{name} uses an incompatible protocol version",
+            detail=f"it supports {oldest} to {newest}, this server {MIN_VERSION} to {MAX_VERSION}",
+        )
+        raise NotAdmittedError(Cause.TOO_OLD, name if newest < MIN_VERSION else self._own.name)
 
 
 def parse_address(member: Member) -> Endpoint:

@@ -36,6 +36,7 @@ WHEELHOUSE = re.compile(r"wgmap-wheelhouse-[0-9][^-]*-cp3[0-9]+-[a-z0-9_]+\.tar"
 NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
 TAG = re.compile(f"{NAME.pattern}(={NAME.pattern})?")
 MAX_TAGS = 32
+MAX_OTHER_ENDPOINTS = 3
 INTERFACE = re.compile(r"[^\s/:]{1,15}")
 BATCH = re.compile(r"[1-9][0-9]*%?")
 DOMAIN = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
@@ -84,6 +85,12 @@ def _address(value: Any) -> str | None:
     except ValueError:
         return f"{value} is not an address (agents cannot resolve names before they are connected)"
     return None
+
+
+def _other_addresses(value: Any) -> str | None:
+    if not isinstance(value, list) or len(value) > MAX_OTHER_ENDPOINTS:
+        return f"{value} is not a list of up to {MAX_OTHER_ENDPOINTS} addresses"
+    return next(filter(None, map(_address, value)), None)
 
 
 def _name(value: Any) -> str | None:
@@ -204,6 +211,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "map_server_ready_timeout_s": _integer_check(1, 86400),
     "map_server_raft_port": PORT,
     "map_server_endpoint": _address,
+    "map_server_other_endpoints": _other_addresses,
     "map_server_mesh_prefix": _ipv6_64_prefix,
     "map_server_metrics": _listen,
     "agent_name": _name,

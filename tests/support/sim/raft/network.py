@@ -48,6 +48,8 @@ class Network:
     cuts: set[Pair] = field(default_factory=set)
     members: dict[str, frozenset[str]] = field(default_factory=dict)
     seed: int = 0
+    one_way_s: float = 0.0  # added to the delay of every frame
+    silence_s: dict[str, float] = field(default_factory=dict)  # by server, in place of SILENCE_S
     _rngs: dict[Pair, Random] = field(default_factory=dict)
     _connections: dict[frozenset[str], _Connection] = field(default_factory=dict)
     _strays: list[tuple[float, str, str, bytes]] = field(default_factory=list)
@@ -57,13 +59,14 @@ class Network:
         connection = self._connections.get(frozenset((server, other)))
         return connection is not None and connection.open[server]
 
-    def send(self, server: str, other: str, data: bytes) -> None:
+    def send(self, server: str, other: str, data: bytes, after_s: float) -> None:
+        """Send a frame ``after_s`` from now, when its sender's fsync has ended."""
         connection = self._connections.get(frozenset((server, other)))
         if connection is None or not connection.open[server]:
             return
         queue = connection.queues[server, other]
         rng = self._link_rng(server, other)
-        due = self.time + rng.uniform(0, 0.01)
+        due = self.time + after_s + self.one_way_s + rng.uniform(0, 0.01)
         queue.append(_Frame(max(due, queue[-1].due if queue else 0.0), data))
         if self.unruly and rng.random() < 0.02:
             self._strays.append((due + rng.uniform(0, 1.5), server, other, data))
@@ -103,7 +106,8 @@ class Network:
 
     def _close_silent(self, connection: _Connection, left: str, right: str) -> None:
         for server, other in ((left, right), (right, left)):
-            if connection.open[server] and self.time - connection.read_at[server] > SILENCE_S:
+            timeout_s = self.silence_s.get(server, SILENCE_S)
+            if connection.open[server] and self.time - connection.read_at[server] > timeout_s:
                 self.close(server, other)
 
     def _connect(self, left: str, right: str) -> None:

@@ -78,11 +78,12 @@ class Server:
     """A simulated server. Its disk survives crashes; ``node`` is None while it is down."""
 
     name: str
-    disk: SimDisk = field(default_factory=SimDisk)
+    disk: SimDisk
     node: RaftNode | None = None
     back_at: float = 0.0
     paused_until: float = 0.0
     busy_since: float = 0.0  # up and not paused since
+    max_extension_s: float = 0.0  # of its deadlines so far
     deadlines: dict[bytes, float] = field(default_factory=dict)
 
     def durable(self) -> LogImage | None:
@@ -101,13 +102,16 @@ class _Transport(Transport):
 
     def send(self, name: str, frame: bytes) -> None:
         self._world.require_durable(self._name, decode(frame))
-        self._network.send(self._name, name, frame)
+        self._network.send(self._name, name, frame, self._world.blocked_s)
 
     def connected(self, name: str) -> bool:
         return self._network.connected(self._name, name)
 
     def backlog(self, name: str) -> int:
         return self._network.backlog(self._name, name)
+
+    def round_trip_s(self, name: str) -> float:
+        return 2 * self._network.one_way_s if self.connected(name) else 0.0
 
     def drop(self, name: str, reason: str) -> None:
         raise ViolationError(f"{self._name} does not understand {name}: {reason}")
@@ -122,11 +126,12 @@ class World:
     def __init__(self, seed: int, count: int = 3) -> None:
         self.rng = Random(seed)
         self.time = 1000.0
-        library.use_clock(lambda: self.time)
+        self.blocked_s = 0.0  # The running server is this far ahead, because of its fsyncs.
+        library.use_clock(lambda: self.time + self.blocked_s)
         self.checks = Checks()
         names = [f"ms{number + 1}" for number in range(count)]
         self.members = tuple(Member(name, f"[fd00::{name[2:]}]:4343") for name in names)
-        self.servers = {name: Server(name) for name in names}
+        self.servers = {name: Server(name, SimDisk(self._block)) for name in names}
         self.network = Network(self.rng, names, self._changed, self._deliver, unruly=seed % 2 == 1)
         self.network.seed = seed
         self.sequence = 0
@@ -136,6 +141,16 @@ class World:
 
     def _background(self, work: Callable[[], None]) -> Future[None]:
         return _Job(self, work)
+
+    def _block(self, duration_s: float) -> None:
+        self.blocked_s += duration_s
+
+    def _pause_for_fsyncs(self, server: Server) -> None:
+        """Pause a server that has just run until the others have caught up with its time."""
+        if self.blocked_s:
+            server.busy_since = self.time + self.blocked_s
+            server.paused_until = server.busy_since
+            self.blocked_s = 0.0
 
     def _start(self, server: Server) -> None:
         server.busy_since = self.time
@@ -337,6 +352,7 @@ class World:
         for server in self.servers.values():
             if server.node is None and server.back_at <= self.time:
                 self._start(server)
+                self._pause_for_fsyncs(server)
         self.network.step(self.time, {server.name for server in self.up()})
         if not calm:
             self._inject_fault()
@@ -346,6 +362,7 @@ class World:
         self.rng.shuffle(order)
         for server in order:
             self._run(server)
+            self._pause_for_fsyncs(server)
 
     def _run(self, server: Server) -> None:
         if server.node is None:
@@ -355,7 +372,7 @@ class World:
         before, voters = (node.term, node.commit_index, node.last_applied), node.voters()
         try:
             for _ in range(3):
-                if not node.tick():
+                if not node.tick() or self.blocked_s:
                     break
         except PowerLossError:
             self._crash(server)
@@ -363,11 +380,13 @@ class World:
         self.checks.on_step(node, before)
         if node.is_leader and node.commit_index > before[1]:
             self._require_on_quorum(node, voters)
+        self.network.silence_s[server.name] = node.timeouts.connection_s
+        server.max_extension_s = max(server.max_extension_s, node.timeouts.extension_s)
         self._check_deadlines(server)
 
     def _check_deadlines(self, server: Server) -> None:
         for command, deadline in server.deadlines.items():
-            late = self.time - max(deadline, server.busy_since) > 0.2
+            late = self.time - max(deadline + server.max_extension_s, server.busy_since) > 0.2
             self.checks.require(not late, f"{server.name}: {command!r} has no outcome")
 
     def run(self, steps: int = 1200) -> None:
@@ -380,8 +399,11 @@ class World:
     def heal(self) -> None:
         self.network.cuts.clear()
         for server in self.servers.values():
-            server.paused_until = 0.0
+            # A server in an fsync is ahead of the world's time, and its clock must not go back.
+            if not server.disk.sync_s:
+                server.paused_until = 0.0
             server.disk.power_lost_in = None
+            server.disk.sync_s = 0.0
 
     def until(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
         """Step without faults until a condition holds."""

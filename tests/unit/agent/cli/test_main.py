@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 from wgmap.errors import ConfigError
+from wgmap_agent.cli import doctor
 from wgmap_agent.cli import main as program
-from wgmap_agent.cli.formatting import format_duration, format_status
+from wgmap_agent.cli.formatting import format_duration, format_full_status, format_status
+from wgmap_agent.config import load
 from wgmap_agent.host.control_client import Json, parse
 from wgmap_agent.host.store import CONTROL_KEY, DATA_KEY
 
@@ -36,14 +38,18 @@ PEER: Json = {
     "rx": 1240,
     "tx": 512,
     "state": "up",
+    "name": "web2",
 }
+PORT_IN_USE = {"what": "port 51820 is in use", "since_s": 61.0, "fix": "end the program"}
 STATUS: Json = {
+    "name": "web1",
+    "eids": ["10.66.1.1/32", "fd66::1/128"],
     "version": "1.2.3",
     "registered": True,
     "servers": [{**SERVER, "last_response_s": None}],
     "peers": [PEER],
     "counters": {},
-    "problems": [{"what": "port 51820 is in use", "since_s": 61.0, "fix": "end the program"}],
+    "problems": [{**PORT_IN_USE, "peer": None}],
 }
 STEP = {"step": "tunnel", "ok": False, "detail": "no response"}
 TRACED = {"name": "ms1", "answered_s": 0.002, "authoritative": True, "index": 7}
@@ -99,7 +105,7 @@ async def test_people_read_it_and_scripts_get_exit_codes(
             (
                 ("status", "--all"),
                 0,
-                ["peer: KEY\n  endpoint: 192.0.2.12:51820", "last response: never"],
+                ["peer: web2\n  key: KEY\n  endpoint: 192.0.2.12:51820", "last response: never"],
             ),
             (("status", "--all"), 0, ["latest handshake: 1 hour, 2 minutes, 3 seconds ago"]),
             (("status", "--all"), 0, ["transfer: 1.21 KiB received, 512 B sent"]),
@@ -126,6 +132,57 @@ def test_status_fits_a_screen_and_shows_peers_in_trouble_first() -> None:
     assert " silent " in text
     assert "and 4995 more" in text
     assert "and 26 more" in text
+
+
+def unreachable(name: str) -> Json:
+    return {"what": f"{name} cannot be reached", "since_s": 9.0, "fix": "check it", "peer": name}
+
+
+def test_status_begins_with_the_host_and_shows_peers_by_name() -> None:
+    nameless = {**PEER, "name": None, "eids": ["fd66::/32"]}
+    lines = format_status(STATUS | {"problems": [], "peers": [PEER, nameless]}).splitlines()
+    assert lines[0] == "web1 (10.66.1.1, fd66::1) is healthy: registered; tunnels: 2 up"
+    assert [line.split()[:2] for line in lines[-2:]] == [["web2", "10.66.2.1"], ["-", "fd66::/32"]]
+    router = STATUS | {"eids": [f"10.77.{third}.0/24" for third in range(64)]}
+    assert format_status(router).startswith(
+        "web1 (10.77.0.0/24, 10.77.1.0/24, 10.77.2.0/24 and 61 more) is degraded: "
+    )
+
+
+@pytest.mark.parametrize("label", ["laptop", "10.66.9.1"])
+def test_an_unreachable_peer_is_not_healthy_and_is_listed_first(label: str) -> None:
+    laptop = {**PEER, "name": "laptop", "eids": ["10.66.9.1/32"], "state": "idle"}
+    text = format_status(
+        STATUS | {"problems": [unreachable(label)], "peers": [*[PEER] * 9, laptop]}
+    )
+    assert f" is degraded: {label} cannot be reached. Next: check it\n" in text
+    assert "healthy" not in text
+    assert text.index("\nlaptop ") < text.index("\nweb2 ")
+
+
+def test_many_unreachable_peers_are_summed_up_after_the_problems_of_the_host() -> None:
+    problems = [*(unreachable(f"cpe{number}") for number in range(500)), *STATUS["problems"]]
+    status = STATUS | {"problems": problems}
+    first, second, third = format_status(status).partition("\n\n")[0].splitlines()
+    assert "degraded: port 51820 is in use" in first
+    assert "cpe0 cannot be reached" in second
+    assert "499 other peers cannot be reached (cpe1, cpe2, cpe3 and 496 more)" in third
+    assert "problem: cpe499 cannot be reached" in format_full_status(status)
+
+
+async def test_doctor_only_warns_of_an_unreachable_peer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status = STATUS | {"problems": [unreachable("laptop"), *STATUS["problems"]]}
+    monkeypatch.setitem(ANSWERS, ("status", None), {"ok": status})
+    socket = tmp_path / "agent.sock"
+    path = tmp_path / "agent.toml"
+    path.write_text(CONFIG.replace("[agent]", f'[agent]\nsocket = "{socket}"'))
+    async with agent(socket):
+        findings = await asyncio.to_thread(list, doctor._check_agent(load(path)))
+    verdicts = {finding.detail: finding.verdict for finding in findings}
+    assert verdicts["laptop cannot be reached"] == "warn"
+    assert verdicts["port 51820 is in use"] == "fail"
 
 
 @pytest.mark.parametrize(

@@ -1,779 +1,747 @@
-"""What the table of a tunnel has to hold, at 0, 2, 20 and 80 ms one-way delay."""
+"""The promises of a whole agent for a pair of hosts, in the simulator, at several delays.
 
-import ipaddress
+``tests/sim/agent`` has the scenarios about faults of the network and of several map servers.
+"""
+
 import itertools
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from ipaddress import ip_address
 
 import pytest
 
-from support.core_net import ALL, LOG, PING, PONG, SERVER, Host, Net
 from support.lanes import slow
-from wgmap.addresses import Endpoint
+from support.sim.agents.application import Delivery
+from support.sim.agents.host import Host
+from support.sim.agents.lab import DELAYS, ROUNDING_S, Lab, start_lab
+from support.sim.agents.network import ALWAYS, Captured, Fault
 from wgmap.lisp import codec
-from wgmap.lisp.messages import MapNotify
-from wgmap_agent.core.lookups import CONTACT, DOUBT
+from wgmap.lisp.messages import BEGINS, NOTIFIES, MapNotify
+from wgmap_agent.core.early_crypto import PROBE_NUMBER, MessageType, read_header
 from wgmap_agent.core.settings import Settings
-from wgmap_agent.core.tunnel import Phase
-from wgmap_agent.core.types import Kind
 
-DELAYS = (0.0, 0.02, *slow(0.002, 0.08))
 each_delay = pytest.mark.parametrize("delay", DELAYS)
-each_order = pytest.mark.parametrize("swap", [False, True])  # who has the lower key
+each_order = pytest.mark.parametrize("reverse", [False, True])  # True: Alice has the higher key
+SETTLE_S = 12.0  # longer than a contact is remembered, and than any retry of its handshake
+SESSION_OVER_S = 200.0  # After this much silence WireGuard has no session.
 
 
-def pair(
-    delay: float,
-    swap: bool = False,
-    early: bool = True,
-    late: float = 0.0,
-    far: float | None = None,
-) -> tuple[Net, Host, Host]:
-    net = Net(delay, late=late, far=far)
-    one, other = Host(net, 1, early=early), Host(net, 2, early=early)
-    net.run(2)
-    return (net, other, one) if swap else (net, one, other)
+def start_pair(
+    delay: float, reverse: bool = False, early: bool = True, servers: int = 1
+) -> tuple[Lab, Host, Host]:
+    """Return a lab with two registered hosts that have had no contact."""
+    lab = start_lab(delay, servers=servers, settings=Settings(early_packets=early))
+    alice, bob = reversed(lab.hosts) if reverse else lab.hosts
+    return lab, alice, bob
 
 
-def reply(net: Net, one: Host, other: Host, number: int, wait: float = 12.0) -> float:
-    """Return how long the answer to one packet takes."""
-    start = net.now
-    one.send(other.eid, number=number)
-    net.run(wait)
-    return one.answered.get(number, 1e9) - start
+def ping(lab: Lab, sender: Host, receiver: Host, then_wait_s: float = SETTLE_S) -> float:
+    """Return the round-trip time of one ping, after letting the tunnel settle."""
+    round_trip_s = lab.time_ping(sender, receiver)
+    lab.run(then_wait_s)
+    return round_trip_s
 
 
-def stream(
-    net: Net,
-    one: Host,
-    other: Host,
-    seconds: float,
-    every: float,
-    kind: bytes = PING,
-    *,
-    first: int = 0,
-) -> range:
-    """Send packets at a steady pace; return their numbers."""
-    numbers = range(first, first + int(seconds / every))
-    for number in numbers:
-        net.after((number - first) * every, one.send, other.eid, kind, number)
-    return numbers
+def block_early_packets(lab: Lab) -> None:
+    lab.network.faults.append(Fault("early", count=ALWAYS))
 
 
-def is_up(*hosts: Host) -> bool:
-    return all(one.phase(other) is Phase.UP for one in hosts for other in hosts if one is not other)
+def delay_notifications(lab: Lab, max_s: float) -> None:
+    """Delay every notification by a random time."""
+    lab.network.faults.append(Fault("ctl.data.push", jitter_s=max_s, count=ALWAYS))
 
 
-def quality(host: Host, numbers: Iterable[int], kind: bytes) -> tuple[int, int, int]:
-    """Return how many packets were lost, doubled and out of order."""
-    expected = set(numbers)
-    got = [int.from_bytes(one[21:]) for one in host.got if one[20:21] == kind]
-    got = [number for number in got if number in expected]
-    swapped = sum(x > y for x, y in itertools.pairwise(got))
-    return len(expected - set(got)), len(got) - len(set(got)), swapped
+def assert_echoed_exactly_once(sender: Host, receiver: Host, pings: list[int]) -> None:
+    assert receiver.app.delivery(pings).is_exactly_once
+    assert sender.app.delivery(pings).is_exactly_once
 
 
-def test_the_route_to_a_lost_session_goes_with_the_replies() -> None:
-    """The device can wait, answers can't; and replies are taken a moment after the event."""
-    net, one, other = pair(0.0)
-    reply(net, one, other, 0)
-    assert is_up(one, other)
-    one.agent.forget(net.now, other.eid)
-    [change] = one.agent.replies(net.now + 1e-6).lost
-    assert (change.kind, change.name, change.new) == (Kind.ROUTE, other.prefixes[0], None)
+def early_messages(sent: list[Captured], sender: Host | None = None) -> list[bytes]:
+    return [
+        datagram.content
+        for _, machine, datagram in sent
+        if datagram.kind.startswith("early") and sender in (None, machine)
+    ]
+
+
+# First contact
+
+
+def test_a_lost_session_leaves_the_up_set_with_the_replies() -> None:
+    """Answers to delivered packets would go to WireGuard, so it cannot wait for the effects."""
+    lab, alice, bob = start_pair(0.0)
+    ping(lab, alice, bob)
+    assert alice.kernel.up_prefixes == {bob.prefixes[0]}
+    alice.agent.forget(lab.now, bob.eid)
+    [change] = alice.agent.take_replies(lab.now + 1e-6).lost  # The host takes them a moment later.
+    alice.kernel.apply(change)
+    assert not alice.kernel.up_prefixes
 
 
 @each_delay
 @each_order
-def test_the_first_reply_takes_four_delays(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    assert reply(net, one, other, 0) <= 4 * delay + 0.001
-    assert is_up(one, other)
-    assert len(one.got) == len(other.got) == 1
-    assert one.resets + other.resets == 0
-
-
-@each_delay
-@each_order
-@pytest.mark.parametrize("off", ["off", "blocked"])
-def test_without_early_packets_they_wait_for_the_tunnel(delay: float, swap: bool, off: str) -> None:
-    net, one, other = pair(delay, swap, early=off == "blocked")
-    other.blocked = off == "blocked"
-    assert reply(net, one, other, 0) <= 8 * delay + 0.25
-    assert len(other.got) == 1
+@pytest.mark.parametrize("early", ["off", "blocked"])
+def test_without_early_packets_the_first_packet_waits_for_the_tunnel(
+    delay: float, reverse: bool, early: str
+) -> None:
+    lab, alice, bob = start_pair(delay, reverse, early=early != "off")
+    if early == "blocked":
+        block_early_packets(lab)
+    assert ping(lab, alice, bob) <= 8 * delay + 0.25
+    assert len(bob.app.received) == 1
 
 
 @each_delay
 def test_a_virtual_network_without_early_packets(delay: float) -> None:
-    net = Net(delay)
-    net.server.log.early = False
-    one, other = Host(net, 1), Host(net, 2)
-    net.run(2)
-    nobody = one.heard_from, other.heard_from
-    assert reply(net, one, other, 0) <= 8 * delay + 0.25
-    assert (one.heard_from, other.heard_from) == nobody, "nothing travelled early"
-    one.start()  # it has saved that, and knows the peer
-    one.send(other.eid, number=1)
-    net.run(2)
-    assert (one.heard_from, other.heard_from) == nobody
-    assert len(other.got) == 2
+    lab = Lab(delay=delay, servers=1)
+    lab.log.allows_early_packets = False
+    lab.start()
+    alice, bob = lab.hosts
+    sent = lab.network.capture()
+    assert ping(lab, alice, bob) <= 8 * delay + 0.25
+    alice.start()  # The agent has saved the setting, and knows the peer.
+    ping(lab, alice, bob, 2)
+    headers = filter(None, map(read_header, early_messages(sent)))
+    assert {header.number for header in headers if header.type == MessageType.PACKET} == {
+        PROBE_NUMBER
+    }
+    assert len(bob.app.received) == 2
 
 
 @each_order
 @pytest.mark.parametrize("early", ["on", "off", "blocked"])
 @pytest.mark.parametrize(
-    ("server", "far"), [(0.001, 0.05), (0.001, 0.15), (0.02, 0.2), (0.1, 0.001)]
+    ("server_delay", "peer_delay"), [(0.001, 0.05), (0.001, 0.15), (0.02, 0.2), (0.1, 0.001)]
 )
-def test_the_map_server_is_nearer_than_the_peer_or_farther(
-    server: float, far: float, early: str, swap: bool
+def test_the_map_server_is_much_nearer_or_farther_than_the_peer(
+    server_delay: float, peer_delay: float, early: str, reverse: bool
 ) -> None:
-    net, one, other = pair(server, swap, early != "off", far=far, late=0.03)
-    one.blocked = other.blocked = early == "blocked"
-    numbers = stream(net, one, other, 1, 0.005)
-    net.run(15)
-    assert quality(other, numbers, PING)[:2] == quality(one, numbers, PONG)[:2] == (0, 0)
-    assert is_up(one, other)
+    lab, alice, bob = start_pair(server_delay, reverse, early=early != "off")
+    lab.network.set_delay(alice, bob, peer_delay)
+    delay_notifications(lab, 0.03)
+    if early == "blocked":
+        block_early_packets(lab)
+    pings = alice.app.ping_every(0.005, bob.eid, 200)
+    lab.run(15)
+    if early == "blocked" and 2 * peer_delay >= lab.settings.first_retry_s:
+        # The search reaches the relay, and its one packet may also go through the tunnel.
+        delivery = alice.app.delivery(pings)
+        assert delivery.lost == 0
+        assert delivery.duplicated <= 1
+    else:
+        assert_echoed_exactly_once(alice, bob, pings)
+    assert lab.is_up()
 
 
 @each_delay
 @each_order
-@pytest.mark.parametrize("after", [1, 3])
-def test_a_peer_restarts_soon_after_the_first_contact(
-    delay: float, swap: bool, after: float
+@pytest.mark.parametrize("after_s", [1, 3])
+def test_a_peer_reboots_soon_after_the_first_contact(
+    delay: float, reverse: bool, after_s: float
 ) -> None:
-    net, one, other = pair(delay, swap)
-    reply(net, one, other, 0, after)
-    other.reboot(0.3)
-    net.run(0.4 + 4 * delay)
-    assert reply(net, other, one, 1) <= 4 * delay + 0.001
-    assert is_up(one, other)
+    lab, alice, bob = start_pair(delay, reverse)
+    ping(lab, alice, bob, after_s)
+    bob.reboot(down_s=0.3)
+    lab.run(0.4 + 4 * delay)
+    assert ping(lab, bob, alice) <= 4 * delay + ROUNDING_S
+    assert lab.is_up()
 
 
-def test_a_host_that_is_off_is_given_up() -> None:
-    net, one, other = pair(0.02)
-    other.up = False
-    one.send(other.eid, number=1)
-    net.run(110)
-    asked = net.server.asked
-    net.run(100)
-    assert one.phase(other) is None
-    assert net.server.asked == asked
-    other.boot()
-    net.run(1)
-    assert reply(net, one, other, 2) <= 0.081
+def test_a_host_that_is_switched_off_is_given_up() -> None:
+    lab, alice, bob = start_pair(0.02)
+    bob.power_off()
+    alice.app.ping(bob.eid)
+    lab.run(110)
+    lookups = alice.counter("lookup_sent")
+    lab.run(100)
+    assert alice.tunnel_state(bob) is None
+    assert alice.counter("lookup_sent") == lookups
+    bob.power_on()
+    lab.run(1)
+    assert lab.time_ping(alice, bob) <= lab.first_contact_s + ROUNDING_S
 
 
 @each_delay
-def test_both_ask_at_once(delay: float) -> None:
-    net, one, other = pair(delay)
-    one.send(other.eid, number=1)
-    other.send(one.eid, number=2)
-    start = net.now
-    net.run(3)
-    assert max(one.answered[1], other.answered[2]) - start <= 4 * delay + 0.001
-    assert is_up(one, other)
-    assert one.resets + other.resets == 0
+def test_both_hosts_send_their_first_packet_at_once(delay: float) -> None:
+    lab, alice, bob = start_pair(delay)
+    first = alice.app.ping(bob.eid)
+    assert ping(lab, bob, alice, 3) <= 4 * delay + ROUNDING_S
+    assert lab.time_answer(alice, [first]) <= 4 * delay + ROUNDING_S
+    assert lab.is_up()
+    assert lab.resets() == 0
 
 
 @each_delay
 @each_order
-def test_a_late_notification(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap, late=0.1)
-    assert reply(net, one, other, 0) <= 4 * delay + 0.102
-    assert is_up(one, other)
+def test_a_late_notification_adds_only_its_own_delay(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_pair(delay, reverse)
+    delay_notifications(lab, 0.1)
+    assert ping(lab, alice, bob) <= 4 * delay + 0.1
+    assert lab.is_up()
 
 
 @each_order
-def test_a_notification_that_is_repeated_much_later_changes_nothing(swap: bool) -> None:
-    """A server that was paused, or cut off from one of them, has not seen its acknowledgement."""
-    net, one, other = pair(0.0, swap)
-    came, event = list[tuple[Any, ...]](), other.event
-
-    def record(name: str, *what: Any) -> None:
-        if name == "datagram" and what[1][0] >> 4 == 4:
-            came.append(what)
-        event(name, *what)
-
-    other.event = record  # type: ignore[method-assign]
-    reply(net, one, other, 0, 14)
-    [notification] = came
-    event("datagram", *notification)
-    net.run(1)
-    assert is_up(one, other)
-    assert one.resets + other.resets == 0
+def test_a_notification_that_is_repeated_much_later_changes_nothing(reverse: bool) -> None:
+    """A server that was paused or cut off has not seen the acknowledgement."""
+    lab, alice, bob = start_pair(0.0, reverse)
+    sent = lab.network.capture()
+    ping(lab, alice, bob, 14)
+    pushes = [datagram for _, _, datagram in sent if datagram.kind == "ctl.data.push"]
+    assert len(pushes) == 1, "an acknowledged notification is not repeated"
+    lab.servers[0].send_lisp(bob.control_address, "push", pushes[0].content.payload.content)
+    lab.run(1)
+    assert lab.is_up()
+    assert lab.resets() == 0
 
 
 @each_delay
 @each_order
-def test_an_old_lookup_that_a_stopped_server_announces(delay: float, swap: bool) -> None:
-    """The one who asked has a session by then and uses it: it makes no handshake."""
-    net, one, other = pair(delay, swap)
-    old = one.agent._flows.new_id(net.now, CONTACT)
-    assert reply(net, one, other, 10**6) < 1
-    numbers = stream(net, one, other, 20, 0.05)
-    net.run(2)
-    net.server.why = old
-    net.server.push(other.control, net.server.log.of(one.control))
-    net.server.why = 0
-    net.run(2)
-    assert is_up(one, other)
-    net.run(20)
-    assert quality(one, numbers, PONG) == (0, 0, 0)
-    assert one.resets + other.resets == 0
+def test_a_resumed_server_announces_an_old_lookup(delay: float, reverse: bool) -> None:
+    """By then the sender of the lookup uses a session, and will make no handshake."""
+    lab, alice, bob = start_pair(delay, reverse)
+    old_nonce = lab.lookup_nonce(NOTIFIES | BEGINS)
+    lab.run(0.01)
+    assert ping(lab, alice, bob) < 1
+    pings = alice.app.ping_every(0.05, bob.eid, 400)
+    lab.run(2)
+    lab.servers[0].notify(bob.control_address, lab.log.records_of(alice.control_address), old_nonce)
+    lab.run(2)
+    assert lab.is_up()
+    lab.run(20)
+    assert alice.app.delivery(pings) == Delivery()
+    assert lab.resets() == 0
 
 
 @each_delay
 @each_order
-def test_a_lost_initiation_delays_nobody(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    for host in (one, other):
-        lose_first_initiation(host)
-    numbers = stream(net, one, other, 0.5, 0.01)
-    net.run(5)
-    assert quality(other, numbers, PING)[:2] == quality(one, numbers, PONG)[:2] == (0, 0)
-    assert is_up(one, other)
-    assert one.resets + other.resets == 1
-
-
-def lose_first_initiation(host: Host) -> None:
-    lost: list[object] = []
-
-    def receive(message: tuple[object, ...], source: object) -> None:
-        if lost or message[0] != "initiation":
-            host.wg.receive(message, source)  # type: ignore[arg-type]
-        else:
-            lost.append(message)
-
-    host.wireguard = receive  # type: ignore[method-assign]
+def test_a_lost_initiation_loses_no_packet(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_pair(delay, reverse)
+    for host in lab.hosts:
+        lab.network.faults.append(Fault("data.init", destination=host.name))
+    pings = alice.app.ping_every(0.01, bob.eid, 50)
+    lab.run(5)
+    assert_echoed_exactly_once(alice, bob, pings)
+    assert lab.is_up()
+    assert [host.counter("handshake_resets_data") for host in lab.hosts] == [1, 1]
+    assert not any(host.counter("handshake_resets_alone") for host in lab.hosts)
 
 
 @each_delay
 @each_order
-def test_the_route_changes_under_a_stream(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    numbers = stream(net, one, other, 1, 0.0005 if delay < 0.05 else 0.002)
-    net.run(3)
-    assert quality(other, numbers, PING)[:2] == quality(one, numbers, PONG)[:2] == (0, 0)
+def test_the_tunnel_comes_up_under_a_fast_stream(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_pair(delay, reverse)
+    per_second = 2000 if delay < 0.05 else 500
+    pings = alice.app.ping_every(1 / per_second, bob.eid, per_second)
+    lab.run(3)
+    assert_echoed_exactly_once(alice, bob, pings)
+
+
+# Established tunnels
 
 
 @each_delay
 @each_order
-def test_a_one_way_stream_is_left_alone(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    numbers = stream(net, one, other, 300, 0.1, LOG)
-    net.run(302)
-    assert quality(other, numbers, LOG) == (0, 0, 0)
-    assert one.resets + other.resets == 0
+def test_a_one_way_stream_is_not_mistaken_for_a_lost_session(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_pair(delay, reverse)
+    packets = alice.app.send_every(0.1, bob.eid, 3000)
+    lab.run(302)
+    assert bob.app.delivery(packets) == Delivery()
+    assert lab.resets() == 0
 
 
 @each_delay
-def test_idle_hosts_ask_nothing(delay: float) -> None:
-    net, one, other = pair(delay)
-    reply(net, one, other, 0, 2)
-    reply(net, one, other, 1, 2)  # this one goes through the tunnel
-    asked = net.server.asked
-    net.run(100)
-    assert net.server.asked == asked  # nobody answers a keepalive: it is no unanswered data
-
-
-@each_delay
-@each_order
-def test_an_unused_tunnel_comes_back_without_map_server(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    reply(net, one, other, 0)
-    net.run(200)
-    assert one.phase(other) is other.phase(one) is Phase.IDLE
-    net.server.dead = True
-    assert reply(net, one, other, 1) <= 5
-    net.server.dead = False
-    net.run(200)
-    assert reply(net, one, other, 2) <= 4 * delay + 0.001
+def test_idle_hosts_send_no_lookups(delay: float) -> None:
+    """A keepalive gets no answer, so it must not count as unanswered data."""
+    lab, alice, bob = start_pair(delay, servers=3)
+    ping(lab, alice, bob, 10)
+    lab.time_ping(alice, bob)  # This one goes through the tunnel.
+    lookups = [host.counter("lookup_sent") for host in lab.hosts]
+    lab.run(150)
+    assert [host.counter("lookup_sent") for host in lab.hosts] == lookups, lab.trace()
 
 
 @each_delay
 @each_order
-def test_a_rebooted_peer(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    numbers = stream(net, one, other, 30, 0.05)
-    net.run(10)
-    other.reboot(1.0)
-    net.run(25)
-    missing = sorted(set(numbers) - one.answered.keys())
-    assert len(missing) * 0.05 <= 1 + 4, (len(missing), missing[0], missing[-1])
+def test_an_idle_tunnel_comes_back_without_a_map_server(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_known_peers(delay, reverse)
+    lab.kill_servers()
+    assert ping(lab, alice, bob) <= 5
+    lab.revive_servers()
+    lab.run(SESSION_OVER_S)
+    assert lab.time_ping(alice, bob) <= 4 * delay + ROUNDING_S
 
 
 @each_delay
 @each_order
-def test_a_rebooted_host_that_sends_first(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    reply(net, one, other, 0)
-    one.reboot(0.5)
-    net.run(1)
-    assert reply(net, one, other, 1) <= 4 * delay + 0.001
-    assert is_up(one, other)
+def test_a_stream_resumes_within_seconds_after_the_peer_reboots(
+    delay: float, reverse: bool
+) -> None:
+    lab, alice, bob = start_pair(delay, reverse)
+    alice.app.ping_every(0.05, bob.eid, 600)
+    lab.run(10)
+    bob.reboot(down_s=1.0)
+    lab.run(25)
+    assert len(alice.app.unanswered) * 0.05 <= 1 + 4
 
 
 @each_delay
 @each_order
-def test_a_double_jump(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    numbers = stream(net, one, other, 10, 0.01)
-    net.run(5)
-    one.move("192.0.2.111")
-    other.move("192.0.2.112")
-    net.run(8)
-    assert len(set(numbers) - one.answered.keys()) <= (8 * delay + 0.03) / 0.01
-    assert one.resets + other.resets == 0
+def test_a_rebooted_host_sends_first(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_pair(delay, reverse)
+    ping(lab, alice, bob)
+    alice.reboot(down_s=0.5)
+    lab.run(1)
+    assert ping(lab, alice, bob) <= 4 * delay + ROUNDING_S
+    assert lab.is_up()
 
 
 @each_delay
 @each_order
-def test_a_new_key_of_one_host_loses_nothing(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    there = stream(net, one, other, 10, 0.005, LOG)
-    back = stream(net, other, one, 10, 0.005, LOG, first=10**6)
-    net.run(5)
-    one.rotate(7)
-    net.run(8)
-    assert quality(other, there, LOG)[:2] == quality(one, back, LOG)[:2] == (0, 0)
-    assert is_up(one, other)
-    counters = other.agent.status(net.now).counters
-    assert [counters[f"now.peers_subscriptions_{n}"] for n in (0, 1)] == [0, 1], "one peer"
+def test_both_hosts_move_and_keep_their_session(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_pair(delay, reverse)
+    alice.app.ping_every(0.01, bob.eid, 1000)
+    lab.run(5)
+    alice.move("192.0.2.111")
+    bob.move("192.0.2.112")
+    lab.run(8)
+    assert len(alice.app.unanswered) * 0.01 <= 8 * delay + 0.03
+    assert lab.resets() == 0
+
+
+@each_delay
+@pytest.mark.parametrize("is_server_dead", [True, False])
+def test_a_restart_of_the_agent_loses_nothing(delay: float, is_server_dead: bool) -> None:
+    lab, alice, bob = start_pair(delay)
+    to_bob = alice.app.send_every(0.005, bob.eid, 2000)
+    to_alice = bob.app.send_every(0.005, alice.eid, 2000)
+    lab.run(5)
+    if is_server_dead:
+        lab.kill_servers()
+    alice.start()
+    lab.run(8)
+    assert bob.app.delivery(to_bob) == alice.app.delivery(to_alice) == Delivery()
+    assert lab.is_up()
+    assert lab.resets() == 0
+
+
+# New keys
 
 
 @each_delay
 @each_order
-def test_what_waits_in_the_device_leaves_before_its_key_changes(delay: float, swap: bool) -> None:
-    """With the new key it would wait for a handshake, and a reset of the peer would drop it."""
-    net, one, other = pair(delay, swap)
-    there = stream(net, one, other, 10, 0.005, LOG)
-    net.run(5)
-    one.queued_s = 0.03  # a busy machine
-    one.rotate(7)
-    net.run(8)
-    assert quality(other, there, LOG)[:2] == (0, 0)
-    assert is_up(one, other)
+def test_packets_in_front_of_the_device_leave_before_its_key_changes(
+    delay: float, reverse: bool
+) -> None:
+    """With the new key they would be staged, and a reset of the peer would drop them."""
+    lab, alice, bob = start_pair(delay, reverse)
+    packets = alice.app.send_every(0.005, bob.eid, 2000)
+    lab.run(5)
+    alice.device_queue_s = 0.03  # as on a busy machine
+    alice.rotate(7)
+    lab.run(8)
+    assert bob.app.delivery(packets).is_exactly_once
+    assert lab.is_up()
 
 
 @each_delay
 @each_order
-def test_a_new_key_costs_one_round_trip(delay: float, swap: bool) -> None:
-    """Also where WireGuard has just renewed the session, which no dump has shown yet."""
-    net, one, other = pair(delay, swap)
-    began, numbers = net.now, stream(net, one, other, 8, 0.01)
-    net.run(6)
-    one.wg.initiate(other.secret.public, one.wg.peers[other.secret.public])
-    one.rotate(7)
-    net.run(8)
-    took = [one.answered[number] - began - number * 0.01 for number in numbers[500:]]
-    assert max(took) <= 4 * delay + 0.005
+def test_a_new_key_delays_packets_by_one_round_trip(delay: float, reverse: bool) -> None:
+    """That holds even if WireGuard has just renewed the session, and no dump has shown it yet."""
+    lab, alice, bob = start_pair(delay, reverse)
+    pings = alice.app.ping_every(0.01, bob.eid, 800)
+    lab.run(6)
+    alice.data.initiate(alice.data.peers[bob.data_key])
+    alice.rotate(7)
+    lab.run(8)
+    round_trips = [alice.app.answered[number] - alice.app.pings[number] for number in pings[500:]]
+    assert max(round_trips) <= 4 * delay + 0.005
+    assert lab.is_up()
+    subscriptions = [bob.counter(f"now.peers_subscriptions_{count}") for count in (0, 1)]
+    assert subscriptions == [0, 1], "the subscription to the old key has ended"
 
 
 @each_order
-@pytest.mark.parametrize(("delay", "after"), [(0.0, 0.01), (0.02, 0.05), (0.02, 0.07)])
+@pytest.mark.parametrize(("delay", "after_s"), [(0.0, 0.01), (0.02, 0.05), (0.02, 0.07)])
 def test_a_new_key_during_the_first_handshake_loses_nothing(
-    delay: float, after: float, swap: bool
+    delay: float, after_s: float, reverse: bool
 ) -> None:
-    net, one, other = pair(delay, swap)
-    numbers = stream(net, one, other, 2, 0.02)
-    net.after(after, one.rotate, 7)
-    net.run(8)
-    assert one.answered.keys() == set(numbers)
+    lab, alice, bob = start_pair(delay, reverse)
+    alice.app.ping_every(0.02, bob.eid, 100)
+    lab.after(after_s, alice.rotate, 7)
+    lab.run(8)
+    assert not alice.app.unanswered
 
 
 @each_order
-@pytest.mark.parametrize("dump_s", [0.1, 0.3, 0.6])
-def test_a_session_with_the_new_key_is_seen_by_a_late_dump(dump_s: float, swap: bool) -> None:
-    """The peer may complete its handshake before the first dump after the switch."""
-    net, one, other = pair(0.0, swap)
-    numbers = stream(net, other, one, 20, 0.05)
-    net.run(3)
-    one.dump_s = dump_s
-    one.rotate(7)
-    net.run(8)
-    assert is_up(one, other)
-    net.run(12)
-    assert other.answered.keys() == set(numbers)
+@pytest.mark.parametrize("dump_wait_s", [0.1, 0.3, 0.6])
+def test_a_late_dump_still_shows_the_session_with_the_new_key(
+    dump_wait_s: float, reverse: bool
+) -> None:
+    """The peer may complete its handshake before the first dump after the change of the key."""
+    lab, alice, bob = start_pair(0.0, reverse)
+    bob.app.ping_every(0.05, alice.eid, 400)
+    lab.run(3)
+    alice.dump_wait_s = dump_wait_s
+    alice.rotate(7)
+    lab.run(8)
+    assert lab.is_up()
+    lab.run(12)
+    assert not bob.app.unanswered
 
 
 def test_a_new_key_waits_for_an_address_that_can_be_registered() -> None:
-    net, one, other = pair(0.02)
-    old = one.wg.key
-    one.event("addresses", ())
-    one.rotate(7)
-    net.run(5)
-    assert one.wg.key == old
-    one.event("addresses", one.addresses())
-    net.run(5)
-    assert one.wg.key == one.secret.public
-    assert reply(net, other, one, 1) < 0.1
+    lab, alice, bob = start_pair(0.02)
+    old_key = alice.data_key
+    alice.call(alice.agent.on_addresses, ())
+    alice.rotate(7)
+    lab.run(5)
+    assert alice.data.key == old_key
+    alice.call(alice.agent.on_addresses, alice.addresses)
+    lab.run(5)
+    assert alice.data.key == alice.data_key
+    assert lab.time_ping(bob, alice) < 0.1
 
 
 def test_a_device_without_peers_gets_its_key_back() -> None:
-    net, one, other = pair(0.02)
-    one.wg.key = other.secret.public
-    net.run(0.9)
-    assert one.wg.key == one.secret.public
+    lab, alice, bob = start_pair(0.02)
+    alice.data.set_key(bob.data_key)
+    lab.run(0.9)
+    assert alice.data.key == alice.data_key
 
 
-@each_delay
-def test_both_get_new_keys_at_once(delay: float) -> None:
-    net, one, other = pair(delay)
-    numbers = stream(net, one, other, 10, 0.01)
-    net.run(5)
-    one.rotate(8)
-    other.rotate(7)
-    net.run(8)
-    assert len(set(numbers) - one.answered.keys()) <= 5 + delay * 200
-    assert is_up(one, other)
+# Known peers: hosts that have had a tunnel, and whose session has ended
 
 
-@each_delay
-@pytest.mark.parametrize("dead", [True, False])
-def test_a_restarted_agent_loses_nothing(delay: float, dead: bool) -> None:
-    net, one, other = pair(delay)
-    there = stream(net, one, other, 10, 0.005, LOG)
-    back = stream(net, other, one, 10, 0.005, LOG, first=10**6)
-    net.run(5)
-    net.server.dead = dead
-    one.start()
-    net.run(8)
-    assert quality(other, there, LOG) == quality(one, back, LOG) == (0, 0, 0)
-    assert is_up(one, other)
-    assert one.resets + other.resets == 0
+def let_session_end(lab: Lab, alice: Host, bob: Host) -> None:
+    """Have Alice contact Bob, wait until their session is over, and forget the packets."""
+    alice.app.ping(bob.eid)
+    lab.run(SESSION_OVER_S)
+    assert alice.tunnel_state(bob) == bob.tunnel_state(alice) == "idle"
+    alice.app.received.clear()
+    bob.app.received.clear()
 
 
-@each_delay
-def test_others_change_the_kernel(delay: float) -> None:
-    net, one, other = pair(delay)
-    reply(net, one, other, 0)
-    one.kernel.clear()
-    one.event("on_kernel_state", {}, ALL)
-    assert reply(net, one, other, 1, 2) <= 2 * delay + 0.001
-    one.wg.peers.clear()
-    net.run(4)
-    assert reply(net, one, other, 2, 8) <= 5
-
-
-# ------------------------------------------------------------------------------------- known peers
-
-
-def idle(net: Net, one: Host, other: Host) -> list[tuple[Endpoint, bytes]]:
-    """Let them have a contact, asked for by one, and then 200 s of silence.
-
-    Returns what reaches the other early, from the beginning.
-    """
-    recorded: list[tuple[Endpoint, bytes]] = []
-    early = other.early
-
-    def record(source: Endpoint, data: bytes) -> None:
-        recorded.append((source, data))
-        early(source, data)
-
-    other.early = record  # type: ignore[method-assign]
-    reply(net, one, other, 0)
-    net.run(200)
-    one.got.clear()
-    other.got.clear()
-    assert one.phase(other) is other.phase(one) is Phase.IDLE
-    return recorded
+def start_known_peers(
+    delay: float, reverse: bool = False, servers: int = 1
+) -> tuple[Lab, Host, Host]:
+    lab, alice, bob = start_pair(delay, reverse, servers=servers)
+    let_session_end(lab, alice, bob)
+    return lab, alice, bob
 
 
 @each_delay
 @each_order
-def test_known_peers_need_one_round_trip(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    idle(net, one, other)
-    # The other one never asked before: its IDs are known from its acknowledgements.
-    for number, (first, second) in enumerate([(one, other), (other, one), (one, other)]):
-        assert reply(net, first, second, number + 1) <= 2 * delay + 0.001
-        assert is_up(one, other)
-        net.run(200)
-    one.send(other.eid, number=8)
-    other.send(one.eid, number=9)
-    start = net.now
-    net.run(3)
-    assert max(one.answered[8], other.answered[9]) - start <= 2 * delay + 0.001
-    assert is_up(one, other)
-    assert len(one.got) == len(other.got) == 5
-    assert one.resets + other.resets == 0
+def test_known_peers_need_one_round_trip(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_known_peers(delay, reverse, servers=3)
+    # Bob has never started a contact. Alice knows his contact IDs from his acknowledgements.
+    for sender, receiver in [(alice, bob), (bob, alice), (alice, bob)]:
+        assert ping(lab, sender, receiver) <= 2 * delay + ROUNDING_S
+        assert lab.is_up()
+        lab.run(SESSION_OVER_S)
+    crossing = alice.app.ping(bob.eid)
+    assert ping(lab, bob, alice, 3) <= 2 * delay + ROUNDING_S
+    assert lab.time_answer(alice, [crossing]) <= 2 * delay + ROUNDING_S
+    assert lab.is_up()
+    assert len(alice.app.received) == len(bob.app.received) == 5
+    assert lab.resets() == 0
 
 
+# Each change, with the one-way trips that the next ping takes if the servers report the change.
 CHANGES: dict[str, tuple[Callable[[Host, Host], None], int]] = {
-    "its agent restarted": (lambda _, other: other.start(), 3),
-    "it rebooted": (lambda _, other: other.reboot(0.1), 3),
-    "our agent restarted": (lambda one, _: one.start(), 2),
-    "our key": (lambda one, _: one.rotate(7), 3),
-    "its key": (lambda _, other: other.rotate(7), 2),
-    "its address": (lambda _, other: other.move("192.0.2.112"), 2),
-    "our address": (lambda one, _: one.move("192.0.2.111"), 2),
+    "its agent restarted": (lambda _, bob: bob.start(), 3),
+    "it rebooted": (lambda _, bob: bob.reboot(down_s=0.1), 3),
+    "our agent restarted": (lambda alice, _: alice.start(), 2),
+    "our key": (lambda alice, _: alice.rotate(7), 3),
+    "its key": (lambda _, bob: bob.rotate(7), 2),
+    "its address": (lambda _, bob: bob.move("192.0.2.112"), 2),
+    "our address": (lambda alice, _: alice.move("192.0.2.111"), 2),
 }
 
 
 @each_delay
 @each_order
-@pytest.mark.parametrize("notified", [True, False])
-@pytest.mark.parametrize("what", CHANGES)
+@pytest.mark.parametrize("is_notified", [True, False])
+@pytest.mark.parametrize("change", CHANGES)
 def test_a_known_peer_has_changed_meanwhile(
-    delay: float, swap: bool, notified: bool, what: str
+    delay: float, reverse: bool, is_notified: bool, change: str
 ) -> None:
-    net, one, other = pair(delay, swap)
-    idle(net, one, other)
-    if not notified:
-        net.server._asked.clear()
-    change, delays = CHANGES[what]
-    change(one, other)
-    net.run(1)
-    assert reply(net, one, other, 1) <= (delays if notified else 4) * delay + 0.001
-    assert is_up(one, other)
-    assert len(other.got) == 1
+    lab, alice, bob = start_known_peers(delay, reverse)
+    apply_change, one_way_trips = CHANGES[change]
+    if not is_notified:
+        lab.servers[0].subscribers.clear()
+        one_way_trips = 4
+    apply_change(alice, bob)
+    lab.run(1)
+    assert ping(lab, alice, bob) <= one_way_trips * delay + ROUNDING_S, lab.trace()
+    assert lab.is_up()
+    assert len(bob.app.received) == 1
 
 
 @each_delay
 @each_order
-def test_a_notification_opens_the_firewall_of_a_known_peer(delay: float, swap: bool) -> None:
-    net, one, other = pair(delay, swap)
-    idle(net, one, other)
-    other.closed = True
-    assert reply(net, one, other, 1) <= 4 * delay + 0.001
-    assert len(other.got) == 1
+def test_a_notification_opens_the_firewall_of_a_known_peer(delay: float, reverse: bool) -> None:
+    lab = Lab(delay=delay, agents=0, servers=1)
+    alice = lab.add_host(2 if reverse else 1)
+    bob = lab.add_host(1 if reverse else 2, nat="firewall")
+    lab.start()
+    let_session_end(lab, alice, bob)
+    assert ping(lab, alice, bob) <= 4 * delay + ROUNDING_S
+    assert len(bob.app.received) == 1
 
 
 @each_delay
 @each_order
-@pytest.mark.parametrize("what", ["clock set back", "blocked"])
+@pytest.mark.parametrize("cause", ["clock set back", "blocked", "blocked after a restart"])
 def test_known_peers_without_early_packets_wait_for_the_tunnel(
-    delay: float, swap: bool, what: str
+    delay: float, reverse: bool, cause: str
 ) -> None:
-    net, one, other = pair(delay, swap)
-    idle(net, one, other)
-    if what == "blocked":
-        other.blocked = True
+    lab, alice, bob = start_known_peers(delay, reverse)
+    if cause == "clock set back":
+        alice.clock_offset_s = -1000
     else:
-        one.epoch -= 1000
-    one.start()
-    assert reply(net, one, other, 1) <= 8 * delay + 0.25
-    assert is_up(one, other)
-    assert len(other.got) == 1
+        block_early_packets(lab)
+    if cause != "blocked":
+        alice.start()
+    # A restarted agent needs the peer's consent to a reset, which takes two more round trips. If
+    # its messages are blocked, it first has to find the relay, which doubles all round trips.
+    reset_s = {"clock set back": 4 * delay, "blocked after a restart": 1.0 + 16 * delay}
+    assert ping(lab, alice, bob) <= 8 * delay + 0.25 + reset_s.get(cause, 0.0), lab.trace()
+    assert lab.is_up()
+    assert len(bob.app.received) == 1
+
+
+CONTACT_ID = slice(8, 16)  # its place in an early message
 
 
 @each_delay
 @pytest.mark.parametrize("restart", [False, True])
 def test_recorded_packets_are_rejected(delay: float, restart: bool) -> None:
-    net, one, other = pair(delay)
-    recorded = idle(net, one, other)
-    reply(net, one, other, 1)
-    net.run(200)
+    lab, alice, bob = start_pair(delay)
+    sent = lab.network.capture()
+    let_session_end(lab, alice, bob)
+    let_session_end(lab, alice, bob)
 
     def replay() -> None:
-        other.got.clear()
-        seen = list(recorded)
-        for source, data in seen:
-            other.early(source, data)
-            later = int.from_bytes(data[8:16]) + (1 << 40)
-            other.early(source, data[:8] + later.to_bytes(8) + data[16:])
-        net.run(1)
-        assert len(seen) >= 2
-        assert not other.got
-        assert other.phase(one) is Phase.IDLE
+        recorded = early_messages(sent, alice)
+        assert len(recorded) >= 2
+        for message in recorded:
+            bob.call(bob.agent.on_peer_message, alice.endpoint, message)
+            with_newer_id = bytearray(message)
+            with_newer_id[CONTACT_ID] = (int.from_bytes(message[CONTACT_ID]) + 2**40).to_bytes(8)
+            bob.call(bob.agent.on_peer_message, alice.endpoint, bytes(with_newer_id))
+        lab.run(1)
+        assert not bob.app.received
+        assert bob.tunnel_state(alice) == "idle"
 
     if restart:
-        other.start()
+        bob.start()
         replay()
-        reply(net, other, one, 2)  # it has asked, and was not asked
-        net.run(200)
+        let_session_end(lab, bob, alice)  # Since his restart only Bob has started a contact.
     replay()
-    assert reply(net, one, other, 3) <= 2 * delay + 0.001
+    assert lab.time_ping(alice, bob) <= 2 * delay + ROUNDING_S
 
 
 @each_delay
-def test_recorded_packets_are_rejected_though_a_server_names_their_contact(delay: float) -> None:
-    net, one, other = pair(delay)
-    recorded = idle(net, one, other)
-    source, first = recorded[0]
-    reply(net, one, other, 1)
-    net.run(200)
-    other.got.clear()
-    net.server.why = int.from_bytes(first[8:16])
-    net.server.push(other.control, net.server.log.of(one.control))
-    net.server.why = 0
-    net.run(2 * delay)
-    other.early(source, first)
-    net.run(1)
-    assert other.phase(one) is not Phase.IDLE, "the notification was taken in"
-    assert not other.got
+def test_recorded_packets_are_rejected_although_a_server_names_their_contact(delay: float) -> None:
+    lab, alice, bob = start_pair(delay)
+    sent = lab.network.capture()
+    let_session_end(lab, alice, bob)
+    let_session_end(lab, alice, bob)
+    first_message = early_messages(sent, alice)[0]
+    nonce = int.from_bytes(first_message[CONTACT_ID])
+    lab.servers[0].notify(bob.control_address, lab.log.records_of(alice.control_address), nonce)
+    lab.run(2 * delay)
+    bob.call(bob.agent.on_peer_message, alice.endpoint, first_message)
+    lab.run(1)
+    assert bob.tunnel_state(alice) != "idle", "the notification has arrived"
+    assert not bob.app.received
 
 
 @each_delay
-def test_a_withdrawn_peer_is_not_known(delay: float) -> None:
-    net, one, other = pair(delay)
-    idle(net, one, other)
-    net.server.withdraw(one.prefixes[0], revoke=True)
-    net.run(1)
-    one.send(other.eid, number=1)
-    net.run(20)
-    assert not other.got
-    assert other.phase(one) is None
-    other.send(one.eid, number=2)
-    net.run(20)
-    assert not one.got
+def test_a_revoked_peer_is_no_longer_known(delay: float) -> None:
+    lab, alice, bob = start_known_peers(delay)
+    lab.log.withdraw(alice.prefixes[0], revoke=True)
+    lab.run(1)
+    alice.app.ping(bob.eid)
+    lab.run(20)
+    assert not bob.app.received
+    assert bob.tunnel_state(alice) is None
+    bob.app.ping(alice.eid)
+    lab.run(20)
+    assert not alice.app.received
 
 
-def test_a_peer_is_known_once_its_mapping_is_confirmed() -> None:
-    """Also where its tunnel was up before that."""
-    net, one, other = pair(0.01)
-    net.server.log.quorum = False
-    reply(net, one, other, 1)
-    assert is_up(one, other)
-    assert not one.saved.peers
-    net.server.log.quorum = True
-    net.run(90)
-    assert [peer.key for peer in one.saved.peers] == [other.secret.public]
+def test_a_peer_is_saved_once_its_mapping_is_confirmed() -> None:
+    """That holds even if its tunnel was up before."""
+    lab, alice, bob = start_pair(0.01)
+    lab.log.has_quorum = False
+    ping(lab, alice, bob, 40)
+    assert lab.is_up()
+    assert not alice.saved.peers
+    lab.log.has_quorum = True
+    lab.run(90)
+    assert [peer.key for peer in alice.saved.peers] == [bob.data_key]
 
 
-def test_a_peer_is_known_by_its_newest_key_alone() -> None:
-    """An older one would take its prefixes, and with them its tunnel, at the next start."""
-    net, one, other = pair(0.0)
-    reply(net, one, other, 0, 2)
-    other.rotate(7)
-    net.run(40)
-    assert [peer.key for peer in one.saved.peers] == [other.secret.public]
-    net.server.dead = True
-    one.start()
-    net.run(0.6)
-    assert is_up(one, other)
+def test_a_peer_is_saved_only_with_its_newest_key() -> None:
+    """At the next start an older key would take the peer's prefixes, and so end its tunnel."""
+    lab, alice, bob = start_pair(0.0)
+    ping(lab, alice, bob, 2)
+    bob.rotate(7)
+    lab.run(40)
+    assert [peer.key for peer in alice.saved.peers] == [bob.data_key]
+    lab.kill_servers()
+    alice.start()
+    lab.run(0.6)
+    assert lab.is_up()
 
 
-@pytest.mark.parametrize("how", ["start", "boot"])
-def test_a_prefix_that_moved_while_we_were_away_is_reached(how: str) -> None:
-    net = Net(0.0)
-    one, other = Host(net, 1), Host(net, 2, prefixes=("10.66.20.1/32",))
-    net.run(1)
-    reply(net, one, other, 0, 32)
-    one.up = False
-    net.server._asked.clear()
-    third = Host(net, 3, prefixes=("10.66.20.1/32",))
-    net.run(1)
-    one.up = True
-    getattr(one, how)()
-    net.run(5)
-    one.send(ipaddress.ip_address("10.66.20.1"))
-    net.run(1)
-    assert len(third.got) == 1
+@pytest.mark.parametrize("resume", [Host.start, Host.reboot])
+def test_a_prefix_that_moved_while_the_agent_was_stopped_is_reached(
+    resume: Callable[[Host], None],
+) -> None:
+    lab = Lab(agents=1, servers=1)
+    [alice] = lab.hosts
+    old_owner = lab.add_host(2, subnets=["10.66.20.1/32"])
+    lab.start()
+    ping(lab, alice, old_owner, 32)
+    alice.stop()
+    lab.servers[0].subscribers.clear()
+    new_owner = lab.add_host(3, subnets=["10.66.20.1/32"])
+    new_owner.start()
+    lab.run(1)
+    resume(alice)
+    lab.run(5)
+    number = alice.app.ping(ip_address("10.66.20.1"))
+    lab.run(1)
+    assert new_owner.app.received == [number]
 
 
-def test_former_keys_of_peers_are_forgotten() -> None:
-    net = Net(0.0)
-    one, other = Host(net, 1, settings=Settings(max_tunnels=2)), Host(net, 2)
-    for number in range(3, 8):
-        net.run(1)
-        reply(net, one, other, number, 1)
-        other.rotate(number)
-    assert len(one.agent._flows._newest) <= 2
-
-
-def test_a_message_in_which_a_peer_doubts_and_loses_its_prefix_breaks_nothing() -> None:
-    net = Net(0.0)
-    one, other, third = (Host(net, number) for number in (1, 2, 3))
-    net.run(1)
-    reply(net, one, third, 0, 1)
-    [doubts], [owner] = (net.server.log.of(host.control) for host in (other, third))
+def test_one_notification_introduces_a_peer_and_gives_its_prefix_to_another() -> None:
+    lab = start_lab(0.0, agents=3, servers=1)
+    alice, bob, carol = lab.hosts
+    ping(lab, alice, carol, 1)
+    [of_bob] = lab.log.records_of(bob.control_address)
+    [of_carol] = lab.log.records_of(carol.control_address)
+    taken_over = replace(of_carol, eid=of_bob.eid, version=of_bob.version + 1)
     # Only an authoritative notification can give a tunnel another prefix.
-    doubts = replace(doubts, authoritative=True)
-    owner = replace(owner, authoritative=True)
-    newer = replace(owner, eid=doubts.eid, version=doubts.version + 1)
-    notify = MapNotify(one.agent._flows.new_id(net.now, DOUBT), (doubts, owner, newer))
-    one.event("datagram", SERVER, codec.encode(notify))
-    assert one.phase(other) is one.phase(third) is Phase.UP
+    records = [replace(record, authoritative=True) for record in (of_bob, of_carol, taken_over)]
+    notify = MapNotify(lab.lookup_nonce(NOTIFIES), tuple(records))
+    alice.call(
+        alice.agent.on_server_message, lab.servers[0].info.control_address, codec.encode(notify)
+    )
+    assert alice.peer(bob.eid) == alice.peer(carol.eid)
+    assert alice.tunnel_state(carol) == "up"
 
 
 @each_delay
-@pytest.mark.parametrize("lost", ["there", "back", "request", "reply", "notification"])
-def test_known_peers_and_a_lost_packet(delay: float, lost: str) -> None:
-    net, one, other = pair(delay)
-    idle(net, one, other)
-    net.lose = lost, one
-    delays = {"there": 4, "back": 6}.get(lost, 2)
-    assert reply(net, one, other, 1) <= delays * delay + 0.03
-    assert len(one.got) == len(other.got) == 1
-    assert is_up(one, other)
+@pytest.mark.parametrize(
+    ("fault", "one_way_trips"),
+    [
+        pytest.param(Fault("early", source="a1"), 4, id="ping"),
+        pytest.param(Fault("opener"), 2, id="opener"),
+        pytest.param(Fault("ctl.data.request"), 2, id="request"),
+        pytest.param(Fault("ctl.data.reply"), 2, id="reply"),
+        pytest.param(Fault("ctl.data.push"), 2, id="notification"),
+    ],
+)
+def test_known_peers_and_one_lost_message(delay: float, fault: Fault, one_way_trips: int) -> None:
+    lab, alice, bob = start_known_peers(delay)
+    lab.network.faults.append(replace(fault))
+    assert ping(lab, alice, bob) <= one_way_trips * delay + 0.03
+    assert len(alice.app.received) == len(bob.app.received) == 1
+    assert lab.is_up()
 
 
-@pytest.mark.parametrize("seed", [*range(10), *slow(*range(10, 60))])
-def test_random_runs(seed: int) -> None:
-    rng = random.Random(seed)
-    losses, lates = [0, 0.01, 0.1, 0.3], [0, 0.1]
-    net = Net(rng.choice([0.0, 0.002, 0.02, 0.08]), rng.choice(losses), rng.choice(lates), seed)
-    hosts = [Host(net, number, early=rng.random() < 0.8) for number in range(1, 4)]
-    net.run(3)
-    for step in range(25):
-        one, other = rng.sample(hosts, 2)
-        match rng.randrange(9):
-            case 0:
-                one.move(f"192.0.2.{100 + step}")
-            case 1:
-                one.reboot(rng.random() * 3)
-            case 2 if one.up:
-                one.rotate(rng.randrange(100, 1000))
-            case 3:
-                one.kernel.clear()
-                one.event("on_kernel_state", {}, ALL)
-            case 4:
-                one.wg.peers.clear()
-            case 5 if one.up:
-                one.start()
-            case _:
-                stream(net, one, other, 1, 0.02, first=1000 * step)
-        net.run(rng.choice([0.01, 0.2, 2, 20]))
-    net.loss = 0
-    net.run(5)
-    for number, one in enumerate(hosts):
-        for other in (host for host in hosts if host is not one):
-            first = 10**6 * (1 + number) + 10**5 * other.number
-            numbers = stream(net, one, other, 25, 0.1, first=first)
-            net.run(26)
-            assert one.answered.keys() >= set(numbers[-10:]), (one.number, other.number)
+@each_delay
+def test_a_lost_early_answer_of_a_known_peer_goes_through_the_tunnel(delay: float) -> None:
+    lab, alice, bob = start_known_peers(delay)
+    lab.network.faults.append(Fault("early.packet", source=bob.name))
+    assert ping(lab, alice, bob) <= 8 * delay + lab.settings.retry_s + 0.01
+    assert len(alice.app.received) == len(bob.app.received) == 1
 
 
-# ------------------------------------------------------------------------------- several endpoints
+# Several endpoints
 
 
-def two_links(delay: float, swap: bool, early: bool = True) -> tuple[Net, Host, Host]:
-    """Let the other one have a second link."""
-    net = Net(delay)
-    numbers = (2, 1) if swap else (1, 2)
-    one = Host(net, numbers[0], early=early)
-    other = Host(net, numbers[1], early=early, second="198.51.100.1")
-    net.run(2)
-    return net, one, other
+def start_with_two_links(delay: float, reverse: bool, early: bool = True) -> tuple[Lab, Host, Host]:
+    """Return a lab in which Bob has a second link."""
+    lab = Lab(delay=delay, agents=0, servers=1, settings=Settings(early_packets=early))
+    alice = lab.add_host(2 if reverse else 1)
+    bob = lab.add_host(1 if reverse else 2, "192.0.2.50", "198.51.100.1")
+    lab.start()
+    return lab, alice, bob
 
 
 @each_delay
 @each_order
 @pytest.mark.parametrize("early", [True, False])
-def test_the_first_endpoint_is_dead(delay: float, swap: bool, early: bool) -> None:
-    net, one, other = two_links(delay, swap, early)
-    net.dead.add(other.address)
-    assert reply(net, one, other, 1) <= (0.4 if early else 5) + 8 * delay
-    net.run(5)
-    assert is_up(one, other)
+def test_the_first_endpoint_is_unreachable(delay: float, reverse: bool, early: bool) -> None:
+    lab, alice, bob = start_with_two_links(delay, reverse, early)
+    lab.network.block(alice.address, bob.address)
+    assert ping(lab, alice, bob, 17) <= (0.4 if early else 5) + 8 * delay
+    assert lab.is_up(), lab.trace()
 
 
 @each_delay
 @each_order
-def test_a_silent_link_is_left_and_taken_again(delay: float, swap: bool) -> None:
-    net, one, other = two_links(delay, swap)
-    numbers = stream(net, one, other, 120, 0.02)
-    net.run(5)
-    net.dead.add(other.address)
-    net.run(25)
-    missing = [number for number in numbers[: 25 * 50] if number not in one.answered]
-    assert len(missing) * 0.02 <= 5 + 8 * delay
-    net.dead.clear()
-    net.run(75)
-    [peer] = one.agent.status(net.now).peers
-    assert peer.endpoint == str(other.endpoint)
-    assert one.resets + other.resets == 0
-    assert set(numbers[60 * 50 : 100 * 50]) <= one.answered.keys()
+def test_a_silent_link_is_left_and_later_used_again(delay: float, reverse: bool) -> None:
+    lab, alice, bob = start_with_two_links(delay, reverse)
+    per_second = 50
+    # An answer must not arrive at the very moment of a ping, or their order would be arbitrary.
+    lab.network.set_delay(alice, bob, delay + 20e-6)
+    pings = alice.app.ping_every(1 / per_second, bob.eid, 120 * per_second)
+    lab.run(5)
+    lab.network.block(alice.address, bob.address)
+    lab.run(25)
+    assert alice.app.delivery(pings[: 25 * per_second]).lost / per_second <= 5 + 8 * delay
+    lab.network.unblock_all()
+    lab.run(75)
+    [peer] = alice.status().peers
+    assert peer.endpoint == str(bob.endpoint)
+    assert lab.resets() == 0
+    assert alice.app.delivery(pings[60 * per_second : 100 * per_second]).lost == 0
+
+
+# Everything at once
+
+
+def cause_random_event(lab: Lab, rng: random.Random, step: int) -> None:
+    host, peer = rng.sample(lab.hosts, 2)
+    match rng.randrange(9):
+        case 0:
+            host.move(f"192.0.2.{100 + step}")
+        case 1 if host.is_running:
+            host.reboot(down_s=rng.random() * 3)
+        case 2 if host.is_running:
+            host.rotate(rng.randrange(100, 1000))
+        case 3:
+            host.flush_kernel()
+        case 4:
+            host.flush_data_device()
+        case 5 if host.is_running:
+            host.start()
+        case _:
+            host.app.ping_every(0.02, peer.eid, 50)
+
+
+@pytest.mark.parametrize("seed", [*range(10), *slow(*range(10, 60))])
+def test_all_hosts_reach_each_other_after_random_events(seed: int) -> None:
+    rng = random.Random(seed)
+    lab = Lab(seed=seed, delay=rng.choice([0.0, 0.002, 0.02, 0.08]), agents=0, servers=1)
+    for number in range(1, 4):
+        lab.add_host(number, settings=Settings(early_packets=rng.random() < 0.8))
+    lab.start()
+    lab.network.loss = rng.choice([0, 0.01, 0.1, 0.3])
+    if rng.random() < 0.5:
+        delay_notifications(lab, 0.1)
+    for step in range(25):
+        cause_random_event(lab, rng, step)
+        lab.run(rng.choice([0.01, 0.2, 2, 20]))
+    lab.network.loss = 0
+    lab.run(5)
+    for host, peer in itertools.permutations(lab.hosts, 2):
+        pings = host.app.ping_every(0.1, peer.eid, 250)
+        lab.run(26)
+        assert host.app.delivery(pings[-10:]).lost == 0, f"{host} to {peer}{lab.trace()}"

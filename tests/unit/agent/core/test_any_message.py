@@ -37,7 +37,7 @@ from wgmap_agent.core.settings import Settings
 PREFIXES = tuple(
     map(net, ("10.66.2.1/32", "10.66.2.0/24", "10.66.1.0/24", "10.77.0.0/16", "fd66::2/128"))
 )
-SETTINGS = Settings(max_lookups=4, known_peers=2, unconfirmed_s=60.0)
+SETTINGS = Settings(max_lookups=4, max_known_peers=2, unconfirmed_s=60.0)
 
 
 class Walk:
@@ -99,9 +99,11 @@ class Walk:
             case 0:
                 why = rng.choice((0, CONTACT, DOUBT))
                 nonce = why + rng.getrandbits(60)
-                control.lookups.ask(self.now, rng.choice(PREFIXES), nonce, again=rng.random() < 0.2)
+                control.lookups.start(
+                    self.now, rng.choice(PREFIXES), nonce, ask_all=rng.random() < 0.2
+                )
             case 1:
-                control.lookups.trace(self.now, UNDERLAY[0], CONTACT + rng.getrandbits(60))
+                control.traces.start(self.now, UNDERLAY[0], CONTACT + rng.getrandbits(60))
             case 2:
                 servers = rng.sample(SERVERS, rng.randrange(4))
                 control.servers.on_device_dump(self.now, handshakes(self.now, *servers))
@@ -118,26 +120,27 @@ class Walk:
         """Receive something, and use the peers that it names as the agent would."""
         message, control = self.message(), self.control
         answer = control.receive(self.now, name, message)
-        reading = answer.reading if answer else control.records.read(self.now, message.records)
-        control.lookups.ended(reading)
+        reading = answer.update if answer else control.records.read(self.now, message.records)
+        control.known_peers.remove_ended(reading)
         for mapping in reading.mappings:
             server = next(one for one in control.servers.order(self.now) if one.info.name == name)
-            control.lookups.subscribe(self.now, server, mapping)
-            control.lookups.remember(mapping)
-        if answer and answer.expired:
-            control.lookups.unsubscribe(answer.expired)
+            control.subscriptions.subscribe(self.now, server, mapping)
+            control.known_peers.add(mapping)
+        while control.expired:
+            _, key = control.expired.pop()
+            control.subscriptions.unsubscribe(key)
 
     def check(self) -> None:
         control = self.control
         for _ in range(1000):
             if control.deadline() > self.now:
                 break
-            control.timer(self.now)
+            control.on_timer(self.now)
         assert control.deadline() > self.now, "the timer leaves something due"
-        assert len(control.lookups.out) <= SETTINGS.max_lookups + 4, (
+        assert len(control.lookups) <= SETTINGS.max_lookups + 4, (
             "refreshes come in addition to the others"
         )
-        assert len(control.saved.peers) <= SETTINGS.known_peers
+        assert len(control.saved.peers) <= SETTINGS.max_known_peers
 
 
 @pytest.mark.parametrize("seed", range(20))

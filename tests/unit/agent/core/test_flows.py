@@ -8,140 +8,155 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from support.core_net import ALL, DATA_PORT, EPOCH, SERVER, Host, Net, ip_packet
+from support.sim.agents.application import ONE_WAY, ip_packet
+from support.sim.agents.host import DATA_PORT, Host
+from support.sim.agents.kernel import KINDS
+from support.sim.agents.lab import Lab, start_lab
+from support.sim.agents.network import ALWAYS, Captured, Fault
 from wgmap.addresses import Endpoint
 from wgmap.wg.device import DeviceState, PeerState
-from wgmap_agent.core.sealing import Type
+from wgmap_agent.core.early_crypto import MessageType, Secrets, read_header
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Interface, Kind, StateChange
 
 FAR = Endpoint(ipaddress.ip_address("192.0.2.77"), DATA_PORT)
 
 
-def pair(delay: float = 0.02, **values: Any) -> tuple[Net, Host, Host]:
-    net = Net(delay)
-    one, other = (Host(net, number, settings=Settings(**values)) for number in (1, 2))
-    net.run(2)
-    return net, one, other
+def pair(delay: float = 0.02, **values: Any) -> tuple[Lab, Host, Host]:
+    lab = start_lab(delay, servers=1, settings=Settings(**values))
+    alice, bob = lab.hosts
+    return lab, alice, bob
 
 
-def count(host: Host, name: str) -> int:
-    return host.agent.status(host.net.now).counters.get(name, 0)
+def early_messages(sent: list[Captured], sender: Host) -> list[bytes]:
+    return [
+        datagram.content
+        for _, machine, datagram in sent
+        if machine is sender and datagram.kind.startswith("early")
+    ]
 
 
 def test_so_many_packets_wait_for_one_peer_and_for_all() -> None:
-    net, one, other = pair(early=10, queued=15)
-    for number in range(12):
-        one.send(other.eid, number=number)
-    for number in range(12):
-        one.send(ipaddress.ip_address("10.66.9.9"), number=number)
-    assert count(one, "now.queued_packets") == 15
-    assert count(one, "queue_dropped") == 9
-    net.run(20)
-    assert count(one, "now.queued_packets") == 0
-    assert one.answered.keys() == set(range(10))
+    lab, alice, bob = pair(max_early_packets=10, max_queued_packets=15)
+    pings = [alice.app.ping(bob.eid) for _ in range(12)]
+    for _ in range(12):
+        alice.app.ping(ipaddress.ip_address("10.66.9.9"))
+    assert alice.counter("now.queued_packets") == 15
+    assert alice.counter("queue_dropped") == 9
+    lab.run(20)
+    assert alice.counter("now.queued_packets") == 0
+    assert list(alice.app.answered) == pings[:10]
 
 
 def test_dead_peers_leave_room_for_the_first_packets_to_others() -> None:
-    net, one, other = pair(early=300, queued=300)
-    dead = Host(net, 3)
-    net.run(2)
-    dead.up = False
-    for number in range(1000, 1300):
-        one.send(dead.eid, number=number)
-    for number in range(100):
-        one.send(other.eid, number=number)
-    assert count(one, "now.queued_packets") == 300
-    net.run(5)
-    assert one.answered.keys() == set(range(100))
+    lab = start_lab(
+        0.02, agents=3, servers=1, settings=Settings(max_early_packets=300, max_queued_packets=300)
+    )
+    alice, bob, dead = lab.hosts
+    dead.power_off()
+    for _ in range(300):
+        alice.app.ping(dead.eid)
+    pings = [alice.app.ping(bob.eid) for _ in range(100)]
+    assert alice.counter("now.queued_packets") == 300
+    lab.run(5)
+    assert alice.app.answered.keys() == set(pings)
 
 
-def test_what_is_beyond_the_limit_of_a_contact_waits_for_the_tunnel() -> None:
-    net, one, other = pair(0.001, early=10)
-    other.wireguard = lambda *_: None  # type: ignore[method-assign]
-    for number in range(20):
-        net.after(number * 0.002, one.send, other.eid, b"\x08", number)
-    net.run(0.05)
-    assert len(other.got) == 10
-    del other.wireguard
-    net.run(10)
-    assert one.answered.keys() == set(range(20))
+def test_packets_beyond_the_limit_of_a_contact_wait_for_the_tunnel() -> None:
+    lab, alice, bob = pair(0.001, max_early_packets=10)
+    lab.network.faults.append(Fault("data", count=ALWAYS))
+    alice.app.ping_every(0.002, bob.eid, 20)
+    lab.run(0.05)
+    assert len(bob.app.received) == 10
+    lab.network.faults.clear()
+    lab.run(10)
+    assert not alice.app.unanswered
 
 
 def test_an_early_packet_carries_the_addresses_of_its_peer_only() -> None:
-    net, one, other = pair()
-    one.send(other.eid, number=1)
-    net.run(0.05)
-    tunnel = one.agent._tunnels.of(other.eid)
-    assert tunnel is not None
-    somebody = ipaddress.ip_address("10.66.9.9")
-    for source, destination in ((somebody, other.eid), (one.eid, somebody)):
-        one.agent._flows.add(tunnel, ip_packet(source, destination, b"\x08forged"))
-    one.event("timer")
-    one.agent._flows.send(net.now, tunnel)
-    one.event("timer")
-    net.run(0.03)
-    assert count(other, "early_rejected") == 2
-    assert not [packet for packet in other.got if b"forged" in packet]
+    lab, alice, bob = pair()
+    sent = lab.network.capture()
+    lab.time_ping(alice, bob)
+    header = read_header(early_messages(sent, alice)[0])
+    assert header is not None
+    [seal] = Secrets(alice.data_secret).seals(header.contact, bob.data_key, asked=True)
+    stranger = ipaddress.ip_address("10.66.9.9")
+    cases = {101: (stranger, bob.eid), 102: (alice.eid, stranger), 103: (alice.eid, bob.eid)}
+    for number, (source, destination) in cases.items():
+        packet = ip_packet(source, destination, ONE_WAY + number.to_bytes(4))
+        bob.call(
+            bob.agent.on_peer_message, alice.endpoint, seal.seal(MessageType.PACKET, number, packet)
+        )
+    lab.run(0)
+    assert bob.counter("early_rejected") == 2
+    assert bob.app.received[1:] == [103]
 
 
-def test_what_came_is_delivered_before_it_is_acknowledged(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    net, one, other = pair()
-    came = list[tuple[Endpoint, bytes]]()
-    monkeypatch.setattr(other, "early", lambda *message: came.append(message))
-    one.send(other.eid, number=1)
-    net.run(0.1)
-    other.agent.early(net.now, *came[0])
-    replies = other.agent.replies(net.now)
+def test_a_packet_is_delivered_before_it_is_acknowledged() -> None:
+    lab, alice, bob = pair()
+    lab.network.faults.append(Fault("early", count=ALWAYS))
+    sent = lab.network.capture()
+    alice.app.ping(bob.eid)
+    lab.run(0.1)
+    bob.agent.on_peer_message(lab.now, alice.endpoint, early_messages(sent, alice)[0])
+    replies = bob.agent.take_replies(lab.now)
     assert (len(replies.deliver), replies.early) == (1, [])
-    other.agent.timer(net.now)
-    [(to, message)] = other.agent.replies(net.now).early
-    assert (to, message()[0]) == (one.endpoint, Type.ACKNOWLEDGEMENT)
+    bob.agent.on_timer(lab.now)
+    [(to, message)] = bob.agent.take_replies(lab.now).early
+    assert (to, message()[0]) == (alice.endpoint, MessageType.ACKNOWLEDGEMENT)
 
 
 def test_the_secret_of_a_peer_is_forgotten_with_its_tunnel() -> None:
-    net, one, other = pair()
-    one.send(other.eid, number=1)
-    net.run(1)
-    [own] = one.agent._flows.secrets._own
-    assert own.shared.keys() == {other.secret.public}
-    one.event("forget", other.eid)
-    assert not own.shared
+    lab, alice, bob = pair()
+    alice.app.ping(bob.eid)
+    lab.run(1)
+    [key_pair] = alice.agent._secrets._key_pairs
+    assert key_pair.shared.keys() == {bob.data_key}
+    alice.call(alice.agent.forget, bob.eid)
+    assert not key_pair.shared
+
+
+def test_former_keys_of_peers_are_forgotten() -> None:
+    lab, alice, bob = pair(0.0, max_tunnels=2)
+    for number in range(3, 8):
+        lab.time_ping(alice, bob)
+        lab.run(1)
+        bob.rotate(number)
+        lab.run(1)
+    assert len(alice.agent._peers.contacts._newest) <= 2
 
 
 def test_unknown_early_packets_are_kept_for_a_moment_and_few_of_them() -> None:
-    net, one, _ = pair(unknown=5)
+    lab, alice, _ = pair(max_unknown_packets=5)
     for number in range(9):
-        one.early(FAR, b"\xe1" + bytes(11) + bytes((number,)) * 40)
-    assert len(one.agent._flows._unknown) == 5
-    net.run(2)
-    one.event("timer")
-    assert not one.agent._flows._unknown
+        alice.call(alice.agent.on_peer_message, FAR, b"\xe1" + bytes(11) + bytes((number,)) * 40)
+    assert len(alice.agent._peers._unknown) == 5
+    lab.run(2)
+    assert not alice.agent._peers._unknown
 
 
 @pytest.mark.parametrize("on", [True, False])
-def test_whoever_has_early_packets_off_gets_them_through_the_tunnel(on: bool) -> None:
-    net = Net(0.02)
-    one, other = Host(net, 1, early=on), Host(net, 2, early=not on)
-    net.run(2)
-    one.send(other.eid, number=1)
-    net.run(2)
-    assert len(other.got) == len(one.got) == 1
-    assert count(other, "early_rejected") == 0 or on
+def test_a_host_with_early_packets_off_gets_them_through_the_tunnel(on: bool) -> None:
+    lab = Lab(delay=0.02, agents=0, servers=1)
+    alice = lab.add_host(1, settings=Settings(early_packets=on))
+    bob = lab.add_host(2, settings=Settings(early_packets=not on))
+    lab.start()
+    alice.app.ping(bob.eid)
+    lab.run(2)
+    assert len(bob.app.received) == len(alice.app.received) == 1
+    assert bob.counter("early_rejected") == 0 or on
 
 
 EVENTS = (
-    "packet",
-    "datagram",
-    "early",
+    "on_packet",
+    "on_server_message",
+    "on_peer_message",
     "on_device_dump",
     "on_kernel_state",
-    "failed",
-    "addresses",
-    "rotate",
-    "timer",
+    "on_change_failed",
+    "on_addresses",
+    "rotate_key",
+    "on_timer",
     "forget",
     "trace",
     "start over",
@@ -158,63 +173,63 @@ EVENTS = (
     recorded=st.booleans(),
 )
 def test_no_event_raises(events: list[tuple[str, int]], recorded: bool) -> None:
-    """What comes from outside is rejected by value, whatever it is and whenever it comes."""
-    net, one, other = pair()
-    heard: list[tuple[str, Any]] = []
-    if recorded:  # true messages, some of them damaged or at the wrong time
-        event = one.event
-
-        def record(name: str, *values: Any) -> None:
-            heard.append((name, values))
-            event(name, *values)
-
-        one.event = record  # type: ignore[method-assign]
-        one.send(other.eid)
-        net.run(1)
-        one.event = event  # type: ignore[method-assign]
+    """Input from outside is rejected by value, whatever it is and whenever it arrives."""
+    lab, alice, bob = pair()
+    sent = lab.network.capture()
+    if recorded:  # Real messages are replayed, some of them damaged.
+        alice.app.ping(bob.eid)
+        lab.run(1)
+    real = {
+        "on_peer_message": early_messages(sent, bob),
+        "on_server_message": [
+            datagram.content.payload.content
+            for _, _, datagram in sent
+            if datagram.kind.startswith("ctl.data.") and datagram.destination[0] == alice.address
+        ],
+    }
+    lab.checks_invariants = False  # The agent is told lies about its host.
     for name, seed in events:
-        happen(net, one, other, name, random.Random(seed), heard)
-    net.run(5)
-    one.agent.status(net.now)
+        happen(lab, name, random.Random(seed), real.get(name, []))
+    lab.run(5)
+    alice.status()
 
 
-def happen(
-    net: Net, one: Host, other: Host, name: str, rng: random.Random, heard: list[tuple[str, Any]]
-) -> None:
-    mine = [values for kind, values in heard if kind == name]
+def happen(lab: Lab, name: str, rng: random.Random, real_messages: list[bytes]) -> None:
+    alice, bob = lab.hosts
     data = rng.randbytes(rng.randrange(200))
-    if mine and name in {"datagram", "early"}:
-        message = bytearray(rng.choice(mine)[1])
+    if real_messages:
+        message = bytearray(rng.choice(real_messages))
         if rng.random() < 0.7:
             message[rng.randrange(len(message))] ^= 1 << rng.randrange(8)
         data = bytes(message)
     peer = PeerState(
-        rng.choice((one, other)).secret.public,
+        rng.choice(lab.hosts).data_key,
         rng.choice((FAR, None)),
-        rng.choice((other.prefixes, ())),
+        rng.choice((bob.prefixes, ())),
         0,
-        rng.choice((None, EPOCH + net.now)),
+        rng.choice((None, lab.world.wall_time)),
         rng.randrange(999),
         rng.randrange(999),
     )
-    state = DeviceState("x", rng.choice((None, one.secret.public)), 0, {peer.key: peer})
+    state = DeviceState("x", rng.choice((None, alice.data_key)), 0, {peer.key: peer})
+    server = lab.servers[0].info.control_address
     values: dict[str, tuple[Any, ...]] = {
-        "packet": (rng.choice((data, ip_packet(one.eid, other.eid, data))),),
-        "datagram": (rng.choice((SERVER, other.control)), data),
-        "early": (rng.choice((FAR, other.endpoint)), data),
-        "on_device_dump": (net.now - rng.random(), rng.choice(list(Interface)[1:]), state),
-        "on_kernel_state": ({}, ALL),
-        "failed": (StateChange(Kind.ROUTE, other.prefixes[0], None, None), "error"),
-        "addresses": (rng.choice(((), (FAR.address,), one.addresses())),),
-        "rotate": (other.secret if rng.random() < 0.1 else one.secret,),
-        **dict.fromkeys(("forget", "trace"), (other.eid,)),
-        "timer": (),
+        "on_packet": (rng.choice((data, ip_packet(alice.eid, bob.eid, data))),),
+        "on_server_message": (rng.choice((server, bob.control_address)), data),
+        "on_peer_message": (rng.choice((FAR, bob.endpoint)), data),
+        "on_device_dump": (lab.now - rng.random(), rng.choice(list(Interface)[1:]), state),
+        "on_kernel_state": ({}, KINDS),
+        "on_change_failed": (StateChange(Kind.ROUTE, bob.prefixes[0], None, None), "error"),
+        "on_addresses": (rng.choice(((), (FAR.address,), alice.addresses)),),
+        "rotate_key": (bob.data_secret if rng.random() < 0.1 else alice.data_secret,),
+        **dict.fromkeys(("forget", "trace"), (bob.eid,)),
+        "on_timer": (),
     }
     if name == "start over":
-        one.start()
+        alice.start()
     elif name == "wait":
-        net.run(rng.choice((0.01, 1, 200)))
+        lab.run(rng.choice((0.01, 1, 200)))
     elif name == "send":
-        rng.choice((one, other)).send(rng.choice((one, other)).eid)
+        rng.choice(lab.hosts).app.ping(rng.choice(lab.hosts).eid)
     else:
-        one.event(name, *values[name])
+        alice.call(getattr(alice.agent, name), *values[name])

@@ -1,4 +1,4 @@
-"""Which packets are carried; the errors that the senders of others get, and who never gets one."""
+"""IP packets: parsing, the filter for outgoing packets, and ICMP errors."""
 
 import ipaddress
 import struct
@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from support.agent_sim.host import ip_packet
+from support.sim.agents.application import ip_packet
 from wgmap.addresses import IPAddress
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.packet import Header
@@ -20,9 +20,9 @@ OVERLAY = ipaddress.ip_network("10.66.0.0/16"), ipaddress.ip_network("fd66::/64"
 UDP, ICMP, ICMPV6 = 17, 1, 58
 
 
-def test_addresses_of_both_families() -> None:
-    assert ip.read(ip_packet(A4, B4, b"x")) == Header(A4, B4)
-    assert ip.read(ip_packet(A6, B6, b"x")) == Header(A6, B6)
+def test_the_addresses_are_read_in_both_families() -> None:
+    assert ip.read_header(ip_packet(A4, B4, b"x")) == Header(A4, B4)
+    assert ip.read_header(ip_packet(A6, B6, b"x")) == Header(A6, B6)
 
 
 EDGES = [
@@ -36,7 +36,7 @@ EDGES = [
 
 
 @given(st.sampled_from(EDGES) | st.ip_addresses())
-def test_one_host_is_what_the_library_takes_for_none_of_the_others(
+def test_is_unicast_agrees_with_the_standard_library(
     address: ipaddress.IPv4Address | ipaddress.IPv6Address,
 ) -> None:
     other = (
@@ -64,13 +64,13 @@ def test_one_host_is_what_the_library_takes_for_none_of_the_others(
         b"\x75" + ip_packet(A4, B4, b"")[1:],
     ],
 )
-def test_what_is_no_whole_packet_is_none(packet: bytes) -> None:
-    assert ip.read(packet) is None
+def test_an_incomplete_packet_has_no_header(packet: bytes) -> None:
+    assert ip.read_header(packet) is None
 
 
 @given(st.binary(max_size=120))
 def test_any_bytes_are_read_without_an_error(data: bytes) -> None:
-    header = ip.read(data)
+    header = ip.read_header(data)
     assert header is None or header.source.version == header.destination.version
 
 
@@ -92,7 +92,9 @@ def test_any_bytes_are_read_without_an_error(data: bytes) -> None:
         ("10.66.9.1", "10.66.2.1", "foreign_source"),
     ],
 )
-def test_which_packets_are_carried(source: str, destination: str, expected: str | None) -> None:
+def test_the_reasons_for_dropping_a_packet(
+    source: str, destination: str, expected: str | None
+) -> None:
     header = Header(ipaddress.ip_address(source), ipaddress.ip_address(destination))
     assert ip.drop_reason(header, OWN, OVERLAY) is expected
 
@@ -118,14 +120,14 @@ def v6(
     *,
     source: IPAddress = A6,
     destination: IPAddress = B6,
-    following: int = UDP,
+    next_header: int = UDP,
 ) -> bytes:
-    fields = struct.pack("!IHBB", 6 << 28, len(payload), following, 63)
+    fields = struct.pack("!IHBB", 6 << 28, len(payload), next_header, 63)
     return fields + source.packed + destination.packed + payload
 
 
 def checksum(data: bytes) -> int:
-    """Sum as RFC 1071 does; 0 where a checksum is right."""
+    """Return the checksum of RFC 1071, which is 0 for a message with a valid one."""
     total = sum(struct.unpack(f"!{(len(data) + 1) // 2}H", data + bytes(len(data) % 2)))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)
@@ -141,29 +143,32 @@ def checksum(data: bytes) -> int:
         (v6(), Refusal.PROHIBITED, 1, 1),
     ],
 )
-def test_the_sender_gets_its_packet_back_and_the_reason(
+def test_an_error_goes_to_the_sender_and_quotes_the_packet(
     packet: bytes, refusal: Refusal, kind: int, code: int
 ) -> None:
-    answer = ip.error(packet, refusal)
-    about = ip.read(packet)
+    answer = ip.icmp_error(packet, refusal)
+    header = ip.read_header(packet)
     assert answer is not None
-    assert about is not None
-    assert answer[0] == about.source
+    assert header is not None
+    assert answer[0] == header.source
     assert answer[1][:2] == bytes((kind, code))
     assert answer[1][4:] == bytes(4) + packet
-    assert checksum(answer[1]) == 0 or about.source.version == 6  # the kernel writes that one
+    assert checksum(answer[1]) == 0 or header.source.version == 6  # The kernel fills that in.
 
 
 def test_an_error_quotes_no_more_than_the_rfcs_allow() -> None:
-    for packet, header, most in ((v4(b"x" * 1400), 20, 576), (v6(b"x" * 1400), 40, 1280)):
-        answer = ip.error(packet, Refusal.UNREACHABLE)
+    for packet, header_bytes, max_bytes in (
+        (v4(b"x" * 1400), 20, 576),
+        (v6(b"x" * 1400), 40, 1280),
+    ):
+        answer = ip.icmp_error(packet, Refusal.UNREACHABLE)
         assert answer is not None
-        assert header + len(answer[1]) == most
+        assert header_bytes + len(answer[1]) == max_bytes
 
 
-def _fragment_v6(offset: int, following: int = UDP, payload: bytes = b"x" * 8) -> bytes:
-    head = struct.pack("!BBHI", following, 0, offset << 3 | 1, 99)
-    return v6(head + payload, following=44)
+def _fragment_v6(offset: int, next_header: int = UDP, payload: bytes = b"x" * 8) -> bytes:
+    head = struct.pack("!BBHI", next_header, 0, offset << 3 | 1, 99)
+    return v6(head + payload, next_header=44)
 
 
 @pytest.mark.parametrize(
@@ -181,21 +186,21 @@ def _fragment_v6(offset: int, following: int = UDP, payload: bytes = b"x" * 8) -
         pytest.param(b"", id="empty"),
     ],
 )
-def test_no_answer_in_ipv4_to(packet: bytes) -> None:
-    assert ip.error(packet, Refusal.UNREACHABLE) is None
+def test_ipv4_packets_that_must_not_cause_an_error(packet: bytes) -> None:
+    assert ip.icmp_error(packet, Refusal.UNREACHABLE) is None
 
 
 @pytest.mark.parametrize(
     "packet",
     [
-        pytest.param(v6(b"\x01\x03" + b"\0" * 6, following=ICMPV6), id="icmpv6 error"),
-        pytest.param(v6(b"\x89\x00" + b"\0" * 6, following=ICMPV6), id="redirect"),
-        pytest.param(v6(b"", following=ICMPV6), id="icmpv6 without a type"),
+        pytest.param(v6(b"\x01\x03" + b"\0" * 6, next_header=ICMPV6), id="icmpv6 error"),
+        pytest.param(v6(b"\x89\x00" + b"\0" * 6, next_header=ICMPV6), id="redirect"),
+        pytest.param(v6(b"", next_header=ICMPV6), id="icmpv6 without a type"),
         pytest.param(
-            v6(b"\x3a\x00" + b"\0" * 6 + b"\x01\x03" + b"\0" * 6, following=60),
+            v6(b"\x3a\x00" + b"\0" * 6 + b"\x01\x03" + b"\0" * 6, next_header=60),
             id="icmpv6 error behind destination options",
         ),
-        pytest.param(v6(b"\x3a\x00", following=0), id="cut off extension header"),
+        pytest.param(v6(b"\x3a\x00", next_header=0), id="cut off extension header"),
         pytest.param(_fragment_v6(5), id="later fragment"),
         pytest.param(_fragment_v6(0, ICMPV6, b"\x01\x00" + b"\0" * 6), id="error in fragment"),
         pytest.param(v6(source=ipaddress.ip_address("::")), id="no source"),
@@ -204,15 +209,15 @@ def test_no_answer_in_ipv4_to(packet: bytes) -> None:
         pytest.param(v6()[:39], id="short"),
     ],
 )
-def test_no_answer_in_ipv6_to(packet: bytes) -> None:
-    assert ip.error(packet, Refusal.UNREACHABLE) is None
+def test_ipv6_packets_that_must_not_cause_an_error(packet: bytes) -> None:
+    assert ip.icmp_error(packet, Refusal.UNREACHABLE) is None
 
 
-def test_what_may_be_answered_is() -> None:
+def test_echo_requests_and_first_fragments_cause_an_error() -> None:
     echo4 = v4(b"\x08\x00" + b"\0" * 6, protocol=ICMP)
-    echo6 = v6(b"\x80\x00" + b"\0" * 6, following=ICMPV6)
+    echo6 = v6(b"\x80\x00" + b"\0" * 6, next_header=ICMPV6)
     first4 = v4(flags=0x2000)
-    assert ip.error(echo4, Refusal.UNREACHABLE) is not None
-    assert ip.error(first4, Refusal.UNREACHABLE) is not None
-    assert ip.error(echo6, Refusal.UNREACHABLE) is not None
-    assert ip.error(_fragment_v6(0), Refusal.UNREACHABLE) is not None
+    assert ip.icmp_error(echo4, Refusal.UNREACHABLE) is not None
+    assert ip.icmp_error(first4, Refusal.UNREACHABLE) is not None
+    assert ip.icmp_error(echo6, Refusal.UNREACHABLE) is not None
+    assert ip.icmp_error(_fragment_v6(0), Refusal.UNREACHABLE) is not None

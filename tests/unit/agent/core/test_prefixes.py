@@ -1,4 +1,4 @@
-"""The table of prefixes answers as a search through all of them does."""
+"""The prefix table and the tests on prefixes agree with slower, obvious implementations."""
 
 from ipaddress import IPv4Network, IPv6Network
 
@@ -6,8 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from wgmap.addresses import IPNetwork
-from wgmap_agent.core.prefixes import PrefixTable
-from wgmap_agent.core.records import is_inside
+from wgmap_agent.core.prefixes import PrefixTable, is_inside, overlaps
 
 
 def network(is_ipv6: bool, top_bits: int, length: int) -> IPNetwork:
@@ -20,9 +19,26 @@ def network(is_ipv6: bool, top_bits: int, length: int) -> IPNetwork:
 PREFIXES = st.builds(network, st.booleans(), st.integers(0, 7), st.integers(0, 4))
 
 
+@given(PREFIXES, PREFIXES)
+def test_overlap_and_inclusion_agree_with_the_ranges(prefix: IPNetwork, other: IPNetwork) -> None:
+    first = int(prefix.network_address)
+    last = int(prefix.broadcast_address)
+    other_first = int(other.network_address)
+    other_last = int(other.broadcast_address)
+    is_comparable = prefix.version == other.version
+    assert is_inside(prefix, other) == (
+        is_comparable and other_first <= first <= last <= other_last
+    )
+    assert overlaps(prefix, [other]) == (
+        is_comparable and first <= other_last and other_first <= last
+    )
+
+
 @settings(deadline=None, derandomize=True)
 @given(added=st.sets(PREFIXES), removed=st.sets(PREFIXES), asked=PREFIXES)
-def test_searches(added: set[IPNetwork], removed: set[IPNetwork], asked: IPNetwork) -> None:
+def test_searches_agree_with_a_scan(
+    added: set[IPNetwork], removed: set[IPNetwork], asked: IPNetwork
+) -> None:
     table = PrefixTable[IPNetwork]()
     table.update({prefix: prefix for prefix in added})
     for prefix in removed & added:

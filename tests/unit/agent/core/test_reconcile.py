@@ -5,13 +5,13 @@ import itertools
 
 import pytest
 
-from support.core_net import key_of
+from support.sim.agents.keys import key_of
 from wgmap.addresses import Endpoint
 from wgmap.net.routes import Rule
 from wgmap.wg.device import DeviceState, PeerState
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.reconcile import Reconciler
-from wgmap_agent.core.schedule import Schedule
+from wgmap_agent.core.schedule import Timers
 from wgmap_agent.core.types import (
     DeviceEntry,
     Interface,
@@ -40,19 +40,19 @@ def device(*peers: PeerState) -> DeviceState:
 
 
 def settled() -> Reconciler:
-    kernel = Reconciler(Schedule(), Problems())
+    kernel = Reconciler(Timers(), Problems())
     assert len(kernel.changes(0.0, DESIRED, ())) == 3
     assert kernel.changes(0.0, DESIRED, DESIRED) == []
     return kernel
 
 
 def run(kernel: Reconciler, now: float) -> None:
-    for do, *about in kernel._due.take(now):
-        do(now, *about)
+    while kernel._timers.run_next(now):
+        pass
 
 
 def test_a_thing_comes_after_what_it_needs_and_goes_before_it() -> None:
-    kernel = Reconciler(Schedule(), Problems())
+    kernel = Reconciler(Timers(), Problems())
     kinds = [one.kind for one in kernel.changes(0.0, DESIRED, ())]
     assert kinds == [Kind.LINK, Kind.PEER, Kind.ROUTE]
     gone = kernel.changes(1.0, {}, DESIRED)
@@ -112,13 +112,13 @@ def test_a_dump_from_before_a_change_says_nothing() -> None:
 
 def test_what_failed_is_tried_again_and_more_and_more_rarely() -> None:
     kernel, now, tries = settled(), 1.0, list[float]()
-    kernel.failed(now, StateChange(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
+    kernel.on_change_failed(now, StateChange(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
     while now < 200:
-        now = max(now, kernel._due.next())
+        now = max(now, kernel._timers.deadline())
         run(kernel, now)
         for change in kernel.changes(now, DESIRED, DESIRED):
             tries.append(now)
-            kernel.failed(now, change, "no such device")
+            kernel.on_change_failed(now, change, "no such device")
     waits = [round(b - a, 1) for a, b in itertools.pairwise(tries)]
     assert waits[:2] == [0.2, 0.2]
     assert waits == sorted(waits)
@@ -130,8 +130,8 @@ def test_what_failed_is_tried_again_and_more_and_more_rarely() -> None:
 def test_what_fails_for_weeks_is_still_tried_every_minute() -> None:
     kernel, now = settled(), 1.0
     for _ in range(2000):
-        kernel.failed(now, StateChange(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
-        now = kernel._due.next()
+        kernel.on_change_failed(now, StateChange(Kind.ROUTE, PREFIX, None, ROUTE), "no such device")
+        now = kernel._timers.deadline()
     assert now > 60 * 1980
 
 
@@ -143,12 +143,15 @@ NAMES = {
     Kind.FIREWALL: ("wgmap_wgm-tun", "the nftables table wgmap_wgm-tun"),
     Kind.PEER: ((Interface.DATA, KEY), f"the WireGuard peer {KEY} of the data interface"),
     Kind.ROUTE: (PREFIX, "the route to 10.66.2.1/32"),
+    Kind.REDIRECT: (Interface.TUN, "the tc filter of the tun interface"),
+    Kind.UP: (PREFIX, "the nftables element for the tunnel to 10.66.2.1/32"),
+    Kind.BLOCKED: (PREFIX, "the nftables element that blocks 10.66.2.1/32"),
 }
 
 
 @pytest.mark.parametrize("kind", Kind)
 def test_who_changes_a_thing_again_and_again_is_named(kind: Kind) -> None:
-    kernel, (name, text) = Reconciler(Schedule(), Problems()), NAMES[kind]
+    kernel, (name, text) = Reconciler(Timers(), Problems()), NAMES[kind]
     for at in range(3):
         assert kernel._problems.all(at) == ()
         kernel.changes(at, {(kind, name): 1}, {(kind, name)})
@@ -164,14 +167,14 @@ def test_a_removal_that_failed_is_tried_again() -> None:
     kernel = settled()
     rest = {name: value for name, value in DESIRED.items() if name[0] is not Kind.ROUTE}
     [change] = kernel.changes(1.0, rest, DESIRED)
-    kernel.failed(1.0, change, "busy")
+    kernel.on_change_failed(1.0, change, "busy")
     assert kernel.changes(1.1, rest, DESIRED) == []
     run(kernel, 1.3)
     assert kernel.changes(1.3, rest, ()) == [change]
 
 
 def test_the_first_comparison_takes_over_what_is_there() -> None:
-    kernel = Reconciler(Schedule(), Problems())
+    kernel = Reconciler(Timers(), Problems())
     there = PeerState(KEY, HERE, (PREFIX,), 0, None, 0, 0)
     found: State = {(Kind.LINK, Interface.DATA): 1420, (Kind.ROUTE, PREFIX): ROUTE}
     kernel.start(found, {Interface.DATA: device(there)})

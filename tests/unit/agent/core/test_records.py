@@ -1,8 +1,9 @@
-"""What is taken from records, what is rejected, and which revocations are known."""
+"""Reading records: accepted mappings, rejections, revocations and the order of endpoints."""
 
 import ipaddress
 from collections import Counter
 from dataclasses import replace
+from ipaddress import IPv6Address
 
 import pytest
 
@@ -11,6 +12,7 @@ from support.core_control import (
     IDENTITY,
     LOW_KEY,
     OWN_KEY,
+    SERVERS,
     Control,
     id_of,
     locator,
@@ -19,13 +21,13 @@ from support.core_control import (
     record,
     revocation,
 )
-from wgmap.addresses import Endpoint
-from wgmap.lisp.messages import Action, Eid, Record
-from wgmap_agent.core.records import MAX_REVOKED, Records, Withdrawal, ordered
+from wgmap.addresses import Endpoint, relay_address
+from wgmap.lisp.messages import Action, Eid, Locator, Record
+from wgmap_agent.core.records import MAX_REVOKED, RecordReader, Withdrawal, order_endpoints
 from wgmap_agent.core.types import Identity, Refusal, Saved
 
 
-def reader(identity: Identity = IDENTITY) -> Records:
+def reader(identity: Identity = IDENTITY) -> RecordReader:
     return Control(identity=identity).records
 
 
@@ -35,12 +37,13 @@ def at(address: str) -> Endpoint:
 
 def test_every_prefix_of_a_peer_is_in_one_mapping() -> None:
     records = (
-        record("10.66.2.1/32", version=5),
+        record("10.66.2.1/32", version=5, peer_name="web2"),
         record("fd66::2/128", version=7, ttl_minutes=30),
         record("10.66.3.1/32", locator(HIGH_KEY), authoritative=False),
     )
     low, high = reader().read(100.0, records).mappings
     assert (low.key, high.key) == (LOW_KEY, HIGH_KEY)
+    assert (low.name, high.name) == ("web2", "")
     assert low.prefixes == {net("10.66.2.1/32"): 5, net("fd66::2/128"): 7}
     assert (low.expires, low.confirmed) == (100.0 + 30 * 60, 100.0)
     assert high.confirmed is None
@@ -60,8 +63,8 @@ BAD = {
 def test_bad_records_are_rejected_and_counted(reason: str) -> None:
     control = Control(saved=Saved(revoked=(id_of(b"r" * 32),)))
     good = record("10.66.9.1/32", locator(HIGH_KEY))
-    reading = control.records.read(1.0, (BAD[reason], good))
-    assert [one.key for one in reading.mappings] == [HIGH_KEY]
+    update = control.records.read(1.0, (BAD[reason], good))
+    assert [mapping.key for mapping in update.mappings] == [HIGH_KEY]
     assert control.counters == Counter({f"record_rejected_{reason}": 1})
 
 
@@ -70,23 +73,22 @@ def test_bad_records_are_rejected_and_counted(reason: str) -> None:
     [
         locator(address="224.0.0.1"),
         locator(address="127.0.0.1"),
-        locator(address="10.66.2.1"),
+        locator(address="fd66::1"),  # our own
         replace(locator(), key=None),
-        locator(bytes(32)),  # nobody's: it stands for the list of servers
+        locator(bytes(32)),  # This key stands for the list of servers
         replace(locator(), port=0),
     ],
 )
-def test_endpoints_that_no_peer_can_be_made_of(bad: object) -> None:
+def test_a_locator_that_wireguard_cannot_use_is_rejected(bad: object) -> None:
     assert reader().read(1.0, [record("10.66.2.1/32", bad)]).mappings == []  # type: ignore[arg-type]
 
 
-def test_an_overlay_that_covers_the_underlay_forbids_only_our_own_prefixes() -> None:
+def test_an_endpoint_may_lie_in_the_overlay() -> None:
     inside = record("10.66.2.1/32", locator(address="10.66.5.5"))
-    assert reader(replace(IDENTITY, fwmark=1)).read(1.0, [inside]).mappings
-    assert not reader().read(1.0, [inside]).mappings
+    assert reader().read(1.0, [inside]).mappings
 
 
-def test_withdrawn_revoked_and_unknown() -> None:
+def test_withdrawals_negative_records_and_revocations_are_told_apart() -> None:
     records = reader()
     gone = record("10.66.2.1/32", locator(), ttl_minutes=0, version=6)
     withdrawal = Withdrawal(id_of(LOW_KEY), {net("10.66.2.1/32"): 6})
@@ -99,8 +101,8 @@ def test_withdrawn_revoked_and_unknown() -> None:
     ):
         negative = Record(Eid(net("10.66.2.1/32"), 7), action=action)
         assert records.read(1.0, [negative]).refusal is refusal
-    reading = records.read(1.0, [revocation()])
-    assert (reading.revoked, reading.withdrawals) == ({id_of(LOW_KEY)}, [])
+    update = records.read(1.0, [revocation()])
+    assert (update.revoked, update.withdrawals) == ({id_of(LOW_KEY)}, [])
     assert records._saved.revoked == (id_of(LOW_KEY),)
 
 
@@ -113,7 +115,7 @@ def test_a_revocation_holds_for_any_key_of_its_peer_and_for_no_other_peer() -> N
     assert [mapping.peer_id for mapping in records.read(2.0, [other_peer]).mappings] == [5]
 
 
-def test_revoked_peers_are_limited_and_the_oldest_makes_room() -> None:
+def test_revoked_peers_are_limited_and_the_oldest_is_evicted() -> None:
     records = reader()
     for number in range(1, MAX_REVOKED + 2):
         records.read(1.0, [replace(revocation(), peer_id=number)])
@@ -126,17 +128,17 @@ def test_revoked_peers_are_limited_and_the_oldest_makes_room() -> None:
     [
         (None, mark(7, since=7), 7),
         (7, mark(9, since=7), 9),
-        (7, mark(12, since=11), 7),  # 8 to 11 are missing: the server tells them as well
+        (7, mark(12, since=11), 7),  # 8 to 11 are missing: the server will send them
         (7, mark(10, since=5), 10),
         (10, mark(9, since=8), 10),
         (7, mark(5, since=5), 5),  # the cluster came back from a backup
     ],
 )
-def test_the_last_revocation_known_without_a_gap(
+def test_the_revocation_number_advances_only_without_a_gap(
     known: int | None, received: object, number: int
 ) -> None:
     records = Control(saved=Saved(revocation=known)).records
-    records.caught_up(received)  # type: ignore[arg-type]
+    records.on_sync_token(received)  # type: ignore[arg-type]
     assert records._saved.revocation == number
 
 
@@ -153,19 +155,49 @@ def test_the_lowest_priority_comes_first_and_the_rest_in_order() -> None:
     assert mapping.endpoints == (at("192.0.2.2"), at("192.0.2.3"), at("192.0.2.1"))
 
 
-def test_endpoints_of_our_own_families_are_taken_where_there_are_some() -> None:
+def test_endpoints_of_our_own_families_are_preferred() -> None:
     records = reader()
     both = record("10.66.2.1/32", locator(address="2001:db8::1"), locator(priority=2))
-    records._common.underlay = (ipaddress.ip_address("192.0.2.1"),)
+    records._attachment.underlay = (ipaddress.ip_address("192.0.2.1"),)
     assert records.read(1.0, [both]).mappings[0].endpoints == (at("192.0.2.12"),)
-    records._common.underlay = (ipaddress.ip_address("2001:db8::9"),)
+    records._attachment.underlay = (ipaddress.ip_address("2001:db8::9"),)
     assert records.read(1.0, [both]).mappings[0].endpoints == (at("2001:db8::1"),)
 
 
-def test_weights_are_the_shares_of_many_agents_and_each_stays_with_its_own() -> None:
+def test_agents_spread_by_weight_and_each_keeps_its_choice() -> None:
     offered = [locator(address="192.0.2.1", weight=75), locator(address="192.0.2.2", weight=25)]
-    choices = [ordered(offered, number.to_bytes(16))[0] for number in range(4000)]
+    choices = [order_endpoints(offered, IPv6Address(number))[0] for number in range(4000)]
     assert 0.72 < choices.count(at("192.0.2.1")) / 4000 < 0.78
-    assert choices[:50] == [ordered(offered, number.to_bytes(16))[0] for number in range(50)]
-    unweighted = [replace(one, weight=0) for one in offered]
-    assert len(ordered(unweighted, b"x")) == 2
+    assert choices[:50] == [
+        order_endpoints(offered, IPv6Address(number))[0] for number in range(50)
+    ]
+    unweighted = [replace(entry, weight=0) for entry in offered]
+    assert len(order_endpoints(unweighted, IPv6Address(1))) == 2
+
+
+RELAY = Locator(
+    relay_address(SERVERS[0].control_key, ipaddress.IPv6Address("fd77::2"), IDENTITY.instance),
+    key=LOW_KEY,
+    priority=254,
+    weight=0,
+)
+
+
+@pytest.mark.parametrize(
+    ("locators", "has_nat"),
+    [
+        ((locator(), RELAY), False),
+        ((locator(priority=254), RELAY), False),
+        ((*(locator(address=f"192.0.2.{20 + n}") for n in range(8)), RELAY), False),
+        ((locator(private_address=ipaddress.ip_address("0.0.0.0")), RELAY), True),
+        ((locator(), replace(RELAY, weight=100)), True),
+        ((RELAY,), True),
+    ],
+    ids=["direct", "worst priority", "eight", "translated", "asked for", "no direct endpoint"],
+)
+def test_the_relay_comes_last_and_is_no_sign_of_a_nat(
+    locators: tuple[Locator, ...], has_nat: bool
+) -> None:
+    [mapping] = Control().records.read(0.0, [record("10.66.2.1/32", *locators)]).mappings
+    assert mapping.endpoints[-1] == (RELAY.address, RELAY.port)
+    assert mapping.has_nat == has_nat

@@ -20,7 +20,8 @@ from support.core_control import (
 )
 from wgmap.lisp.messages import Locator, MapNotify, MapRegister, MapReply, Record
 from wgmap.lisp.sync_token import CLONED, SyncToken
-from wgmap_agent.core.registration import CLONE, CLONED_S, RETRY_MAX_S, own_ranks
+from wgmap_agent.core.discovery import rank_addresses
+from wgmap_agent.core.registration import CLONE, CLONE_MEMORY_S, MAX_RETRY_S
 from wgmap_agent.core.types import Saved
 
 ADDRESSES = tuple(
@@ -30,7 +31,7 @@ ADDRESSES = tuple(
 
 def registers(control: Control, changed: float = -1.0) -> list[tuple[str, MapRegister]]:
     """Return what was sent, and what is after a change: the device is set first."""
-    control.timer(changed + 0.005)
+    control.on_timer(changed + 0.005)
     return [(name, one) for name, one in control.sent() if isinstance(one, MapRegister)]
 
 
@@ -65,7 +66,7 @@ def test_it_is_renewed_with_the_same_bytes_up_to_a_fifth_earlier() -> None:
         at = control.registers_at()
         assert 240 <= at - now <= 300
         now = at
-        control.timer(now)
+        control.on_timer(now)
         ((name, again),) = registers(control)
         assert again == register
         control.receive(now, name, answer(register))
@@ -83,7 +84,7 @@ def test_the_next_server_is_asked_soon_and_then_less_and_less_often() -> None:
     asked, times, now = [name], [0.005], 0.0
     while now < 120.0:
         now = control.registers_at()
-        control.timer(now)
+        control.on_timer(now)
         asked += [name for name, _ in registers(control)]
         times.append(now)
     assert set(asked[:3]) == {info.name for info in SERVERS}
@@ -97,10 +98,10 @@ def test_without_an_address_the_old_mapping_stays() -> None:
     control.register(1.0, ())
     assert registers(control) == []
     assert control.counters["registration_no_endpoint"] == 1
-    (problem,) = control.common.problems.all(1.0)
+    (problem,) = control.context.problems.all(1.0)
     assert "no address" in problem.what
     control.register(2.0, UNDERLAY)
-    assert control.common.problems.all(2.0) == ()
+    assert control.context.problems.all(2.0) == ()
 
 
 def test_a_new_key_is_registered_and_acknowledged() -> None:
@@ -123,7 +124,7 @@ def test_a_lost_nonce_is_recovered_from_a_server(stored: tuple[Record, ...]) -> 
 
 
 def problems(control: Control, now: float) -> list[str]:
-    return [one.what for one in control.common.problems.all(now)]
+    return [one.what for one in control.context.problems.all(now)]
 
 
 def test_a_greater_nonce_than_was_ever_sent_is_a_clones() -> None:
@@ -138,9 +139,9 @@ def test_a_greater_nonce_than_was_ever_sent_is_a_clones() -> None:
     assert control.registration.is_registered(300.1)
     # The servers know; from now on neither takes the mapping back at once.
     control.receive(310.0, name, answer(told, 4, clones))
-    assert control.registers_at() == 310.0 + RETRY_MAX_S
-    assert problems(control, 310.0 + CLONED_S - 1) == [CLONE]
-    assert problems(control, 310.0 + CLONED_S) == []
+    assert control.registers_at() == 310.0 + MAX_RETRY_S
+    assert problems(control, 310.0 + CLONE_MEMORY_S - 1) == [CLONE]
+    assert problems(control, 310.0 + CLONE_MEMORY_S) == []
 
 
 @pytest.mark.parametrize("case", ["restart", "late", "repeated", "backup", "recovered", "moved"])
@@ -199,7 +200,7 @@ def test_old_answers_and_notifications_change_nothing() -> None:
 def test_it_is_renewed_when_all_servers_were_gone() -> None:
     control, name, register = started()
     control.receive(0.1, name, answer(register))
-    control.lookups.ask(1.0, TARGET, CONTACT + 9)
+    control.lookups.start(1.0, TARGET, CONTACT + 9)
     control.run(1.0, 20.0)
     control.sent()
     control.receive(20.0, name, MapReply(1, ()))
@@ -207,7 +208,7 @@ def test_it_is_renewed_when_all_servers_were_gone() -> None:
 
 
 def test_ranks_of_own_addresses() -> None:
-    assert [(str(a), p, w) for a, p, w in own_ranks(ADDRESSES, ())] == [
+    assert [(str(a), p, w) for a, p, w in rank_addresses(ADDRESSES, ())] == [
         ("192.0.2.11", 1, 100),
         ("198.51.100.11", 2, 100),
         ("2001:db8:6::b", 1, 100),
@@ -218,7 +219,7 @@ def test_ranks_of_own_addresses() -> None:
         (net("192.0.2.0/24"), 5, 100),
         (net("2001:db8:7::/64"), 255, 100),
     )
-    assert [(str(a), p, w) for a, p, w in own_ranks(ADDRESSES, configured)] == [
+    assert [(str(a), p, w) for a, p, w in rank_addresses(ADDRESSES, configured)] == [
         ("192.0.2.11", 5, 100),
         ("198.51.100.11", 1, 30),
         ("2001:db8:6::b", 1, 100),

@@ -1,57 +1,81 @@
-"""Due times of many things, and waits that grow."""
+"""Timers, backoff and the bounded dictionary."""
 
 import random
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wgmap_agent.core.schedule import Schedule, backoff
+from wgmap_agent.core.schedule import BoundedDict, Timers, backoff
 
 NEVER = float("inf")
 TIMES = st.sampled_from([0.0, 1.0, 2.0, 3.0, NEVER])
 
 
+class Recorder:
+    """Timers whose callback records its argument."""
+
+    def __init__(self) -> None:
+        self.timers = Timers()
+        self._fired: list[object] = []
+
+    def fire(self, _now: float, name: object) -> None:
+        self._fired.append(name)
+
+    def run(self, now: float) -> list[object]:
+        self._fired = []
+        while self.timers.run_next(now):
+            pass
+        return self._fired
+
+
 @given(st.lists(st.tuples(st.integers(0, 4), TIMES, st.sampled_from([-1.0, 0.0, 1.5, 3.0]))))
-def test_it_agrees_with_a_look_at_everything(steps: list[tuple[int, float, float]]) -> None:
-    schedule: Schedule[int] = Schedule()
-    plain: dict[int, float] = {}
+def test_timers_agree_with_a_dictionary(steps: list[tuple[int, float, float]]) -> None:
+    recorder = Recorder()
+    expected: dict[object, float] = {}
     for name, at, now in steps:
-        schedule.set(name, at)
-        plain[name] = at
-        assert schedule.next() == min(plain.values(), default=NEVER)
-        taken = list(schedule.take(now))
-        assert sorted(taken) == sorted(name for name, at in plain.items() if at <= now)
-        times = [plain.pop(name) for name in taken]
+        recorder.timers.call_at(at, recorder.fire, name)
+        expected[name] = at
+        assert recorder.timers.deadline() == min(expected.values(), default=NEVER)
+        fired = recorder.run(now)
+        assert set(fired) == {name for name, at in expected.items() if at <= now}
+        times = [expected.pop(name) for name in fired]
         assert times == sorted(times)
 
 
-def test_what_is_set_or_ended_meanwhile_counts() -> None:
-    schedule: Schedule[str] = Schedule()
-    for name in "abc":
-        schedule.set(name, 1.0)
-    taken = []
-    for name in schedule.take(2.0):
-        taken.append(name)
-        if name == "a":
-            schedule.set("b", NEVER)
-            schedule.set("d", 2.0)
-    assert taken == ["a", "c", "d"]
+def test_a_callback_can_set_and_cancel_timers_that_are_due() -> None:
+    recorder = Recorder()
+
+    def rearrange(now: float) -> None:
+        recorder.timers.cancel(recorder.fire, "b")
+        recorder.timers.call_at(now, recorder.fire, "d")
+
+    recorder.timers.call_at(1.0, rearrange)
+    for name in "bc":
+        recorder.timers.call_at(1.0, recorder.fire, name)
+    assert recorder.run(2.0) == ["c", "d"]
 
 
-def test_only_what_is_due_is_hastened() -> None:
-    schedule: Schedule[str] = Schedule()
-    schedule.set("a", 5.0)
+def test_only_a_timer_that_is_set_is_hastened() -> None:
+    recorder = Recorder()
+    recorder.timers.call_at(5.0, recorder.fire, "a")
     for name, at in (("a", 3.0), ("a", 4.0), ("b", 1.0)):
-        schedule.hasten(name, at)
-    assert schedule.next() == 3.0
-    assert list(schedule.take(9.0)) == ["a"]
+        recorder.timers.hasten(at, recorder.fire, name)
+    assert recorder.timers.deadline() == 3.0
+    assert recorder.run(9.0) == ["a"]
 
 
-def test_what_is_put_off_again_and_again_takes_no_room() -> None:
-    schedule: Schedule[str] = Schedule()
+def test_a_timer_that_is_often_moved_takes_no_more_memory() -> None:
+    recorder = Recorder()
     for at in range(10_000):
-        schedule.set("a", at)
-    assert len(schedule._heap) < 100
+        recorder.timers.call_at(at, recorder.fire, "a")
+    assert len(recorder.timers._heap) < 100
+
+
+def test_a_bounded_dictionary_evicts_the_least_recently_assigned_key() -> None:
+    entries = BoundedDict[str, int](2)
+    for value, key in enumerate("abac"):
+        entries[key] = value
+    assert entries == {"a": 2, "c": 3}
 
 
 def test_waits_are_doubled_up_to_a_limit() -> None:

@@ -1,9 +1,7 @@
-"""The map servers: which there are, which lives, which is asked, and who notifies us of what."""
+"""The map servers: which there are, which lives, and which is asked."""
 
-import cProfile
-from collections.abc import Iterable
 from dataclasses import replace
-from ipaddress import IPv4Network, IPv6Address
+from ipaddress import IPv6Address, ip_address
 
 import pytest
 
@@ -26,19 +24,18 @@ from wgmap.addresses import Endpoint, host_prefix
 from wgmap.lisp import codec
 from wgmap.lisp.messages import Eid, Locator, MapNotify, MapNotifyAck, MapReply, Record
 from wgmap.lisp.sync_token import NOTHING_HELD, UNKNOWN, SyncToken
-from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.servers import SERVER_LIST
-from wgmap_agent.core.types import Interface, Mapping, Saved, ServerInfo
+from wgmap_agent.core.types import Interface, Saved, ServerInfo
 
 FIRST, SECOND = b"first incarnatio", b"second incarnati"
 
 
 def row(server: ServerInfo, **fields: object) -> Record:
     """A server as the servers describe it."""
-    at = Locator(server.endpoint.address, server.endpoint.port, server.control_key)
+    locators = tuple(Locator(*endpoint, server.control_key) for endpoint in server.endpoints)
     values: dict[str, object] = {"ttl_minutes": 60, "authoritative": True, **fields}
     eid = Eid(host_prefix(server.control_address), IDENTITY.instance)
-    return Record(eid, (at,), **values)  # type: ignore[arg-type]
+    return Record(eid, locators, **values)  # type: ignore[arg-type]
 
 
 def names(control: Control) -> set[str]:
@@ -48,13 +45,8 @@ def names(control: Control) -> set[str]:
 def quiet() -> Control:
     """An agent that does not look the list of servers up."""
     control = Control()
-    control.lookups.unsubscribe(SERVER_LIST)
+    control.subscriptions.unsubscribe(SERVER_LIST)
     return control
-
-
-def mapping(number: int = 0, expires: float = 3600.0) -> Mapping:
-    key = PublicKey(number.to_bytes(32, "little"))
-    return Mapping(key, (), {IPv4Network((0x0A420200 + number, 32)): 1}, expires, 0.0)
 
 
 # ----------------------------------------------------------------------------------------- messages
@@ -76,16 +68,17 @@ def test_only_servers_are_listened_to() -> None:
 
 def test_a_notification_is_acknowledged_with_what_is_known_now() -> None:
     control = Control(saved=Saved(revocation=7))
+    control.subscriptions.unsubscribe(SERVER_LIST)
     control.receive(0.0, "ms1", MapNotify(99, (revocation(),), xtr=mark(9, 7, FIRST).xtr()))
     assert not control.sent()  # it can wait, what packets wait for can't
-    control.timer(0.005)
+    control.on_timer(0.005)
     ((name, ack),) = control.sent()
     assert isinstance(ack, MapNotifyAck)
     assert (name, ack.nonce) == ("ms1", 99)
     assert ack.xtr is not None
     assert SyncToken.of(ack.xtr) == mark(9, 0, FIRST)
     control.receive(0.1, "ms2", MapNotify(98, (record(),)))
-    control.timer(0.105)
+    control.on_timer(0.105)
     assert [type(one.message) for one in control.sent()] == [MapNotifyAck]
 
 
@@ -93,11 +86,11 @@ def test_each_server_gets_its_own_incarnation_and_the_last_revocation() -> None:
     control = Control()
     control.receive(0.0, "ms1", MapNotify(99, (), xtr=mark(4, 4, FIRST).xtr()))
     control.sent()
-    control.lookups.ask(0.1, TARGET, CONTACT)
+    control.lookups.start(0.1, TARGET, CONTACT)
     marks = {name: SyncToken.of(one.xtr) for name, one in control.requests() if one.xtr}
     assert marks == {"ms1": mark(4, 0, FIRST), "ms2": mark(4), "ms3": mark(4)}
     control = Control()
-    control.lookups.ask(0.1, TARGET, CONTACT)
+    control.lookups.start(0.1, TARGET, CONTACT)
     assert {SyncToken.of(one.xtr) for _, one in control.requests() if one.xtr} == {
         SyncToken(UNKNOWN, NOTHING_HELD)
     }
@@ -114,7 +107,7 @@ def test_agents_spread_over_the_servers() -> None:
 def test_a_server_that_owes_an_answer_is_asked_last_and_is_unresponsive_after_a_second() -> None:
     control = Control()
     best = control.measured(0.04)
-    control.lookups.ask(1.0, TARGET, CONTACT + 5)
+    control.lookups.start(1.0, TARGET, CONTACT + 5)
     assert control.order(1.05)[0] == best
     assert control.order(1.09)[-1] == best
     assert control.order(1.09)[0] != best
@@ -122,10 +115,10 @@ def test_a_server_that_owes_an_answer_is_asked_last_and_is_unresponsive_after_a_
     control.run(1.0, 2.2)
     assert control.server(best).unresponsive
     assert control.counters["server_unreachable"] == 3  # the others were asked after it
-    assert control.common.is_alone
+    assert control.servers.is_alone
     control.receive(3.0, best, MapReply(3, ()))
     assert control.servers.responsive(3.0) == [control.server(best)]
-    assert not control.common.is_alone
+    assert not control.servers.is_alone
 
 
 def test_far_servers_come_behind_the_others() -> None:
@@ -141,7 +134,7 @@ def test_a_reply_that_waited_for_something_else_measures_nothing() -> None:
     for nonce, took in ((1, 0.3), (2, 2.0), (3, 0.04)):  # a handshake, its restart, the way
         now = 10.0 * nonce
         control.servers.ask(now, one, bytes(24), nonce)
-        control.timer(now + took)
+        control.on_timer(now + took)
         control.receive(now + took, "ms1", MapReply(nonce, ()))
     assert one.rtt == pytest.approx(0.04)
     control.servers.ask(50.0, one, bytes(24), 5)
@@ -164,7 +157,7 @@ def resets(control: Control) -> dict[str, int]:
 
 def test_an_unanswered_control_tunnel_is_reset_after_one_second_then_less_and_less_often() -> None:
     control = Control()
-    control.lookups.ask(0.0, TARGET, CONTACT + 5)
+    control.lookups.start(0.0, TARGET, CONTACT + 5)
     control.run(0.0, 0.9)
     assert set(resets(control).values()) == {0}
     control.run(0.9, 1.1)
@@ -178,7 +171,7 @@ def test_handshakes_show_at_rest_which_servers_live() -> None:
     control.measured()
     for at in range(0, 600, 30):
         control.servers.on_device_dump(at, handshakes(at // 120 * 120, *SERVERS[:2]))
-        control.timer(at)
+        control.on_timer(at)
     assert [control.server(one.name).unresponsive for one in SERVERS] == [False, False, True]
     control.servers.on_device_dump(600.0, handshakes(600.0, *SERVERS))
     assert len(control.servers.responsive(600.0)) == 3
@@ -190,7 +183,7 @@ def test_a_tunnel_at_rest_is_left_alone_until_its_next_handshake() -> None:
     control.measured()
     for at in range(0, 1000, 5):
         control.servers.on_device_dump(at, handshakes(at // 205 * 205, *SERVERS))
-        control.timer(at)
+        control.on_timer(at)
     assert set(resets(control).values()) == {0}
 
 
@@ -199,9 +192,9 @@ def test_the_device_is_read_within_a_second_for_others_may_change_it() -> None:
     control.measured()
     polls = 0
     for at in range(6000):
-        control.timer(at / 10)
-        polls += Interface.CONTROL in control.common.effects.poll
-        control.common.effects.poll.clear()
+        control.on_timer(at / 10)
+        polls += Interface.CONTROL in control.context.effects.poll
+        control.context.effects.poll.clear()
     assert 700 <= polls <= 750
 
 
@@ -229,7 +222,7 @@ def test_the_list_of_servers_is_looked_up_and_followed() -> None:
     assert names(again) == {*names(control), "ms3"}
     control.sent()
     control.receive(2.0, "ms2", MapNotify(5, tuple(map(row, SERVERS))))
-    control.timer(2.0)
+    control.on_timer(2.0)
     assert any(isinstance(one.message, MapNotifyAck) for one in control.sent())
     assert (names(control), control.saved.servers) == ({"ms1", "ms2", "ms3"}, ())
 
@@ -266,7 +259,7 @@ def test_configured_servers_are_tried_again_when_all_others_are_gone() -> None:
     control = Control()
     control.receive(1.0, "ms1", MapNotify(5, (row(info(4)),)))
     assert len(names(control)) == 1
-    control.lookups.ask(2.0, TARGET, CONTACT + 5)
+    control.lookups.start(2.0, TARGET, CONTACT + 5)
     control.run(2.0, 60.0)
     assert len(names(control)) == 4
 
@@ -274,7 +267,7 @@ def test_configured_servers_are_tried_again_when_all_others_are_gone() -> None:
 def test_servers_that_moved_are_tried_as_learnt_and_as_configured() -> None:
     learnt = tuple(replace(one, endpoint=Endpoint(one.endpoint.address, 9)) for one in SERVERS)
     control = Control(saved=Saved(servers=learnt))
-    control.lookups.ask(2.0, TARGET, CONTACT + 5)
+    control.lookups.start(2.0, TARGET, CONTACT + 5)
     tried = set[Endpoint | None]()
     for second in range(2, 200):
         control.run(second, second + 1)
@@ -289,146 +282,56 @@ def test_a_configured_server_does_not_take_the_address_of_one_that_replaced_it()
     assert [one.info for one in servers] == [replaced, *SERVERS[1:]]
 
 
-# -------------------------------------------------------------------------------- who notifies us
+# ------------------------------------------------------------------------------ several endpoints
+
+IPV4, IPV6 = ip_address("192.0.2.11"), ip_address("2001:db8::b")
+SIX = Endpoint.parse("[2001:db8::1]:51822")
+DUAL = replace(SERVERS[0], other_endpoints=(SIX,))
 
 
-def refreshed(control: Control, now: float, until: float) -> list[tuple[float, str, str]]:
-    """Return when which peers were looked up again, where; each request is answered at once."""
-    found = []
-    while (at := control.deadline()) <= until:
-        now = max(now, at)
-        control.timer(now)
-        for name, message in control.requests(None):
-            prefix = message.records[0].eid.prefix
-            if prefix == IDENTITY.control_prefix:
-                control.receive(now, name, MapReply(message.nonce, tuple(map(row, SERVERS))))
-                continue
-            found.append((now, name, str(prefix)))
-            answer = control.receive(now, name, MapReply(message.nonce, (record(str(prefix)),)))
-            assert answer is not None
-            control.lookups.subscribe(now, control.server(name), answer.reading.mappings[0])
-    return found
+def tunnel_endpoint(control: Control) -> Endpoint | None:
+    return control.servers.peers()[Interface.CONTROL, DUAL.control_key].endpoint
 
 
-def use(control: Control, now: float, name: str | None, mappings: Iterable[Mapping]) -> None:
-    server = None if name is None else control.server(name)
-    for one in mappings:
-        control.lookups.subscribe(now, server, one)
-
-
-def of_low(prefix: str = str(TARGET)) -> Mapping:
-    return Mapping(LOW_KEY, (), {net(prefix): 5}, 3600.0, 0.0)
-
-
-def test_a_second_server_is_asked_later_so_that_any_may_die() -> None:
+def test_an_endpoint_of_a_family_that_the_host_lacks_is_learned_for_later() -> None:
     control = Control()
-    control.measured(0.001)
-    use(control, 1.0, "ms1", [of_low()])
-    ((at, name, prefix),) = refreshed(control, 1.0, 1000.0)
-    assert name in {"ms2", "ms3"}
-    assert prefix == str(TARGET)
-    assert at == pytest.approx(2.25)
-    assert control.lookups.notified_by(2) == 1
+    control.move(0.0, (IPV4,))
+    control.receive(1.0, "ms1", MapNotify(5, (row(DUAL),)))
+    assert tunnel_endpoint(control) == DUAL.endpoint
+    restarted = Control(saved=control.saved)
+    restarted.move(0.0, (IPV6,))
+    assert tunnel_endpoint(restarted) == SIX
+    assert [probe.destination for probe in restarted.probes()] == [SIX]
 
 
-def test_a_lost_server_costs_one_lookup_for_what_only_it_told_us() -> None:
-    control = Control()
-    control.measured(0.001)
-    use(control, 1.0, "ms1", [of_low()])
-    refreshed(control, 1.0, 10.0)
-    control.servers.changed(10.0, control.server("ms1"))
-    ((at, _, _),) = refreshed(control, 10.0, 1000.0)
-    assert 10.0 < at < 30.0
+@pytest.mark.parametrize("is_first_dead", [False, True])
+def test_a_tunnel_leaves_an_endpoint_only_if_it_does_not_answer(is_first_dead: bool) -> None:
+    control = Control(identity=replace(IDENTITY, servers=(DUAL,)))
+    control.move(0.0, (IPV4, IPV6))
+    four, six = control.probes()
+    control.answer(0.01, six)
+    if not is_first_dead:
+        control.answer(0.1, four)
+    control.run(0.1, 0.5)
+    assert tunnel_endpoint(control) == (SIX if is_first_dead else DUAL.endpoint)
 
 
-def test_a_restarted_server_has_lost_who_asked_it() -> None:
-    control = Control()
-    control.measured(0.001)
-    control.receive(0.5, "ms1", MapNotify(7, (), xtr=mark(4, 4, FIRST).xtr()))
-    use(control, 1.0, "ms1", [of_low()])
-    refreshed(control, 1.0, 10.0)
-    control.receive(10.0, "ms1", MapNotify(8, (), xtr=mark(4, 4, SECOND).xtr()))
-    assert control.counters["server_restarted"] == 1
-    control.sent()
-    assert len(refreshed(control, 10.0, 40.0)) == 1
+def test_the_endpoints_of_a_silent_server_are_probed_again() -> None:
+    control = Control(identity=replace(IDENTITY, servers=(DUAL,)))
+    control.move(0.0, (IPV4, IPV6))
+    for probe in control.probes():
+        control.answer(0.01, probe)
+    control.run(0.01, 60.0)  # The lookup of the list of servers gets no answer.
+    assert tunnel_endpoint(control) == DUAL.endpoint, "nothing shows that the other one is better"
+    control.answer(60.0, next(probe for probe in control.probes() if probe.destination == SIX))
+    control.run(60.0, 60.5)
+    assert tunnel_endpoint(control) == SIX
 
 
-def test_a_mapping_is_looked_up_again_when_its_time_is_over() -> None:
-    control = Control()
-    control.measured(0.001)
-    use(control, 1.0, "ms1", [of_low()])
-    times = [at for at, _, _ in refreshed(control, 1.0, 3700.0)]
-    assert len(times) == 3
-    assert times[1] == pytest.approx(3600.0, abs=5)
-
-
-def test_who_is_not_used_any_more_is_not_looked_up() -> None:
-    control = Control()
-    control.measured(0.001)
-    use(control, 1.0, "ms1", [of_low()])
-    control.lookups.unsubscribe(LOW_KEY)
-    assert refreshed(control, 1.0, 100.0) == []
-
-
-def test_what_no_server_confirms_ends() -> None:
-    control = Control()
-    unconfirmed = replace(of_low(), expires=500.0, confirmed=None)
-    use(control, 1.0, None, [unconfirmed])
-    use(control, 300.0, None, [replace(unconfirmed, expires=900.0)])  # the time is not prolonged
-    ended = [(at, one) for at, one in control.run(1.0, 2000.0) if one.expired]
-    ((at, lookup),) = ended
-    assert at == pytest.approx(500.0, abs=1)
-    assert lookup.expired == LOW_KEY
-
-
-def test_each_prefix_of_a_peer_has_its_turn() -> None:
-    """Answers about one that it lost while we were away say nothing of the peer."""
-    control, asked = quiet(), set()
-    control.measured(0.001)
-    both = {net("10.66.2.1/32"): 0, net("10.66.3.1/32"): 0}
-    use(control, 1.0, None, [replace(of_low(), prefixes=both, confirmed=None)])
-    while (at := control.deadline()) < 100.0:
-        control.timer(at)
-        for name, message in control.requests(None):
-            eid = message.records[0].eid
-            asked.add(eid.prefix)
-            control.receive(at, name, MapReply(message.nonce, (Record(eid, authoritative=True),)))
-    assert asked == both.keys()
-
-
-def cost(count: int) -> int:
-    """Return the function calls that the loss of two of three servers takes with so many peers."""
-    control = quiet()
-    control.measured(0.001)
-    for one in map(mapping, range(count)):
-        use(control, 1.0, "ms1", [one])
-        use(control, 1.0, "ms2", [one])
-    profile = cProfile.Profile()
-    profile.enable()
-    for name in ("ms1", "ms2"):
-        control.server(name).unresponsive = True
-        control.servers.changed(2.0, control.server(name))
-    of = {next(iter(one.prefixes)): one for one in map(mapping, range(count))}
-    asked = list[Mapping]()
-    control.lookups._begin = lambda _, prefix, *__: asked.append(of[prefix])  # type: ignore[method-assign]
-    for tick in range(250 + count // 10):
-        now, before = 2.0 + tick / 10, len(asked)
-        control.timer(now)
-        use(control, now, "ms3", asked[before:])
-    profile.disable()
-    assert len(asked) == count
-    return sum(one.callcount for one in profile.getstats())
-
-
-def test_the_loss_of_two_servers_takes_time_in_proportion_to_the_peers() -> None:
-    assert cost(3_000) < 15 * cost(300)  # 100 times with a step for each pair of peers
-
-
-def test_the_list_is_a_mapping_like_others() -> None:
-    control = Control()
-    control.lookups.unsubscribe(SERVER_LIST)
-    control.run(0.0, 100.0)
-    assert control.requests(IDENTITY.control_prefix) == []
+def test_the_control_port_applies_to_all_endpoints() -> None:
+    control = Control(identity=replace(IDENTITY, servers=(DUAL,), control_port=443))
+    control.move(0.0, (IPV4, IPV6))
+    assert [probe.destination.port for probe in control.probes()] == [443, 443]
 
 
 def test_a_handshake_of_a_former_run_shows_no_server() -> None:

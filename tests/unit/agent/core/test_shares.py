@@ -1,205 +1,241 @@
-"""A peer with a program of its own costs an agent no more than its share."""
+"""A hostile peer that runs its own program can make an agent do only a limited share of work."""
 
 import cProfile
 import itertools
 import pstats
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from ipaddress import ip_address, ip_network
 
 import pytest
 
-from support.core_control import Control, locator, record
-from support.core_net import EPOCH, LOG, SERVER, Host, Net, ip_packet, key_of
-from wgmap.addresses import Endpoint
+from support.sim.agents.application import NUMBER_BYTES, ONE_WAY, ip_packet
+from support.sim.agents.host import DATA_PORT
+from support.sim.agents.keys import key_of
+from support.sim.agents.lab import Lab
+from support.sim.agents.network import ALWAYS, Captured, Fault
+from wgmap.addresses import Endpoint, relay_address
 from wgmap.lisp import codec
-from wgmap.lisp.messages import Eid, MapNotify
-from wgmap_agent.core.flows import HELLO
-from wgmap_agent.core.lookups import CONTACT, DOUBT
-from wgmap_agent.core.sealing import Seal, Secrets, Type
+from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, Locator, MapNotify, MapRequest, Record
+from wgmap_agent.core.early_crypto import PROBE_NUMBER, MessageType, Seal, Secrets
+from wgmap_agent.core.flows import WINDOW
 from wgmap_agent.core.types import Mapping
 
+# The two purposes of a lookup that notifies its destination, as flags of the nonce.
+CONTACT = NOTIFIES | BEGINS
+REVALIDATE = NOTIFIES
 
-class Scene:
-    """A victim, an honest peer, and a hostile one that has had a tunnel to the victim."""
+
+class Attack:
+    """A victim, an honest peer, and a hostile peer that has had a tunnel to the victim."""
 
     def __init__(self) -> None:
-        self.net = Net(0.001)
-        self.victim = Host(self.net, 1)
-        self.honest = Host(self.net, 2)
-        self.hostile = Host(self.net, 3, prefixes=("10.66.30.0/24",))
-        self.net.run(2)
-        self.hostile.send(self.victim.eid)
-        self.net.run(3)
-        self.hostile.up = False  # its agent makes way for the test
-        self.ids = itertools.count(int(1000 * (EPOCH + 60)) << 16)
+        self.lab = Lab(delay=0.001, servers=1)
+        self.victim, self.honest = self.lab.hosts
+        self.hostile = self.lab.add_host(3, subnets=["10.66.30.0/24"])
+        self.lab.start()
+        self.hostile.app.ping(self.victim.eid)
+        self.lab.run(3)
+        self.hostile.power_off()  # From now on the test sends in its place.
+        self._ids = itertools.count(self.lab.lookup_nonce(0) + (60_000 << 16))  # a minute ahead
 
-    def seal(self, contact: int) -> Seal:
-        secrets = Secrets(self.hostile.secret)
-        return secrets.seals(contact, self.victim.secret.public, asked=True)[0]
+    def new_nonce(self, purpose: int) -> int:
+        return purpose | next(self._ids)
+
+    def seal_for(self, contact: int) -> Seal:
+        """Return the hostile peer's key for its messages in a contact."""
+        secrets = Secrets(self.hostile.data_secret)
+        return secrets.seals(contact, self.victim.data_key, asked=True)[0]
 
     def send(self, message: bytes) -> None:
-        self.victim.early(self.hostile.endpoint, message)
+        self.victim.call(self.victim.agent.on_peer_message, self.hostile.endpoint, message)
 
-    def greet(self, why: int) -> Seal:
-        """Begin a contact without a map server."""
-        seal = self.seal(why << 62 | next(self.ids))
-        self.send(seal.seal(Type.PACKET, HELLO, b""))
+    def greet(self, purpose: int) -> Seal:
+        """Start a contact without a map server."""
+        seal = self.seal_for(self.new_nonce(purpose))
+        self.send(seal.seal(MessageType.PACKET, PROBE_NUMBER, b""))
         return seal
 
     def notify(self, nonce: int) -> None:
         """Deliver the notification that a lookup by the hostile peer causes."""
-        records = self.net.server.log.of(self.hostile.control)
-        self.victim.event("datagram", SERVER, codec.encode(MapNotify(nonce, records)))
+        records = self.lab.log.records_of(self.hostile.control_address)
+        server = self.lab.servers[0].info.control_address
+        self.victim.call(
+            self.victim.agent.on_server_message, server, codec.encode(MapNotify(nonce, records))
+        )
 
-    def count(self, name: str) -> int:
-        return self.victim.agent.status(self.net.now).counters.get(name, 0)
+    def packet(self, number: int) -> bytes:
+        """Return an IP packet from the hostile peer to the victim's application."""
+        return ip_packet(self.hostile.eid, self.victim.eid, ONE_WAY + number.to_bytes(NUMBER_BYTES))
 
-    def assert_honest_contact_is_early(self) -> None:
-        self.honest.send(self.victim.eid, number=7)
-        self.net.run(0.005)  # two round trips, and less than any handshake or repeat takes
-        assert 7 in self.honest.answered
+    def has_arrived(self, number: int) -> bool:
+        self.lab.run(0)
+        return number in self.victim.app.received
+
+    def count_early_messages(self, sent: list[Captured], kind: str = "early") -> int:
+        """Count the victim's messages to the hostile peer in a capture."""
+        return sum(
+            datagram.kind.startswith(kind) and datagram.destination == self.hostile.endpoint
+            for _, _, datagram in sent
+        )
+
+    def assert_honest_peer_is_served_early(self) -> None:
+        # This is two round trips, and less than any handshake or retry takes.
+        assert self.lab.time_ping(self.honest, self.victim) <= 0.005
 
 
-@pytest.mark.parametrize("by_server", [False, True])
-def test_contacts_of_a_peer_cause_few_device_changes(by_server: bool) -> None:
-    scene = Scene()
+@pytest.mark.parametrize("through_server", [False, True])
+def test_contacts_of_a_peer_cause_few_device_changes(through_server: bool) -> None:
+    attack = Attack()
 
-    def doubt() -> None:
-        if by_server:
-            scene.notify(DOUBT << 62 | next(scene.ids))
+    def revalidate() -> None:
+        if through_server:
+            attack.notify(attack.new_nonce(REVALIDATE))
         else:
-            scene.greet(DOUBT)
+            attack.greet(REVALIDATE)
 
     for _ in range(200):
-        doubt()
-    woken = scene.count("tunnel_event_doubt")
-    assert 20 < woken < 50
-    scene.assert_honest_contact_is_early()
-    scene.net.run(0.5)
-    doubt()
-    assert scene.count("tunnel_event_doubt") == woken + 1, "its share comes back"
+        revalidate()
+    handled = attack.victim.counter("tunnel_event_doubt")
+    assert 20 < handled < 50
+    attack.assert_honest_peer_is_served_early()
+    attack.lab.run(0.5)
+    revalidate()
+    assert attack.victim.counter("tunnel_event_doubt") == handled + 1, "the share is refilled"
 
 
-def test_contacts_of_a_peer_do_not_pile_up() -> None:
-    scene = Scene()
+def test_a_peer_can_start_only_a_limited_number_of_contacts() -> None:
+    """The victim keeps the keys of each contact that it accepts, and acknowledges its greeting."""
+    attack = Attack()
+    sent = attack.lab.network.capture()
     for _ in range(1200):
-        scene.greet(CONTACT)
-    assert 400 < len(scene.victim.agent._flows._contacts) < 900
+        attack.greet(CONTACT)
+    assert 400 < attack.count_early_messages(sent, "early.ack") < 900
 
 
-def test_new_contacts_do_not_have_a_queue_sent_again_and_again() -> None:
-    scene = Scene()
-    scene.greet(CONTACT)
-    sent = list[bytes]()
-    scene.hostile.up = True
-    scene.hostile.early = lambda _, data: sent.append(data)  # type: ignore[method-assign, assignment]
-    scene.hostile.wireguard = scene.hostile.event = lambda *_: None  # type: ignore[method-assign, assignment]
-    for number in range(1000):
-        scene.victim.send(scene.hostile.eid, LOG, number)
+def test_new_contacts_do_not_make_the_victim_resend_its_queue_without_limit() -> None:
+    attack = Attack()
+    attack.greet(CONTACT)
+    sent = attack.lab.network.capture()
+    attack.victim.app.send_every(0.0, attack.hostile.eid, 1000)
+    attack.lab.run(0)
     for _ in range(100):
-        scene.notify(CONTACT << 62 | next(scene.ids))
-        scene.net.run(0.1)
-    assert 1000 < len(sent) < 40_000  # half of these are the victim's own retries
+        attack.notify(attack.new_nonce(CONTACT))
+        attack.lab.run(0.1)
+    assert WINDOW < attack.count_early_messages(sent) < 1000
 
 
 def test_authentic_messages_count_against_the_share_and_forged_ones_do_not() -> None:
-    scene = Scene()
-    seal = scene.greet(CONTACT)
-    packet = ip_packet(scene.hostile.eid, scene.victim.eid, LOG)
-    early = partial(scene.victim.agent.early, scene.net.now, scene.hostile.endpoint)
-    forged = seal.seal(Type.PACKET, 1, packet)[:-1] + b"forged"
+    attack = Attack()
+    seal = attack.greet(CONTACT)
+    agent = attack.victim.agent
+    now = attack.lab.now
+    source = attack.hostile.endpoint
+    forged = seal.seal(MessageType.PACKET, 1, attack.packet(7777))[:-1] + b"forged"
     for _ in range(9000):
-        early(forged)
-    scene.send(seal.seal(Type.PACKET, 1, packet))
-    assert packet in scene.victim.got
-    greeting = seal.seal(Type.PACKET, HELLO, b"")
+        agent.on_peer_message(now, source, forged)
+    attack.send(seal.seal(MessageType.PACKET, 1, attack.packet(7777)))
+    assert attack.has_arrived(7777)
+    greeting = seal.seal(MessageType.PACKET, PROBE_NUMBER, b"")
     for _ in range(9000):
-        early(greeting)
-    assert 4000 < len(scene.victim.agent.replies(scene.net.now).early) < 8000
+        agent.on_peer_message(now, source, greeting)
+    assert 4000 < len(agent.take_replies(now).early) < 8000
 
 
 @pytest.mark.parametrize("address", ["192.0.2.13", "2001:db8::{:x}"])
 def test_unknown_contacts_of_one_sender_leave_room_for_others(address: str) -> None:
-    scene = Scene()
+    attack = Attack()
+    lab = attack.lab
+    victim = attack.victim
     for number in range(300):
         source = Endpoint(ip_address(address.format(number)), 1000 + number)
-        scene.victim.early(source, scene.seal(number).seal(Type.PACKET, 1, b""))
-    late = list[tuple[str, tuple[object, ...]]]()
-    event = scene.victim.event
-
-    def delay_notifications(name: str, *values: object) -> None:
-        if name == "datagram":
-            late.append((name, values))
-        else:
-            event(name, *values)
-
-    scene.victim.event = delay_notifications  # type: ignore[method-assign]
-    scene.victim.got.clear()
-    for number in range(100):
-        scene.honest.send(scene.victim.eid, LOG, number)
-    scene.net.run(0.004)
-    assert scene.victim.got == []
-    for name, values in late:
-        event(name, *values)
-    assert len(scene.victim.got) == 100
+        victim.call(
+            victim.agent.on_peer_message,
+            source,
+            attack.seal_for(number).seal(MessageType.PACKET, 1, b""),
+        )
+    lab.network.faults.append(Fault("ctl.data.push", delay_s=0.003))
+    packets = attack.honest.app.send_every(0.0, victim.eid, WINDOW)
+    lab.run(0.004)
+    assert victim.app.delivery(packets).lost == WINDOW, "they wait for the notification"
+    lab.run(0.002)
+    assert victim.app.delivery(packets).lost == 0
 
 
 def test_a_contact_with_the_same_id_displaces_no_other() -> None:
-    scene = Scene()
-    scene.honest.wireguard = lambda *_: None  # type: ignore[method-assign]  # all goes early
-    scene.assert_honest_contact_is_early()
-    [nonce] = scene.honest.agent._flows._contacts
-    scene.notify(nonce)
-    packet = ip_packet(scene.hostile.eid, scene.victim.eid, LOG)
-    scene.send(scene.seal(nonce).seal(Type.PACKET, 1, packet))
-    assert packet in scene.victim.got
-    scene.honest.send(scene.victim.eid, number=8)
-    scene.net.run(0.005)
-    assert 8 in scene.honest.answered
+    attack = Attack()
+    attack.lab.network.faults.append(Fault("data", count=ALWAYS))  # All packets travel early.
+    sent = attack.lab.network.capture()
+    attack.assert_honest_peer_is_served_early()
+    request = next(datagram for _, _, datagram in sent if datagram.kind == "ctl.data.request")
+    decoded = codec.decode(request.content.payload.content)
+    assert isinstance(decoded, MapRequest)
+    nonce = decoded.nonce
+    attack.notify(nonce)
+    attack.send(attack.seal_for(nonce).seal(MessageType.PACKET, 1, attack.packet(7777)))
+    assert attack.has_arrived(7777)
+    attack.assert_honest_peer_is_served_early()
 
 
-def calls(function: Callable[[], object]) -> int:
-    """Count function calls: a measure of work that does not depend on the machine."""
+def count_calls(function: Callable[[], object]) -> int:
+    """Count function calls, which measures work independently of the machine."""
     profile = cProfile.Profile()
     profile.runcall(function)
     return pstats.Stats(profile).total_calls  # type: ignore[attr-defined, no-any-return]
 
 
-def test_a_notification_costs_the_same_however_many_tunnels_there_are() -> None:
-    scene = Scene()
-    agent = scene.victim.agent
-    now = scene.net.now
-    first = scene.net.server.log.of(scene.hostile.control)[0]
-    prefixes = [ip_network(f"10.66.30.{4 * number}/30") for number in range(64)]
-    records = tuple(replace(first, eid=Eid(prefix)) for prefix in prefixes)
+def cost_of_notification(other_peers: int) -> int:
+    """Return the calls that a notification with 64 prefixes takes in an agent with other peers."""
+    attack = Attack()
+    lab = attack.lab
+    victim = attack.victim
+    lab.checks_invariants = False
+    known = []
+    for number in range(other_peers):
+        prefix = ip_network(ip_address("10.66.100.0") + number)
+        endpoint = Endpoint(ip_address("198.18.0.1") + number, DATA_PORT)
+        key = key_of(200 + number).public
+        known.append(Mapping(key, (endpoint,), {prefix: 1}, lab.world.wall_time + 60, None))
+    victim.saved = replace(victim.saved, peers=(*victim.saved.peers, *known))
+    victim.start()
+    assert len(victim.status().peers) == 1 + other_peers
+    record = lab.log.records_of(attack.hostile.control_address)[0]
+    prefixes = ip_network("10.66.30.0/24").subnets(new_prefix=30)
+    records = tuple(replace(record, eid=Eid(prefix)) for prefix in prefixes)
 
     def notify() -> None:
-        notification = MapNotify(DOUBT << 62 | next(scene.ids), records)
-        agent.datagram(now, SERVER, codec.encode(notification))
+        message = codec.encode(MapNotify(attack.new_nonce(REVALIDATE), records))
+        victim.agent.on_server_message(lab.now, lab.servers[0].info.control_address, message)
 
-    notify()
-    alone = calls(notify)
-    for number in range(500):
-        host = ip_network((int(ip_address("10.66.100.0")) + number, 32))
-        mapping = Mapping(key_of(200 + number).public, (), {host: 1}, now + 60, now)
-        assert agent._tunnels.take(now, mapping, new=True)
-        agent._common.saved.peers += (mapping,)
-    assert calls(notify) < 1.1 * alone
+    notify()  # The first one fills caches.
+    return count_calls(notify)
+
+
+def test_a_notification_costs_the_same_however_many_tunnels_there_are() -> None:
+    assert cost_of_notification(other_peers=500) < 1.1 * cost_of_notification(other_peers=0)
 
 
 @pytest.mark.parametrize(("port", "is_used"), [(51820, True), (51999, True), (53, False)])
 def test_a_private_address_is_not_used_with_the_port_of_a_service(port: int, is_used: bool) -> None:
-    control = Control()
-    common = control.records._common
-    outside = ip_address("198.51.100.7")
+    """A peer behind the victim's NAT names a private address, and its relay names the port."""
+    lab = Lab(delay=0.001, agents=0, servers=1)
+    victim = lab.add_host(1, nat="change")
+    hostile = lab.add_host(2)
+    lab.start()
+    hostile.power_off()
+    [server] = lab.servers
+    public = lab.network.gateways[victim.address].address
     private = ip_address("192.168.1.1")
-    common.outside = Endpoint(outside, 40000)
-    common.underlay = (ip_address("192.168.1.2"),)
-    relay = ip_address("fd00:1::7")
-    common.relays.add(relay.packed[:8])
-    direct = replace(locator(), address=outside, private_address=private)
-    relayed = replace(locator(), address=relay, port=port, priority=254)
-    [mapping] = control.records.read(1.0, [record("10.66.2.1/32", direct, relayed)]).mappings
-    assert (Endpoint(private, port) in mapping.endpoints) == is_used
+    relay = relay_address(server.info.control_key, hostile.control_address)
+    locators = (
+        Locator(public, DATA_PORT, hostile.data_key, private_address=private),
+        Locator(relay, port, hostile.data_key, priority=254),
+    )
+    record = Record(Eid(hostile.prefixes[0]), locators, 60, authoritative=True, peer_id=2)
+    notify = MapNotify(lab.lookup_nonce(CONTACT), (record,))
+    sent = lab.network.capture()
+    server.send_lisp(victim.control_address, "push", codec.encode(notify))
+    lab.run(0.002)
+    destinations = {datagram.destination for _, _, datagram in sent}
+    assert Endpoint(public, DATA_PORT) in destinations
+    assert (Endpoint(private, port) in destinations) == is_used

@@ -10,13 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from support.core_control import EPOCH, IDENTITY
-from support.core_net import key_of
+from support.sim.agents.keys import key_of
 from wgmap.addresses import Endpoint
+from wgmap_agent.core.context import Context
 from wgmap_agent.core.records import Withdrawal
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.tunnel import Event, Phase, Tunnel
 from wgmap_agent.core.tunnels import MAX_PREFIXES, Tunnels, is_newer
-from wgmap_agent.core.types import Common, Kind, Mapping
+from wgmap_agent.core.types import Attachment, Kind, Mapping
 
 ONE, OTHER, THIRD = (key_of(number).public for number in (1, 2, 3))
 
@@ -34,16 +35,16 @@ def mapping(key: object, prefixes: dict[str, int], confirmed: float | None = 0.0
 
 def tunnels(**settings: int) -> Tunnels:
     made = Settings(**settings)  # type: ignore[arg-type]
-    return Tunnels(Common(IDENTITY, made, random.Random(1), EPOCH))
+    return Tunnels(Context(made, random.Random(1), EPOCH), IDENTITY, Attachment(), lambda: False)
 
 
-def take(all_: Tunnels, key: object, wins: bool = False, **prefixes: int) -> Tunnel | None:
+def take(table: Tunnels, key: object, overrides: bool = False, **prefixes: int) -> Tunnel | None:
     named = {name.replace("_", ".").replace("x", "/")[1:]: v for name, v in prefixes.items()}
-    return all_.take(0.0, mapping(key, named), new=True, wins=wins)
+    return table.apply_mapping(0.0, mapping(key, named), may_create=True, overrides=overrides)
 
 
-def owner(all_: Tunnels, address: str) -> object:
-    found = all_.of(ipaddress.ip_address(address))
+def owner(table: Tunnels, address: str) -> object:
+    found = table.by_address(ipaddress.ip_address(address))
     return None if found is None else found.mapping.key
 
 
@@ -55,135 +56,162 @@ def test_versions_are_compared_around_the_end(version: int, than: int) -> None:
 
 
 def test_the_longest_prefix_counts() -> None:
-    all_ = tunnels()
-    take(all_, ONE, n10_66_128_0x17=1)
-    take(all_, OTHER, wins=False, n10_66_130_0x24=1)
-    assert owner(all_, "10.66.130.9") == OTHER
-    assert owner(all_, "10.66.131.9") == ONE
-    assert owner(all_, "10.67.0.1") is None
+    table = tunnels()
+    take(table, ONE, n10_66_128_0x17=1)
+    take(table, OTHER, overrides=False, n10_66_130_0x24=1)
+    assert owner(table, "10.66.130.9") == OTHER
+    assert owner(table, "10.66.131.9") == ONE
+    assert owner(table, "10.67.0.1") is None
 
 
 def test_a_newer_version_moves_a_prefix_and_an_older_one_is_disputed() -> None:
-    all_ = tunnels()
-    take(all_, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
-    take(all_, OTHER, n10_66_2_1x32=6)
-    assert (owner(all_, "10.66.2.1"), owner(all_, "10.66.3.1")) == (OTHER, ONE)
-    assert list(all_.conflicting) == [net("10.66.3.1/32")], "a message about ONE was missed"
-    all_.conflicting.clear()
-    take(all_, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
-    assert owner(all_, "10.66.2.1") == OTHER
-    assert list(all_.conflicting) == [net("10.66.2.1/32")]
-    take(all_, ONE, wins=True, n10_66_2_1x32=5)
-    assert owner(all_, "10.66.2.1") == ONE
-    assert len(all_.all()) == 1  # the other one has nothing left
+    table = tunnels()
+    take(table, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
+    take(table, OTHER, n10_66_2_1x32=6)
+    assert (owner(table, "10.66.2.1"), owner(table, "10.66.3.1")) == (OTHER, ONE)
+    assert list(table.disputed_prefixes) == [net("10.66.3.1/32")], "a message about ONE was missed"
+    table.disputed_prefixes.clear()
+    take(table, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
+    assert owner(table, "10.66.2.1") == OTHER
+    assert list(table.disputed_prefixes) == [net("10.66.2.1/32")]
+    take(table, ONE, overrides=True, n10_66_2_1x32=5)
+    assert owner(table, "10.66.2.1") == ONE
+    assert len(table.all()) == 1  # the other one has nothing left
 
 
 def test_a_peer_that_switches_its_key_keeps_its_tunnel() -> None:
-    all_ = tunnels()
-    first = take(all_, ONE, n10_66_2_1x32=1, n10_66_3_1x32=1)
+    table = tunnels()
+    first = take(table, ONE, n10_66_2_1x32=1, n10_66_3_1x32=1)
     switched = replace(mapping(ONE, {"10.66.4.1/32": 1}), key=OTHER)
-    assert all_.take(0.0, switched, new=True) is first
-    assert take(all_, THIRD, n10_66_4_1x32=3) is not first  # it is another peer's
+    assert table.apply_mapping(0.0, switched, may_create=True) is first
+    assert take(table, THIRD, n10_66_4_1x32=3) is not first  # it is another peer's
 
 
 @pytest.mark.parametrize("is_switching", [False, True])
 def test_a_peer_does_not_get_the_key_of_another_tunnel(is_switching: bool) -> None:
-    all_ = tunnels()
-    first = take(all_, ONE, n10_66_2_1x32=1)
+    table = tunnels()
+    first = take(table, ONE, n10_66_2_1x32=1)
     assert first is not None
-    all_.on(Event.SESSION, 0.0, first)
+    table.on(Event.SESSION, 0.0, first)
     if is_switching:
-        all_.take(0.0, replace(mapping(ONE, {"10.66.2.1/32": 2}), key=THIRD), new=True)
+        table.apply_mapping(
+            0.0, replace(mapping(ONE, {"10.66.2.1/32": 2}), key=THIRD), may_create=True
+        )
     thief = replace(mapping(OTHER, {"10.66.3.1/32": 1}), key=ONE)
-    assert all_.take(0.0, thief, new=True, wins=True) is None
-    assert (all_.all(), first.key, first.phase) == ((first,), ONE, Phase.UP)
-    assert bool(all_.conflicting) != is_switching, "its peer may have another key by now"
+    assert table.apply_mapping(0.0, thief, may_create=True, overrides=True) is None
+    phase = Phase.PENDING if is_switching else Phase.UP
+    assert (table.all(), first.key, first.phase) == ((first,), ONE, phase)
+    assert bool(table.disputed_prefixes) != is_switching, "its peer may have another key by now"
 
 
 def test_a_peer_that_registers_the_endpoint_of_another_does_not_take_it_along() -> None:
-    all_ = tunnels()
-    first = take(all_, ONE, n10_66_2_1x32=1)
+    table = tunnels()
+    first = take(table, ONE, n10_66_2_1x32=1)
     assert first is not None
     endpoints = first.mapping.endpoints
     thief = replace(mapping(OTHER, {"10.66.3.1/32": 1}), endpoints=endpoints)
-    second = all_.take(0.0, thief, new=True)
+    second = table.apply_mapping(0.0, thief, may_create=True)
     assert second is not None
-    assert all_.at(endpoints[0]) == (first, second)
-    all_.on(Event.WITHDRAWN, 0.0, second)
-    assert all_.at(endpoints[0]) == (first,)
+    assert table.by_endpoint(endpoints[0]) == (first, second)
+    table.on(Event.WITHDRAWN, 0.0, second)
+    assert table.by_endpoint(endpoints[0]) == (first,)
 
 
 def test_a_tunnel_that_was_found_on_the_device_learns_its_peer_id() -> None:
-    all_ = tunnels()
+    table = tunnels()
     found = replace(mapping(ONE, {"10.66.2.1/32": 0}, None), peer_id=0)
-    tunnel = all_.take(0.0, found, new=True)
+    tunnel = table.apply_mapping(0.0, found, may_create=True)
     assert tunnel is not None
-    assert take(all_, ONE, n10_66_2_1x32=1) is all_.of_peer(1) is tunnel
+    assert take(table, ONE, n10_66_2_1x32=1) is table.by_peer_id(1) is tunnel
 
 
 def test_an_answer_about_another_peer_takes_the_prefix_and_has_the_next_one_checked() -> None:
-    all_ = tunnels()
-    take(all_, ONE, n10_66_2_0x24=1, n10_66_3_1x32=1)
-    all_.answered(0.0, net("10.66.2.0/24"), [mapping(ONE, {"10.66.2.0/24": 1})])
-    assert owner(all_, "10.66.2.9") == ONE
-    all_.answered(0.0, net("10.66.2.0/24"), [mapping(OTHER, {"10.66.2.0/32": 1})])
-    assert owner(all_, "10.66.2.9") is None
-    assert list(all_.conflicting) == [net("10.66.3.1/32")]
+    table = tunnels()
+    take(table, ONE, n10_66_2_0x24=1, n10_66_3_1x32=1)
+    table.on_authoritative_answer(0.0, net("10.66.2.0/24"), [mapping(ONE, {"10.66.2.0/24": 1})])
+    assert owner(table, "10.66.2.9") == ONE
+    table.on_authoritative_answer(0.0, net("10.66.2.0/24"), [mapping(OTHER, {"10.66.2.0/32": 1})])
+    assert owner(table, "10.66.2.9") is None
+    assert list(table.disputed_prefixes) == [net("10.66.3.1/32")]
 
 
 def test_what_lies_inside_is_disputed_and_a_refresh_takes_it() -> None:
-    all_ = tunnels()
-    take(all_, ONE, n10_66_2_1x32=1)
-    take(all_, OTHER, n10_66_2_0x24=1)
-    assert list(all_.conflicting) == [net("10.66.2.1/32")]
-    take(all_, OTHER, wins=True, n10_66_2_0x24=1)
-    assert owner(all_, "10.66.2.1") == OTHER
+    table = tunnels()
+    take(table, ONE, n10_66_2_1x32=1)
+    take(table, OTHER, n10_66_2_0x24=1)
+    assert list(table.disputed_prefixes) == [net("10.66.2.1/32")]
+    take(table, OTHER, overrides=True, n10_66_2_0x24=1)
+    assert owner(table, "10.66.2.1") == OTHER
 
 
 def test_a_message_with_an_older_version_changes_nothing_and_is_checked_by_a_refresh() -> None:
     """It is late, or its peer has made the version wrap around."""
-    all_ = tunnels()
-    take(all_, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
-    take(all_, ONE, n10_66_2_1x32=4)
-    assert (owner(all_, "10.66.3.1"), list(all_.conflicting)) == (ONE, [net("10.66.2.1/32")])
-    all_.conflicting.clear()
-    all_.withdraw(0.0, Withdrawal(1, {net("10.66.2.1/32"): 4}))
-    assert (owner(all_, "10.66.3.1"), list(all_.conflicting)) == (ONE, [net("10.66.2.1/32")])
-    all_.withdraw(0.0, Withdrawal(1, {net("10.66.2.1/32"): 5}))
-    assert all_.all() == ()
+    table = tunnels()
+    take(table, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
+    take(table, ONE, n10_66_2_1x32=4)
+    assert (owner(table, "10.66.3.1"), list(table.disputed_prefixes)) == (
+        ONE,
+        [net("10.66.2.1/32")],
+    )
+    table.disputed_prefixes.clear()
+    table.withdraw(0.0, Withdrawal(1, {net("10.66.2.1/32"): 4}))
+    assert (owner(table, "10.66.3.1"), list(table.disputed_prefixes)) == (
+        ONE,
+        [net("10.66.2.1/32")],
+    )
+    table.withdraw(0.0, Withdrawal(1, {net("10.66.2.1/32"): 5}))
+    assert table.all() == ()
 
 
 def test_prefixes_from_partial_answers_are_limited() -> None:
-    all_ = tunnels()
+    table = tunnels()
     for number in range(2 * MAX_PREFIXES):
         piece = mapping(ONE, {f"10.66.{2 + number // 256}.{number % 256}/32": 1})
-        all_.take(0.0, replace(piece, is_partial=True), new=True)
-    assert len(all_.all()[0].mapping.prefixes) == MAX_PREFIXES
-    assert (owner(all_, "10.66.2.255"), owner(all_, "10.66.3.0")) == (None, ONE)
+        table.apply_mapping(0.0, replace(piece, is_partial=True), may_create=True)
+    assert len(table.all()[0].mapping.prefixes) == MAX_PREFIXES
+    assert (owner(table, "10.66.2.255"), owner(table, "10.66.3.0")) == (None, ONE)
 
 
 def test_limits_are_counted() -> None:
-    all_ = tunnels(max_tunnels=1)
-    one = take(all_, ONE, n10_66_2_1x32=1)
-    assert one is not None
-    all_.on(Event.SESSION, 0.0, one)
-    assert take(all_, OTHER, n10_66_3_1x32=1) is None
-    assert all_._common.counters["tunnel_setup_limit_reached"] == 1
+    table = tunnels(max_tunnels=1)
+    tunnel = take(table, ONE, n10_66_2_1x32=1)
+    assert tunnel is not None
+    table.on(Event.SESSION, 0.0, tunnel)
+    assert take(table, OTHER, n10_66_3_1x32=1) is None
+    assert table._context.counters["tunnel_setup_limit_reached"] == 1
 
 
 def test_the_state_follows_the_tunnels() -> None:
-    all_ = tunnels()
-    one = take(all_, ONE, n10_66_2_1x32=1)
-    assert one is not None
-    peer, route = (Kind.PEER, ("data", ONE)), (Kind.ROUTE, net("10.66.2.1/32"))
-    assert all_.refresh() == {peer} == set(all_.state)
-    assert all_.refresh() == set()
-    all_.on(Event.SESSION, 0.0, one)
-    assert all_.refresh() == {peer, route} == set(all_.state)
-    all_.on(Event.WITHDRAWN, 0.0, one)
-    assert one.phase is Phase.CLOSED
-    assert all_.refresh() == {peer, route}
-    assert all_.state == {}
+    table = tunnels()
+    tunnel = take(table, ONE, n10_66_2_1x32=1)
+    assert tunnel is not None
+    peer, route = (Kind.PEER, ("data", ONE)), (Kind.UP, net("10.66.2.1/32"))
+    assert table.update_state() == {peer} == set(table.state)
+    assert table.update_state() == set()
+    table.on(Event.SESSION, 0.0, tunnel)
+    assert table.update_state() == {peer, route} == set(table.state)
+    table.on(Event.WITHDRAWN, 0.0, tunnel)
+    assert tunnel.phase is Phase.CLOSED
+    assert table.update_state() == {peer, route}
+    assert table.state == {}
+
+
+@pytest.mark.parametrize("event", [Event.SESSION, Event.WITHDRAWN])
+def test_a_wide_prefix_is_not_up_while_it_covers_a_tunnel_that_is_not(event: Event) -> None:
+    table = tunnels()
+    wide = Kind.UP, net("10.66.2.0/24")
+    router = take(table, ONE, n10_66_2_0x24=1)
+    assert router is not None
+    table.on(Event.SESSION, 0.0, router)
+    table.update_state()
+    assert wide in table.state
+    inner = take(table, OTHER, n10_66_2_1x32=1)
+    assert inner is not None
+    assert wide in table.update_state()
+    assert wide not in table.state
+    table.on(event, 0.0, inner)
+    assert wide in table.update_state()
+    assert wide in table.state
 
 
 KEYS = st.sampled_from([ONE, OTHER, THIRD])
@@ -199,49 +227,52 @@ PREFIXES = st.dictionaries(
 def test_a_prefix_has_one_owner_whatever_comes(
     confirmed: float | None, messages: list[tuple[object, dict[str, int], bool, bool]]
 ) -> None:
-    all_ = tunnels()
-    for key, prefixes, wins, is_gone in messages:
+    table = tunnels()
+    for key, prefixes, overrides, is_gone in messages:
         if is_gone:
             gone = mapping(key, prefixes)
-            all_.withdraw(0.0, Withdrawal(gone.peer_id, dict(gone.prefixes)))
+            table.withdraw(0.0, Withdrawal(gone.peer_id, dict(gone.prefixes)))
         else:
-            all_.take(0.0, mapping(key, prefixes, confirmed), new=True, wins=wins)
-        all_.refresh()
-        owned = [prefix for one in all_.all() for prefix in one.mapping.prefixes]
-        assert len(owned) == len(set(owned)) == len(all_._owners)
-        assert all(one.mapping.prefixes for one in all_.all())
-        assert len(all_.state) == len(all_.all())
+            table.apply_mapping(
+                0.0, mapping(key, prefixes, confirmed), may_create=True, overrides=overrides
+            )
+        table.update_state()
+        owned = [prefix for tunnel in table.all() for prefix in tunnel.mapping.prefixes]
+        assert len(owned) == len(set(owned)) == len(table._owners)
+        assert all(tunnel.mapping.prefixes for tunnel in table.all())
+        assert len(table.state) == len(table.all())
 
 
 def test_what_a_refresh_does_not_name_is_gone() -> None:
-    all_ = tunnels()
-    take(all_, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
-    take(all_, ONE, wins=True, n10_66_3_1x32=5)
-    assert owner(all_, "10.66.2.1") is None
-    assert owner(all_, "10.66.3.1") == ONE
+    table = tunnels()
+    take(table, ONE, n10_66_2_1x32=5, n10_66_3_1x32=5)
+    take(table, ONE, overrides=True, n10_66_3_1x32=5)
+    assert owner(table, "10.66.2.1") is None
+    assert owner(table, "10.66.3.1") == ONE
 
 
 @pytest.mark.parametrize("case", ["whole", "partial", "over", "of a former run"])
 def test_what_a_peer_lost_while_we_were_away_is_not_kept(case: str) -> None:
     """Its new owner could never be reached: the tunnel to the former one has its route."""
-    all_, now = tunnels(), 4000.0 if case == "over" else 1.0
+    table, now = tunnels(), 4000.0 if case == "over" else 1.0
     confirmed = None if case == "of a former run" else 0.0
     known = mapping(ONE, {"10.66.2.1/32": 5, "10.66.3.1/32": 5}, confirmed)
-    all_.take(0.0, known, new=True)
-    all_.take(now, mapping(ONE, {"10.66.2.1/32": 5}, None), new=False)
-    assert owner(all_, "10.66.3.1") == ONE, "that server may know less than we do"
-    all_.take(0.0, known, new=False)
+    table.apply_mapping(0.0, known, may_create=True)
+    table.apply_mapping(now, mapping(ONE, {"10.66.2.1/32": 5}, None), may_create=False)
+    assert owner(table, "10.66.3.1") == ONE, "that server may know less than we do"
+    table.apply_mapping(0.0, known, may_create=False)
     answer = replace(mapping(ONE, {"10.66.2.1/32": 5}, now), is_partial=case != "whole")
-    all_.take(now, answer, new=False)
-    assert owner(all_, "10.66.2.1") == ONE
-    assert owner(all_, "10.66.3.1") == (ONE if case == "partial" else None)
+    table.apply_mapping(now, answer, may_create=False)
+    assert owner(table, "10.66.2.1") == ONE
+    assert owner(table, "10.66.3.1") == (ONE if case == "partial" else None)
 
 
 def test_a_new_peer_takes_the_place_of_an_unused_one() -> None:
-    all_ = tunnels(max_tunnels=2)
-    one, other = take(all_, ONE, n10_66_2_1x32=1), take(all_, OTHER, n10_66_3_1x32=1)
-    assert one is not None
+    table = tunnels(max_tunnels=2)
+    tunnel = take(table, ONE, n10_66_2_1x32=1)
+    other = take(table, OTHER, n10_66_3_1x32=1)
+    assert tunnel is not None
     assert other is not None
-    all_.on(Event.SESSION, 0.0, one)
-    assert take(all_, THIRD, n10_66_4_1x32=1) is not None
-    assert (one.phase, other.phase) == (Phase.UP, Phase.CLOSED)
+    table.on(Event.SESSION, 0.0, tunnel)
+    assert take(table, THIRD, n10_66_4_1x32=1) is not None
+    assert (tunnel.phase, other.phase) == (Phase.UP, Phase.CLOSED)

@@ -43,7 +43,7 @@ def test_a_file_needs_only_what_people_decide(path: Path) -> None:
     assert config.agent.state_dir == path.parent
     assert [str(prefix) for prefix in config.agent.prefixes] == ["10.66.0.2/32"]
     assert [server.name for server in config.server] == ["ms1"]
-    assert place(path).control_interface == "wgm-ctl"
+    assert place(path).control_interface == "wgm-agent"
 
 
 def test_map_servers_take_over_no_public_prefix(path: Path) -> None:
@@ -52,7 +52,7 @@ def test_map_servers_take_over_no_public_prefix(path: Path) -> None:
     with pytest.raises(ConfigError, match=r"want 0\.0\.0\.0/0 in tunnels, which is public"):
         load(path)
     with path.open("a") as file:
-        file.write('overlay = ["0.0.0.0/0"]\n[underlay]\nfwmark = 7\n')
+        file.write('overlay = ["0.0.0.0/0"]\n')
     assert load(path).agent.overlay[0].prefixlen == 0
 
 

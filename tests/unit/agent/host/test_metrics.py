@@ -6,6 +6,7 @@ from pathlib import Path
 import wgmap_agent
 from wgmap.daemon.metrics.families import render
 from wgmap.daemon.metrics.histogram import Histogram
+from wgmap_agent.core.problems import Problem
 from wgmap_agent.core.types import PeerStatus, ServerStatus, Status
 from wgmap_agent.host import metrics
 
@@ -39,3 +40,17 @@ def test_the_metrics_are_complete() -> None:
         assert line in page
     assert "server_last_response_seconds{" not in page
     assert not metrics.ready(Status(True, (SERVER,), (), {})).healthy
+
+
+def test_an_unreachable_peer_is_no_fault_of_this_host() -> None:
+    server = ServerStatus("ms1", "fd77::1", 1.5, 3.0, preferred=True)
+    laptop = Problem("laptop cannot be reached", 30.0, "switch it on", peer="laptop")
+    disk = Problem("state is not saved", 30.0, "free disk space")
+    status = Status(True, (server,), (PEER,), {}, (laptop,))
+    assert metrics.ready(status).healthy
+    page = render(metrics.page(status)).decode()
+    assert "wgmap_agent_problems 0.0" in page
+    assert "wgmap_agent_unreachable_peers 1.0" in page
+    page = render(metrics.page(Status(True, (server,), (), {}, (disk,)))).decode()
+    assert "wgmap_agent_problems 1.0" in page
+    assert "wgmap_agent_unreachable_peers 0.0" in page

@@ -1,19 +1,20 @@
 """The agent's service and event loop, without real devices: startup, reload and shutdown."""
 
 import asyncio
+import errno
 import os
 import random
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from io import FileIO
 from ipaddress import ip_network
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import pytest_asyncio
@@ -22,12 +23,12 @@ from support.core_control import EPOCH, IDENTITY
 from support.waiting import eventually
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError, ExitCode, UnavailableError, WgmapError
-from wgmap.net.rtnetlink import IFF_UP
+from wgmap.net.errors import NetworkError
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.context import Context
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
-    Common,
     Effects,
     Interface,
     Kind,
@@ -40,7 +41,7 @@ from wgmap_agent.core.types import (
 from wgmap_agent.host import control_socket, desired, service, store
 from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.control_socket import ControlSocket
-from wgmap_agent.host.kernel import Changed, Kernel, Link
+from wgmap_agent.host.kernel import Changed
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.service import Service
 from wgmap_agent.host.store import make_keys
@@ -93,6 +94,20 @@ async def test_a_clock_behind_the_last_run_is_waited_for_and_status_says_so(
     with pytest.raises(WgmapError, match="has not started yet: the clock is") as caught:
         await ask(waiting, "resolve", eid="10.66.2.1")
     assert caught.value.exit_code is ExitCode.FAILED
+    waiting.stop()
+    await running
+
+
+async def test_an_error_that_prevents_the_start_names_its_call(
+    waiting: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def open_tun(_: str) -> None:
+        os.fsync(1 << 20)
+
+    monkeypatch.setattr(service, "Tun", open_tun)
+    running = asyncio.create_task(waiting.run())
+    [problem] = await eventually(lambda: waiting.problems.all(now()))
+    assert problem.what == "`os.fsync(1 << 20)` in test_service.py: [Errno 9] Bad file descriptor"
     waiting.stop()
     await running
 
@@ -187,13 +202,12 @@ class NoDevices(Loop):
         self._data_ports = {}
         self._counters = Counter()
         self._control = stack.enter_context(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
-        names = desired.names(self._config)
-        self._kernel = stack.enter_context(closing(Kernel(names, self._config.table)))
-        common = Common(IDENTITY, Settings(), random.Random(1), EPOCH)
-        self.agent = Agent(common, own, State())
+        self._kernel = MagicMock(events=(), apply=AsyncMock(), read=AsyncMock(return_value={}))
+        context = Context(Settings(), random.Random(1), EPOCH)
+        self.agent = Agent(context, IDENTITY, own, Saved(), State())
 
     async def apply(self) -> None:
-        self.agent.effects(0.0)
+        self.agent.take_effects(0.0)
 
 
 @pytest.fixture
@@ -231,21 +245,26 @@ async def test_nothing_is_left_of_an_agent_that_ended(waiting: Service) -> None:
     assert asyncio.get_running_loop().get_exception_handler() == handler
 
 
-async def test_an_interface_that_others_made_again_ends_the_agents_sockets(
+def with_empty_host(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a loop scan a host that has no address, no base state and no set elements."""
+    compute_base = AsyncMock(return_value=(desired.Underlay((), {}, 0), State()))
+    monkeypatch.setattr(loop, "_compute_base", compute_base, raising=False)
+    monkeypatch.setattr(loop._kernel.firewall, "read_elements", State)
+    loop._underlay = ()
+    loop._base = State()
+
+
+async def test_an_interface_that_is_gone_ends_the_agents_sockets(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Sockets stay bound to the old interface, even if the new interface has the same name."""
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
         loop = NoDevices(waiting.config, waiting.store, tun)
         await loop.open(stack)
-        monkeypatch.setattr(loop, "_compute_base", lambda: ((), State()), raising=False)
-        loop._underlay = ()
-        loop._base = State()
-        name = waiting.config.control.interface
-        for index, is_lost in ((7, False), (7, False), (8, True)):
-            links = [Link(index, name, IFF_UP, 1420)]
-            monkeypatch.setattr(loop._kernel, "links", partial(list, links))
+        with_empty_host(loop, monkeypatch)
+        results = [State(), NetworkError("wgm-ctl", errno.EBUSY), NetworkError("", errno.ENODEV)]
+        monkeypatch.setattr(loop._kernel, "read", AsyncMock(side_effect=results))
+        for is_lost in (False, False, True):
             await loop._scan()
             assert loop._end.done() is is_lost
         assert loop._end.result() is End.LOST
@@ -261,13 +280,11 @@ async def test_foreign_routes_that_keep_changing_put_off_no_comparison(
         await loop.open(stack)
         read = list[int]()
 
-        def note(second: int) -> State:
+        async def note(second: int) -> State:
             read.append(second)
             return State()
 
-        monkeypatch.setattr(loop, "_compute_base", lambda: ((), State()), raising=False)
-        loop._underlay = ()
-        loop._base = State()
+        with_empty_host(loop, monkeypatch)
         for second in range(25, 200, 25):
             monkeypatch.setattr("wgmap_agent.host.loop.now", partial(float, began + second))
             monkeypatch.setattr(loop._kernel, "read", partial(note, second))
@@ -294,15 +311,16 @@ async def test_an_agent_that_ends_leaves_new_packets_to_the_next_one(waiting: Se
         assert tun.take() == b"second"
 
 
-async def test_a_route_that_waits_for_the_device_is_not_set_once_its_session_is_lost(
+async def test_an_element_that_waits_for_the_device_is_not_set_once_its_session_is_lost(
     waiting: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The route would lead to a device that drops the packets, without the core knowing."""
-    route = RouteEntry(Interface.DATA, None)
+    """Packets would go to a device that drops them, without the core knowing."""
     applied = list[StateChange]()
-    lost, kept = (StateChange(Kind.ROUTE, ip_network(f"10.66.{n}.1"), None, route) for n in (2, 3))
-    removal = lost._replace(old=route, new=None)
-    effects = Effects([StateChange(Kind.PEER, "another peer", None, None)], routes=[lost, kept])
+    lost, kept = (StateChange(Kind.UP, ip_network(f"10.66.{n}.1"), None, True) for n in (2, 3))
+    removal = lost._replace(old=True, new=None)
+    route = StateChange(Kind.ROUTE, kept.name, None, RouteEntry(Interface.DATA, None, 1280))
+    peer = StateChange(Kind.PEER, "another peer", None, None)
+    effects = Effects([peer, route], elements=[lost, kept])
     async with AsyncExitStack() as stack:
         tun: Any = stack.enter_context(NoTun(""))
         loop = NoDevices(waiting.config, waiting.store, tun)
@@ -313,10 +331,11 @@ async def test_a_route_that_waits_for_the_device_is_not_set_once_its_session_is_
 
         loop._servers = ()
         monkeypatch.setattr(loop, "_wireguard", SimpleNamespace(apply=meanwhile), raising=False)
-        monkeypatch.setattr(loop._kernel, "apply", applied.append)
-        monkeypatch.setattr(loop.agent, "effects", lambda _: effects)
+        monkeypatch.setattr(loop._kernel.firewall, "update_elements", applied.extend)
+        monkeypatch.setattr(loop.agent, "take_effects", lambda _: effects)
         await Loop.apply(loop)
     assert applied == [removal, kept]
+    assert list(loop._slow_changes.values()) == [route], "the elements did not wait for it"
 
 
 async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
@@ -338,7 +357,7 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
         wireguard = SimpleNamespace(apply=meanwhile, devices=devices)
         monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)
         monkeypatch.setattr(loop, "flush", lambda: None)
-        monkeypatch.setattr(loop.agent, "effects", lambda _: effects)
+        monkeypatch.setattr(loop.agent, "take_effects", lambda _: effects)
         monkeypatch.setattr(loop.agent, "on_device_dump", lambda _, at, *__: times.update(asked=at))
         await Loop.apply(loop)
     assert times["asked"] < times["decided"]

@@ -2,45 +2,47 @@
 
 import ipaddress
 
-from wgmap.net.rtnetlink import IFF_RUNNING, IFF_UP
+from wgmap.net.routes import Address, Link
 from wgmap_agent.host.desired import MAX_ADDRESSES, Underlay, choose_underlay
-from wgmap_agent.host.kernel import Address, Link
 
 LINKS = {
     link.index: link
     for link in (
-        Link(1, "lo", IFF_UP | IFF_RUNNING, 65536),
-        Link(2, "eth0", IFF_UP | IFF_RUNNING, 1500),
-        Link(3, "eth1", IFF_UP | IFF_RUNNING, 1492),
-        Link(4, "eth2", IFF_UP, 1500),  # without a carrier
+        Link(1, "lo", 65536),
+        Link(2, "eth0", 1500),
+        Link(3, "eth1", 1492),
+        Link(4, "eth2", 1500, has_carrier=False),
     )
 }
-INSIDE = (ipaddress.ip_network("10.66.0.0/16"), ipaddress.ip_network("fd77::/64"))
-TENTATIVE = 0x40
-DEPRECATED = 0x20
+OWN_PREFIXES = (ipaddress.ip_network("10.66.0.0/16"), ipaddress.ip_network("fd77::/64"))
 
 
-def at(text: str, index: int = 2, scope: int = 0, flags: int = 0x80) -> Address:
-    return Address(index, ipaddress.ip_interface(text), scope, flags)
+def at(text: str, index: int = 2, scope: int = 0, *, is_preferred: bool = True) -> Address:
+    return Address(index, ipaddress.ip_interface(text), scope, is_preferred)
 
 
 def chosen(*addresses: Address, used: str = "192.0.2.1") -> Underlay:
-    return choose_underlay(LINKS, addresses, INSIDE, {ipaddress.ip_address(used)})
+    return choose_underlay(LINKS, addresses, OWN_PREFIXES, {ipaddress.ip_address(used)})
 
 
 def test_only_settled_global_addresses_of_the_underlay_count() -> None:
     rejected = (
         at("192.0.2.2/24", scope=253),
-        at("2001:db8::2/64", flags=TENTATIVE),
-        at("2001:db8::3/64", flags=DEPRECATED),
+        at("2001:db8::2/64", is_preferred=False),
+        at("169.254.1.1/16"),
         at("127.0.0.1/8", 1),
-        at("10.66.1.1/32"),
-        at("fd77::9/128"),
+        at("10.66.1.1/24", 3),  # of the network behind this router
+        at("fd77::9/64", 3),
         at("198.51.100.1/24", 9),  # of one of our own interfaces
         at("203.0.113.1/24", 4),
     )
     assert list(map(str, chosen(at("192.0.2.1/24"), *rejected).addresses)) == ["192.0.2.1"]
     assert chosen(*rejected).addresses == ()
+
+
+def test_a_router_with_one_interface_uses_addresses_in_the_network_that_it_routes() -> None:
+    underlay = chosen(at("10.66.1.2/24"), at("fd77::2/64"), at("10.66.2.1/24", 3), used="10.66.1.2")
+    assert list(map(str, underlay.addresses)) == ["10.66.1.2", "fd77::2"]
 
 
 def test_the_address_in_use_comes_first_then_ipv4_then_by_interface() -> None:

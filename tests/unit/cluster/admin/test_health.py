@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from wgmap_cluster.admin.health import ClusterFacts, HealthMonitor, ServerView, summarize
+from wgmap_cluster.log.interface import Cause, Refusal
 from wgmap_cluster.stream.proposer import ServerNote
 
 HEALTHY = ServerNote(90, True, 4, free_bytes=1 << 30, wall_s=5000)
@@ -36,6 +37,8 @@ def cluster(state: str = "follower", **of_ms5: Any) -> ClusterFacts:
         (cluster(wall_s=4000), "the clock of ms5 is 1000 s behind"),
         (cluster(free_bytes=9 << 20), "the disk of ms5 is almost full (9 MiB free)"),
         (cluster(applied=7, authoritative=False), "its data is out of date (entry 7 of 90)"),
+        (cluster(fsync_s=0.2), "all 5 servers answer authoritatively"),
+        (cluster(fsync_s=0.6, authoritative=False), "ms5 has a slow disk (an fsync takes 0.6 s)"),
         (cluster(release="9"), "different versions"),
         (cluster()._replace(restoring=True), "a backup is being restored"),
     ],
@@ -58,3 +61,32 @@ def test_a_problem_ages_until_it_is_solved() -> None:
     assert health.find_problems(cluster(free_bytes=0))[0]["since_s"] > 0
     assert health.find_problems(cluster()) == []
     assert health.find_problems(cluster(free_bytes=0))[0]["since_s"] == 0
+
+
+@pytest.mark.parametrize(
+    ("cause", "what", "fix"),
+    [
+        (Cause.WIPED, "empty or replaced disk", "wgmap server remove ms5"),
+        (Cause.OTHER_CLUSTER, "ms5 belongs to another cluster", "in the cluster that you keep"),
+        (Cause.TOO_OLD, "ms5 is too old", "upgrade wgmap on ms5"),
+    ],
+)
+def test_a_refused_server_is_reported_with_the_cause(cause: Cause, what: str, fix: str) -> None:
+    facts = cluster("unreachable")._replace(refusals={"ms5": Refusal(cause, "ms5")})
+    (problem,) = HealthMonitor(cluster).find_problems(facts)
+    assert what in problem["what"]
+    assert fix in problem["fix"]
+
+
+def test_a_wiped_server_names_its_disk_once_and_before_the_missing_leader() -> None:
+    refusals = dict.fromkeys(("ms2", "ms3"), Refusal(Cause.WIPED, "ms1"))
+    facts = cluster()._replace(leader=None, refusals=refusals)
+    wiped, no_leader = HealthMonitor(cluster).find_problems(facts)
+    assert wiped["what"].startswith("ms1 is refused")
+    assert no_leader["what"].startswith("no leader")
+
+
+def test_a_removed_server_reports_nothing_else() -> None:
+    facts = cluster("unreachable")._replace(leader=None, removed="ms1")
+    (problem,) = HealthMonitor(cluster).find_problems(facts)
+    assert problem["what"].startswith("ms1 was removed")

@@ -385,15 +385,28 @@ def names_like(directory: Path, pattern: str) -> list[str]:
     return [path.name for path in directory.glob(pattern)]
 
 
-async def test_a_backup_needs_a_quorum_and_leaves_the_old_one(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_a_backup_without_a_quorum_replaces_no_file(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "wgmap.backup"
     file.write_text("yesterday's")
     cluster.log.quorum = False
     check_refused(await wgmap(cluster, "backup", str(file)), 1, "no quorum")
     assert file.read_text() == "yesterday's"
     assert names_like(tmp_path, ".wgmap.backup*") == []
+
+
+async def test_a_backup_without_a_quorum_ends_with_3_and_can_be_restored(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    file = tmp_path / "wgmap.backup"
+    cluster.log.quorum = False
+    ended = await wgmap(cluster, "backup", str(file), "--json")
+    assert (ended.code, json.loads(ended.out)["confirmed"]) == (3, False)
+    assert "revocation that has not reached ms1" in ended.err
+    async with serving(tmp_path / "new.sock") as other:
+        restored = await wgmap(other, "restore", str(file))
+        assert restored.code == 0, restored.err
+        assert "had not reached the surviving server" in restored.err
+        assert other.machine.state.peers == cluster.machine.state.peers
 
 
 async def test_keys_are_sealed_and_taken_out_again(tmp_path: Path) -> None:

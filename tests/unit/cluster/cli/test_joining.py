@@ -27,7 +27,8 @@ async def test_an_invitation_has_three_servers_and_its_keys(cluster: Cluster) ->
     assert ended.err == f"wgmap: {note}\n"
     assert (row["state"], row["joined"], row["uses"], row["last"]) == ("open", 0, 100, None)
     servers = {
-        (str(server.endpoint), invitation.control_address(server)) for server in invitation.servers
+        (str(server.endpoints[0]), invitation.control_address(server))
+        for server in invitation.servers
     }
     rows = map(state_machine.server, (1, 2, 3))
     assert {at.packed for _, at in servers} == {row.control_address for row in rows}

@@ -234,6 +234,15 @@ def server(*values: object) -> dict[str, object]:
     return dict(zip(fields, values, strict=True))
 
 
+async def test_status_check_fails_unless_the_cluster_is_healthy(cluster: Cluster) -> None:
+    assert (await wgmap(cluster, "status", "--check")).code == 0
+    cluster.log.lose("ms3")
+    checked = await wgmap(cluster, "status", "--check")
+    assert checked.code == 1
+    assert checked.out.startswith("degraded: ")
+    assert (await wgmap(cluster, "status")).code == 0
+
+
 async def test_status(cluster: Cluster) -> None:
     cluster.log.lose("ms3")
     health = {

@@ -26,6 +26,7 @@ class Server:
         self.counters = Counter[str]()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread:
             service = Network(*rows).service
+            self.follower = service.follower
             self.names = DnsServer(unread, service.follower, self.counters, service.budget)
 
     def ask(self, name: str, kind: str = "A", who: str = "a1") -> tuple[int, list[str]]:
@@ -85,6 +86,13 @@ def test_an_answer_needs_no_tcp_however_many_addresses_there_are() -> None:
     many = enrolled("a2", *(f"fd66::{n:x}/128" for n in range(1, 64)))
     name = ".".join(["x" * 20] * 3)
     assert len(Server(A1, named(name, many)).ask(f"{name}.wgmap", "AAAA")[1]) == MAX_ADDRESSES
+
+
+def test_a_removed_server_resolves_no_names() -> None:
+    server = Server(A1)
+    server.follower.is_removed = True
+    query = dns.message.make_query("a1.wgmap", "A").to_wire()
+    assert server.names.answer(query, control("a1"), 0.0) is None
 
 
 def test_a_peer_asks_so_often_and_others_as_often_as_before() -> None:

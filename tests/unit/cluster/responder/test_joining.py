@@ -10,10 +10,10 @@ from wgmap_agent.config import Identity
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.joining import MAX_IN_FLIGHT, sanitize_host_name
 from wgmap_cluster.state import invitations
-from wgmap_cluster.state.commands import Join
+from wgmap_cluster.state.commands import Join, Reason
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Invitation
-from wgmap_cluster.stream.messages import Propose, ProposeResult
+from wgmap_cluster.stream.messages import Lease, Propose, ProposeResult, Removed
 
 AT = "fd77:676d:6170::abc"
 ROW = Invitation(
@@ -109,3 +109,21 @@ def test_one_invitation_leaves_room_for_the_hosts_of_another() -> None:
 def test_names_of_hosts_are_made_names_of_peers() -> None:
     given = "Web1.example.org", "Größe_7", "--", "x" * 80
     assert [*map(sanitize_host_name, given)] == ["web1", "gr-e-7", "host", "x" * 40]
+
+
+def test_a_host_learns_of_an_expiry_that_the_tables_do_not_show_yet() -> None:
+    made = network()
+    (proposed,) = ask(made)
+    assert isinstance(proposed, Propose)
+    result = ProposeResult(proposed.number, applied=False, refused=Reason.EXPIRED)
+    actions = made.service.on_replica_message(result, made.now)
+    assert answer(actions) == Answer(Status.REFUSED, "the invitation has expired")
+
+
+def test_a_removed_server_is_silent_until_it_has_a_lease_again() -> None:
+    made = network()
+    made.service.on_replica_message(Removed(), made.now)
+    assert ask(made) == []
+    assert made.service.counters["rejected.server_removed"] == 1
+    made.service.on_replica_message(Lease(made.now + 1), made.now)
+    assert len(ask(made)) == 1

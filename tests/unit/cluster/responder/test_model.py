@@ -44,11 +44,9 @@ def expected(rows: dict[str, Mapping], eid: str) -> list[Record] | None:
     best = max(around, key=lambda p: ipaddress.ip_network(p).prefixlen, default=None)
     if best is None:
         return None
-    return [
-        replace(record(row), peer_id=row.peer)
-        for row in rows.values()
-        if row.peer == rows[best].peer
-    ]
+    peer = rows[best].peer
+    first, *others = (replace(record(r), peer_id=peer) for r in rows.values() if r.peer == peer)
+    return [replace(first, peer_name=f"a{peer}"), *others]
 
 
 def _bytes_of(text: str) -> bytes:

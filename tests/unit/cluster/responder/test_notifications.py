@@ -8,6 +8,7 @@ import pytest
 from msgspec import structs
 
 from support.builders.tables import (
+    CLUSTER,
     NONCE,
     SETTINGS,
     Network,
@@ -90,6 +91,22 @@ def test_the_destination_is_notified_of_the_whole_requester_before_the_answer() 
     assert push.records[0].locators[0].key == key("a1")
     assert (push.authentication.algorithm, push.authentication.data) == (0, b"")
     assert sent(actions)[0].destination == (control("a2"), 4342)
+
+
+@pytest.mark.parametrize("by_snapshot", [False, True])
+def test_the_first_record_has_the_name_and_a_rename_reaches_subscribers(by_snapshot: bool) -> None:
+    network = Network(*THREE)
+    actions = network.ask("a2", "10.66.1.1/32")
+    network.acknowledge(actions)
+    assert [record.peer_name for record in replies(actions)[0].records] == ["a1", ""]
+    assert [record.peer_name for record in told(actions, "a1")[0].records] == ["a2"]
+    renamed = structs.replace(enrolled("a1"), name="web1")
+    if by_snapshot:
+        actions = network.copy(2, CLUSTER, renamed, *THREE[1:])
+    else:
+        actions = network.change(renamed)
+    [(address, push)] = notifies(actions)
+    assert (address, push.records[0].peer_name) == (control("a2"), "web1")
 
 
 def test_a_push_is_repeated_with_growing_pauses_until_it_is_given_up() -> None:
@@ -196,8 +213,9 @@ def test_who_is_renamed_while_it_repeats_its_lookup_is_one_requester() -> None:
     (first,) = told(network.ask("a1", "10.66.2.1/32"), "a2")
     for name in ("b1", "a1"):
         network.change(structs.replace(enrolled("a1"), name=name))
-        assert told(network.ask("a1", "10.66.2.1/32"), "a2") == [first]
-        acknowledge(network, "a2", first)
+        expected = replace(first, records=(replace(first.records[0], peer_name=name),))
+        assert told(network.ask("a1", "10.66.2.1/32"), "a2") == [expected]
+        acknowledge(network, "a2", expected)
         assert told(network.tick(1), "a2") == []
 
 
@@ -594,11 +612,9 @@ def _host(n: int) -> Row:
     return mapped(f"a{n}", f"10.66.{n >> 8 | 128}.{n & 255}/32", rloc="192.0.2.9")
 
 
-def test_a_renamed_peer_causes_no_notification_and_its_changes_still_reach_those_who_hold_it() -> (
-    None
-):
+def test_a_renamed_peer_keeps_its_subscribers_and_its_subscriptions() -> None:
     network = settled()
-    assert told(network.change(structs.replace(enrolled("a2"), name="b2")), "a1") == []
+    network.acknowledge(network.change(structs.replace(enrolled("a2"), name="b2")))
     assert told(network.tick(10), "a1") == []
     (push,) = told(network.change(mapped("a2", "10.66.2.1/32", version=2)), "a1")
     assert (prefixes(push), push.records[0].version) == ({"10.66.2.1/32"}, 2)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
+from support.builders.lisp_values import peer_names
 from support.builders.tables import record
 from wgmap.addresses import prefix_to_bytes
 from wgmap.lisp.records import encode_record, read_record
@@ -43,10 +44,13 @@ mappings = st.builds(
 )
 
 
-@given(mappings, st.integers(0, 2**63))
-def test_a_record_is_written_as_the_codec_writes_it(mapping: Mapping, peer_id: int) -> None:
-    expected = encode_record(replace(record(mapping), peer_id=peer_id))
-    assert encode_mapping(mapping, peer_id=peer_id) == expected
+@given(mappings, st.just((0, "")) | st.tuples(st.integers(1, 2**63), peer_names))
+def test_a_record_is_written_as_the_codec_writes_it(
+    mapping: Mapping, peer: tuple[int, str]
+) -> None:
+    peer_id, name = peer
+    expected = encode_record(replace(record(mapping), peer_id=peer_id, peer_name=name))
+    assert encode_mapping(mapping, peer_id=peer_id, peer_name=name) == expected
 
 
 @given(mappings)

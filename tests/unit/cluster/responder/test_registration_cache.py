@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix
 from support.fakes.responder import map_register
-from support.sim.registering import OUTER, Registering, agent
+from support.sim.registering import OUTER, Registering, agent, with_proofs
+from wgmap.addresses import Endpoint
 from wgmap_cluster.responder import registrations
 from wgmap_cluster.responder.registrations import RenewalCache
 from wgmap_cluster.state.commands import Command, Expire, Renew, Revoke, SetInstance, SetPeer
@@ -34,6 +35,7 @@ class Pair:
     def __init__(self) -> None:
         self.driver = Driver()
         self.driver.done(enrol("a1", 1, *ENROLLED))
+        self.at = Endpoint(OUTER, 51820)  # where the peer receives
         self.both = Registering(self.driver), Registering(self.driver)
         self.both[1].service._registrations._renewal_cache = Forgetful()
 
@@ -41,17 +43,18 @@ class Pair:
         for network in self.both:
             if isinstance(step, bool):
                 network.lease(1e6 if step else 0.0)
-            elif isinstance(step, str):
-                network.tunnels.at = ipaddress.ip_address(step)
-        if isinstance(step, bytes):
-            self.both[1].send(step)  # as by another server
-        elif not isinstance(step, bool | str):
+        if isinstance(step, str):
+            self.at = Endpoint(ipaddress.ip_address(step), 51820)
+        elif isinstance(step, bytes):  # as by another server
+            self.both[1].send(with_proofs(step, self.both[1].prove(self.at)))
+        elif not isinstance(step, bool):
             self.driver.apply(step)
         for network in self.both:
             network.follow()
 
     def same(self, register: bytes) -> None:
         """Send a registration to both until it is cached; only the first copy may be committed."""
+        self.both[0].send(with_proofs(register, self.both[0].prove(self.at)))
         self.both[0].send(register)
         self.both[1].follow()
         before = [dict(network.service.counters) for network in self.both]
@@ -96,13 +99,13 @@ steps = st.one_of(
     st.sampled_from(COMMANDS),
     st.sampled_from(REGISTERS),
     st.sampled_from([True, False]),  # the lease
-    st.sampled_from([RLOC, ELSEWHERE]),  # where the tunnel comes from
+    st.sampled_from([RLOC, ELSEWHERE]),  # where the peer receives
 )
 
 
 # A newer registration with the same content arrived through another server.
 @example([REGISTERS[0], REGISTERS[8]])
-# The operator withdraws the permission, and the tunnel moves.
+# The operator withdraws the permission, and the peer moves.
 @example([COMMANDS[2], ELSEWHERE, COMMANDS[3]])
 # The virtual network is configured to have no early packets.
 @example([True, SetInstance(0, ORIGIN, early_packets=False)])
@@ -110,7 +113,7 @@ steps = st.one_of(
 @given(st.lists(steps, max_size=12))
 def test_both_say_and_count_the_same(plan: list[Command | bytes | bool | str]) -> None:
     pair = Pair()
-    pair.both[0].send(REGISTERS[0])
+    pair.both[0].send(with_proofs(REGISTERS[0], pair.both[0].prove()))
     for step in [*plan, True]:
         pair.do(step)
         pair.same(REGISTERS[0])

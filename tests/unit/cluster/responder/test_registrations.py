@@ -9,7 +9,8 @@ from support.builders.state_machine import ORIGIN, enrol, prefix, set_peer
 from support.builders.state_machine import key as control_key
 from support.builders.state_machine import register as registers
 from support.fakes.responder import map_register
-from support.sim.registering import A1, OUTER, Registering, agent
+from support.sim.registering import A1, HOME, OUTER, Registering, agent, with_proofs
+from wgmap.addresses import Endpoint
 from wgmap.lisp.auth import sign, verify
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import (
@@ -24,6 +25,8 @@ from wgmap.lisp.messages import (
     XtrId,
 )
 from wgmap.lisp.sync_token import CLONED, UNKNOWN, SyncToken
+from wgmap.protocol.nat_probe import MAX_PROOFS, Proof
+from wgmap_cluster.responder.cookies import PERIOD_S
 from wgmap_cluster.responder.registrations import PROPOSAL_TIMEOUT_S, RENEW_INTERVAL_S
 from wgmap_cluster.state.commands import (
     Enrol,
@@ -43,6 +46,14 @@ PLAIN = ("10.9.9.9", 4342)
 
 @pytest.fixture
 def server() -> Registering:
+    """A responder with one peer, which an operator has allowed its address."""
+    made = strict_server()
+    made.apply(set_peer(made.driver.machine, "a1", allowed_endpoints=(prefix(f"{OUTER}/32"),)))
+    return made
+
+
+def strict_server() -> Registering:
+    """Return a responder with one peer, which must prove its endpoints."""
     made = Registering()
     made.apply(enrol("a1", 1, "10.66.1.0/24", "fd66::1/128"))
     return made
@@ -229,6 +240,7 @@ def signed(secret: bytes) -> bytes:
 VICTIM = Locator(ipaddress.ip_address("198.51.100.1"), 51820, control_key(9))
 OWN = Locator(OUTER, 51820, control_key(9))
 OTHER_KEY = Locator(OUTER, 51821, control_key(8))
+GUESSED = Proof(HOME, bytes(8), bytes(8))
 IN_OTHER_INSTANCE = encode(
     MapRegister(1, (Record(Eid(ipaddress.ip_network("10.66.1.0/24"), 3), (OWN,)),))
 )
@@ -246,7 +258,7 @@ IN_OTHER_INSTANCE = encode(
         (register(1, "10.66.1.0/24"), agent(2), "not_owner"),
         (IN_OTHER_INSTANCE, A1, "not_owner"),
         (signed(b"secret"), A1, "authentication"),
-        (with_locators(VICTIM), A1, "no_locator"),
+        (with_proofs(with_locators(OWN), *[GUESSED] * (MAX_PROOFS + 1)), A1, "invalid"),
         (with_locators(), A1, "no_locator"),
         (with_locators(OWN, OTHER_KEY), A1, "invalid"),
         (encode(MapRegister(1, ())), A1, "limit"),
@@ -283,9 +295,7 @@ def test_locators_elsewhere_are_dropped_unless_enrolled(server: Registering) -> 
     notify = server.register(with_locators(OWN, VICTIM))
     assert [locator.address for locator in notify.records[0].locators] == [OUTER]
     assert server.counted("registration.endpoints_rejected") == 1
-    server.apply(
-        set_peer(server.driver.machine, "a1", allowed_endpoints=(prefix("198.51.100.0/24"),))
-    )
+    server.apply(set_peer(server.driver.machine, "a1", allowed_endpoints=(prefix("192.0.0.0/4"),)))
     record = Record(Eid(ipaddress.ip_network("10.66.1.0/24")), (OWN, VICTIM))
     notify = server.register(encode(MapRegister(2, (record,))))
     assert len(notify.records[0].locators) == 2
@@ -298,50 +308,77 @@ def test_others_learn_a_private_address_only_if_it_can_be_one(
     """It must be neither public nor in the overlay, which would route the tunnel into itself."""
     hidden = replace(OWN, private_address=ipaddress.ip_address(inside))
     [stored] = server.register(with_locators(hidden)).records[0].locators
-    assert stored.private_address == (hidden.private_address if inside == "100.65.0.9" else None)
+    assert stored.private_address is not None, "it still says that there is a NAT"
+    expected = inside if inside == "100.65.0.9" else "::" if ":" in inside else "0.0.0.0"
+    assert str(stored.private_address) == expected
 
 
-def test_an_agent_behind_a_nat_is_registered_without_a_locator_that_counts(
+def test_an_agent_is_registered_without_a_locator_that_counts(
     server: Registering,
 ) -> None:
-    """Its data port may have another public address than its control tunnel; a relay reaches it."""
+    """Its probes may get no answer; a relay reaches it."""
     home = replace(VICTIM, private_address=ipaddress.ip_address("192.168.1.2"))
     unseen = replace(VICTIM, address=ipaddress.ip_address("192.168.1.2"))
     record = Record(Eid(ipaddress.ip_network("10.66.1.0/24")), (), 60)
-    for nonce, locator in enumerate((home, unseen), 1):
+    for nonce, locator in enumerate((home, unseen, VICTIM), 1):
         message = MapRegister(nonce, (replace(record, locators=(locator,)),))
         [stored] = server.register(encode(message)).records
         assert (stored.locators, stored.ttl_minutes) == ((), 60)
-    assert server.counted("registration.endpoints_rejected") == 2
-    gone = server.register(encode(MapRegister(3, (replace(record, ttl_minutes=0),))))
+    assert server.counted("registration.endpoints_rejected") == 3
+    gone = server.register(encode(MapRegister(4, (replace(record, ttl_minutes=0),))))
     assert gone.records[0].ttl_minutes == 0
 
 
-# The endpoint of the control tunnel.
+# Proofs of endpoints.
 
 
-def test_who_moves_is_looked_at_and_who_repeats_itself_is_not(server: Registering) -> None:
-    home = register(1, "10.66.1.0/24")
-    server.register(home)
-    server.register(home)
-    assert server.looks == 0, "it was seen there"
-    server.tunnels.seen_at = OUTER
-    server.tunnels.at = ipaddress.ip_address("198.51.100.1")
-    server.register(home)
-    assert server.looks == 0, "a look from before the move is believed"
-    server.register(register(2, "10.66.1.0/24", at="198.51.100.1"))
-    looks = server.looks
-    assert server.send(register(3, "10.66.1.0/24")) == [], (
-        "the address is not the tunnel's any more"
+def accepted(server: Registering, nonce: int, at: Endpoint, *proofs: Proof) -> list[Endpoint]:
+    """Register one endpoint, and return those that the server has stored."""
+    record = Record(Eid(ipaddress.ip_network("10.66.1.0/24")), (Locator(*at, control_key(9)),), 60)
+    notify = server.register(with_proofs(encode(MapRegister(nonce, (record,))), *proofs))
+    return [Endpoint(locator.address, locator.port) for locator in notify.records[0].locators]
+
+
+def test_an_endpoint_counts_only_with_its_own_fresh_cookie() -> None:
+    server = strict_server()
+    third = Endpoint(VICTIM.address, HOME.port)
+    expired = server.prove(third)
+    server.now += 2 * PERIOD_S
+    false_proofs = (
+        GUESSED._replace(endpoint=third),  # The answer to a forged probe goes to the third party.
+        server.prove(HOME)._replace(endpoint=third),
+        server.prove(third._replace(port=9))._replace(endpoint=third),
+        server.prove(third._replace(port=9)),
+        server.prove(third, agent(2)),
+        strict_server().prove(third),  # of another server, or of this one before a restart
+        expired,
     )
-    assert server.looks == looks + 1
-    assert server.counted("rejected.no_locator") == 1
+    assert accepted(server, 1, third) == []
+    for nonce, proof in enumerate(false_proofs, 2):
+        assert accepted(server, nonce, third, proof) == [], proof
+    valid = server.prove(third)
+    server.now += PERIOD_S
+    assert accepted(server, 20, third, *false_proofs, valid) == [third]
 
 
-def test_nobody_is_aimed_at_where_a_tunnel_was(server: Registering) -> None:
-    server.tunnels.seen_at = ipaddress.ip_address("203.0.113.9")
-    assert server.send(register(5, "10.66.1.0/24", at="203.0.113.9")) == []
-    assert (server.looks, server.counted("rejected.no_locator")) == (1, 1)
+def test_a_stored_endpoint_needs_no_cookie_at_any_server_until_it_is_left() -> None:
+    server = strict_server()
+    assert accepted(server, 1, HOME, server.prove()) == [HOME]
+    other = Registering(server.driver)
+    assert accepted(other, 1, HOME) == [HOME]
+    assert not other.proposed, "a renewal"
+    assert accepted(other, 2, HOME) == [HOME]
+    away = Endpoint(VICTIM.address, HOME.port)
+    assert accepted(other, 3, away, other.prove(away)) == [away]
+    assert accepted(other, 4, HOME) == []
+
+
+def test_an_endpoint_that_was_only_allowed_does_not_outlive_the_permission(
+    server: Registering,
+) -> None:
+    assert accepted(server, 1, HOME) == [HOME]
+    server.apply(set_peer(server.driver.machine, "a1", allowed_endpoints=()))
+    assert accepted(server, 2, HOME) == []
 
 
 # Plain LISP clients.
@@ -352,7 +389,12 @@ def test_a_plain_client_proves_itself_and_is_answered_in_kind(server: Registerin
     oor = NewPeer(
         "oor",
         0,
-        PeerSpec((prefix("10.66.5.0/24"),), lisp_key=b"hush", lisp_auth=AuthAlgorithm.HMAC_SHA1),
+        PeerSpec(
+            (prefix("10.66.5.0/24"),),
+            allowed_endpoints=(prefix(f"{OUTER}/32"),),
+            lisp_key=b"hush",
+            lisp_auth=AuthAlgorithm.HMAC_SHA1,
+        ),
         control_address=address,
     )
     server.apply(Enrol((oor,), ORIGIN))

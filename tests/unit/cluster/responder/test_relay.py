@@ -1,4 +1,4 @@
-"""A map server adds a relay locator for peers that may be behind a NAT."""
+"""A map server adds a relay locator for every agent."""
 
 import ipaddress
 from dataclasses import replace as changed
@@ -62,11 +62,13 @@ def test_a_host_without_any_locator_is_reached_by_the_relay_alone() -> None:
     assert (relay.priority, relay.key) == (254, key("a2"))
 
 
-def test_hosts_without_nat_are_answered_as_ever() -> None:
+def test_the_relay_is_the_last_resort_of_a_host_without_a_nat() -> None:
     rows = enrolled("a1"), enrolled("a2"), mapped("a2", "10.66.2.1/32")
-    for settings in (SETTINGS, RELAYING):
-        [reply] = replies(Network(*rows, settings=settings).ask("a1", "10.66.2.1/32"))
-        assert len(reply.records[0].locators) == 1
+    [reply] = replies(Network(*rows, settings=RELAYING).ask("a1", "10.66.2.1/32"))
+    direct, relay = reply.records[0].locators
+    assert direct.private_address is None
+    assert relay.address == relay_address(SERVER, ipaddress.IPv6Address(control("a2")))
+    assert (relay.port, relay.priority, relay.weight) == (51820, 254, 0)
 
 
 def test_a_server_that_does_not_relay_names_no_address() -> None:
@@ -83,4 +85,4 @@ def test_a_host_that_registers_its_control_address_is_relayed_to_at_that_port() 
     [reply] = replies(network.ask("a1", "10.66.2.1/32"))
     _, relay = reply.records[0].locators
     assert relay.address == relay_address(SERVER, ipaddress.IPv6Address(control("a2")))
-    assert (relay.port, relay.priority) == (4500, 254)
+    assert (relay.port, relay.priority, relay.weight) == (4500, 254, wish.weight)

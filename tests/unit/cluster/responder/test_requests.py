@@ -35,7 +35,6 @@ from wgmap.lisp.messages import (
     MapRequest,
     RequestRecord,
 )
-from wgmap_cluster.interfaces.endpoints import ControlTunnels
 from wgmap_cluster.responder.service import Service
 
 VECTORS = json.loads((Path(__file__).parents[3] / "vectors/lisp.json").read_text())
@@ -361,7 +360,7 @@ def test_who_registers_too_often_is_limited() -> None:
 
 
 def test_an_empty_responder_answers_nobody() -> None:
-    service = Service(SETTINGS, random.Random(1), ControlTunnels(None))
+    service = Service(SETTINGS, random.Random(1), None)
     assert give(service, request("10.66.2.1/32"), (control("a1"), 4342), 1.0) == []
     assert service.counters["rejected.unknown_source"] == 1
 

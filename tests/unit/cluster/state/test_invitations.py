@@ -84,6 +84,21 @@ def test_one_line_lets_one_host_in_and_tells_the_next_who_it_was(driver: Driver)
     assert driver.done(join(1, "other")).count == 0, "asked again: the answer was lost"
 
 
+def test_an_invitation_expires_while_the_replicated_clock_stands_still(driver: Driver) -> None:
+    driver.done(invite(valid_s=30.0, uses=3, wall_s=1000))
+    driver.done(replace(join(1), wall_s=1029))
+    assert refusal(driver, replace(join(2), wall_s=1030)) == "the invitation has expired"
+    driver.done(Expire(1.0, wall_s=1030))
+    driver.done(Expire(2.0, wall_s=900))
+    assert refusal(driver, replace(join(2), wall_s=900)) == "the invitation has expired"
+
+
+def test_a_wall_clock_that_is_behind_prolongs_no_invitation(driver: Driver) -> None:
+    driver.done(invite(valid_s=30.0, wall_s=1000))
+    driver.done(Expire(30.0, wall_s=1))
+    assert refusal(driver, replace(join(1), wall_s=1)) == "the invitation has expired"
+
+
 def test_an_invitation_ends_in_time_or_is_withdrawn(driver: Driver) -> None:
     driver.done(invite(valid_s=60.0))
     driver.done(invite(number=2, uses=2))

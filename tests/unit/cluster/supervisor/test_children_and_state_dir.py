@@ -20,7 +20,13 @@ from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, mesh_tunnel
 from wgmap_cluster.main import main
 from wgmap_cluster.state_dir import MESH_KEY, load_key, locked, make_keys
-from wgmap_cluster.supervisor.supervisor import RELOAD_RESULT_FILE, Supervisor, check_reload, reload
+from wgmap_cluster.supervisor.supervisor import (
+    RELOAD_RESULT_FILE,
+    Supervisor,
+    _file_digests,
+    check_reload,
+    reload,
+)
 
 # ---------------------------------------------------------------------------------- parts
 
@@ -90,6 +96,7 @@ def test_a_server_has_a_mesh_and_a_control_tunnel_at_its_bootstrap_addresses(
     assert control
     assert (mesh.interface, str(mesh.address), mesh.port) == ("wgm-mesh", "fd78::1", 51821)
     assert str(mesh.key.public) == public["mesh_key"]
+    assert (mesh.mtu, control.mtu) == (1280, 1420)
     assert (control.interface, control.port) == ("wgm-ctl", 51822)
     assert str(control.address) == "fd77:676d:6170::5"
 
@@ -170,6 +177,15 @@ def test_a_reload_signals_nobody_where_the_server_was_killed(
     assert not signals
 
 
+def test_a_renewed_certificate_counts_as_a_change(tmp_path: Path) -> None:
+    certificate = tmp_path / "certificate"
+    certificate.write_text("old")
+    path = written(tmp_path, FREE + ADMIN.format(certificate))
+    before = _file_digests(path, load(path, ServerConfig))
+    certificate.write_text("new")
+    assert _file_digests(path, load(path, ServerConfig)) != before
+
+
 async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> None:
     """The file may have changed since the first reload began."""
     path = written(tmp_path, FREE)
@@ -182,11 +198,13 @@ async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> No
         admin.set()
         serving = asyncio.create_task(supervisor._reload_on_signal())
         await asyncio.sleep(0)
+        written(tmp_path, f"{FREE}# first change")
         os.kill(os.getpid(), signal.SIGHUP)
         for is_first in (True, False):
             await eventually(lambda: not responder.is_set())
             assert not outcome.exists()
             if is_first:
+                written(tmp_path, f"{FREE}# second change")
                 os.kill(os.getpid(), signal.SIGHUP)
             responder.set()
             await eventually(lambda: not admin.is_set())

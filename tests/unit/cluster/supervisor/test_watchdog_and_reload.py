@@ -115,7 +115,9 @@ def _writes(process: Path) -> int:
     return next(int(line.split()[1]) for line in lines if line.startswith("syscw"))
 
 
-def test_a_reload_restarts_the_children_and_answers_meanwhile(server: Server) -> None:
+def test_a_reload_restarts_the_children_and_answers_meanwhile(
+    server: Server, capsys: pytest.CaptureFixture[str]
+) -> None:
     server.ready()
     before = server.pids()
     server.config.write_text(
@@ -125,6 +127,10 @@ def test_a_reload_restarts_the_children_and_answers_meanwhile(server: Server) ->
     after = server.pids()
     assert after["supervisor"] == before["supervisor"]
     assert all(after[role] != before[role] for role in ROLES if role != "supervisor")
+    assert "nothing has changed" not in capsys.readouterr().err
+    assert main(["reload", "--config", str(server.config)]) == 0
+    assert "nothing has changed" in capsys.readouterr().err
+    assert server.pids() == after
     assert server.answers()
 
 

@@ -46,6 +46,8 @@ CANNOT_BE_WRITTEN: dict[str, Message] = {
     "TTL": MapReply(1, (replace(RECORD, ttl_minutes=1 << 32),)),
     "version of 13 bits": MapReply(1, (replace(RECORD, version=4096),)),
     "instance of 33 bits": MapReply(1, (replace(RECORD, eid=replace(EID, instance=1 << 32)),)),
+    "peer ID of 65 bits": MapReply(1, (replace(RECORD, peer_id=1 << 64),)),
+    "peer name": MapReply(1, (replace(RECORD, peer_id=1, peer_name="two words"),)),
     "priority": with_locator(priority=256),
     "weight": with_locator(weight=-1),
     "port 0": with_locator(port=0),

@@ -85,6 +85,8 @@ def _record_facts(message: MapReply | Authenticated) -> dict[str, object]:
         "version": record.version,
         "early": int(record.early),
         "locators": len(record.locators),
+        "peer_id": record.peer_id,
+        "peer_name": record.peer_name,
     }
     if not isinstance(message, MapReply):
         authentication = message.authentication

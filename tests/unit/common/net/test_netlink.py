@@ -2,7 +2,9 @@
 
 import contextlib
 import errno
+import socket
 import struct
+from contextlib import closing
 
 import pytest
 from hypothesis import given
@@ -56,3 +58,19 @@ def test_garbage_raises_only_format_errors(data: bytes) -> None:
         assert len(list(netlink.parse_frames(data))) <= len(data) // 16
     with contextlib.suppress(FormatError):
         assert len(netlink.parse_attributes(data)) <= len(data) // 4
+
+
+def test_an_interrupted_dump_is_repeated() -> None:
+    """An interrupted dump may omit an entry that existed the whole time."""
+    ours, kernel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    replies = (
+        (1, netlink.NLMSG_DONE, netlink.NLM_F_DUMP_INTR, bytes(4)),
+        (1, netlink.NLMSG_ERROR, 0, struct.pack("=i", -1)),  # belongs to the first attempt
+        (2, 16, 0, b"data"),
+        (2, netlink.NLMSG_DONE, 0, bytes(4)),
+    )
+    with ours, kernel, closing(netlink.Netlink(socket.NETLINK_ROUTE)) as connection:
+        for sequence, kind, flags, body in replies:
+            kernel.send(struct.pack("=IHHII", 16 + len(body), kind, flags, sequence, 0) + body)
+        connection._socket = ours
+        assert connection.ask(netlink.request(18, netlink.NLM_F_DUMP, b"")) == [b"data"]

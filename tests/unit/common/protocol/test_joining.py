@@ -33,7 +33,7 @@ def test_an_invitation_is_one_word_that_terminals_may_break() -> None:
     assert re.fullmatch(r"wgmap1[A-Za-z0-9_-]{1,240}", word)
     assert read(f" {word[:80]}\n{word[80:]}\r\n") == INVITATION
     server = INVITATION.servers[1]
-    assert server.endpoint == Endpoint.parse("192.0.2.2:51822")
+    assert server.endpoints[0] == Endpoint.parse("192.0.2.2:51822")
     assert str(INVITATION.control_address(server)) == "fd77:676d:6170::2"
 
 

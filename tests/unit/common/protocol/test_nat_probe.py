@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from wgmap.addresses import Endpoint
-from wgmap.protocol.nat_probe import Reflection, answer, mac_key, probe, read
+from wgmap.protocol import nat_probe
+from wgmap.protocol.nat_probe import Proof, Reflection, mac_key, probe, read
 from wgmap.wg.keys import PublicKey
 
 SERVER = PublicKey(bytes(range(32)))
@@ -16,17 +17,22 @@ NONCE = b"twelve bytes"
 SEEN = Endpoint(ipaddress.ip_address("198.51.100.7"), 40001)
 
 endpoints = st.builds(Endpoint, st.ip_addresses(), st.integers(1, 65535))
+COOKIE = b"8 bytes!"
+
+
+def answer(key: bytes, data: bytes, source: Endpoint, time: int) -> bytes | None:
+    return nat_probe.answer(key, data, source, time, lambda *_: COOKIE)
 
 
 @given(endpoints, st.integers(0, 2**64 - 1), st.binary(min_size=12, max_size=12))
 def test_the_agent_reads_what_the_server_saw(seen: Endpoint, time: int, nonce: bytes) -> None:
     reply = answer(KEY, probe(KEY, nonce), seen, time)
     assert reply is not None
-    assert len(reply) < len(probe(KEY, nonce)), "no amplification"
+    assert len(reply) <= len(probe(KEY, nonce)), "no amplification"
     address = seen.address
     if address.version == 6:  # mapped addresses decode as IPv4
         address = address.ipv4_mapped or address
-    assert read(reply, nonce) == Reflection(Endpoint(address, seen.port), time)
+    assert read(reply, nonce) == Reflection(Endpoint(address, seen.port), time, COOKIE)
 
 
 def test_the_bytes() -> None:
@@ -35,8 +41,10 @@ def test_the_bytes() -> None:
     reply = answer(KEY, data, SEEN, 1)
     assert reply is not None
     seen = "ffffffffffffffffffff0000" + "39cc9bf8"  # each bit of ::ffff:198.51.100.7 inverted
-    assert reply.hex() == f"e400{0xFFFF ^ 40001:04x}{NONCE.hex()}{seen}0000000000000001"
-    assert len(reply) < len(data), "nobody can make more of what he sends"
+    assert (
+        reply.hex() == f"e400{0xFFFF ^ 40001:04x}{NONCE.hex()}{seen}0000000000000001{COOKIE.hex()}"
+    )
+    assert len(reply) <= len(data), "nobody can make more of what he sends"
 
 
 @pytest.mark.parametrize("at", range(48))
@@ -60,3 +68,12 @@ def test_an_answer_to_another_probe_is_none() -> None:
     reply = answer(KEY, probe(KEY, b"another one."), SEEN, 1)
     assert reply is not None
     assert read(reply, NONCE) is None
+
+
+def test_proofs_are_decoded_as_encoded_and_their_number_is_limited() -> None:
+    proofs = [Proof(at, b"the salt", COOKIE) for at in (SEEN, Endpoint.parse("[2001:db8::1]:9"))]
+    data = nat_probe.encode_proofs(proofs)
+    assert nat_probe.decode_proofs(4 * data) == 4 * proofs
+    for invalid in (data[:-1], 5 * data):
+        with pytest.raises(ValueError, match="proofs"):
+            nat_probe.decode_proofs(invalid)

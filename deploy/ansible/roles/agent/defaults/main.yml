@@ -8,7 +8,7 @@ agent_prefixes: []
 # The prefixes that are routed through tunnels.
 agent_overlay: "{{ common_overlay }}"
 
-# Endpoints that the agent may register besides the source address of its control tunnel.
+# Endpoints that the agent may register besides those at which it has received from a server.
 agent_allowed_endpoints: []
 
 # Tags of this host, each WORD or KEY=VALUE. Tags that are not listed here are removed.
@@ -19,8 +19,8 @@ agent_user: wgmap-agent
 agent_config: /etc/wgmap/agent.toml
 agent_tun_interface: wgm-tun
 agent_tun_mtu: 1420
-agent_control_interface: wgm-ctl
-agent_control_port: 51822
+agent_control_interface: wgm-agent
+agent_control_port: 51823
 agent_data_interface: wgm-data
 agent_data_port: 51820
 

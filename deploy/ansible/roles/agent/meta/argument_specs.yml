@@ -47,18 +47,18 @@ argument_specs:
       agent_tun_interface:
         type: str
         default: wgm-tun
-        description: The device that first packets come out of.
+        description: The inner device through which the agent gets first packets.
       agent_tun_mtu:
         type: int
         default: 1420
         description: MTU inside the tunnels, 80 less than the underlay's.
       agent_control_interface:
         type: str
-        default: wgm-ctl
+        default: wgm-agent
         description: Interface of the tunnels to the map servers.
       agent_control_port:
         type: int
-        default: 51822
+        default: 51823
         description: Its own UDP port for these.
       agent_data_interface:
         type: str

@@ -20,6 +20,15 @@
     group: root
     mode: "0644"
 
+# The directory in /etc exists only with polkitd, which may be installed later.
+- name: Let the agent configure systemd-resolved
+  ansible.builtin.template:
+    src: polkit.rules.j2
+    dest: /usr/share/polkit-1/rules.d/50-wgmap-agent.rules
+    owner: root
+    group: root
+    mode: "0644"
+
 - name: Write the shared units and firewall rules
   ansible.builtin.include_role:
     name: wgmap.rollout.common

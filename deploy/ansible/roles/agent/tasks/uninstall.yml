@@ -13,6 +13,11 @@
     argv: ["{{ common_bin }}/wgmap-agent", down, --config, "{{ agent_config }}"]
     removes: "{{ agent_state_dir }}/identity.toml"
 
+- name: Remove the agent's right to configure systemd-resolved
+  ansible.builtin.file:
+    path: /usr/share/polkit-1/rules.d/50-wgmap-agent.rules
+    state: absent
+
 - name: Uninstall the service
   ansible.builtin.include_role:
     name: wgmap.rollout.common

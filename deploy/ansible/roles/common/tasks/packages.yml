@@ -6,10 +6,12 @@
   changed_when: false
   check_mode: false
 
+# systemd-resolved accepts settings from the agent's user only through polkit.
 - name: Find the missing packages
   ansible.builtin.set_fact:
     common_missing: >-
-      {{ (common_packages + (['wireguard-go'] if common_userspace else []))
+      {{ (common_packages + (['wireguard-go'] if common_userspace else [])
+          + (['polkitd'] if 'systemd-resolved installed' in common_dpkg.stdout_lines else []))
          | map('regex_replace', '$', ' installed') | reject('in', common_dpkg.stdout_lines)
          | map('split') | map('first') | list }}
 

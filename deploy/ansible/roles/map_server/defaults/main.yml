@@ -3,6 +3,8 @@ map_server_name: "{{ inventory_hostname }}"
 
 # Where the other servers and the agents reach it: an address, not a name.
 map_server_endpoint: "{{ ansible_host | default(inventory_hostname) }}"
+# Further addresses at which agents reach it, on the same port: usually its IPv6 address.
+map_server_other_endpoints: []
 
 map_server_state_dir: /var/lib/wgmap
 map_server_user: wgmap-server

@@ -13,6 +13,11 @@ argument_specs:
         type: str
         required: true
         description: The underlay address that servers and agents reach it at.
+      map_server_other_endpoints:
+        type: list
+        elements: str
+        default: []
+        description: Up to three further addresses that agents reach it at, such as its IPv6 address.
       map_server_state_dir:
         type: path
         default: /var/lib/wgmap

@@ -18,7 +18,11 @@
 
 - name: Add the server and wait until it is a voter
   ansible.builtin.command:
-    argv:
+    argv: >-
+      {{ map_server_add_argv + map_server_newcomer.other_endpoints | default([])
+         | map('regex_replace', '^', '--other-endpoint=') | list }}
+  vars:
+    map_server_add_argv:
       - "{{ common_bin }}/wgmap"
       - server
       - add

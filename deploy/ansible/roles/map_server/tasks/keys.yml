@@ -66,6 +66,9 @@
       mesh_key: "{{ map_server_public.mesh_key }}"
       control_key: "{{ map_server_public.control_key }}"
       endpoint: "{{ map_server_endpoint }}"
+      other_endpoints: >-
+        {{ map_server_other_endpoints | map('regex_replace', '^(.*:.*)$', '[\1]')
+           | map('regex_replace', '$', ':' ~ map_server_control_port) | list }}
       control_port: "{{ map_server_control_port }}"
       mesh_address: >-
         {{ map_server_public.mesh_key | wgmap.rollout.derived_address(map_server_mesh_prefix) }}

@@ -7,6 +7,7 @@
   vars:
     map_server_wrong: >-
       {{ {'map_server_name': map_server_name, 'map_server_endpoint': map_server_endpoint,
+          'map_server_other_endpoints': map_server_other_endpoints,
           'map_server_mesh_prefix': map_server_mesh_prefix,
           'map_server_metrics': map_server_metrics,
           'map_server_staleness_s': map_server_staleness_s,

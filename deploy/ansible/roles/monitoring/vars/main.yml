@@ -128,9 +128,11 @@ monitoring_rules:
     summary: <instance> has peers that no quorum has confirmed.
     impact: Their tunnels are removed after cache.max_age_hours (24 by default).
   WgmapAgentLimitReached:
+    # Packets for a peer that is switched off overflow its queue, which is no fault of this host.
     expr: >-
       rate(wgmap_agent_lookup_limit_reached_total[5m]) + rate(wgmap_agent_tunnel_setup_limit_reached_total[5m])
-      + rate(wgmap_agent_queue_dropped_total[5m]) + rate(wgmap_agent_icmp_unreachable_rate_limited_total[5m]) > 0
+      + rate(wgmap_agent_icmp_unreachable_rate_limited_total[5m]) > 0
+      or (rate(wgmap_agent_queue_dropped_total[5m]) > 0 unless max_over_time(wgmap_agent_unreachable_peers[5m]) > 0)
     for: 5m
     severity: warning
     summary: <instance> has reached a limit.
@@ -204,6 +206,7 @@ monitoring_panels:
     panels:
       - {title: Agents, unit: short, queries: [[sum(wgmap_agent_registered), registered], ['count(up{job="wgmap-agent"})', all]]}
       - {title: Problems, unit: short, queries: [[wgmap_agent_problems > 0, "<instance>"]]}
+      - {title: Unreachable peers, unit: short, queries: [[wgmap_agent_unreachable_peers > 0, "<instance>"]]}
       - {title: Data tunnels, unit: short, queries: [[sum by (state) (wgmap_agent_peers), "<state>"]]}
       - {title: "Last response of map servers, worst", unit: s, queries: [["max by (server) (wgmap_agent_server_last_response_seconds)", "<server>"]]}
       - title: Queued packets

@@ -10,7 +10,7 @@ from typing import NoReturn
 import msgpack
 import pytest
 
-from support.builders.raft_cluster import ListMachine, loopback_members
+from support.builders.raft_cluster import Cluster, ListMachine, loopback_members
 from support.waiting import eventually
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.messages import Note, encode
@@ -66,3 +66,12 @@ async def test_a_server_without_descriptors_listens_again_once_it_has_some(
 
     await eventually(listens)
     await log.stop()
+
+
+async def test_the_round_trip_of_a_connection_is_measured(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 2)
+    await cluster.start()
+    transport = cluster.logs["ms1"]._transport
+    await eventually(lambda: 0 < transport.round_trip_s("ms2") < 1)
+    await cluster.stop()
+    assert transport.round_trip_s("ms2") == 0

@@ -1,0 +1,51 @@
+"""The WireGuard session with one peer, as far as dumps of the device reveal it."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from wgmap.wg.device import PeerState
+from wgmap_agent.core.schedule import NEVER
+
+KEEPALIVE_BYTES = 32  # A keepalive gets no reply, so it does not count as data.
+
+
+class Activity(NamedTuple):
+    """The difference between two dumps."""
+
+    has_handshake: bool
+    sent: int  # bytes
+    received: int
+
+
+@dataclass(slots=True)
+class Session:
+    """The device's counters for one peer, and the times that follow from them."""
+
+    last_dump: PeerState | None = None  # None also after a reset, which clears the counters
+    dumped_at: float = 0.0
+    established_at: float = 0.0
+    used_at: float = 0.0  # when data was last sent or received
+    unanswered_since: float = NEVER  # Data was sent since then, and nothing was received.
+
+    def on_dump(self, now: float, state: PeerState) -> Activity:
+        """Process a dump, and return what has happened since the previous one."""
+        previous = self.last_dump
+        if previous is None:
+            activity = Activity(bool(state.last_handshake), state.tx_bytes, state.rx_bytes)
+        else:
+            activity = Activity(
+                bool(state.last_handshake) and state.last_handshake != previous.last_handshake,
+                state.tx_bytes - previous.tx_bytes,
+                state.rx_bytes - previous.rx_bytes,
+            )
+        if activity.has_handshake:
+            self.established_at = now
+        if max(activity.sent, activity.received) > KEEPALIVE_BYTES:
+            self.used_at = now
+        if activity.received:
+            self.unanswered_since = NEVER
+        elif activity.sent > KEEPALIVE_BYTES:
+            self.unanswered_since = min(self.unanswered_since, self.dumped_at)
+        self.last_dump = state
+        self.dumped_at = now
+        return activity

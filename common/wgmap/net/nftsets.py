@@ -1,0 +1,172 @@
+"""Prefixes in the sets of an nftables table, read and changed over netlink.
+
+The program nft needs milliseconds for a change, and this needs a tenth of one. An interval set gets
+slower as it grows, so there is a hash set for each prefix length: ``up4_24`` holds the network
+addresses of the IPv4 /24 prefixes of the group "up". Constants have the names of
+linux/netfilter/nfnetlink.h and nf_tables.h.
+"""
+
+import ipaddress
+import re
+import struct
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from wgmap.addresses import IPNetwork
+from wgmap.net import netlink
+from wgmap.net.netlink import NLA_F_NESTED, NLM_F_CREATE, Netlink, attribute, string_attribute
+
+MAX_BATCH = 1_000  # elements in a transaction; it must fit the socket's default send buffer
+_NFNL_MSG_BATCH_BEGIN = 16
+_NFNL_MSG_BATCH_END = 17
+_NFNL_SUBSYS_NFTABLES = 10
+_NFT_MSG_NEWTABLE = 0
+_NFT_MSG_GETRULE = 7
+_NFT_MSG_NEWSET = 9
+_NFT_MSG_GETSET = 10
+_NFT_MSG_NEWSETELEM = 12
+_NFT_MSG_GETSETELEM = 13
+_NFT_MSG_DELSETELEM = 14
+_NFTA_TABLE = 1  # the table's name, in each of these messages
+_NFTA_SET_NAME = 2  # also in messages about elements
+_NFTA_SET_KEY_TYPE = 4
+_NFTA_SET_KEY_LEN = 5
+_NFTA_SET_ID = 10
+_NFTA_SET_ELEM_LIST_ELEMENTS = 3
+_NFTA_LIST_ELEM = 1
+_NFTA_SET_ELEM_KEY = 1
+_NFTA_DATA_VALUE = 1
+_NFPROTO_INET = 1
+_NFGENMSG = struct.Struct("!BBH")  # family, version, resource ID
+_KEY_TYPES = {4: 7, 6: 8}  # nft's numbers for ipv4_addr and ipv6_addr
+_KEY_BYTES = {4: 4, 6: 16}
+_SET_NAME = re.compile(r"([a-z]+)([46])_(\d{1,3})")
+
+
+class PrefixSet(NamedTuple):
+    """The set for the prefixes of one group, IP version and length."""
+
+    group: str
+    version: int
+    prefixlen: int
+
+    @classmethod
+    def of(cls, group: str, prefix: IPNetwork) -> "PrefixSet":
+        """Return the set of a group that can hold a prefix."""
+        return cls(group, prefix.version, prefix.prefixlen)
+
+    @property
+    def name(self) -> str:
+        """The name of the set in its table."""
+        return f"{self.group}{self.version}_{self.prefixlen}"
+
+    @property
+    def declaration(self) -> str:
+        """The definition of the set, in nft's syntax."""
+        return f"set {self.name} {{ type ipv{self.version}_addr; }}"
+
+    @property
+    def destination_match(self) -> str:
+        """The expression that matches packets to the set's prefixes, in nft's syntax."""
+        field = "ip daddr" if self.version == 4 else "ip6 daddr"
+        network = ipaddress.ip_network((bytes(_KEY_BYTES[self.version]), self.prefixlen))
+        mask = "" if network.num_addresses == 1 else f" & {network.netmask}"
+        return f"{field}{mask} @{self.name}"
+
+
+class Element(NamedTuple):
+    """Whether a prefix shall be in a group."""
+
+    group: str
+    prefix: IPNetwork
+    is_present: bool
+
+
+def update(connection: Netlink, table: str, elements: Sequence[Element]) -> None:
+    """Add and delete elements of an inet table. Idempotent. Raises NetworkError.
+
+    The table and the sets are created if they are missing.
+    """
+    for start in range(0, len(elements), MAX_BATCH):
+        messages = list(_update_messages(table, elements[start : start + MAX_BATCH]))
+        # The kernel reports every error, but success only on request.
+        *others, (last_kind, last_body) = messages
+        header = _NFGENMSG.pack(0, 0, _NFNL_SUBSYS_NFTABLES)
+        connection.ask(
+            netlink.request(_NFNL_MSG_BATCH_BEGIN, 0, header),
+            *(_request(kind, NLM_F_CREATE, body) for kind, body in others),
+            _request(last_kind, NLM_F_CREATE | netlink.NLM_F_ACK, last_body),
+            netlink.request(_NFNL_MSG_BATCH_END, 0, header),
+        )
+
+
+def _update_messages(table: str, elements: Iterable[Element]) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the attributes of each message of a transaction."""
+    by_set = defaultdict[PrefixSet, list[Element]](list)
+    for element in elements:
+        by_set[PrefixSet.of(element.group, element.prefix)].append(element)
+    table_name = string_attribute(_NFTA_TABLE, table)
+    yield _NFT_MSG_NEWTABLE, table_name
+    for number, (prefix_set, members) in enumerate(by_set.items(), 1):
+        names = table_name + string_attribute(_NFTA_SET_NAME, prefix_set.name)
+        key_type = attribute(_NFTA_SET_KEY_TYPE, _KEY_TYPES[prefix_set.version].to_bytes(4))
+        key_length = attribute(_NFTA_SET_KEY_LEN, _KEY_BYTES[prefix_set.version].to_bytes(4))
+        set_id = attribute(_NFTA_SET_ID, number.to_bytes(4))
+        yield _NFT_MSG_NEWSET, names + key_type + key_length + set_id
+        # Deleting a missing element would abort the transaction, so those are added first too.
+        yield _NFT_MSG_NEWSETELEM, names + _encode_elements(members)
+        if absent := [element for element in members if not element.is_present]:
+            yield _NFT_MSG_DELSETELEM, names + _encode_elements(absent)
+
+
+def _encode_elements(elements: Iterable[Element]) -> bytes:
+    encoded = []
+    for element in elements:
+        value = attribute(_NFTA_DATA_VALUE, element.prefix.network_address.packed)
+        key = attribute(_NFTA_SET_ELEM_KEY | NLA_F_NESTED, value)
+        encoded.append(attribute(_NFTA_LIST_ELEM | NLA_F_NESTED, key))
+    return attribute(_NFTA_SET_ELEM_LIST_ELEMENTS | NLA_F_NESTED, b"".join(encoded))
+
+
+def list_sets(connection: Netlink, table: str) -> list[PrefixSet]:
+    """Return the prefix sets of a table. Raises NetworkError, with ENOENT if there is no table."""
+    prefix_sets = []
+    for reply in _dump(connection, _NFT_MSG_GETSET, table):
+        attributes = netlink.parse_attributes(reply)
+        name = attributes[_NFTA_SET_NAME].removesuffix(b"\0").decode(errors="replace")
+        match = _SET_NAME.fullmatch(name)
+        if match and int(match[3]) <= 8 * _KEY_BYTES[int(match[2])]:
+            prefix_sets.append(PrefixSet(match[1], int(match[2]), int(match[3])))
+    return prefix_sets
+
+
+def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Iterator[IPNetwork]:
+    """Yield the prefixes in a set. Raises NetworkError, with ENOENT if there is no such set."""
+    name = string_attribute(_NFTA_SET_NAME, prefix_set.name)
+    for reply in _dump(connection, _NFT_MSG_GETSETELEM, table, name):
+        elements = netlink.parse_attributes(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")
+        for _, element in netlink.iter_attributes(elements):
+            key = netlink.parse_attributes(element).get(_NFTA_SET_ELEM_KEY, b"")
+            address = netlink.parse_attributes(key).get(_NFTA_DATA_VALUE, b"")
+            try:
+                yield ipaddress.ip_network((address, prefix_set.prefixlen))
+            except ValueError:
+                continue  # Another program has added an element that no packet can match.
+
+
+def list_rules(connection: Netlink, table: str) -> list[bytes]:
+    """Return the rules of a table as the kernel encodes them. Raises NetworkError."""
+    return _dump(connection, _NFT_MSG_GETRULE, table)
+
+
+def _dump(connection: Netlink, kind: int, table: str, selector: bytes = b"") -> list[bytes]:
+    """Return the attributes of each reply. Its header counts the changes of all tables."""
+    request = _request(kind, netlink.NLM_F_DUMP, string_attribute(_NFTA_TABLE, table) + selector)
+    return [reply[_NFGENMSG.size :] for reply in connection.ask(request)]
+
+
+def _request(kind: int, flags: int, attributes: bytes) -> bytes:
+    # The subsystem is the upper byte of a message's type.
+    message_type = _NFNL_SUBSYS_NFTABLES << 8 | kind
+    return netlink.request(message_type, flags, _NFGENMSG.pack(_NFPROTO_INET, 0, 0) + attributes)

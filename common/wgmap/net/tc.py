@@ -1,0 +1,96 @@
+"""The tc filter of a ``Redirect``, as a message of pyroute2.
+
+The filter is cls_bpf with a classic program (tc-bpf(8)), which needs no compiler and no CAP_BPF.
+The classifier u32 could match a mark too, but on kernels without CLS_U32_MARK it silently matches
+every packet.
+"""
+
+import socket
+from typing import Any
+
+from pyroute2.netlink import nla
+from pyroute2.netlink.rtnl.tcmsg import tcmsg
+from pyroute2.netlink.rtnl.tcmsg.common_act import get_tca_action, tca_act_prio
+
+from wgmap.net.routes import Redirect
+from wgmap.net.socket_filter import IF_EQUAL, LOAD_WORD, RETURN, Instruction, encode_program
+
+PRIORITY = 4342  # identifies our filter among those of an interface
+_INGRESS = 0xFFFFFFF2  # the two hooks of the qdisc clsact (linux/pkt_sched.h)
+_EGRESS = 0xFFFFFFF3
+_ETH_P_ALL = 3
+_PACKET_MARK = 0xFFFFF014  # SKF_AD_OFF + SKF_AD_MARK
+_MATCH = 0xFFFFFFFF
+_NO_MATCH = 0
+
+
+class FilterMessage(tcmsg):  # type: ignore[misc]
+    """A message about a filter. pyroute2's own has the wrong types for a classic BPF program."""
+
+    nla_map = (
+        ("TCA_UNSPEC", "none"),
+        ("TCA_KIND", "asciiz"),
+        ("TCA_OPTIONS", "Options"),
+    )
+
+    class Options(nla):  # type: ignore[misc]
+        """The options of cls_bpf (linux/pkt_cls.h)."""
+
+        nla_map = (
+            ("TCA_BPF_UNSPEC", "none"),
+            ("TCA_BPF_ACT", "Actions"),
+            ("TCA_BPF_POLICE", "hex"),
+            ("TCA_BPF_CLASSID", "uint32"),
+            ("TCA_BPF_OPS_LEN", "uint16"),
+            ("TCA_BPF_OPS", "cdata"),
+        )
+        Actions = tca_act_prio
+
+
+def selector(redirect: Redirect, index: int) -> Any:
+    """Return the message that selects our filter on the interface with this index."""
+    message = FilterMessage()
+    message["index"] = index
+    message["parent"] = _INGRESS if redirect.is_ingress else _EGRESS
+    # The priority is the upper half of this field, and the protocol the lower half.
+    message["info"] = PRIORITY << 16 | socket.htons(_ETH_P_ALL)
+    return message
+
+
+def definition(redirect: Redirect, index: int, target_index: int) -> Any:
+    """Return the message that creates or replaces the filter."""
+    program = _program(redirect)
+    direction = "ingress" if redirect.is_ingress else "egress"
+    action = {"kind": "mirred", "direction": direction, "action": "redirect"}
+    options = [
+        ["TCA_BPF_OPS_LEN", len(program)],
+        ["TCA_BPF_OPS", encode_program(program)],
+        ["TCA_BPF_ACT", get_tca_action({"action": {**action, "ifindex": target_index}})],
+    ]
+    message = selector(redirect, index)
+    message["handle"] = 1
+    message["attrs"] = [["TCA_KIND", "bpf"], ["TCA_OPTIONS", {"attrs": options}]]
+    return message
+
+
+def matches(message: Any, redirect: Redirect, target_index: int) -> bool:
+    """Return whether a message of a dump describes this redirect."""
+    if message.get_attr("TCA_KIND") != "bpf":
+        return False
+    program = message.get_nested("TCA_OPTIONS", "TCA_BPF_OPS")
+    action = message.get_nested(
+        "TCA_OPTIONS", "TCA_BPF_ACT", "TCA_ACT_PRIO_1", "TCA_ACT_OPTIONS", "TCA_MIRRED_PARMS"
+    )
+    is_our_program = program == encode_program(_program(redirect))
+    return is_our_program and action is not None and action["ifindex"] == target_index
+
+
+def _program(redirect: Redirect) -> list[Instruction]:
+    if redirect.mark is None:
+        return [(RETURN, 0, 0, _MATCH)]
+    return [
+        (LOAD_WORD, 0, 0, _PACKET_MARK),
+        (IF_EQUAL, 0, 1, redirect.mark),
+        (RETURN, 0, 0, _MATCH),
+        (RETURN, 0, 0, _NO_MATCH),
+    ]

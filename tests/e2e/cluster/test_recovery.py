@@ -1,0 +1,141 @@
+"""An agent runs on a server's machine, and that server is the only one to survive.
+
+The tests share a lab, and the last one follows docs/recovery.md.
+"""
+
+import json
+import os
+import shutil
+import signal
+import tomllib
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli_w
+
+from support.lab import Lab, execute, program, running_lab
+from support.waiting import wait_until
+from wgmap.errors import WgmapError
+from wgmap_chaos.lab import observation, removal, shell
+from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
+from wgmap_cluster import state_dir
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600)]
+
+PATIENCE_S = 90.0
+RECONNECT_S = 270.0  # WireGuard replaces an idle session after two minutes.
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    with running_lab(tmp_path_factory.mktemp("lgrec"), "--agents", "3") as lab:
+        yield lab
+
+
+def kill(pids: Iterable[int | None]) -> None:
+    running = list(filter(None, pids))
+    for pid in running:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not any(map(removal.alive, running)), "the processes are gone")
+
+
+def start(lab: Lab, name: str, netns: str, daemon: str, config: Path) -> None:
+    argv = [program(daemon), "run", "--config", str(config)]
+    shell.Daemon(shell.inside(netns, argv), lab.paths.log(name))
+
+
+def responsive_servers(lab: Lab, agent: AgentEntry) -> int:
+    """Count the servers that answer a registered agent's lookup authoritatively."""
+    status = lab.agent_status(agent)
+    if status is None or not status["registered"]:
+        return 0
+    target = str(lab.file.agents[0].eids[0])
+    argv = ("--socket", str(agent.socket), "trace", target, "--json")
+    trace = json.loads(execute(program("wgmap-agent"), *argv).stdout or "{}")
+    return sum(bool(server["authoritative"]) for server in trace.get("servers", ()))
+
+
+def mtu(lab: Lab, netns: str, agent: AgentEntry) -> int:
+    [link] = json.loads(lab.run(netns, "ip", "-json", "link", "show", agent.data_interface))
+    return int(link["mtu"])
+
+
+def test_an_agent_runs_on_the_machine_of_a_server(site: Lab) -> None:
+    peer, agent, _ = site.file.agents
+    netns = site.file.servers[0].netns
+    usual_mtu = mtu(site, agent.netns, agent)
+    kill([agent.pids["agent"]])
+    site.run(agent.netns, program("wgmap-agent"), "down", "--config", str(agent.config))
+    start(site, agent.name, netns, "wgmap-agent", agent.config)
+    wait_until(lambda: responsive_servers(site, agent) == 3, "all servers answer it", PATIENCE_S)
+    wait_until(lambda: site.ping(peer, agent) is not None, "it is reached", PATIENCE_S)
+    assert mtu(site, netns, agent) == usual_mtu, "the server's tunnels are no underlay"
+
+
+def stop(server: ServerEntry) -> None:
+    kill(observation.server_pids(server.netns, server.state_dir).values())
+
+
+def set_bootstrap(server: ServerEntry, entries: list[dict[str, Any]]) -> None:
+    document = tomllib.loads(server.config.read_text())
+    document["bootstrap"]["server"] = entries
+    server.config.write_text(tomli_w.dumps(document))
+
+
+def own_entry(server: ServerEntry) -> dict[str, Any]:
+    entries: list[dict[str, Any]] = tomllib.loads(server.config.read_text())["bootstrap"]["server"]
+    return next(entry for entry in entries if entry["name"] == server.name)
+
+
+def authoritative_servers(lab: Lab) -> int:
+    with suppress(WgmapError):
+        status = lab.status()
+        if status["cluster_id"]:
+            return sum(bool(server["authoritative"]) for server in status["servers"])
+    return 0
+
+
+def add_anew(lab: Lab, server: ServerEntry, members: list[ServerEntry]) -> None:
+    """Add a server with an empty disk and new keys, as docs/servers.md says."""
+    shutil.rmtree(server.state_dir)
+    entry = own_entry(server) | state_dir.make_keys(server.state_dir)
+    set_bootstrap(server, [entry, *map(own_entry, members)])
+    start(lab, server.name, server.netns, "wgmap-server", server.config)
+    fields = ("control_key", "mesh_key", "endpoint", "mesh_address", "control_address")
+    options = [f"--{field.replace('_', '-')}={entry[field]}" for field in fields]
+    lab.wgmap("server", "add", server.name, *options)
+
+
+def test_one_survivor_becomes_a_healthy_cluster_without_touching_a_host(
+    site: Lab, tmp_path: Path
+) -> None:
+    survivor, second, third = site.file.servers
+    _, host, outcast = site.file.agents
+    site.wgmap("peer", "revoke", outcast.name)
+    stop(second)
+    stop(third)
+
+    wgmap = (program("wgmap"), "--socket", str(survivor.admin_socket))
+    backup = execute(*wgmap, "backup", str(tmp_path / "backup"), "--json")
+    assert (backup.returncode, json.loads(backup.stdout)["peers"]) == (3, 3), backup.stderr
+    assert "stop it first" in execute(*wgmap, "restore", str(survivor.state_dir)).stderr
+
+    stop(survivor)
+    old = survivor.state_dir.rename(tmp_path / "old")
+    survivor.state_dir.mkdir(mode=0o700)
+    for key in old.glob("*.key"):
+        shutil.copy(key, survivor.state_dir)
+    set_bootstrap(survivor, [own_entry(survivor)])
+    start(site, survivor.name, survivor.netns, "wgmap-server", survivor.config)
+    wait_until(lambda: authoritative_servers(site) == 1, "it is a cluster", PATIENCE_S)
+    site.wgmap("restore", str(old))
+    assert json.loads(site.wgmap("peer", "show", outcast.name, "--json"))["revoked"]
+
+    add_anew(site, second, [survivor])
+    add_anew(site, third, [survivor, second])
+    wait_until(lambda: authoritative_servers(site) == 3, "it has three servers", PATIENCE_S)
+    wait_until(lambda: responsive_servers(site, host) > 0, "it answers a host", RECONNECT_S)

@@ -1,0 +1,110 @@
+"""The limits of the name service's sockets on connections and work."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, suppress
+
+import dns.message
+import pytest
+from dns.message import Message
+
+from support.netns import netbed
+from support.waiting import eventually
+from wgmap.net.errors import NetworkError
+from wgmap_agent.host import dns_listener
+from wgmap_agent.host.dns import LISTEN
+from wgmap_agent.host.dns_listener import MAX_CONNECTIONS, Listener
+
+pytestmark = pytest.mark.netns
+PORT = 342
+QUERY = dns.message.make_query("a1.wgmap", "A")
+FRAMED = QUERY.to_wire(prepend_length=True)
+
+
+@pytest.fixture(autouse=True)
+def own_namespace() -> Iterator[None]:
+    with netbed("dl") as bed, bed.namespace("n").entered():
+        yield
+
+
+@pytest.fixture
+async def queries() -> AsyncIterator[list[Message]]:
+    """The queries that a running listener has passed on."""
+    received = []
+
+    async def answer(query: Message) -> Message:
+        received.append(query)
+        return dns.message.make_response(query)
+
+    listener = Listener(LISTEN, PORT, answer)
+    await listener.open()
+    yield received
+    await listener.close()
+
+
+async def exchange(data: bytes) -> bytes:
+    """Send data over TCP, and return all that arrives until the agent closes the connection."""
+    reader, writer = await asyncio.open_connection(str(LISTEN), PORT)
+    with closing(writer), suppress(ConnectionResetError):
+        writer.write(data)
+        return await reader.read()
+    return b""
+
+
+@pytest.mark.parametrize("invalid", [b"\xff\xff", b"\0\3abc", b"\0\0"])
+async def test_an_invalid_message_ends_its_connection(
+    queries: list[Message], invalid: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns_listener, "IDLE_TIMEOUT_S", None)
+    assert len(await exchange(2 * FRAMED + invalid)) == 2 * len(FRAMED)
+    assert len(queries) == 2
+
+
+async def test_an_idle_connection_is_closed(
+    queries: list[Message], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns_listener, "IDLE_TIMEOUT_S", 0.05)
+    assert await exchange(FRAMED[:-1]) == b""
+    assert queries == []
+
+
+async def test_connections_are_limited_and_udp_goes_on(
+    queries: list[Message], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns_listener, "IDLE_TIMEOUT_S", None)
+    clients = [await asyncio.open_connection(str(LISTEN), PORT) for _ in range(MAX_CONNECTIONS)]
+    for reader, writer in clients:
+        writer.write(FRAMED)
+        await reader.readexactly(len(FRAMED))
+    assert await exchange(FRAMED) == b""
+    with socket.socket(type=socket.SOCK_DGRAM) as client:
+        client.sendto(QUERY.to_wire(), (str(LISTEN), PORT))
+        await eventually(lambda: len(queries) == MAX_CONNECTIONS + 1)
+    for _, writer in clients:
+        writer.close()
+
+
+async def test_udp_and_tcp_share_a_rate_limit(
+    queries: list[Message], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns_listener, "MAX_QUERIES_PER_S", 5)
+    for second in (1, 2):
+        monkeypatch.setattr(dns_listener, "now", lambda second=second: second)
+        with socket.socket(type=socket.SOCK_DGRAM) as client:
+            for _ in range(10):
+                client.sendto(QUERY.to_wire(), (str(LISTEN), PORT))
+        await exchange(10 * FRAMED)
+        assert len(queries) == 5 * second
+
+
+async def test_a_port_that_was_taken_is_bound_once_it_is_free() -> None:
+    async def answer(query: Message) -> Message:
+        return dns.message.make_response(query)
+
+    listener = Listener(LISTEN, PORT, answer)
+    with socket.create_server(("", PORT)), pytest.raises(NetworkError, match=r"TCP socket .*:342"):
+        await listener.open()
+    await listener.open()
+    assert len(await exchange(FRAMED + b"\0\0")) == len(FRAMED)
+    await listener.close()

@@ -1,0 +1,131 @@
+"""The agent's rules against packets that a neighbour on the underlay has built by hand."""
+
+import itertools
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import closing
+from ipaddress import IPv6Address, ip_address, ip_network
+from typing import NamedTuple
+
+import pytest
+
+from support.builders.forged_packets import udp6_frame
+from support.netns import Namespace, netbed, taken
+from support.waiting import TIMEOUT_S
+from wgmap.addresses import Endpoint
+from wgmap_agent.core.types import Interface
+from wgmap_agent.host import firewall
+from wgmap_agent.host.dataport import DataPort
+
+pytestmark = pytest.mark.netns
+
+DATA_PORT = 51820
+CONTROL_PORT = 51822
+SERVICE_PORT = 2049
+MTU = 1420
+NAMES = {interface: f"wgm-{interface}" for interface in Interface}
+OVERLAY = ip_network("10.66.0.0/16"), ip_network("fd66::/32")
+LOCAL = ip_network("10.66.9.0/24"), ip_network("fd66:0:9::/64")
+UDP_HEADER = struct.Struct("!HHHH")
+EARLY = b"\xe1" + bytes(39)
+
+
+class Addresses(NamedTuple):
+    """The addresses of one family."""
+
+    family: socket.AddressFamily
+    host: str
+    neighbour: str
+    peer: str  # in the overlay
+    local: str  # in a directly connected part of the overlay
+
+
+IPV4 = Addresses(socket.AF_INET, "192.0.2.1", "192.0.2.2", "10.66.2.1", "10.66.9.2")
+IPV6 = Addresses(socket.AF_INET6, "2001:db8::1", "2001:db8::2", "fd66::2", "fd66:0:9::2")
+
+
+class Link(NamedTuple):
+    host: Namespace
+    neighbour: Namespace
+
+
+@pytest.fixture(scope="module")
+def link() -> Iterator[Link]:
+    """Return a host with the agent's rules and no reverse path filter, and its neighbour."""
+    with netbed("wn") as bed:
+        link = Link(bed.namespace("h"), bed.namespace("n"))
+        port, _ = bed.veth(
+            *link,
+            [f"{IPV4.host}/24", f"{IPV6.host}/64"],
+            [f"{IPV4.neighbour}/24", f"{IPV6.neighbour}/64"],
+        )
+        link.host.run("sysctl", "-w", *(f"net.ipv4.conf.{x}.rp_filter=0" for x in ("all", port)))
+        with link.host.entered(), closing(firewall.Table("tun")) as table:
+            table.write_rules(
+                firewall.source_chains(NAMES, OVERLAY, LOCAL, DATA_PORT, CONTROL_PORT)
+                + firewall.message_chains(NAMES, DATA_PORT, MTU)
+            )
+        yield link
+
+
+def bound(namespace: Namespace, family: int, address: str, port: int = 0) -> socket.socket:
+    """Return a UDP socket that is bound to any address, forged or not."""
+    with namespace.entered():
+        sock = socket.socket(family, socket.SOCK_DGRAM)
+    sock.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+    sock.bind((address, port))
+    sock.settimeout(TIMEOUT_S)
+    return sock
+
+
+@pytest.mark.parametrize("addresses", [IPV4, IPV6], ids=["ipv4", "ipv6"])
+@pytest.mark.parametrize("port", [SERVICE_PORT, DATA_PORT, CONTROL_PORT])
+def test_a_neighbour_cannot_pose_as_a_peer(link: Link, addresses: Addresses, port: int) -> None:
+    """Only the tunnels' packets may come from the overlay's addresses, in several fragments too."""
+    sources = addresses.peer, addresses.local, addresses.neighbour
+    expected = set(sources[1:] if port == SERVICE_PORT else sources)
+    with bound(link.host, addresses.family, addresses.host, port) as receiver:
+        for source in sources:
+            with bound(link.neighbour, addresses.family, source) as sender:
+                sender.sendto(bytes(2000), (addresses.host, port))
+        assert {receiver.recvfrom(1)[1][0] for _ in expected} == expected
+
+
+def assert_next_message_is_honest(link: Link, addresses: Addresses, port: DataPort) -> None:
+    with bound(link.neighbour, addresses.family, addresses.neighbour, 7) as sender:
+        sender.sendto(EARLY, (addresses.host, DATA_PORT))
+    source, message = taken(port.receive, "a message")
+    assert (source, len(message)) == (Endpoint(ip_address(addresses.neighbour), 7), len(EARLY))
+
+
+@pytest.mark.parametrize("addresses", [IPV4, IPV6], ids=["ipv4", "ipv6"])
+def test_a_false_udp_length_does_not_evade_the_limits(link: Link, addresses: Addresses) -> None:
+    with link.host.entered():
+        port = DataPort(addresses.family, DATA_PORT, mark=0)
+    with link.neighbour.entered():
+        raw = socket.socket(addresses.family, socket.SOCK_RAW, socket.IPPROTO_UDP)
+    with closing(port), raw:
+        if addresses is IPV6:
+            raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, 6)
+        header = UDP_HEADER.pack(9, DATA_PORT, UDP_HEADER.size + len(EARLY), 0)
+        raw.sendto(header + EARLY + bytes(9000), (addresses.host, 0))
+        assert_next_message_is_honest(link, addresses, port)
+
+
+def test_a_tiny_first_fragment_does_not_evade_the_limits(link: Link) -> None:
+    """The rules see IPv6 fragments one by one, and this first one ends before the message type."""
+    message = EARLY + bytes(2000)
+    with link.neighbour.entered():
+        raw = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_FRAGMENT)
+    with link.host.entered():
+        port = DataPort(socket.AF_INET6, DATA_PORT, mark=0)
+    source = IPv6Address(IPV6.neighbour), 9
+    destination = IPv6Address(IPV6.host), DATA_PORT
+    datagram = udp6_frame((b"", b""), source, destination, message)[-len(message) - 8 :]
+    with closing(port), raw:
+        for start, end in itertools.pairwise((0, 8, 1200, len(datagram))):
+            has_more = end < len(datagram)
+            header = struct.pack("!BxHI", socket.IPPROTO_UDP, start + has_more, 1)  # RFC 8200, 4.5
+            raw.sendto(header + datagram[start:end], (IPV6.host, 0))
+        assert_next_message_is_honest(link, IPV6, port)

@@ -1,1 +1,0 @@
-"""A deterministic simulation of agents: virtual time, WireGuard's handshakes, map servers."""

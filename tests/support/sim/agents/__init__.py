@@ -1,0 +1,12 @@
+"""A simulator for agents: their real core on fake hosts, in simulated time.
+
+Start with ``lab``, which puts the other modules together:
+
+- ``world``: the clock and its timers
+- ``network``, ``nat``: the underlay, with delay, loss, path MTUs, blocked pairs and NATs
+- ``wireguard``, ``kernel``, ``application``: the parts of a host
+- ``host``, ``loop``: an agent's machine, and the only code that constructs an ``Agent``
+- ``server``: a map server's machine, with its relay and its answers to NAT probes
+- ``map_server``: a model of the map servers, which a test can make misbehave
+- ``cluster``: the real responder and state machine in place of that model
+"""

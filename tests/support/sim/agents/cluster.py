@@ -1,0 +1,142 @@
+"""Real responders and the real state machine as the map servers of a lab."""
+
+import random
+from collections.abc import Iterable
+from ipaddress import IPv6Address
+from math import inf
+
+from msgspec.structs import replace
+
+from support.builders import state_machine
+from support.builders.state_machine import set_peer
+from support.sim.agents.host import Host
+from support.sim.agents.lab import BaseLab
+from support.sim.agents.server import ServerHost, server_info
+from wgmap.lisp.messages import LISP_PORT
+from wgmap_cluster.responder.actions import Action, Requeue, Send
+from wgmap_cluster.responder.limits import Settings
+from wgmap_cluster.responder.service import Service
+from wgmap_cluster.state.commands import Command, Done, Enrol, Refused, Revoke
+from wgmap_cluster.stream.messages import Barrier, BarrierDone, Frame, Lease, Propose, ProposeResult
+
+TICK_S = 0.05
+LISP_LABELS = {2: "reply", 4: "push"}  # by message type; answers to registrations are pushes here
+UNDERLAY = state_machine.prefix("192.0.2.0/24")  # peers may register any address in it
+
+
+class Cluster(BaseLab["Responder"]):
+    """Map servers that share a log in which commands commit at once. Peer N is called ``aN``."""
+
+    def __init__(self, delay: float = 0.0, servers: int = 1, seed: int = 1) -> None:
+        super().__init__(seed, delay, None)
+        infos = {number: server_info(number) for number in range(1, servers + 1)}
+        rows = tuple(
+            replace(
+                state_machine.server(number),
+                control_key=bytes(info.control_key),
+                control_address=info.control_address.packed,
+            )
+            for number, info in infos.items()
+        )
+        self.driver = state_machine.Driver(founded=False)
+        self.driver.done(replace(state_machine.bootstrap(), servers=rows))
+        self.state = self.driver.machine.state
+        self.servers += [Responder(self, number) for number in infos]
+
+    def enrol(self, number: int, *prefixes: str) -> IPv6Address:
+        """Enrol a peer without a host, and return its control address."""
+        peer = state_machine.new(f"a{number}", number, *prefixes)
+        peer = replace(peer, spec=replace(peer.spec, allowed_endpoints=(UNDERLAY,)))
+        assert isinstance(self.apply(Enrol((peer,), state_machine.ORIGIN)), Done)
+        return self._control_address(number)
+
+    def start_host(self, number: int, *subnets: str) -> Host:
+        """Enrol a host, and start its agent."""
+        host = self.add_host(number, f"192.0.2.{10 + number}", subnets=subnets)
+        host.start()
+        return host
+
+    def _control_address(self, number: int) -> IPv6Address:
+        return IPv6Address(state_machine.address_of(state_machine.key(number)))
+
+    def _enrol(self, host: Host) -> None:
+        self.enrol(host.number, *map(str, host.prefixes))
+
+    def set_prefixes(self, number: int, *prefixes: str) -> Done | Refused:
+        packed = tuple(map(state_machine.prefix, prefixes))
+        return self.apply(set_peer(self.driver.machine, f"a{number}", prefixes=packed))
+
+    def revoke(self, number: int) -> None:
+        assert isinstance(self.apply(Revoke(f"a{number}", state_machine.ORIGIN)), Done)
+
+    def apply(self, command: Command) -> Done | Refused:
+        """Commit a command, and pass its changes to the responders that are not cut off."""
+        result = self.driver.apply(command)
+        frame = Frame(self.driver.machine.index, tuple(self.driver.changed()))
+        for responder in self.servers:
+            if not responder.is_cut_off:
+                responder.execute(responder.service.on_replica_message(frame, self.now))
+        return result
+
+
+class Responder(ServerHost):
+    """A map server with the real responder."""
+
+    def __init__(self, cluster: Cluster, number: int) -> None:
+        super().__init__(cluster.network, number)
+        self._cluster = cluster
+        self.is_cut_off = False
+        self.restart()
+        self._tick()
+
+    def restart(self) -> None:
+        """Replace the process by a new one, which has a lease and no subscriptions."""
+        now = self.world.now
+        machine = self._cluster.driver.machine
+        rows = tuple(row for table in machine.copies() for row in table)
+        rng = random.Random(self.world.rng.getrandbits(64))
+        self.service = Service(Settings(self.info.control_address), rng, None)
+        self.service.on_replica_attached(now)
+        self.service.on_replica_message(Frame(machine.index, rows, begins=True), now)
+        self.service.on_replica_message(Frame(machine.index, ends=True), now)
+        self.set_lease(inf)
+        self.service.announce()
+
+    def set_lease(self, until: float) -> None:
+        self.service.on_replica_message(Lease(until), self.world.now)
+
+    def cut_off(self) -> None:
+        """Separate the server from the others. Agents still reach it."""
+        self.is_cut_off = True
+        self.set_lease(0.0)
+
+    def on_lisp(self, agent: IPv6Address, message: bytes) -> None:
+        sender = str(agent), LISP_PORT
+        if self.service.admit(message, sender, self.world.now):
+            self.execute(self.service.serve(message, sender, self.world.now))
+
+    def execute(self, actions: Iterable[Action]) -> None:
+        now = self.world.now
+        for action in list(actions):
+            if isinstance(action, Send):
+                self._send(action)
+            elif isinstance(action, Requeue):
+                self.execute(self.service.serve(action.data, action.source, now, action.deadline))
+            elif isinstance(action, Barrier):
+                done = BarrierDone(action.number, ok=not self.is_cut_off)
+                self.execute(self.service.on_replica_message(done, now))
+            elif isinstance(action, Propose) and not self.is_cut_off:
+                applied = isinstance(self._cluster.apply(action.command), Done)
+                self.execute(
+                    self.service.on_replica_message(ProposeResult(action.number, applied), now)
+                )
+
+    def _tick(self) -> None:
+        self.execute(self.service.tick(self.world.now))
+        while self.service.is_notifying(self.world.now):
+            self.execute(self.service.tick(self.world.now))
+        self.world.after(TICK_S, self._tick)
+
+    def _send(self, send: Send) -> None:
+        label = LISP_LABELS[send.datagram[0] >> 4]
+        self.send_lisp(IPv6Address(send.destination[0]), label, send.datagram)

@@ -1,0 +1,319 @@
+"""An agent's machine: a kernel, two WireGuard devices, a disk, an application and the agent."""
+
+from collections.abc import Callable
+from ipaddress import IPv6Address, ip_address, ip_network
+from typing import TypeVarTuple
+
+from support.sim.agents import kernel
+from support.sim.agents.application import Application
+from support.sim.agents.keys import control_key_of, key_of
+from support.sim.agents.loop import Loop
+from support.sim.agents.network import Datagram, Machine, Network
+from support.sim.agents.wireguard import Device, Payload
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, relay_address
+from wgmap.protocol import nat_probe
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core import packet as ip
+from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.settings import Settings
+from wgmap_agent.core.types import Identity, Interface, PeerStatus, Saved, ServerInfo, Status
+
+DATA_PORT = 51820
+CONTROL_PORT = 51822
+OVERLAY = ip_network("10.66.0.0/16")
+TTL_MINUTES = 60
+# The names of messages in ``Datagram.kind``, by their type.
+LISP_LABELS = {1: "request", 3: "register", 5: "ack"}
+DATA_PORT_KINDS = {
+    0xE1: "early.packet",
+    0xE2: "early.ack",
+    0xE5: "early.sync",
+    0xE6: "early.mtu",
+    0xE7: "early.mtu_answer",
+    0xFF: "opener",
+    nat_probe.PROBE: "probe.request",
+}
+Arguments = TypeVarTuple("Arguments")
+
+
+class Host(Machine):
+    """Host N is called ``aN``, has the overlay address 10.66.N.1, and the Nth lowest data key.
+
+    Attributes:
+        prefixes: Its overlay prefixes. Like ``servers`` and ``settings`` they are configuration,
+            which the agent reads when it starts.
+        saved: The agent's state on the disk.
+        data_secret: The private data key on the disk.
+        clock_offset_s: The error of its wall clock, from the next start of the agent on.
+        dump_wait_s: The time from the agent's request for a device dump until the dump is made.
+        dump_age_s: The time from then until the agent gets it.
+        device_queue_s: The time that a routed packet waits in front of the data device.
+        message_cost_s: The time that the agent needs for each message from a peer. Later messages
+            wait meanwhile, as on an overloaded machine.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        number: int,
+        addresses: tuple[IPAddress, ...],
+        *,
+        control_address: IPv6Address,
+        servers: tuple[ServerInfo, ...],
+        settings: Settings,
+        check: "Callable[[Host], None]",
+    ) -> None:
+        """``check`` is called after the agent's events, to assert invariants."""
+        super().__init__(network, f"a{number}", addresses)
+        self.number = number
+        self.eid = ip_address(f"10.66.{number % 256}.{1 + number // 256}")
+        self.prefixes: tuple[IPNetwork, ...] = (ip_network(self.eid),)
+        self.control_address = control_address
+        self.servers = servers
+        self.settings = settings
+        self.saved = Saved()
+        self.data_secret = key_of(number)
+        self.data_secret_written_at = 0.0
+        self.control_secret = control_key_of(self.name)
+        self.clock_offset_s = 0.0
+        self.dump_wait_s = 0.0
+        self.dump_age_s = 0.001
+        self.device_queue_s = 0.0
+        self.message_cost_s = 0.0
+        self._busy_until = 0.0
+        self.is_tampered_with = False  # The agent has not noticed a change of its device yet.
+        self.kernel = kernel.Kernel()
+        self.data = Device(self, "data", self.data_key, DATA_PORT, self._on_tunnel_packet)
+        self.control = Device(
+            self, "ctl", self.control_secret.public, CONTROL_PORT, self._on_control_packet
+        )
+        self.app = Application(self.world, self.eid, self.route)
+        self._check = check
+        self._loop: Loop | None = None
+        self._last_received: Datagram | None = None  # by the agent, on the data port
+
+    @property
+    def data_key(self) -> PublicKey:
+        """The public data key on the disk. During a rotation the device still has the old one."""
+        return self.data_secret.public
+
+    @property
+    def address(self) -> IPAddress:
+        """The first underlay address."""
+        return self.addresses[0]
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The data port at the first underlay address."""
+        return Endpoint(self.address, DATA_PORT)
+
+    def identity(self) -> Identity:
+        return Identity(
+            instance=0,
+            prefixes=self.prefixes,
+            overlay=(OVERLAY,),
+            control_address=self.control_address,
+            data_key=self.data_key,
+            data_port=DATA_PORT,
+            servers=self.servers,
+            ttl_minutes=TTL_MINUTES,
+        )
+
+    # The agent
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the agent runs."""
+        return self._loop is not None
+
+    @property
+    def agent(self) -> Agent:
+        """The core of the running agent. Pass its methods to ``call`` to have them take effect."""
+        assert self._loop is not None, f"the agent of {self.name} is stopped"
+        return self._loop.agent
+
+    def call(self, method: Callable[[float, *Arguments], object], *arguments: *Arguments) -> None:
+        """Call a method of the agent with the current time, and carry out the agent's output."""
+        assert self._loop is not None
+        self._loop.call(method, *arguments)
+
+    def check_invariants(self) -> None:
+        if self.is_running:
+            self._check(self)
+
+    def status(self) -> Status:
+        return self.agent.status(self.world.now)
+
+    def counter(self, name: str) -> int:
+        return self.status().counters.get(name, 0)
+
+    def peer(self, eid: IPAddress) -> PeerStatus | None:
+        """Return the agent's status of the peer with an overlay address; None without a tunnel."""
+        return self.agent.peer_status(self.world.now, eid)
+
+    def tunnel_state(self, other: "Host") -> str | None:
+        """Return the state of the tunnel to another host, as ``status`` shows it."""
+        peer = self.peer(other.eid)
+        return None if peer is None else peer.state
+
+    # What can happen to a host
+
+    def start(self) -> None:
+        """Start the agent, or restart it if it runs. The kernel and the devices stay."""
+        self.stop()
+        self._loop = Loop(self)
+        self._loop.start()
+
+    def stop(self) -> None:
+        """Kill the agent. The kernel and the devices stay."""
+        if self._loop is not None:
+            self._loop.stop()
+            self._loop = None
+
+    def power_off(self) -> None:
+        """Lose everything but the disk."""
+        self.stop()
+        self.is_connected = False
+        self.kernel = kernel.Kernel()
+        self.data.remove_all_peers()
+        self.control.remove_all_peers()
+
+    def power_on(self) -> None:
+        self.is_connected = True
+        self.data.key = self.data_key
+        self.start()
+
+    def reboot(self, down_s: float = 0.0, new_key: int | None = None) -> None:
+        """Power off and on again, optionally with the data key of another number."""
+        self.power_off()
+        if new_key is not None:
+            self.data_secret = key_of(new_key)
+        if down_s:
+            self.world.after(down_s, self.power_on)
+        else:
+            self.power_on()
+
+    def rotate(self, new_key: int) -> None:
+        """Have the agent replace its data key by that of another number."""
+        self.data_secret = key_of(new_key)
+        self.data_secret_written_at = self.world.now
+        if self.is_running:
+            self.call(self.agent.rotate_key, self.data_secret)
+
+    def move(self, *addresses: IPAddress | str) -> None:
+        """Replace all underlay addresses."""
+        for address in self.addresses:
+            self.network.detach(address)
+        self.addresses = tuple(map(ip_address, addresses))
+        for address in self.addresses:
+            self.network.attach(address, self)
+        self.data.on_move()
+        self.control.on_move()
+        if self.is_running:
+            self.call(self.agent.on_addresses, self.addresses)
+
+    def flush_kernel(self) -> None:
+        """Remove the agent's links, addresses and routes, as another program might."""
+        self.kernel = kernel.Kernel()
+        if self.is_running:
+            self.call(self.agent.on_kernel_state, {}, kernel.KINDS)
+
+    def flush_data_device(self) -> None:
+        """Remove all peers of the data device. Only its next dump tells the agent."""
+        self.data.remove_all_peers()
+        self.is_tampered_with = True
+
+    # Outgoing packets
+
+    def route(self, packet: bytes) -> None:
+        """Send an application's packet to the interface that the kernel chooses."""
+        header = ip.read_header(packet)
+        assert header is not None
+        interface = self.kernel.interface_for(header.destination)
+        if interface is None or len(packet) > self.kernel.mtu_for(header.destination):
+            self.world.log(self.name, "cannot route", len(packet), "bytes to", header.destination)
+        elif interface is Interface.DATA:
+            payload = Payload(header.source, header.destination, packet)
+            if self.device_queue_s:
+                self.world.after(self.device_queue_s, self.data.send, payload)
+            else:
+                self.data.send(payload)
+        elif self.is_running:
+            self.call(self.agent.on_packet, packet)
+
+    def send_through_tunnel(self, packet: bytes) -> None:
+        """Pass a packet to the data device, whatever the kernel would choose."""
+        header = ip.read_header(packet)
+        assert header is not None
+        self.data.send(Payload(header.source, header.destination, packet))
+
+    def send_lisp(self, server: IPv6Address, message: bytes) -> None:
+        """Send a LISP message through the control tunnel."""
+        label = LISP_LABELS[message[0] >> 4]
+        self.control.send(Payload(self.control_address, server, message, label))
+
+    def send_from_data_port(
+        self, destination: Endpoint, message: bytes, source: IPAddress | None = None
+    ) -> None:
+        """Send one of the agent's own messages. A reply leaves where its request arrived."""
+        if self.data.is_dead:
+            return
+        last = self._last_received
+        if source is None and last and last.source == destination:
+            source = last.destination.address
+        kind = DATA_PORT_KINDS.get(message[0], "early.other")
+        self.send_udp(kind, DATA_PORT, destination, message, len(message), source=source)
+
+    def send_udp(
+        self,
+        kind: str,
+        port: int,
+        destination: Endpoint,
+        content: object,
+        length: int,
+        *,
+        source: IPAddress | None = None,
+    ) -> None:
+        """Send a datagram over the underlay, or through a control tunnel if it is for a relay."""
+        address = destination.address
+        server = self.control.find_peer(address) if address.version == 6 else None
+        if server is None:
+            super().send_udp(kind, port, destination, content, length, source=source)
+        elif not self.kernel.is_blocked(address):
+            own = relay_address(server.key, self.control_address)
+            datagram = Datagram(kind, Endpoint(own, port), destination, content, length)
+            self.control.send(Payload(own, address, datagram, "relay"))
+
+    # Incoming packets
+
+    def receive(self, datagram: Datagram) -> None:
+        content = datagram.content
+        if datagram.destination.port == CONTROL_PORT and not isinstance(content, bytes):
+            self.control.receive(datagram)
+        elif datagram.destination.port != DATA_PORT or self.data.is_dead:
+            self.world.log(self.name, "does not listen at", datagram.destination)
+        elif not isinstance(content, bytes):
+            self.data.receive(datagram)
+        elif len(content) <= 1:
+            return  # The data port's filter drops an opener.
+        elif self.message_cost_s:
+            self._busy_until = max(self._busy_until, self.world.now) + self.message_cost_s
+            self.world.at(self._busy_until, self._on_peer_message, datagram, content)
+        else:
+            self._on_peer_message(datagram, content)
+
+    def _on_peer_message(self, datagram: Datagram, content: bytes) -> None:
+        if self.is_running:
+            self._last_received = datagram
+            self.call(self.agent.on_peer_message, datagram.source, content)
+
+    def _on_tunnel_packet(self, payload: Payload) -> None:
+        assert isinstance(payload.content, bytes)
+        self.app.receive(payload.content)
+
+    def _on_control_packet(self, payload: Payload) -> None:
+        if isinstance(payload.content, Datagram):
+            self.receive(payload.content)
+        elif self.is_running:
+            assert isinstance(payload.source, IPv6Address)
+            self.call(self.agent.on_server_message, payload.source, payload.content)

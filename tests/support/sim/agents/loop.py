@@ -1,0 +1,162 @@
+"""Runs an agent's core on a simulated host, as ``wgmap_agent.host.loop`` does on a real one."""
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypeVarTuple
+
+from support.sim.agents import kernel
+from support.sim.agents.wireguard import Device
+from support.sim.agents.world import EPOCH, Timer
+from wgmap.wg.device import DeviceState, PeerConfig
+from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.agent import Agent
+from wgmap_agent.core.context import Context
+from wgmap_agent.core.types import (
+    DeviceEntry,
+    Effects,
+    Interface,
+    Kind,
+    PeerEntry,
+    Replies,
+    StateChange,
+)
+
+if TYPE_CHECKING:
+    from support.sim.agents.host import Host
+
+Arguments = TypeVarTuple("Arguments")
+WAKE_KEEPALIVE_S = 25  # Any value works: switching keepalives on makes WireGuard send one at once.
+
+
+class Loop:
+    """One run of an agent. Its replies and effects take no time."""
+
+    def __init__(self, host: "Host") -> None:
+        self._host = host
+        self._world = host.world
+        self._devices = {Interface.DATA: host.data, Interface.CONTROL: host.control}
+        self._timer = Timer(host.world, self._on_timer)
+        self._is_running = True
+        self._epoch = EPOCH + host.clock_offset_s
+        identity = host.identity()
+        base = kernel.base_state(identity.overlay[0], host.eid)
+        base[Kind.DEVICE, Interface.CONTROL] = DeviceEntry(host.control.key, host.control.port)
+        context = Context(host.settings, random.Random(host.world.rng.getrandbits(64)), self._epoch)
+        # The core changes its ``Saved`` in place, but only ``Effects.save`` reaches the disk.
+        self.agent = Agent(context, identity, host.data_secret, replace(host.saved), base)
+
+    def start(self) -> None:
+        host = self._host
+        dumps = {interface: device.dump() for interface, device in self._devices.items()}
+        key_since = self._epoch + host.data_secret_written_at
+        self.call(self.agent.start, dict(host.kernel.state), dumps, host.addresses, key_since)
+
+    def stop(self) -> None:
+        self._is_running = False
+
+    def call(self, method: Callable[[float, *Arguments], object], *arguments: *Arguments) -> None:
+        """Call a method of the agent with the current time, and carry out the agent's output."""
+        if self._is_running:
+            method(self._world.now, *arguments)
+            self._flush()
+            self._host.check_invariants()
+
+    def _call_periodic(
+        self, method: Callable[[float, *Arguments], object], *arguments: *Arguments
+    ) -> None:
+        """Like ``call``, for timers and dumps. Most change nothing, and checks are expensive."""
+        if self._is_running:
+            method(self._world.now, *arguments)
+            if self._flush():
+                self._host.check_invariants()
+
+    def _on_timer(self) -> None:
+        self._call_periodic(self.agent.on_timer)
+
+    def _flush(self) -> bool:
+        """Send the replies and apply the effects; return whether they changed the host."""
+        replies = self.agent.take_replies(self._world.now)
+        self._send(replies)
+        effects = self.agent.take_effects(self._world.now)
+        self._apply(effects)
+        self._timer.set(self.agent.deadline())
+        return bool(replies.lost or effects.changes or effects.elements)
+
+    def _send(self, replies: Replies) -> None:
+        host = self._host
+        for change in replies.lost:
+            self._apply_change(change)
+        for endpoint, message in replies.early:
+            host.send_from_data_port(endpoint, message())
+        for address, endpoint, probe in replies.probes:
+            host.send_from_data_port(endpoint, probe, address)
+        for packet in replies.deliver:
+            self._world.after(0.0, host.app.receive, packet)
+        for address, datagram in replies.datagrams:
+            host.send_lisp(address, datagram)
+        host.app.errors += len(replies.errors)
+
+    def _apply(self, effects: Effects) -> None:
+        host = self._host
+        for change in effects.changes:
+            self._apply_change(change)
+        for packet in effects.packets:
+            host.send_through_tunnel(packet)
+        for change in effects.elements:
+            self._apply_change(change)
+        for endpoint, sync in effects.syncs:
+            host.send_from_data_port(endpoint, sync)
+        for interface, key in effects.wake:
+            _wake(self._devices[interface], key)
+        if effects.save is not None:
+            host.saved = effects.save
+        for interface in effects.poll:
+            if host.dump_wait_s:
+                self._world.after(host.dump_wait_s, self._dump, self._world.now, interface)
+            else:
+                self._dump(self._world.now, interface)
+
+    def _dump(self, requested_at: float, interface: Interface) -> None:
+        state = self._devices[interface].dump()
+        self._world.after(self._host.dump_age_s, self._on_dump, requested_at, interface, state)
+
+    def _on_dump(self, requested_at: float, interface: Interface, state: DeviceState) -> None:
+        self._call_periodic(self.agent.on_device_dump, requested_at, interface, state)
+
+    def _apply_change(self, change: StateChange) -> None:
+        self._world.log(self._host.name, "sets", change.kind, change.name, "to", change.new)
+        match change:
+            case StateChange(Kind.PEER, (interface, key), old, new):
+                assert isinstance(old, PeerEntry | None)
+                assert isinstance(new, PeerEntry | None)
+                self._devices[interface].configure(*_peer_configs(key, old, new))
+            case StateChange(Kind.DEVICE, interface, _, DeviceEntry(key, port, fwmark)):
+                device = self._devices[interface]
+                device.port = port
+                device.fwmark = fwmark
+                if key != device.key:
+                    device.set_key(key)
+            case _:
+                self._host.kernel.apply(change)
+
+
+def _peer_configs(key: PublicKey, old: PeerEntry | None, new: PeerEntry | None) -> list[PeerConfig]:
+    """Translate the change of a peer. The endpoint is set only if the core has changed it."""
+    remove = PeerConfig(key, remove=True)
+    if new is None:
+        return [remove]
+    if old is None or old.reset != new.reset:
+        return [remove, PeerConfig(key, new.endpoint, new.prefixes, new.keepalive_s)]
+    endpoint = new.endpoint if new.endpoint != old.endpoint else None
+    return [PeerConfig(key, endpoint, new.prefixes, new.keepalive_s)]
+
+
+def _wake(device: Device, key: PublicKey) -> None:
+    """Set a peer's endpoint again, and send it a keepalive."""
+    if peer := device.peers.get(key):
+        device.configure(
+            PeerConfig(key, peer.endpoint, keepalive_s=0),
+            PeerConfig(key, keepalive_s=WAKE_KEEPALIVE_S),
+            PeerConfig(key, keepalive_s=peer.keepalive_s),
+        )

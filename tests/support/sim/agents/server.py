@@ -1,0 +1,89 @@
+"""A map server's machine: its control device, its relay, and its answers to NAT probes."""
+
+from abc import abstractmethod
+from ipaddress import IPv6Address, ip_address
+
+from support.fakes.reflector import reflect
+from support.sim.agents.host import CONTROL_PORT, Host
+from support.sim.agents.keys import control_key_of
+from support.sim.agents.network import Datagram, Machine, Network
+from support.sim.agents.wireguard import Device, Payload
+from wgmap.addresses import Endpoint, host_prefix, relay_address
+from wgmap.wg.device import PeerConfig
+from wgmap_agent.core.types import ServerInfo
+
+
+def server_info(number: int, ip_version: int = 4) -> ServerInfo:
+    """Return an agent's configuration for map server N, which is called ``msN``."""
+    name = f"ms{number}"
+    address = ip_address(f"192.0.2.{number}" if ip_version == 4 else f"2001:db8::{number}")
+    return ServerInfo(
+        name,
+        control_key_of(name).public,
+        Endpoint(address, CONTROL_PORT),
+        IPv6Address(f"fd77:676d:6170::5:{number}"),
+    )
+
+
+class ServerHost(Machine):
+    """A map server without its LISP service. It has an IPv4 and an IPv6 address.
+
+    Attributes:
+        info: The server as agents know it.
+        is_relay: Whether it relays datagrams between agents.
+        relayed: The number of datagrams that it has relayed.
+    """
+
+    def __init__(self, network: Network, number: int, ip_version: int = 4) -> None:
+        """``ip_version`` is that of the endpoint which agents know."""
+        self.info = server_info(number, ip_version)
+        addresses = tuple(server_info(number, version).endpoint.address for version in (4, 6))
+        super().__init__(network, self.info.name, addresses)
+        self.device = Device(self, "ctl", self.info.control_key, CONTROL_PORT, self._on_packet)
+        self.is_relay = True
+        self.relayed = 0
+
+    @property
+    def is_dead(self) -> bool:
+        return self.device.is_dead
+
+    def die(self) -> None:
+        """Stop silently, and keep all state."""
+        self.device.is_dead = True
+
+    def revive(self) -> None:
+        self.device.is_dead = False
+
+    def admit(self, host: Host) -> None:
+        """Accept the control tunnel of a host."""
+        relay = relay_address(self.info.control_key, host.control_address)
+        allowed_ips = host_prefix(host.control_address), host_prefix(relay)
+        self.device.configure(PeerConfig(host.control.key, None, allowed_ips))
+
+    def send_lisp(self, agent: IPv6Address, label: str, message: bytes) -> None:
+        """Send a LISP message to a control address; ``label`` ends its ``Datagram.kind``."""
+        self.device.send(Payload(self.info.control_address, agent, message, label))
+
+    @abstractmethod
+    def on_lisp(self, agent: IPv6Address, message: bytes) -> None:
+        """Handle a LISP message from a control address."""
+
+    def receive(self, datagram: Datagram) -> None:
+        if datagram.destination.port != CONTROL_PORT or self.is_dead:
+            return
+        if isinstance(datagram.content, bytes):
+            self._answer_probe(datagram)
+        else:
+            self.device.receive(datagram)
+
+    def _answer_probe(self, probe: Datagram) -> None:
+        if answer := reflect(self.info.control_key, probe.content, probe.source):
+            self.send_udp("probe.answer", CONTROL_PORT, probe.source, answer, len(answer))
+
+    def _on_packet(self, payload: Payload) -> None:
+        if isinstance(payload.content, bytes):
+            assert isinstance(payload.source, IPv6Address)
+            self.on_lisp(payload.source, payload.content)
+        elif self.is_relay:
+            self.relayed += 1
+            self.device.send(payload)

@@ -1,0 +1,64 @@
+"""The priorities and the order of the agent's policy rules, and peers that local networks hide."""
+
+from ipaddress import ip_network
+
+import pytest
+
+from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Action, Rule
+from wgmap.wg.device import PeerState
+from wgmap.wg.keys import PrivateKey
+from wgmap_agent.core.types import Kind, StateChange
+from wgmap_agent.host.kernel import order_changes
+from wgmap_agent.host.routing import FIRST_PRIORITY, first_priority, hidden_peers
+
+
+def foreign(priority: int, table: int = 52, *, is_vrf: bool = False) -> Rule:
+    return Rule(family=4, priority=priority, table=table, is_vrf=is_vrf, protocol=0)
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        ([], FIRST_PRIORITY),
+        ([foreign(5270)], FIRST_PRIORITY),
+        ([Rule(family=4, priority=100, table=4342)], FIRST_PRIORITY),  # our own
+        ([foreign(4342), foreign(4341)], 4337),
+        ([foreign(4345)], 4341),  # A GOTO of ours would skip it.
+        ([foreign(1), foreign(100)], 96),
+        ([foreign(9), foreign(100, LOCAL_TABLE)], FIRST_PRIORITY),
+        ([foreign(1000, 0, is_vrf=True), foreign(2000)], 1996),
+    ],
+)
+def test_our_rules_come_first_but_for_local_addresses_and_vrfs(
+    rules: list[Rule], expected: int
+) -> None:
+    standard = [foreign(0, LOCAL_TABLE), foreign(32766, MAIN_TABLE)]
+    assert first_priority([*standard, *rules]) == expected
+
+
+def test_new_rules_are_complete_before_old_ones_go() -> None:
+    def block(first: int) -> list[Rule]:
+        actions = Action.GOTO, Action.LOOKUP, Action.NOP
+        return [Rule(family=4, priority=first + n, action=kind) for n, kind in enumerate(actions)]
+
+    removals = [StateChange(Kind.RULE, rule, True, None) for rule in block(10)]
+    additions = [StateChange(Kind.RULE, rule, None, True) for rule in block(20)]
+    ordered = order_changes([*removals, *additions])
+    assert [change.name.priority for change in ordered] == [22, 20, 21, 11, 10, 12]
+
+
+@pytest.mark.parametrize(
+    ("prefixes", "hidden"),
+    [
+        (["10.66.2.1/32", "fd66::2/128"], ["10.66.2.1/32"]),
+        (["10.66.3.1/32"], []),
+        (["10.66.2.1/32", "10.66.2.0/24"], []),  # the router of that network
+    ],
+)
+def test_a_local_network_hides_peers_but_not_its_router(
+    prefixes: list[str], hidden: list[str]
+) -> None:
+    allowed_ips = tuple(map(ip_network, prefixes))
+    peer = PeerState(PrivateKey.generate().public, None, allowed_ips, 0, None, 0, 0)
+    result = hidden_peers([peer], [ip_network("10.66.2.0/24")])
+    assert [str(prefix) for prefix, _ in result] == hidden
