@@ -10,13 +10,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from wgmap_chaos.checkers.linearizable import Finding, Operation, check_each
+from wgmap_chaos.checkers.linearizable import Operation, find_violation
 from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import Call, Op, Outcome
 
-REVOKED = -1
-TIMEOUT_S = 120.0
+REVOKED = 1 << 64  # above every nonce, because no registration follows a revocation
 
 
 class Asked(NamedTuple):
@@ -41,21 +40,21 @@ class Mapping:
                 return answered is None, state
             after = max(state, asked.value)
             return answered in (None, after), after
-        return answered in (None, max(state, 0)), state
+        return answered in (None, 0 if state == REVOKED else state), state
 
 
-def check(history: History, timeout_s: float = TIMEOUT_S) -> Result:
+def check(history: History) -> Result:
     """Check all EIDs of clients that register."""
-    operations = list(_operations(history))
-    results = check_each(Mapping(), operations, lambda operation: operation.input.key, timeout_s)
+    by_eid: dict[str, list[Operation[Asked, int]]] = defaultdict(list)
+    for operation in _operations(history):
+        by_eid[operation.input.key].append(operation)
     violations = tuple(
-        f"{key}: no order explains what was seen; nothing explains {_describe(result.culprit)}"
-        for key, result in results.items()
-        if result.finding is Finding.BAD
+        f"{eid}: no order explains what was seen; nothing explains {_describe(culprit)}"
+        for eid, operations in by_eid.items()
+        if (culprit := find_violation(Mapping(), operations))
     )
-    undecided = sum(result.finding is Finding.UNDECIDED for result in results.values())
-    description = f"registers and refreshes of {len(results)} EIDs"
-    return Result("linearizability", len(operations), description, violations, undecided)
+    description = f"registers and refreshes of {len(by_eid)} EIDs"
+    return Result("linearizability", sum(map(len, by_eid.values())), description, violations)
 
 
 def _operations(history: History) -> Iterator[Operation[Asked, int]]:
@@ -90,9 +89,7 @@ def _operation(call: Call, asked: Asked) -> Operation[Asked, int]:
     return Operation(asked, call.result, call.begun, ended)
 
 
-def _describe(culprit: Operation[Asked, int] | None) -> str:
-    if culprit is None:
-        return "the first operation"
+def _describe(culprit: Operation[Asked, int]) -> str:
     asked = culprit.input
     value = f" {asked.value}" if asked.op is Op.REGISTER else ""
     return f"the {asked.op}{value} at {culprit.begun:.3f} answered with {culprit.output}"

@@ -11,18 +11,15 @@ class Result:
     checked: int
     what: str  # the things that ``checked`` counts
     broken: tuple[str, ...] = ()  # a description of each violation
-    undecided: int = 0  # checks that timed out
 
     @property
     def held(self) -> bool:
         """Whether the guarantee was tested, and held."""
-        return bool(self.checked) and not self.broken and not self.undecided
+        return bool(self.checked) and not self.broken
 
     @property
     def word(self) -> str:
         """The verdict in a word or two."""
         if self.broken:
             return "BROKEN"
-        if self.undecided:
-            return "undecided"
         return "held" if self.checked else "not tested"
