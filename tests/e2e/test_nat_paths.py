@@ -22,8 +22,10 @@ from wgmap_chaos.workloads import nat_paths
 from wgmap_chaos.workloads.nat_paths import flowing, handshake, steady, tunnel, wait_for_path
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
-NATS = ("a2=keep", "a3=change", "a4=symmetric", "a5=cgnat", "a6=firewall", "a7,a8=keep")
-NONE, KEEP, CHANGE, SYMMETRIC, CARRIER, FIREWALL, ONE, NEIGHBOUR = range(8)
+# No NAT that keeps ports has two residents. Whichever started second would get another port, and
+# lose it in ``expire_probes``, so its later paths would depend on the order of events.
+NATS = ("a2=keep", "a3=change", "a4,a8=symmetric", "a5=cgnat", "a6=firewall", "a7=keep")
+NONE, KEEP, CHANGE, SYMMETRIC, CARRIER, FIREWALL, VISITED, NEIGHBOUR = range(8)
 DATA_PORT = 51820
 CONTROL_PORT = 51822
 MEGABYTE = 1 << 20
@@ -34,7 +36,7 @@ PAIRS = [
         (NONE, KEEP, "direct"),
         (NONE, SYMMETRIC, "direct"),
         (CARRIER, FIREWALL, "direct"),
-        (ONE, NEIGHBOUR, "direct"),
+        (SYMMETRIC, NEIGHBOUR, "direct"),
     ),
 ]
 
@@ -191,8 +193,8 @@ def control_bytes(lab: Lab, agent: AgentEntry) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0, 20])
 async def test_a_tcp_transfer_goes_from_the_relay_to_a_direct_path(lab: Lab, delay_ms: int) -> None:
-    # Avoid the two NATs of the double jump, which still hold port mappings for its visitors.
-    caller = lab.file.agents[ONE]
+    # Nobody visits this NAT. The others may still hold the data port for a visitor.
+    caller = lab.file.agents[KEEP]
     other = lab.file.agents[FIREWALL]
     lab.forget(caller, other)
     with lab.underlay(delay_ms=delay_ms), ExitStack() as blocked:
@@ -217,7 +219,7 @@ async def test_a_tcp_transfer_goes_from_the_relay_to_a_direct_path(lab: Lab, del
 @pytest.mark.slow
 async def test_a_relayed_flow_survives_its_agent_and_its_server(lab: Lab) -> None:
     caller = lab.file.agents[SYMMETRIC]
-    other = lab.file.agents[NEIGHBOUR]
+    other = lab.file.agents[VISITED]
 
     def relays(server: ServerEntry) -> bool:
         key = lab.run(server.netns, "wg", "show", server.control_interface, "public-key")
