@@ -8,6 +8,7 @@ import asyncio
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
 import time
@@ -18,15 +19,14 @@ from typing import BinaryIO
 
 from msgspec.structs import replace
 
+from wgmap.cli import join_client, unit
 from wgmap.cli.progress import Progress
 from wgmap.clock import now
 from wgmap.config import parse
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
-from wgmap.protocol import joining
-from wgmap.protocol.joining import Answer, Invitation, InvitationError, Status
+from wgmap.protocol.joining import MAX_HOST, Answer, Invitation, Request, Status
 from wgmap.wg import keyfile
 from wgmap_agent import config
-from wgmap_agent.cli import join_client
 from wgmap_agent.config import IDENTITY, Identity, Place
 from wgmap_agent.host import control_client, daemon, store
 
@@ -37,27 +37,11 @@ NEW_KEY = "control-new.key"  # With --new, this replaces the control key once th
 IDENTITY_FILES = store.CONTROL_KEY, store.DATA_KEY, store.NEXT_KEY, store.STATE, IDENTITY
 REGISTRATION_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.05
-MAX_INPUT = 4096  # characters; an invitation has fewer than 700
 ADVICE = {  # The keys are the first words of a server's refusal.
     "the peer is revoked": "To join as another host: wgmap-agent join --new",
     "the control key is taken": "To join as another host: wgmap-agent join --new",
     "the invitation": "Ask for a new one: wgmap invite",
 }
-
-
-def read_invitation() -> Invitation:
-    """Read an invitation from standard input. Raises ConfigError."""
-    if sys.stdin.isatty():
-        sys.stderr.write("Paste the invitation (`wgmap invite` prints one) and press Enter:\n")
-        line = sys.stdin.readline()
-    else:
-        line = sys.stdin.read(MAX_INPUT)  # A mail program may have wrapped the line.
-    if not line.strip():
-        raise ConfigError("no invitation came in; did `wgmap invite` fail?")
-    try:
-        return joining.read(line)
-    except InvitationError as error:
-        raise ConfigError(str(error)) from error
 
 
 def make_config(directory: Path) -> Path:
@@ -111,11 +95,12 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     # Save the key before sending it, so that the servers recognize a retry as the same host.
     store.make_keys(place.state_dir)
     key = keyfile.load_or_create(place.state_dir / (NEW_KEY if new else store.CONTROL_KEY))
+    request = Request(bytes(key.public), socket.gethostname()[:MAX_HOST])
     progress.say("waiting for the map servers")
     try:
         # The temporary interface needs a name of its own, of at most 15 characters.
         interface = f"{place.control_interface[:14]}+"
-        answer = asyncio.run(join_client.ask(invitation, interface, key.public))
+        answer = asyncio.run(join_client.ask(invitation, interface, request))
     except UnavailableError:
         # Servers ignore an expired invitation. That is no error if the host has joined already.
         if not old_identity or not _is_registered(place):
@@ -158,8 +143,8 @@ def _is_registered(place: Place) -> bool:
 
 def _discard_identity(path: Path, place: Place) -> None:
     """Stop the agent, remove its tunnels, and rename its identity files to ``*.before``."""
-    if _has_service(path):
-        _systemctl("stop")
+    if unit.is_installed(UNIT, path):
+        unit.systemctl("stop", UNIT)
     with suppress(ConfigError):  # The host has never joined.
         asyncio.run(daemon.down(path))
     for name in IDENTITY_FILES:
@@ -192,11 +177,8 @@ def _create_file(path: Path) -> BinaryIO:
 def _start_agent(path: Path, place: Place) -> str:
     """Start the agent and wait until it is registered. Return a message for the user."""
     command = [sys.argv[0], "run", "--config", str(path)]
-    if _has_service(path):
-        _systemctl("enable")
-        _systemctl("stop")
-        # A blocking start would wait for as long as no map server answers.
-        _systemctl("start", "--no-block")
+    if unit.is_installed(UNIT, path):
+        unit.restart(UNIT)
         message = "The agent runs, also after a reboot, and is registered."
     else:
         with suppress(UnavailableError):  # A stopping agent does not answer either.
@@ -216,21 +198,6 @@ def _start_agent(path: Path, place: Place) -> str:
             raise UnavailableError("the host has joined, but is not registered: wgmap-agent status")
         time.sleep(POLL_INTERVAL_S)
     return message
-
-
-def _has_service(path: Path) -> bool:
-    """Return whether systemd has a unit that runs the agent with this configuration file."""
-    if not Path("/run/systemd/system").is_dir():
-        return False
-    return str(path) in _systemctl("show", "--property=ExecStart").split()
-
-
-def _systemctl(*arguments: str) -> str:
-    command = ("systemctl", *arguments, UNIT)
-    result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
-    if result.returncode:
-        raise WgmapError(f"{' '.join(command)}: {result.stderr.strip()}")
-    return result.stdout
 
 
 def _list_in_words(parts: Iterable[object]) -> str:

@@ -88,13 +88,14 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int) -> None:
 )
 def join_cluster(new: bool, control_port: int | None, config: Path, state_dir: Path | None) -> None:
     """Join a cluster with an invitation from standard input."""
+    from wgmap.cli import join_client  # noqa: PLC0415  # slow to import
     from wgmap_agent.cli import join  # noqa: PLC0415
 
     if state_dir is not None:
         if click.get_current_context().get_parameter_source("config") != ParameterSource.DEFAULT:
             raise click.UsageError("Give either --config or --state-dir, not both.")
         config = join.make_config(state_dir)
-    invitation = join.read_invitation()
+    invitation = join_client.read_invitation("wgmap invite")
     if control_port is not None:
         join.set_control_port(config, control_port)
     with Progress("wgmap-agent") as progress:

@@ -1,4 +1,4 @@
-"""Sends a host's join request to the map servers, through a temporary control tunnel.
+"""Reads an invitation, and sends a join request through its temporary control tunnel.
 
 Each attempt creates a new interface and picks one of the invitation's keys at random, because only
 one of two hosts that use the same key at the same time gets an answer. The servers are asked in
@@ -9,6 +9,7 @@ each attempt uses the next one to which this host has a route.
 import asyncio
 import random
 import socket
+import sys
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from ipaddress import IPv6Network, ip_interface
@@ -16,28 +17,56 @@ from itertools import cycle
 
 from wgmap.addresses import Endpoint, control_address, host_prefix
 from wgmap.clock import now
-from wgmap.errors import UnavailableError
+from wgmap.errors import ConfigError, UnavailableError
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.net.iproute import Network
 from wgmap.net.udp import open_socket
-from wgmap.protocol.joining import MAX_HOST, Answer, Invitation, Request, Status, decode, encode
+from wgmap.protocol.joining import (
+    Answer,
+    Invitation,
+    InvitationError,
+    Request,
+    Status,
+    decode,
+    encode,
+    read,
+)
 from wgmap.wg import probe
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 
 PORT = 4342
+MAX_INPUT = 4096  # characters of an invitation
 ATTEMPT_TIMEOUTS_S = (1.0, 2.0, 3.0, 4.0, 5.0)
 HEDGE_S = 0.15  # How long to wait for a server before asking the next.
 NO_QUORUM = "the map servers have no quorum; nothing was changed, try again later"
 
 
-async def ask(invitation: Invitation, interface: str, control_key: PublicKey) -> Answer:
-    """Ask the servers to enrol ``control_key``, and return their acceptance or refusal.
+def read_invitation(source: str) -> Invitation:
+    """Read an invitation from standard input. Raises ConfigError.
+
+    ``source`` is the command that prints such invitations, for the prompt and for errors.
+    """
+    if sys.stdin.isatty():
+        sys.stderr.write(f"Paste the invitation (`{source}` prints one) and press Enter:\n")
+        line = sys.stdin.readline()
+    else:
+        line = sys.stdin.read(MAX_INPUT)  # A mail program may have wrapped the line.
+    if not line.strip():
+        raise ConfigError(f"no invitation came in; did `{source}` fail?")
+    try:
+        return read(line)
+    except InvitationError as error:
+        raise ConfigError(str(error)) from error
+
+
+async def ask(invitation: Invitation, interface: str, join_request: Request) -> Answer:
+    """Send a request to the servers, and return their acceptance or refusal.
 
     ``interface`` is the name of the temporary WireGuard interface. Raises UnavailableError if no
     server decides, and DeviceError, NetworkError or ConfigError if the tunnel cannot be set up.
     """
-    request = encode(Request(bytes(control_key), socket.gethostname()[:MAX_HOST]))
+    request = encode(join_request)
     backend = await probe.choose()
     control_network = IPv6Network((invitation.prefix << 64, 64))
     answer = None
