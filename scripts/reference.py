@@ -20,7 +20,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from sections import ROOT, fill_sections, table
 
-from wgmap.addresses import Endpoint
+from wgmap.addresses import Endpoint, HostPort
 from wgmap.cli.exit import EPILOG
 from wgmap.cli.program import parameter_help, walk
 from wgmap.daemon.metrics.families import Catalogue
@@ -47,6 +47,7 @@ TYPE_NAMES: dict[object, str] = {
     Path: "path",
     PublicKey: "key",
     Endpoint: "ADDRESS:PORT",
+    HostPort: "HOST[:PORT]",
     ipaddress.IPv4Address: "address",
     ipaddress.IPv6Address: "IPv6 address",
     ipaddress.IPv4Network: "prefix",
@@ -119,6 +120,8 @@ def _type_name(annotation: object) -> str:
     origin = typing.get_origin(annotation)
     if origin is typing.Annotated:
         return _type_name(typing.get_args(annotation)[0])
+    if origin is dict:
+        return f"table of {_type_name(typing.get_args(annotation)[1])}"
     if origin is tuple:
         return f"list of {_type_name(typing.get_args(annotation)[0])}"
     if origin in (typing.Union, types.UnionType):

@@ -6,9 +6,9 @@ receives the same settings, without the comments, as its identity file.
 
 from ipaddress import ip_address
 
-from wgmap.addresses import Endpoint
 from wgmap.config import to_toml
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.state.prefixes import covers, text
 from wgmap_cluster.state.rows import Peer, Server
 from wgmap_cluster.state.state import State
@@ -33,7 +33,7 @@ def render(peer: Peer, state: State) -> str:
         return AGENT_COMMENT.format(name=peer.name) + render_identity(peer, state)
     comment = LISP_CLIENT_COMMENT.format(name=peer.name, address=ip_address(peer.control_address))
     for server in _sorted_servers(state):
-        comment += f"#   {server.name}: {ip_address(server.underlay)}\n"
+        comment += f"#   {server.name}: {server.endpoints[0].host}\n"
     return comment
 
 
@@ -56,13 +56,6 @@ def render_identity(peer: Peer, state: State) -> str:
             "server": [_server_table(server) for server in _sorted_servers(state)],
         }
     )
-
-
-def control_endpoints(server: Server) -> list[Endpoint]:
-    """Return the endpoints of a server's control interface, in the order that agents try them."""
-    first = Endpoint(ip_address(server.underlay), server.control_port)
-    others = (Endpoint(ip_address(other.address), other.port) for other in server.other_endpoints)
-    return list(dict.fromkeys((first, *others)))
 
 
 def _sorted_servers(state: State) -> list[Server]:

@@ -25,16 +25,14 @@ def server_row(config: ServerConfig, server: BootstrapServer) -> Server:
         name=server.name,
         mesh_key=bytes(server.mesh_key),
         control_key=bytes(server.control_key),
-        underlay=first.address,
-        control_port=first.port,
+        endpoints=(first, *others),
         mesh_port=config.mesh.port if config.mesh is not None else MESH_PORT,
         mesh_address=server.mesh_address.packed,
         control_address=server.control_address.packed,
-        other_endpoints=tuple(others),
     )
 
 
 def _endpoint_row(endpoint: Endpoint | IPAddress, default_port: int) -> ServerEndpoint:
     if isinstance(endpoint, Endpoint):
-        return ServerEndpoint(endpoint.address.packed, endpoint.port)
-    return ServerEndpoint(endpoint.packed, default_port)
+        return ServerEndpoint(str(endpoint.address), endpoint.port)
+    return ServerEndpoint(str(endpoint), default_port)

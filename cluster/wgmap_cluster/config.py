@@ -10,12 +10,19 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from wgmap.addresses import CONTROL_PREFIX_LENGTH, MAX_OTHER_ENDPOINTS, Endpoint, IPAddress
+from wgmap.addresses import (
+    CONTROL_PREFIX_LENGTH,
+    MAX_ENDPOINTS,
+    MAX_OTHER_ENDPOINTS,
+    Endpoint,
+    IPAddress,
+)
 from wgmap.config import (
     Address6Field,
     AddressField,
     DocumentedSection,
     EndpointField,
+    HostPortField,
     InterfaceField,
     KeyField,
     ListenField,
@@ -45,12 +52,15 @@ def _without_port(endpoint: Endpoint | IPAddress) -> IPAddress:
 
 
 class ServerSection(DocumentedSection):
-    """``[server]``: this server's name, state directory and staleness bound."""
+    """``[server]``: this server's name, endpoints, state directory and staleness bound."""
 
     name: NameField
     """Name of this server, as in the bootstrap section."""
     state_dir: Path
     """Directory of the Raft log, its snapshots and the private keys."""
+    endpoints: tuple[HostPortField, ...] = Field(default=(), max_length=MAX_ENDPOINTS)
+    """Addresses or DNS names at which hosts and the other servers reach this server, in the order
+    in which they try them. A port is needed only if it is not `control.port`."""
     admin_socket: Path = Path("/run/wgmap/admin.sock")
     """Unix socket on which the server answers `wgmap`; only its owner can open it."""
     staleness_s: float = Field(default=1.0, gt=0.1, le=60)
@@ -95,6 +105,9 @@ class MeshSection(DocumentedSection):
     """UDP port on the underlay."""
     raft_port: Port = RAFT_PORT
     """TCP port of the Raft log, inside the mesh."""
+    peers: dict[NameField, HostPortField] = Field(default={})
+    """`NAME = "HOST[:PORT]"`: a further place at which to look for another server, with its
+    `mesh.port`. It is needed only when a majority of the servers get new addresses at once."""
 
 
 class BootstrapServer(DocumentedSection):

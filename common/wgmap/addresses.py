@@ -2,6 +2,7 @@
 
 import hashlib
 import ipaddress
+import re
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import NamedTuple, Self, TypeAlias
@@ -10,7 +11,11 @@ IPAddress: TypeAlias = IPv4Address | IPv6Address
 IPNetwork: TypeAlias = IPv4Network | IPv6Network
 
 CONTROL_PREFIX_LENGTH = 64
+MAX_ENDPOINTS = 4  # that an operator can give to a map server
 MAX_OTHER_ENDPOINTS = 3  # of a map server, besides its first
+MAX_DNS_NAME = 128  # characters; DNS allows 253, but lists of servers must fit into datagrams
+# RFC 1123, section 2.1. The last label begins with a letter, so no mistyped address is a name.
+_DNS_NAME = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_-]{0,62}\.)*[A-Za-z][A-Za-z0-9_-]{0,62}\.?")
 # Address ranges behind NATs: RFC 1918, and RFC 6598 for carrier-grade NAT.
 PRIVATE = tuple(
     map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
@@ -42,6 +47,72 @@ class Endpoint(NamedTuple):
             msg = f"{text!r} is not ADDRESS:PORT (IPv6 in brackets, port 1-65535)"
             raise ValueError(msg)
         return cls(address, int(port))
+
+
+class HostPort(NamedTuple):
+    """A map server's endpoint as an operator gives it: an address or a DNS name, and a UDP port."""
+
+    host: str
+    port: int  # 0 if the operator gave none
+
+    def __str__(self) -> str:
+        """Format it as ``HOST:PORT`` with IPv6 in brackets, or as ``HOST`` if it has no port."""
+        if not self.port:
+            return self.host
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse ``HOST[:PORT]``, without resolving a name. Raises ValueError."""
+        match = re.fullmatch(r"(?:\[(.*:.*)\]|([^:]*))(?::([0-9]{1,5}))?", text)
+        if match is None:
+            return cls(parse_host(text), 0)  # An IPv6 address without a port needs no brackets.
+        bracketed, plain, port = match.groups()
+        if port is not None and not 0 < int(port) < 65536:
+            msg = f"the port of {text!r} is not between 1 and 65535"
+            raise ValueError(msg)
+        return cls(parse_host(bracketed or plain), int(port or 0))
+
+    @classmethod
+    def of(cls, endpoint: Endpoint) -> Self:
+        """Return the same endpoint with its address as text."""
+        return cls(str(endpoint.address), endpoint.port)
+
+    @property
+    def literal(self) -> Endpoint | None:
+        """The endpoint if the host is an address, and None if it is a DNS name."""
+        address = literal_address(self.host)
+        return None if address is None else Endpoint(address, self.port)
+
+    def with_default_port(self, port: int) -> Self:
+        """Return it with this port, unless it has one."""
+        return self._replace(port=self.port or port)
+
+
+@lru_cache(256)
+def literal_address(host: str) -> IPAddress | None:
+    """Return the address that a host is, or None if it is a DNS name."""
+    try:
+        return parse_address(host)
+    except ValueError:
+        return None
+
+
+def parse_host(text: str) -> str:
+    """Return a unicast address in its usual form, or a DNS name as it is. Raises ValueError."""
+    address = literal_address(text)
+    if address is None:
+        if len(text) > MAX_DNS_NAME or not _DNS_NAME.fullmatch(text):
+            msg = (
+                f"{text!r} is neither an address nor a DNS name of up to {MAX_DNS_NAME} characters;"
+                " write HOST or HOST:PORT, such as ms1.example.net or [2001:db8::1]:51822"
+            )
+            raise ValueError(msg)
+        return text
+    if address.is_multicast or address.is_unspecified:
+        msg = f"{address} is not a unicast address"
+        raise ValueError(msg)
+    return str(address)
 
 
 def parse_address(text: str) -> IPAddress:

@@ -20,7 +20,7 @@ from pydantic import (
     WithJsonSchema,
 )
 
-from wgmap.addresses import Endpoint, IPAddress, IPNetwork, parse_address, parse_network
+from wgmap.addresses import Endpoint, HostPort, IPAddress, IPNetwork, parse_address, parse_network
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PublicKey
 
@@ -81,6 +81,11 @@ EndpointField = Annotated[
     Endpoint,
     _parsed_with(Endpoint.parse, Endpoint),
     _schema("ADDRESS:PORT, IPv6 in brackets.", pattern="^[^ ]+:[0-9]{1,5}$"),
+]
+HostPortField = Annotated[
+    HostPort,
+    _parsed_with(HostPort.parse, HostPort),
+    _schema("HOST[:PORT]: an address or a DNS name; IPv6 in brackets if a port follows."),
 ]
 Listen: TypeAlias = Path | Endpoint
 

@@ -144,7 +144,7 @@ def peer_config(server: Server) -> PeerConfig:
     """Return the WireGuard peer for another server."""
     return PeerConfig(
         PublicKey(server.mesh_key),
-        Endpoint(ip_address(server.underlay), server.mesh_port),
+        Endpoint(ip_address(server.observed or server.endpoints[0].host), server.mesh_port),
         (host_prefix(ip_address(server.mesh_address)),),
         KEEPALIVE_S,
     )

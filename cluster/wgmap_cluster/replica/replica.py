@@ -8,8 +8,6 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeAlias
 
-from msgspec.structs import replace
-
 from wgmap.addresses import IPAddress, prefix_to_bytes
 from wgmap.clock import now
 from wgmap.daemon import collector
@@ -20,7 +18,7 @@ from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog, Role
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.publisher import Publisher
-from wgmap_cluster.state.commands import Command, Refused, SetServer
+from wgmap_cluster.state.commands import Command, Refused, SetObserved
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
@@ -218,8 +216,7 @@ class Replica:
             row = self.machine.state.servers.get(name)
             if row is not None and leader in {own_name, name}:
                 _LOG.info("server moved", server=name, addresses=address)
-                new = replace(row, underlay=address.packed)
-                await self._propose(SetServer(new, self._proposer.origin()))
+                await self._propose(SetObserved(name, row.mesh_key, address.packed))
 
     async def _propose(self, command: Command) -> None:
         try:

@@ -32,7 +32,7 @@ from wgmap.lisp.records import (
     encode_record,
 )
 from wgmap.wg.keys import KEY_BYTES, PublicKey
-from wgmap_cluster.agent_config import control_endpoints
+from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.responder.tables import AddressSpace, Tables
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.prefixes import covers, host, is_host
@@ -325,7 +325,9 @@ def _server_mapping(instance: int, server: Server) -> Mapping:
     """Return a server's mapping. The priorities of its locators keep the order of its endpoints."""
     locators = tuple(
         rows.Locator(endpoint.address.packed, endpoint.port, priority, 100)
-        for priority, endpoint in enumerate(control_endpoints(server), 1)
+        for priority, endpoint in enumerate(
+            filter(None, (host.literal for host in control_endpoints(server))), 1
+        )
     )
     prefix = host(server.control_address)
     return Mapping(instance, prefix, 0, server.control_key, locators, SERVERS_TTL_MINUTES, 0)

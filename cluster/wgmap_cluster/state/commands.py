@@ -33,8 +33,10 @@ from wgmap_cluster.state.rows import (
     Long,
     Name,
     Nonce,
+    Port,
     Row,
     Server,
+    ServerEndpoints,
     Word,
     unpack,
 )
@@ -74,9 +76,8 @@ def check(
 
 def check_server(server: Server) -> None:
     """Check the form of a server's addresses and keys; raises ValueError."""
-    addresses = [server.underlay, server.mesh_address, server.control_address]
-    addresses += [endpoint.address for endpoint in server.other_endpoints]
-    check(addresses, keys=(server.mesh_key, server.control_key))
+    addresses = [server.mesh_address, server.control_address]
+    check((*addresses, server.observed), keys=(server.mesh_key, server.control_key))
     if not all(addresses):
         raise ValueError("a server without an address")
 
@@ -221,6 +222,31 @@ class SetServer(Command, frozen=True, tag=8):
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
         check_server(self.server)
+
+
+class SetEndpoints(Command, frozen=True, tag=30):
+    """Change the endpoints and the mesh port of a map server, which proposes this itself.
+
+    The key keeps a server that was replaced from changing the row of its successor.
+    """
+
+    name: Name
+    mesh_key: Key
+    endpoints: ServerEndpoints
+    mesh_port: Port
+    origin: Origin
+
+
+class SetObserved(Command, frozen=True, tag=31):
+    """Record the address from which a map server sends, or b"" if that is one of its endpoints."""
+
+    name: Name
+    mesh_key: Key
+    address: Address
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for a malformed field."""
+        check(addresses=(self.address,))
 
 
 class RemoveServer(Command, frozen=True, tag=9):

@@ -32,11 +32,15 @@ DURING_RESTORE = (
     commands.RestoreEnd,
     commands.Expire,
     commands.SetServer,
+    commands.SetEndpoints,
+    commands.SetObserved,
     commands.RemoveServer,
 )
 RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Bootstrap: cluster.bootstrap,
     commands.SetServer: servers.set_server,
+    commands.SetEndpoints: servers.set_endpoints,
+    commands.SetObserved: servers.set_observed,
     commands.RemoveServer: servers.remove_server,
     commands.SetInstance: instances.set_instance,
     commands.Enrol: peers.enrol,

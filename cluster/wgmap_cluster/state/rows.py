@@ -24,7 +24,9 @@ Name = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z")]
 Key = Annotated[bytes, Meta(max_length=32)]  # of WireGuard; b"": none
 Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
 MAX_LOCATORS = 8  # of a mapping
-MAX_OTHER_ENDPOINTS = 3  # of a server; the format pins it, whatever ``wgmap.addresses`` allows
+# The format pins these two limits, whatever ``wgmap.addresses`` allows.
+MAX_ENDPOINTS = 4  # of a server
+Host = Annotated[str, Meta(min_length=1, max_length=128)]  # an address or a DNS name
 # Map-Versions: 12 bits, 1 to 4095, in the circular order of RFC 9302, section 6.
 NO_VERSION = 0  # the null Map-Version, which means "unknown"
 HIGHEST_VERSION = 4095
@@ -58,29 +60,28 @@ class Cluster(Base, frozen=True, tag=0):
 
 
 class ServerEndpoint(Struct, frozen=True, gc=False, array_like=True):
-    """An address and a UDP port at which agents reach a map server's control interface."""
+    """An address or a DNS name of a map server, and the UDP port of its control interface there."""
 
-    address: Address
+    host: Host
     port: Port
 
 
-class Server(Base, frozen=True, tag=1):
-    """A map server. ``underlay`` is the outer address at which its two WireGuard ports listen.
+ServerEndpoints = Annotated[
+    tuple[ServerEndpoint, ...], Meta(min_length=1, max_length=MAX_ENDPOINTS)
+]
 
-    Agents may also reach it at ``other_endpoints``, for example in the other address family.
-    """
+
+class Server(Base, frozen=True, tag=1):
+    """A map server. Its mesh interface listens at ``mesh_port`` on the hosts of ``endpoints``."""
 
     name: Name
     mesh_key: Key
     control_key: Key
-    underlay: Address
-    control_port: Port
+    endpoints: ServerEndpoints  # as the operator gave them
     mesh_port: Port
     mesh_address: Address
     control_address: Address
-    other_endpoints: Annotated[
-        tuple[ServerEndpoint, ...], Meta(max_length=MAX_OTHER_ENDPOINTS)
-    ] = ()
+    observed: Address = b""  # the source of its mesh packets, if that is none of its endpoints
 
     key = property(attrgetter("name"))
 

@@ -2,6 +2,8 @@
 
 from collections.abc import Collection
 
+from msgspec.structs import replace
+
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
@@ -23,6 +25,31 @@ def set_server(state: State, command: commands.SetServer) -> Applied:
             raise RefusedError(reason, f"by peer {state.peers[owner].name}")
     audit_rows = record(state, command.origin, ("set server", new.name, ""))
     return Applied((new, *audit_rows))
+
+
+def set_endpoints(state: State, command: commands.SetEndpoints) -> Applied:
+    """Change a server's endpoints and mesh port, and forget where it was observed before."""
+    old = _existing(state, command.name, command.mesh_key)
+    if (old.endpoints, old.mesh_port) == (command.endpoints, command.mesh_port):
+        return Applied(subjects=0)
+    new = replace(old, endpoints=command.endpoints, mesh_port=command.mesh_port, observed=b"")
+    hosts = " ".join(endpoint.host for endpoint in new.endpoints)
+    return Applied((new, *record(state, command.origin, ("set endpoints", new.name, hosts))))
+
+
+def set_observed(state: State, command: commands.SetObserved) -> Applied:
+    """Record the address from which a server sends. No operator did this, so it is not audited."""
+    old = _existing(state, command.name, command.mesh_key)
+    if old.observed == command.address:
+        return Applied(subjects=0)
+    return Applied((replace(old, observed=command.address),))
+
+
+def _existing(state: State, name: str, mesh_key: bytes) -> Server:
+    server = state.servers.get(name)
+    if server is None or server.mesh_key != mesh_key:
+        raise RefusedError(Reason.UNKNOWN_SERVER, name)
+    return server
 
 
 def remove_server(state: State, command: commands.RemoveServer) -> Applied:

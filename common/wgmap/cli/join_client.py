@@ -10,16 +10,18 @@ import asyncio
 import random
 import socket
 import sys
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from ipaddress import IPv6Network, ip_interface
 from itertools import cycle
 
-from wgmap.addresses import Endpoint, control_address, host_prefix
+from wgmap.addresses import Endpoint, HostPort, control_address, host_prefix
 from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.net.iproute import Network
+from wgmap.net.resolver import resolve
 from wgmap.net.udp import open_socket
 from wgmap.protocol.joining import (
     Answer,
@@ -38,6 +40,7 @@ from wgmap.wg.keys import PublicKey
 PORT = 4342
 MAX_INPUT = 4096  # characters of an invitation
 ATTEMPT_TIMEOUTS_S = (1.0, 2.0, 3.0, 4.0, 5.0)
+DNS_TIMEOUT_S = 6.0  # The C library asks the second DNS server after 5 s.
 HEDGE_S = 0.15  # How long to wait for a server before asking the next.
 NO_QUORUM = "the map servers have no quorum; nothing was changed, try again later"
 
@@ -69,13 +72,19 @@ async def ask(invitation: Invitation, interface: str, join_request: Request) -> 
     request = encode(join_request)
     backend = await probe.choose()
     control_network = IPv6Network((invitation.prefix << 64, 64))
+    hosts = (endpoint for server in invitation.servers for endpoint in server.endpoints)
+    resolved = await resolve(hosts, DNS_TIMEOUT_S)
+    if not any(resolved.values()):
+        names = ", ".join(endpoint.host for endpoint in resolved)
+        raise UnavailableError(f"cannot resolve the map servers' names ({names}); check DNS here")
     answer = None
     async with Network() as network:
         for attempt, timeout_s in enumerate(ATTEMPT_TIMEOUTS_S):
             key = random.choice(invitation.private_keys())  # noqa: S311  # the choice is no secret
+            peers = tuple(_server_peers(invitation, resolved, attempt))
             try:
                 device = await backend.open(interface)
-                await device.configure(DeviceConfig(key, peers=_server_peers(invitation, attempt)))
+                await device.configure(DeviceConfig(key, peers=peers))
                 await device.close()
                 await network.up(interface)
                 address = control_address(control_network, key.public)
@@ -89,15 +98,16 @@ async def ask(invitation: Invitation, interface: str, join_request: Request) -> 
     raise UnavailableError(_no_answer_message(invitation) if answer is None else NO_QUORUM)
 
 
-def _server_peers(invitation: Invitation, attempt: int) -> tuple[PeerConfig, ...]:
-    return tuple(
-        PeerConfig(
-            PublicKey(server.key),
-            _choose_endpoint(server.endpoints, attempt),
-            (host_prefix(invitation.control_address(server)),),
-        )
-        for server in invitation.servers
-    )
+def _server_peers(
+    invitation: Invitation, resolved: Mapping[HostPort, list[Endpoint]], attempt: int
+) -> Iterator[PeerConfig]:
+    for server in invitation.servers:
+        if endpoints := [endpoint for host in server.endpoints for endpoint in resolved[host]]:
+            yield PeerConfig(
+                PublicKey(server.key),
+                _choose_endpoint(endpoints, attempt),
+                (host_prefix(invitation.control_address(server)),),
+            )
 
 
 def _choose_endpoint(endpoints: list[Endpoint], attempt: int) -> Endpoint:

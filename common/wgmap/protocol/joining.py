@@ -20,7 +20,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from wgmap.addresses import MAX_OTHER_ENDPOINTS, Endpoint
+from wgmap.addresses import MAX_ENDPOINTS, HostPort, parse_host
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 START = "wgmap1"
@@ -32,8 +32,6 @@ MAX_HOST = 63  # characters of a host's name
 _CHECKSUM_BYTES = 3
 _LABEL = b"wgmap invitation"
 Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
-Address = Annotated[bytes, Meta(min_length=4, max_length=16)]
-Port = Annotated[int, Meta(gt=0, lt=1 << 16)]
 HalfAddress = Annotated[int, Meta(ge=0)]  # 64 bits of an IPv6 address
 MessageT = TypeVar("MessageT", bound="Request | Answer")
 
@@ -46,21 +44,14 @@ class InvitedServer(Struct, frozen=True, array_like=True):
     """A map server as listed in an invitation."""
 
     key: Key  # public, of its control interface
-    address: Address  # on the underlay
-    port: Port
+    # Its control endpoints on the underlay, in the order in which to try them.
+    endpoints: Annotated[tuple[HostPort, ...], Meta(min_length=1, max_length=MAX_ENDPOINTS + 1)]
     host: HalfAddress  # the lower half of its control address
-    others: Annotated[tuple[tuple[Address, Port], ...], Meta(max_length=MAX_OTHER_ENDPOINTS)] = ()
-
-    @property
-    def endpoints(self) -> list[Endpoint]:
-        """The server's control endpoints on the underlay, in the order in which to try them."""
-        pairs = (self.address, self.port), *self.others
-        return [Endpoint(ipaddress.ip_address(address), port) for address, port in pairs]
 
     def at_port(self, port: int) -> "InvitedServer":
         """Return the server with this port in all its endpoints."""
-        others = tuple((address, port) for address, _ in self.others)
-        return InvitedServer(self.key, self.address, port, self.host, others)
+        endpoints = tuple(endpoint._replace(port=port) for endpoint in self.endpoints)
+        return InvitedServer(self.key, endpoints, self.host)
 
 
 class Invitation(Struct, frozen=True, array_like=True):
@@ -108,8 +99,10 @@ def read(text: str) -> Invitation:
 def _validate(invitation: Invitation, server: InvitedServer) -> None:
     """Raise ValueError unless the server's key and addresses can be used."""
     PublicKey(server.key)
-    for address, _ in ((server.address, server.port), *server.others):
-        ipaddress.ip_address(address)
+    for endpoint in server.endpoints:
+        parse_host(endpoint.host)
+        if not 0 < endpoint.port < 1 << 16:
+            raise ValueError("not a port")
     invitation.control_address(server)
 
 

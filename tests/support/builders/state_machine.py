@@ -24,7 +24,7 @@ from wgmap_cluster.state.commands import (
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.registration import Effect, classify, find_peer, sorted_mappings
-from wgmap_cluster.state.rows import Locator, Mapping, Peer, Row, Server
+from wgmap_cluster.state.rows import Locator, Mapping, Peer, Row, Server, ServerEndpoint
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
 CLUSTER_ID = b"c" * 16
@@ -48,8 +48,7 @@ def server(number: int, name: str = "") -> Server:
         name=name or f"ms{number}",
         mesh_key=key(200 + number),
         control_key=key(220 + number),
-        underlay=ipaddress.ip_address(f"192.0.2.{number}").packed,
-        control_port=51822,
+        endpoints=(ServerEndpoint(f"192.0.2.{number}", 51822),),
         mesh_port=51821,
         mesh_address=ipaddress.ip_address(f"fd77:6d65::{number}").packed,
         control_address=ipaddress.ip_address(f"fd77:676d:6170::{number}").packed,

@@ -30,6 +30,7 @@ from wgmap_cluster.state.rows import (
     Revocation,
     Row,
     Server,
+    ServerEndpoint,
     Tombstone,
     table_of,
 )
@@ -116,8 +117,7 @@ def server(name: str) -> Server:
         name,
         key("mesh " + name),
         key("control " + name),
-        packed(f"192.0.2.{count}"),
-        51822,
+        (ServerEndpoint(f"192.0.2.{count}", 51822),),
         51821,
         packed(f"fd77::{count}"),
         (CONTROL + 0x1000 + count).packed,

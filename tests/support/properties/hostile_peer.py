@@ -64,7 +64,7 @@ SUBNETS = ipaddress.ip_network("10.66.64.0/22"), ipaddress.ip_network("fd66::bad
 SERVER = ServerInfo(
     "ms1",
     PublicKey(server(1).control_key),
-    Endpoint(ipaddress.ip_address(server(1).underlay), server(1).control_port),
+    Endpoint(ipaddress.ip_address(server(1).endpoints[0].host), server(1).endpoints[0].port),
     ipaddress.IPv6Address(server(1).control_address),
 )
 STEPS_S = (0.001, 0.06, 0.3, 3.0, 20.0, 200.0)

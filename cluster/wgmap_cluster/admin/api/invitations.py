@@ -14,6 +14,7 @@ from wgmap_cluster.admin.api.fields import InstanceField, Prefixes
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, settings_view
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
 from wgmap_cluster.state.invitations import end_reason
 from wgmap_cluster.state.machine import Machine
@@ -127,7 +128,5 @@ class Invitations:
 
 def _invited_server(row: Server) -> joining.InvitedServer:
     interface_id = int.from_bytes(row.control_address[8:])
-    others = tuple((other.address, other.port) for other in row.other_endpoints)
-    return joining.InvitedServer(
-        row.control_key, row.underlay, row.control_port, interface_id, others
-    )
+    endpoints = tuple(control_endpoints(row))
+    return joining.InvitedServer(row.control_key, endpoints, interface_id)

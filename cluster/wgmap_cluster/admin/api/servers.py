@@ -24,9 +24,9 @@ from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
-from wgmap_cluster.agent_config import control_endpoints
 from wgmap_cluster.bootstrap import server_row
 from wgmap_cluster.config import BootstrapServer, ServerConfig
+from wgmap_cluster.endpoints import given_endpoints
 from wgmap_cluster.log.interface import (
     LogStatus,
     Member,
@@ -57,6 +57,7 @@ class MemberView(TypedDict):
     connected: bool  # to the server that answers the request
     endpoint: str | None
     other_endpoints: list[str] | None
+    observed: str | None  # the address from which it sends, if that is none of its endpoints
     mesh_address: str | None
     control_address: str | None
     mesh_key: str | None
@@ -121,7 +122,10 @@ class Servers:
             raise ConfigError("this cluster was founded without [mesh]: no other can join it")
         row = server_row(self._config, body)
         existing = self._machine.state.servers.get(body.name, row)
-        if replace(existing, other_endpoints=row.other_endpoints) != row:
+        if (
+            replace(existing, endpoints=(existing.endpoints[0], *row.endpoints[1:]), observed=b"")
+            != row
+        ):
             raise ConflictError(f"{body.name} exists with other values; remove it first")
         await self._execute(SetServer(row, origin))
         address = Endpoint(body.mesh_address, self._config.mesh.raft_port)
@@ -169,8 +173,9 @@ class Servers:
             "leader": status.leader == name,
             "member": votes,
             "connected": name == self._name or (other is not None and other.connected),
-            "endpoint": str(control_endpoints(row)[0]) if row else None,
-            "other_endpoints": list(map(str, control_endpoints(row)[1:])) if row else None,
+            "endpoint": str(given_endpoints(row)[0]) if row else None,
+            "other_endpoints": list(map(str, given_endpoints(row)[1:])) if row else None,
+            "observed": str(ip_address(row.observed)) if row and row.observed else None,
             "mesh_address": str(ip_address(row.mesh_address)) if row else None,
             "control_address": str(ip_address(row.control_address)) if row else None,
             "mesh_key": format_key(row.mesh_key) if row else None,

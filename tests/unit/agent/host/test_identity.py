@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from wgmap.addresses import HostPort
 from wgmap.cli.progress import Progress
 from wgmap.errors import ConfigError
 from wgmap.protocol.joining import Invitation, InvitedServer
@@ -66,7 +67,7 @@ def test_a_new_identity_that_the_file_would_override_is_not_asked_for(path: Path
     with path.open("a") as file:
         file.write('name = "db"\nprefixes = ["10.66.9.9/32"]\n')
     invitation = Invitation(
-        bytes(16), 0, 1, 0, (InvitedServer(bytes(32), bytes((127, 0, 0, 1)), 1, 1),)
+        bytes(16), 0, 1, 0, (InvitedServer(bytes(32), (HostPort("127.0.0.1", 1),), 1),)
     )
     with pytest.raises(ConfigError, match=r"remove agent\.name and agent\.prefixes from it"):
         next(join.join(invitation, path, new=True, progress=Progress("test")))

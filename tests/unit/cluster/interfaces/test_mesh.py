@@ -16,7 +16,7 @@ from wgmap_cluster.interfaces.mesh import (
     MeshPlan,
     peer_config,
 )
-from wgmap_cluster.state.rows import Server
+from wgmap_cluster.state.rows import Server, ServerEndpoint
 
 LOW = PublicKey(bytes([1]) * 32)
 HIGH = PublicKey(bytes([9]) * 32)
@@ -28,8 +28,7 @@ def server(key: PublicKey, underlay: str) -> Server:
         name=str(key[0]),
         mesh_key=bytes(key),
         control_key=bytes(32),
-        underlay=ipaddress.ip_address(underlay).packed,
-        control_port=51822,
+        endpoints=(ServerEndpoint(underlay, 51822),),
         mesh_port=51821,
         mesh_address=ipaddress.ip_address(f"fd77:6d65::{key[0]}").packed,
         control_address=bytes(16),

@@ -92,7 +92,7 @@ async def test_it_founds_the_cluster_from_its_configuration(whole: Whole) -> Non
         assert state.cluster.control_prefix == prefix(str(CONTROL))
         assert [text(each) for each in state.cluster.overlay] == ["10.66.0.0/16", "fd66::/64"]
         row = state.servers["ms1"]
-        assert (row.control_port, row.mesh_port) == (51999, 51821)
+        assert (row.endpoints[0].port, row.mesh_port) == (51999, 51821)
         assert row.mesh_key == key(201)
 
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wgmap.addresses import Endpoint
+from wgmap.addresses import HostPort
 from wgmap.protocol.joining import (
     Answer,
     Invitation,
@@ -22,7 +22,7 @@ from wgmap.protocol.joining import (
 from wgmap.wg.keys import PrivateKey
 
 SERVERS = tuple(
-    InvitedServer(bytes(PrivateKey(bytes([n]) * 32).public), bytes((192, 0, 2, n)), 51822, n)
+    InvitedServer(bytes(PrivateKey(bytes([n]) * 32).public), (HostPort(f"192.0.2.{n}", 51822),), n)
     for n in (1, 2, 3)
 )
 INVITATION = Invitation(b"s" * 16, 1_800_000_000, 2, 0xFD77_676D_6170_0000, SERVERS)
@@ -30,10 +30,10 @@ INVITATION = Invitation(b"s" * 16, 1_800_000_000, 2, 0xFD77_676D_6170_0000, SERV
 
 def test_an_invitation_is_one_word_that_terminals_may_break() -> None:
     word = INVITATION.write()
-    assert re.fullmatch(r"wgmap1[A-Za-z0-9_-]{1,240}", word)
+    assert re.fullmatch(r"wgmap1[A-Za-z0-9_-]{1,280}", word)
     assert read(f" {word[:80]}\n{word[80:]}\r\n") == INVITATION
     server = INVITATION.servers[1]
-    assert server.endpoints[0] == Endpoint.parse("192.0.2.2:51822")
+    assert server.endpoints[0] == HostPort.parse("192.0.2.2:51822")
     assert str(INVITATION.control_address(server)) == "fd77:676d:6170::2"
 
 

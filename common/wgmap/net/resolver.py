@@ -1,0 +1,104 @@
+"""Resolves the DNS names of map servers with the system's resolver, without blocking the loop."""
+
+import asyncio
+import socket
+import threading
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import TypeAlias
+
+from wgmap.addresses import Endpoint, HostPort, IPAddress, literal_address
+
+MAX_PER_FAMILY = 2  # addresses of one name
+MAX_LOOKUPS = 8  # at the same time; each occupies a thread
+PAUSE_S = 3.0  # between the end of a lookup and the next one of the same name
+Addresses: TypeAlias = tuple[IPAddress, ...]
+
+
+async def lookup(name: str) -> Addresses:
+    """Return the unicast addresses of a name, or none if it cannot be resolved now.
+
+    ``getaddrinfo`` cannot be cancelled and may take a minute. It runs in a daemon thread, because
+    a program would wait for a thread of the loop's executor before it exits.
+    """
+    loop = asyncio.get_running_loop()
+    done = asyncio.Event()
+    addresses: list[IPAddress] = []
+
+    def run() -> None:
+        addresses.extend(_getaddrinfo(name))
+        with suppress(RuntimeError):  # The loop has been closed meanwhile.
+            loop.call_soon_threadsafe(done.set)
+
+    threading.Thread(target=run, name="resolver", daemon=True).start()
+    await done.wait()
+    return tuple(addresses)
+
+
+def _getaddrinfo(name: str) -> list[IPAddress]:
+    try:
+        answers = socket.getaddrinfo(name, None, type=socket.SOCK_DGRAM)
+    except (OSError, UnicodeError):
+        return []
+    parsed = {literal_address(str(answer[4][0])) for answer in answers}
+    usable = [address for address in parsed if address and _is_usable(address)]
+    # Sorting keeps a DNS server that rotates its answers from looking like a change.
+    fours = sorted(address for address in usable if address.version == 4)
+    sixes = sorted(address for address in usable if address.version == 6)
+    return [*fours[:MAX_PER_FAMILY], *sixes[:MAX_PER_FAMILY]]
+
+
+def _is_usable(address: IPAddress) -> bool:
+    return not (address.is_multicast or address.is_unspecified)
+
+
+async def resolve(
+    endpoints: Iterable[HostPort], timeout_s: float
+) -> dict[HostPort, list[Endpoint]]:
+    """Resolve a few endpoints at once. A name without an answer in time gets an empty list."""
+
+    async def resolve_one(endpoint: HostPort) -> list[Endpoint]:
+        if endpoint.literal:
+            return [endpoint.literal]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                return [Endpoint(address, endpoint.port) for address in await lookup(endpoint.host)]
+        return []
+
+    distinct = list(dict.fromkeys(endpoints))
+    return dict(zip(distinct, await asyncio.gather(*map(resolve_one, distinct)), strict=True))
+
+
+class Resolver:
+    """Looks up names in the background. However often a name is requested, lookups are paced."""
+
+    def __init__(
+        self,
+        on_answer: Callable[[str, Addresses], None],
+        look_up: Callable[[str], Awaitable[Addresses]] = lookup,
+    ) -> None:
+        """``on_answer`` gets each name with its addresses, which are empty after a failure."""
+        self._on_answer = on_answer
+        self._look_up = look_up
+        self._requests = asyncio.Queue[str]()
+        self._busy = set[str]()  # names that are queued, being looked up, or in their pause
+        self._threads = asyncio.Semaphore(MAX_LOOKUPS)
+
+    def request(self, name: str) -> None:
+        """Have a name looked up, unless that is under way or has just been done."""
+        if name not in self._busy:
+            self._busy.add(name)
+            self._requests.put_nowait(name)
+
+    async def run(self) -> None:
+        """Serve the requests until cancelled."""
+        async with asyncio.TaskGroup() as lookups:
+            while True:
+                lookups.create_task(self._serve(await self._requests.get()))
+
+    async def _serve(self, name: str) -> None:
+        async with self._threads:
+            addresses = await self._look_up(name)
+        self._on_answer(name, addresses)
+        await asyncio.sleep(PAUSE_S)
+        self._busy.remove(name)
