@@ -98,15 +98,19 @@ class PackageTree:
             self._write(f"usr/share/man/man8/{name}.8.gz", manual)
 
     def add_units(self) -> None:
-        """Add the daemon's unit, and the units of its firewall rules and of wireguard-go."""
+        """Add the daemon's unit, and the units of its firewall rules and of wireguard-go.
+
+        Every file is named after the package, so that a machine can have both packages.
+        """
         name = self._package.name
-        for unit in (name, "wgmap-firewall", "wgmap-wg@"):
-            self._render(f"{unit}.service.j2", f"{UNITS}/{unit}.service")
+        self._render(f"{name}.service.j2", f"{UNITS}/{name}.service")
+        for helper in ("firewall", "wg@"):
+            self._render(f"{helper}.service.j2", f"{UNITS}/{name}-{helper}.service")
         self._render("hardening.conf.j2", f"{UNITS}/{name}.service.d/10-hardening.conf")
-        self._render("daemon.conf", f"{UNITS}/{name}.service.d/20-package.conf")
-        self._render("wireguard-go.conf", f"{UNITS}/wgmap-wg@.service.d/20-package.conf")
+        self._render("daemon.conf.j2", f"{UNITS}/{name}.service.d/20-package.conf")
+        self._render("wireguard-go.conf", f"{UNITS}/{name}-wg@.service.d/20-package.conf")
         self._render("firewall.nft.j2", f"{self._library}/firewall.nft")
-        self._render("nftables.conf.j2", f"{UNITS}/nftables.service.d/20-wgmap.conf")
+        self._render("nftables.conf.j2", f"{UNITS}/nftables.service.d/20-{name}.conf")
         self._render("sysusers.conf.j2", f"usr/lib/sysusers.d/{name}.conf")
         if self._package.role == "agent":
             self._render("polkit.rules.j2", f"usr/share/polkit-1/rules.d/50-{name}.rules")
@@ -138,7 +142,7 @@ class PackageTree:
 def variables(package: Package) -> dict[str, Any]:
     """Return the variables for the templates.
 
-    They are the role's defaults, its arguments to the role `common`, and the package's paths.
+    They are the role's defaults, the role `common` with its arguments, and the package's paths.
     """
     role = ROLES / package.role
     defaults = yaml.safe_load((role / "defaults/main.yml").read_text())
@@ -146,6 +150,7 @@ def variables(package: Package) -> dict[str, Any]:
     [common_arguments] = [task["vars"] for task in tasks if "common_open" in task.get("vars", {})]
     evaluate = NativeEnvironment(undefined=StrictUndefined).from_string
     return {
+        **yaml.safe_load((ROLES / "common/vars/main.yml").read_text()),
         **defaults,
         **{name: evaluate(str(value)).render(defaults) for name, value in common_arguments.items()},
         "ansible_managed": f"Part of the package {package.name}.",

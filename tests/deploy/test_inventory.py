@@ -102,10 +102,14 @@ def test_a_wrong_variable_is_named(control: ControlHost, path: str, value: Any) 
     stops(control, inventory, name)
 
 
-def test_a_host_in_both_groups_is_named(control: ControlHost) -> None:
+def test_a_server_and_an_agent_on_one_host_share_no_port(control: ControlHost) -> None:
     inventory = good(control)
-    inventory["all"]["children"]["agents"]["hosts"]["ms1"] = {"agent_prefixes": ["10.66.9.1/32"]}
-    stops(control, inventory, "ms1 is in map_servers and in agents")
+    agents = inventory["all"]["children"]["agents"]["hosts"]
+    agents["ms1"] = {}
+    played = control.play(inventory, "validate")
+    assert played.code == 0, played.output
+    agents["ms1"] = {"agent_control_port": 51822}
+    stops(control, inventory, "_control_port too", "validate")
 
 
 @pytest.mark.parametrize(

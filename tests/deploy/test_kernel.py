@@ -5,6 +5,7 @@ only the units, into a temporary directory.
 """
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -71,7 +72,7 @@ def test_a_kernel_that_has_it_is_used(tmp_path: Path, wireguard: str) -> None:
     assert played.code == 0, played.output
     assert "changed: [ms1]" in of_task(played, AT_BOOT)
     for unit in (AGENT, SERVER):
-        assert "Wants=wgmap-wg@" not in (tmp_path / unit).read_text()
+        assert not re.search("Wants=.*-wg@", (tmp_path / unit).read_text())
 
 
 @pytest.mark.parametrize(("wireguard", "modprobe"), [("auto", 1), ("userspace", 0)])
@@ -81,7 +82,8 @@ def test_wireguard_go_is_used_otherwise(tmp_path: Path, wireguard: str, modprobe
     assert (tmp_path / "asked").exists() == (wireguard == "auto")
     assert "skipping: [ms1]" in of_task(played, AT_BOOT)
     for unit, interface in ((AGENT, "wgm-agent"), (SERVER, "wgm-ctl")):
-        assert f"Wants=wgmap-wg@{interface}.service" in (tmp_path / unit).read_text()
+        wireguard_go = unit.replace(".service", f"-wg@{interface}.service")
+        assert f"Wants={wireguard_go}" in (tmp_path / unit).read_text()
 
 
 def test_a_kernel_that_must_have_it_and_has_not_is_named(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ SERVER = "wgmap-server.service"
 AGENT = "wgmap-agent.service"
 DAEMONS = [("ms1", SERVER), ("a1", AGENT)]
 INTERFACES = {"ms1": ("wgm-mesh", "wgm-ctl"), "a1": ("wgm-agent", "wgm-data")}
-OTHERS = [("a1", "wgmap-wg@wgm-data.service"), ("ms1", "wgmap-firewall.service")]
+OTHERS = [("a1", "wgmap-agent-wg@wgm-data.service"), ("ms1", "wgmap-server-firewall.service")]
 NEXT_KEY = "/var/lib/wgmap-agent/data-next.key"  # until it is in use
 EXPOSURE = 2.0  # of 10, as systemd-analyze rates
 WATCHDOG_S = 30
@@ -35,7 +35,8 @@ def test_the_units_are_as_promised(fleet: Fleet, machine: str, unit: str) -> Non
     capabilities = ["cap_net_admin", "cap_net_bind_service", "cap_net_raw"]
     assert sorted(shown("CapabilityBoundingSet").split()) == capabilities
     for interface in INTERFACES[machine]:
-        assert fleet.property(machine, f"wgmap-wg@{interface}.service", "ActiveState") == "active"
+        wireguard_go = unit.replace(".service", f"-wg@{interface}.service")
+        assert fleet.property(machine, wireguard_go, "ActiveState") == "active"
 
 
 @pytest.mark.parametrize(("machine", "unit"), [*DAEMONS, *OTHERS])
@@ -52,11 +53,11 @@ def test_an_agent_reaches_nothing_of_a_server_but_its_answers(fleet: Fleet) -> N
     reach = f"timeout 3 bash -c '</dev/tcp/{inside}/22'; echo $?"  # sshd listens everywhere
     assert fleet.on("ms1", reach) == "0"
     assert fleet.on("a1", reach) == TIMED_OUT
-    fleet.on("ms1", "systemctl stop wgmap-firewall")
+    fleet.on("ms1", "systemctl stop wgmap-server-firewall")
     try:
         assert fleet.on("a1", reach) == TIMED_OUT, "the server has rules of its own"
     finally:
-        fleet.on("ms1", "systemctl start wgmap-firewall")
+        fleet.on("ms1", "systemctl start wgmap-server-firewall")
     assert fleet.on("a1", reach) == TIMED_OUT
     assert fleet.agent("a1")["registered"]
 
@@ -192,7 +193,7 @@ def test_stopping_the_servers_leaves_all_tunnels(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize("change", ["delete wgm-data", "set wgm-data down name other0"])
 def test_an_interface_that_others_take_comes_back_in_its_unit(fleet: Fleet, change: str) -> None:
-    unit = "wgmap-wg@wgm-data.service"
+    unit = "wgmap-agent-wg@wgm-data.service"
     before = [fleet.property("a1", service, "MainPID") for service in (AGENT, unit)]
     back = "until ip address show wgm-data up | grep -q inet; do sleep 0.01; done"
     script = f'date +%s.%N && ip link {change} && timeout 60 sh -c "{back}" && date +%s.%N'
@@ -206,7 +207,7 @@ def test_an_interface_that_others_take_comes_back_in_its_unit(fleet: Fleet, chan
 
 
 def test_a_key_rotation_restarts_no_unit(fleet: Fleet) -> None:
-    before = fleet.property("a1", "wgmap-wg@wgm-data.service", "MainPID")
+    before = fleet.property("a1", "wgmap-agent-wg@wgm-data.service", "MainPID")
     with fleet.watch() as watched:
         fleet.play("rotate_keys")
         for name in AGENTS:
@@ -214,7 +215,7 @@ def test_a_key_rotation_restarts_no_unit(fleet: Fleet) -> None:
                 lambda name=name: not fleet.on(name, f"ls {NEXT_KEY} 2>/dev/null || true"),  # type: ignore[misc]
                 f"the key of {name} has rotated",
             )
-        assert fleet.property("a1", "wgmap-wg@wgm-data.service", "MainPID") == before
+        assert fleet.property("a1", "wgmap-agent-wg@wgm-data.service", "MainPID") == before
         fleet.on("a1", f"systemctl stop {AGENT}")
         fleet.on("a1", "sleep 3")
         fleet.on("a1", f"systemctl start {AGENT}")

@@ -81,7 +81,7 @@ def test_a_map_server_starts_from_its_package(fleet: Fleet) -> None:
     write(fleet, "ms1", "/etc/wgmap/server.toml", config)
     fleet.on("ms1", "systemctl enable --now wgmap-server")
     fleet.settle()
-    assert "skuid" in fleet.on("ms1", "nft list table inet wgmap")
+    assert "skuid" in fleet.on("ms1", "nft list table inet wgmap-server")
 
 
 def test_a_host_joins_at_its_first_boot_with_cloud_init(fleet: Fleet) -> None:

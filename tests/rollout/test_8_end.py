@@ -43,7 +43,7 @@ def test_nothing_is_left(fleet: Fleet) -> None:
             " /usr/share/polkit-1/rules.d/*wgmap*;"
             " ip -br link | grep wgm; ip route show table all | grep wgm;"
             " ip rule | grep 'lookup 4342';"
-            " getent passwd | grep wgmap; nft list tables | grep wgmap;"
+            " getent passwd | grep wgmap; getent group | grep wgmap; nft list tables | grep wgmap;"
             " ls /etc/systemd/system/*.wants | grep wgmap",
             check=False,
         )

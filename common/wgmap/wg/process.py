@@ -121,7 +121,7 @@ async def _wait_for_unit(interface: str) -> Connection:
         return connection
     await _check_absent(interface)
     directory = socket_path(interface).parent
-    unit = f"wgmap-wg@{interface}.service"
+    unit = f"its unit, wgmap-agent-wg@{interface} or wgmap-server-wg@{interface},"
     reason = f"{directory} is read-only, and {unit} does not run (enable and start it)"
     raise DeviceError(interface, errno.ETIMEDOUT, reason)
 

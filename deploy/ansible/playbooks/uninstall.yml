@@ -1,6 +1,6 @@
 ---
 # Removes everything that was installed, the state and the keys as well: -e confirm=yes, with
-# --limit to select hosts. This closes their tunnels.
+# --limit to select hosts, and --tags agents or servers to remove only those. This closes their tunnels.
 - name: Set the common facts
   import_playbook: facts.yml
 
@@ -9,6 +9,7 @@
   become: true
   gather_facts: false
   any_errors_fatal: true
+  tags: [always]
   tasks:
     - name: Validate the confirmation
       ansible.builtin.assert:
@@ -23,18 +24,22 @@
   hosts: agents
   become: true
   gather_facts: false
+  tags: [agents]
   tasks:
     - name: Uninstall wgmap from this host
       ansible.builtin.include_role:
         name: wgmap.rollout.agent
         tasks_from: uninstall
+        apply: {tags: [agents]}
 
 - name: Remove the map servers
   hosts: map_servers
   become: true
   gather_facts: false
+  tags: [servers]
   tasks:
     - name: Uninstall wgmap from this host
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: uninstall
+        apply: {tags: [servers]}

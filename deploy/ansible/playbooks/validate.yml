@@ -17,6 +17,7 @@
         name: wgmap.rollout.map_server
         tasks_from: validate
         apply: {tags: [always]}
+        public: true
       when: inventory_hostname in groups.map_servers | default([])
 
     - name: Validate the agents
@@ -24,11 +25,19 @@
         name: wgmap.rollout.agent
         tasks_from: validate
         apply: {tags: [always]}
+        public: true
       when: inventory_hostname in groups.agents | default([])
 
-    - name: Validate that no host is both a server and an agent
+    - name: Validate that a server and an agent on one host have ports and interfaces of their own
       ansible.builtin.assert:
-        that: not (inventory_hostname in groups.map_servers | default([])
-                   and inventory_hostname in groups.agents | default([]))
-        fail_msg: "{{ inventory_hostname }} is in map_servers and in agents: take two hosts"
+        that: validate_wrong | length == 0
+        fail_msg: "{{ inventory_hostname }}: {{ validate_wrong | join('; ') }}"
         quiet: true
+      vars:
+        validate_names: "{{ query('ansible.builtin.varnames', '^(map_server|agent)_.*_(port|interface)$') }}"
+        validate_wrong: >-
+          {{ dict(validate_names | zip(query('ansible.builtin.vars', *validate_names)))
+             | wgmap.rollout.wrong_settings }}
+      when:
+        - inventory_hostname in groups.map_servers | default([])
+        - inventory_hostname in groups.agents | default([])

@@ -1,4 +1,4 @@
-"""wgmap-firewall.service keeps local users out of the control tunnel, but not out of its relay.
+"""A daemon's firewall unit keeps local users out of the control tunnel, but not out of its relay.
 
 [h: host with the rules, fd55::1] ---- veth, standing for the control tunnel ---- [o: fd55::2]
 """
@@ -51,6 +51,7 @@ def site() -> Iterator[Site]:
         rules = jinja2.Template(TEMPLATE.read_text(), trim_blocks=True).render(
             # Unlike a tunnel, a veth needs neighbour discovery.
             common_open={interface: "meta l4proto { udp, ipv6-icmp }"},
+            common_service="wgmap-agent",
             common_user="daemon",
         )
         host.run("nft", rules)

@@ -189,15 +189,15 @@ PORT = _integer_check(1, 65535)
 
 # Variables of the same kind must differ on a host: UDP ports of the underlay, and interfaces.
 UNIQUE_KINDS = {
-    "map_server_mesh_port": "server's port",
-    "map_server_control_port": "server's port",
-    "map_server_mesh_interface": "server's interface",
-    "map_server_control_interface": "server's interface",
-    "agent_control_port": "agent's port",
-    "agent_data_port": "agent's port",
-    "agent_tun_interface": "agent's interface",
-    "agent_control_interface": "agent's interface",
-    "agent_data_interface": "agent's interface",
+    "map_server_mesh_port": "port",
+    "map_server_control_port": "port",
+    "map_server_mesh_interface": "interface",
+    "map_server_control_interface": "interface",
+    "agent_control_port": "port",
+    "agent_data_port": "port",
+    "agent_tun_interface": "interface",
+    "agent_control_interface": "interface",
+    "agent_data_interface": "interface",
 }
 
 # Each check returns the reason why a value is invalid, or None.
@@ -227,7 +227,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_ready_timeout_s": _integer_check(1, 86400),
     "agent_jitter_s": _integer_check(0, 86400),
     "agent_batch": _batch,
-    **{name: PORT if kind.endswith("port") else _interface for name, kind in UNIQUE_KINDS.items()},
+    **{name: PORT if kind == "port" else _interface for name, kind in UNIQUE_KINDS.items()},
 }
 
 

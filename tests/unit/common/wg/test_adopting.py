@@ -51,6 +51,6 @@ async def test_a_sandboxed_daemon_leaves_the_start_to_the_service_manager(
     """Its own process could not listen, and would meanwhile take the name from systemd's."""
     monkeypatch.setattr("os.access", lambda *_: False)  # root may write anywhere
     monkeypatch.setattr("wgmap.wg.process.START_TIMEOUT_S", 1.0)
-    with pytest.raises(DeviceError, match=r"wgmap-wg@wg-renamed\.service does not run"):
+    with pytest.raises(DeviceError, match=r"wgmap-server-wg@wg-renamed, does not run"):
         await UserspaceBackend(program="to-start").open("wg-renamed")
     assert process.wait(10) < 0

@@ -25,6 +25,7 @@
   vars:
     common_service: wgmap-agent
     common_user: "{{ agent_user }}"
+    common_config: "{{ agent_config }}"
     common_state_dir: "{{ agent_state_dir }}"
     common_interfaces:
       - "{{ agent_data_interface }}"

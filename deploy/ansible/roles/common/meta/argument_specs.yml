@@ -86,8 +86,9 @@ argument_specs:
         default: ""
         description: The release; empty, the one that all had in use before.
   stop:
-    short_description: Stop all daemons and end their interfaces.
+    short_description: Stop a daemon and end its interfaces.
     options:
+      common_service: *service
       common_interfaces:
         type: list
         elements: str
@@ -104,6 +105,10 @@ argument_specs:
         type: str
         required: true
         description: Who it ran as.
+      common_config:
+        type: path
+        required: true
+        description: Its configuration.
       common_state_dir:
         type: path
         required: true

@@ -1,7 +1,7 @@
 ---
 - name: List the units
   ansible.builtin.command:
-    argv: [systemctl, list-units, --all, --plain, --no-legend, "wgmap*"]
+    argv: [systemctl, list-units, --all, --plain, --no-legend, "{{ common_service }}*"]
   register: common_units
   changed_when: false
   check_mode: false
@@ -32,5 +32,7 @@
 - name: Remove the tables that outlive the daemons, as their tunnels do
   ansible.builtin.command:
     cmd: nft delete {{ item }}
-  loop: "{{ common_tables.stdout_lines | select('search', ' wgmap') }}"
+  loop: >-
+    {{ common_tables.stdout_lines | select('search', ' ' ~ common_daemon_tables[common_service])
+       + common_tables.stdout_lines | select('equalto', 'table inet ' ~ common_service) }}
   changed_when: true

@@ -2,17 +2,41 @@
 - name: Stop the daemons and interfaces
   ansible.builtin.import_tasks: stop.yml
 
-- name: Remove the files
+- name: Remove the service's files
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: >-
-    {{ ['/etc/systemd/system/wgmap-wg@.service', '/etc/systemd/system/wgmap-firewall.service',
-        '/etc/systemd/system/' ~ common_service ~ '.service',
-        '/etc/systemd/system/' ~ common_service ~ '.service.d',
-        '/etc/systemd/system/nftables.service.d/20-wgmap.conf',
-        '/etc/modules-load.d/wgmap.conf', '/etc/wgmap', common_root, common_state_dir]
-       + (common_shown | map('regex_replace', '^', '/usr/local/')) }}
+  loop:
+    - /etc/systemd/system/{{ common_service }}.service
+    - /etc/systemd/system/{{ common_service }}.service.d
+    - /etc/systemd/system/{{ common_service }}-wg@.service
+    - /etc/systemd/system/{{ common_service }}-firewall.service
+    - /etc/systemd/system/nftables.service.d/20-{{ common_service }}.conf
+    - "{{ common_firewall_file }}"
+    - "{{ common_config }}"
+    - "{{ common_state_dir }}"
+
+- name: Look for the other service
+  ansible.builtin.find:
+    paths: /etc/systemd/system
+    patterns: [wgmap-agent.service, wgmap-server.service]
+  register: common_services
+
+- name: Remove what an agent and a map server share
+  when: common_services.matched == 0
+  block:
+    - name: Remove the shared files
+      ansible.builtin.file:
+        path: "{{ item }}"
+        state: absent
+      loop: >-
+        {{ ['/etc/modules-load.d/wgmap.conf', '/etc/wgmap', common_root]
+           + (common_shown | map('regex_replace', '^', '/usr/local/')) }}
+
+    - name: Remove the group for the sockets of wireguard-go
+      ansible.builtin.group:
+        name: "{{ common_socket_group }}"
+        state: absent
 
 - name: Remove the user
   ansible.builtin.user:

@@ -1,12 +1,18 @@
 ---
+# Everything here is named after the service, so that a host can have an agent and a map server.
+- name: Create the group for the sockets of wireguard-go
+  ansible.builtin.group:
+    name: "{{ common_socket_group }}"
+    system: true
+  when: common_userspace
+
 - name: Write the unit of wireguard-go
   ansible.builtin.template:
-    src: wgmap-wg@.service.j2
-    dest: /etc/systemd/system/wgmap-wg@.service
+    src: wg@.service.j2
+    dest: /etc/systemd/system/{{ common_service }}-wg@.service
     owner: root
     group: root
     mode: "0644"
-  register: common_wg_unit
   when: common_userspace
 
 - name: Make the directory of the service's settings
@@ -37,8 +43,8 @@
 
 - name: Write the unit that loads the firewall rules
   ansible.builtin.template:
-    src: wgmap-firewall.service.j2
-    dest: /etc/systemd/system/wgmap-firewall.service
+    src: firewall.service.j2
+    dest: /etc/systemd/system/{{ common_service }}-firewall.service
     owner: root
     group: root
     mode: "0644"
@@ -57,7 +63,7 @@
 - name: Make nftables.service load the rules too
   ansible.builtin.template:
     src: nftables.conf.j2
-    dest: /etc/systemd/system/nftables.service.d/20-wgmap.conf
+    dest: /etc/systemd/system/nftables.service.d/20-{{ common_service }}.conf
     owner: root
     group: root
     mode: "0644"
@@ -65,7 +71,7 @@
 
 - name: Load the firewall rules
   ansible.builtin.systemd_service:
-    name: wgmap-firewall.service
+    name: "{{ common_service }}-firewall.service"
     daemon_reload: true
     enabled: true
     state: reloaded  # always: another program may have removed the rules
@@ -74,7 +80,7 @@
 
 - name: Start the interfaces' processes
   ansible.builtin.systemd_service:
-    name: "wgmap-wg@{{ item }}.service"
+    name: "{{ common_service }}-wg@{{ item }}.service"
     daemon_reload: true
     enabled: true
     state: started

@@ -11,7 +11,16 @@ common_shown: >-
 # A release is installed inside this unit.
 common_install_unit: wgmap-install.service
 
-common_firewall_file: /etc/wgmap/firewall.nft
+common_firewall_file: /etc/wgmap/{{ common_service }}.nft
+
+# The units of wireguard-go create their sockets as members of this group.
+common_socket_group: wgmap-wg
+
+# The tables of nftables that each daemon writes itself, as a regular expression for their names.
+# The agent's are named after its TUN device.
+common_daemon_tables:
+  wgmap-server: wgmap_(control|ports)$
+  wgmap-agent: wgmap_(?!(control|ports)$)
 
 common_packages:
   - iproute2

@@ -6,5 +6,6 @@
   vars:
     common_service: wgmap-server
     common_user: "{{ map_server_user }}"
+    common_config: "{{ map_server_config }}"
     common_state_dir: "{{ map_server_state_dir }}"
     common_interfaces: ["{{ map_server_mesh_interface }}", "{{ map_server_control_interface }}"]

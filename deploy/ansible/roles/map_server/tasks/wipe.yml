@@ -4,6 +4,7 @@
     name: wgmap.rollout.common
     tasks_from: stop
   vars:
+    common_service: wgmap-server
     common_interfaces: ["{{ map_server_mesh_interface }}", "{{ map_server_control_interface }}"]
 
 - name: Delete the server's state and keys
