@@ -13,18 +13,12 @@ from pydantic import Field, model_validator
 from wgmap.addresses import (
     CONTROL_PREFIX_LENGTH,
     MAX_ENDPOINTS,
-    MAX_OTHER_ENDPOINTS,
-    Endpoint,
-    IPAddress,
 )
 from wgmap.config import (
-    Address6Field,
-    AddressField,
     DocumentedSection,
     EndpointField,
     HostPortField,
     InterfaceField,
-    KeyField,
     ListenField,
     NameField,
     Network6Field,
@@ -36,26 +30,17 @@ from wgmap.errors import ConfigError
 CONTROL_PORT = 51822
 MESH_PORT = 51821
 RAFT_PORT = 4343
+DEFAULT_STATE_DIR = Path("/var/lib/wgmap")
+DEFAULT_OVERLAY = (ipaddress.IPv4Network("10.66.0.0/16"), ipaddress.IPv6Network("fd66::/64"))
 Port = Annotated[int, Field(gt=0, lt=65536)]
 Megabytes = Annotated[int, Field(gt=0, le=4000)]  # nft counts bytes in 32 bits
-
-
-def check_unicast(*addresses: IPAddress) -> None:
-    """Raise ValueError if an address is multicast or unspecified."""
-    for address in addresses:
-        if address.is_multicast or address.is_unspecified:
-            raise ValueError(f"{address} is not a unicast address")
-
-
-def _without_port(endpoint: Endpoint | IPAddress) -> IPAddress:
-    return endpoint.address if isinstance(endpoint, Endpoint) else endpoint
 
 
 class ServerSection(DocumentedSection):
     """``[server]``: this server's name, endpoints, state directory and staleness bound."""
 
     name: NameField
-    """Name of this server, as in the bootstrap section."""
+    """Name of this server. It can't be changed after `wgmap-server init` or `join`."""
     state_dir: Path
     """Directory of the Raft log, its snapshots and the private keys."""
     endpoints: tuple[HostPortField, ...] = Field(default=(), max_length=MAX_ENDPOINTS)
@@ -87,7 +72,8 @@ class ControlSection(DocumentedSection):
     relay_total: Megabytes = 50
     """Limit on the relayed traffic from all agents together, in megabytes per second."""
     insecure_listen: EndpointField | None = None
-    """ADDRESS:PORT to serve LISP on without WireGuard; for load tests and plain LISP clients."""
+    """ADDRESS:PORT to serve LISP on without WireGuard; for load tests and plain LISP clients.
+    Such a server has no mesh, so no other can join it."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -97,63 +83,24 @@ class ControlSection(DocumentedSection):
 
 
 class MeshSection(DocumentedSection):
-    """``[mesh]``: the WireGuard interface between servers; absent on a single server."""
+    """``[mesh]``: the WireGuard interface between servers."""
 
     interface: InterfaceField = "wgm-mesh"
     """Name of the interface."""
     port: Port = MESH_PORT
     """UDP port on the underlay."""
     raft_port: Port = RAFT_PORT
-    """TCP port of the Raft log, inside the mesh."""
+    """TCP port of the Raft log inside the mesh; the same on all servers."""
     peers: dict[NameField, HostPortField] = Field(default={})
     """`NAME = "HOST[:PORT]"`: a further place at which to look for another server, with its
     `mesh.port`. It is needed only when a majority of the servers get new addresses at once."""
 
 
-class BootstrapServer(DocumentedSection):
-    """``[[bootstrap.server]]``: one of the initial servers; read only while the state is empty."""
-
-    name: NameField
-    """Name of the server in the cluster."""
-    mesh_key: KeyField
-    """Public key of its mesh interface."""
-    control_key: KeyField
-    """Public key of its control interface."""
-    endpoint: EndpointField | AddressField
-    """Its underlay address, with its control interface's port if that is not `control.port`."""
-    other_endpoints: tuple[EndpointField | AddressField, ...] = Field(
-        default=(), max_length=MAX_OTHER_ENDPOINTS
-    )
-    """Further addresses at which hosts reach it, in the same form: usually its IPv6 address."""
-    mesh_address: AddressField
-    """Its address in the mesh."""
-    control_address: Address6Field
-    """Its address on the control interface, which agents use."""
-
-    @model_validator(mode="after")
-    def _check(self) -> Self:
-        check_unicast(self.underlay, self.mesh_address, self.control_address)
-        check_unicast(*map(_without_port, self.other_endpoints))
-        return self
-
-    @property
-    def underlay(self) -> IPAddress:
-        """The underlay address without a port."""
-        return _without_port(self.endpoint)
-
-
-class BootstrapSection(DocumentedSection):
-    """``[bootstrap]``: the initial members of a new cluster."""
-
-    server: tuple[BootstrapServer, ...] = ()
-    """The initial servers. The list must be the same on all of them."""
-
-
 class OverlaySection(DocumentedSection):
     """``[overlay]``: the address space inside the tunnels, which agents route and accept."""
 
-    prefixes: tuple[NetworkField, ...] = ()
-    """Prefixes of the overlay. Read only while the state is empty; later see `wgmap instance`."""
+    prefixes: tuple[NetworkField, ...] = DEFAULT_OVERLAY
+    """Prefixes of the overlay. Only `wgmap-server init` reads them; later see `wgmap instance`."""
 
 
 class MetricsSection(DocumentedSection):
@@ -201,26 +148,7 @@ class ServerConfig(Section):
 
     server: ServerSection
     control: ControlSection = ControlSection()
-    mesh: MeshSection | None = None
-    bootstrap: BootstrapSection = BootstrapSection()
+    mesh: MeshSection = MeshSection()
     overlay: OverlaySection = OverlaySection()
     metrics: MetricsSection = MetricsSection()
     admin: AdminSection = AdminSection()
-
-    @property
-    def own_entry(self) -> BootstrapServer | None:
-        """This server's entry in the bootstrap section, if it has one."""
-        entries = (entry for entry in self.bootstrap.server if entry.name == self.server.name)
-        return next(entries, None)
-
-    @model_validator(mode="after")
-    def _check(self) -> Self:
-        names = [server.name for server in self.bootstrap.server]
-        for field in ("name", "mesh_key", "control_key", "mesh_address", "control_address"):
-            if len({getattr(server, field) for server in self.bootstrap.server}) != len(names):
-                raise ValueError(f"bootstrap.server: two servers with one {field}")
-        if names and self.server.name not in names:
-            raise ValueError(f"server.name {self.server.name!r} is not among bootstrap.server")
-        if len(names) > 1 and self.mesh is None:
-            raise ValueError("several bootstrap servers require a [mesh] section")
-        return self

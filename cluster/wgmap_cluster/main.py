@@ -1,24 +1,52 @@
-"""Entry point of ``wgmap-server``: runs a map server, and manages its keys and state directory."""
+"""Entry point of ``wgmap-server``: sets up and runs a map server, and checks its state."""
 
+import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
+from wgmap.addresses import HostPort, IPNetwork, parse_network
+from wgmap.cli import unit
 from wgmap.cli.program import JSON_OPTION, PATH, finalize, print_result, run
 from wgmap.cli.progress import Progress
-from wgmap.errors import ExitCode, NotFoundError, WgmapError
-from wgmap_cluster.state_dir import make_keys
+from wgmap.clock import now
+from wgmap.errors import ExitCode, NotFoundError, UnavailableError, WgmapError
+from wgmap_cluster.cli.client import Client
+
+if TYPE_CHECKING:
+    from wgmap_cluster.config import ServerConfig
+
+UNIT = "wgmap-server.service"
+START_TIMEOUT_S = 120.0  # A new server must receive the whole log in this time.
+POLL_INTERVAL_S = 0.1
 
 config_option = click.option(
-    "--config", type=PATH, required=True, metavar="FILE", help="Configuration file (TOML)."
+    "--config",
+    type=PATH,
+    default="/etc/wgmap/server.toml",
+    show_default=True,
+    metavar="FILE",
+    help="Configuration file (TOML).",
 )
+endpoint_option = click.option(
+    "--endpoint",
+    "endpoints",
+    type=HostPort.parse,
+    multiple=True,
+    metavar="HOST[:PORT]",
+    help="Address or DNS name at which hosts and other servers reach this one. May be repeated."
+    " Default: this machine's address in each family.",
+)
+no_start_option = click.option("--no-start", is_flag=True, help="Do not start the service.")
 
 
 @click.group("wgmap-server")
 def program() -> None:
-    """Run a wgmap map server, and manage its keys and state."""
+    """Set up and run a wgmap map server."""
 
 
 @program.command("run")
@@ -31,14 +59,95 @@ def run_server(config: Path, verbose: bool) -> None:
     supervisor.run(config, verbose=verbose)
 
 
-@program.command("keygen")
+@program.command("init")
+@click.option("--name", metavar="NAME", help="Name of this server. Default: the host name.")
+@endpoint_option
 @click.option(
-    "--dir", "state_dir", type=PATH, required=True, metavar="DIR", help="The state directory."
+    "--overlay",
+    type=parse_network,
+    multiple=True,
+    metavar="PREFIX",
+    help="Prefix from which hosts get addresses. May be repeated. Default: 10.66.0.0/16 and"
+    " fd66::/64.",
 )
-def generate_keys(state_dir: Path) -> None:
-    """Create missing keys and print the public keys."""
-    public_keys = make_keys(state_dir)
-    print_result(public_keys, "\n".join(f'{name} = "{key}"' for name, key in public_keys.items()))
+@config_option
+@no_start_option
+def init_cluster(
+    name: str | None,
+    endpoints: tuple[HostPort, ...],
+    overlay: tuple[IPNetwork, ...],
+    config: Path,
+    no_start: bool,
+) -> None:
+    """Found a new cluster, with this machine as its first server.
+
+    The configuration file is written if it is missing. Keys in the state directory are kept.
+    """
+    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
+
+    settings = founding.init(config, name, endpoints, overlay)
+    prefixes = " and ".join(map(str, settings.overlay.prefixes))
+    _finish(config, settings, f"founded a cluster for {prefixes}", start=not no_start)
+
+
+@program.command("join")
+@endpoint_option
+@config_option
+@no_start_option
+def join_cluster(endpoints: tuple[HostPort, ...], config: Path, no_start: bool) -> None:
+    """Become a server of a cluster, with an invitation from standard input.
+
+    `wgmap server invite NAME` prints the invitation. The configuration file is written if it is
+    missing. Keys in the state directory are kept.
+    """
+    from wgmap.cli import join_client  # noqa: PLC0415  # slow to import
+    from wgmap_cluster import founding  # noqa: PLC0415  # slow to import
+
+    invitation = join_client.read_invitation("wgmap server invite")
+    with Progress("wgmap-server") as progress:
+        progress.say("waiting for the map servers")
+        settings = founding.join(config, invitation, endpoints)
+    _finish(config, settings, "joined the cluster", start=not no_start)
+
+
+def _finish(path: Path, config: "ServerConfig", outcome: str, *, start: bool) -> None:
+    """Start the service of a new server if there is one, and print the result."""
+    name = config.server.name
+    endpoints = list(map(str, config.server.endpoints))
+    is_started = start and unit.is_installed(UNIT, path)
+    if is_started:
+        unit.restart(UNIT)
+        _wait_until_serving(config, outcome)
+        state = "The server runs, also after a reboot, and answers."
+    else:
+        state = f"Start it with: wgmap-server run --config {path}"
+    value = {"name": name, "endpoints": endpoints, "config": str(path), "started": is_started}
+    print_result(value, f"{name} has {outcome}, at {' and '.join(endpoints)}.\n{state}")
+
+
+def _wait_until_serving(config: "ServerConfig", outcome: str) -> None:
+    """Wait until the server votes and is authoritative. Raises UnavailableError."""
+    deadline = now() + START_TIMEOUT_S
+    with Progress("wgmap-server") as progress:
+        client = Client(config.server.admin_socket, progress)
+        progress.say("waiting until the server has all data and a vote")
+        while not _is_serving(client, config.server.name):
+            if now() > deadline:
+                raise UnavailableError(
+                    f"{config.server.name} has {outcome}, but does not answer yet; see wgmap"
+                    " status, and check that the servers reach each other on UDP port"
+                    f" {config.mesh.port}"
+                )
+            time.sleep(POLL_INTERVAL_S)
+
+
+def _is_serving(client: Client, name: str) -> bool:
+    with suppress(UnavailableError):
+        members = client.get("/v1/servers")["servers"]
+        servers = client.get("/v1/status")["servers"]
+        has_vote = any(row["name"] == name and row["member"] for row in members)
+        return has_vote and any(row["name"] == name and row["authoritative"] for row in servers)
+    return False
 
 
 @program.command("reload")
@@ -77,7 +186,7 @@ def _format_state_report(
     *, empty: bool, problems: Sequence[str], **fields: object
 ) -> Iterator[str]:
     if empty:
-        yield "empty: a server would start from its bootstrap section or join"
+        yield "empty: this server has no log"
     else:
         for name, value in fields.items():
             text = ", ".join(value) if isinstance(value, tuple) else value

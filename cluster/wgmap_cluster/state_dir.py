@@ -8,11 +8,12 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ConflictError
 from wgmap.wg import keyfile
-from wgmap.wg.keys import PrivateKey
+from wgmap.wg.keys import PrivateKey, PublicKey
 
 CONTROL_KEY = "control.key"
 MESH_KEY = "mesh.key"
@@ -77,19 +78,50 @@ def write(path: Path, text: str, *, durable: bool = True) -> bool:
     return True
 
 
-def make_keys(directory: Path) -> dict[str, str]:
-    """Generate any missing key, and return the public ``control_key`` and ``mesh_key`` in base64.
+@contextmanager
+def as_owner(directory: Path) -> Iterator[None]:
+    """Create a state directory if necessary, and act as its owner during the block.
 
-    Raises ConfigError.
+    New files then belong to the service's user, and root follows no link that this user has put
+    there. Raises ConfigError.
     """
+    _create(directory)
+    owner = directory.stat()
+    user = os.geteuid()
+    group = os.getegid()
+    if user == 0:
+        os.setegid(owner.st_gid)
+        os.seteuid(owner.st_uid)
+    elif user != owner.st_uid:
+        raise ConfigError(f"{directory} belongs to another user; run this as root")
+    try:
+        yield
+    finally:
+        os.seteuid(user)
+        os.setegid(group)
+
+
+def _create(directory: Path) -> None:
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"{directory}: {error.strerror}") from error
-    return {
-        "control_key": str(keyfile.load_or_create(directory / CONTROL_KEY).public),
-        "mesh_key": str(keyfile.load_or_create(directory / MESH_KEY).public),
-    }
+
+
+class PublicKeys(NamedTuple):
+    """The public keys of a server's two interfaces."""
+
+    control: PublicKey
+    mesh: PublicKey
+
+
+def make_keys(directory: Path) -> PublicKeys:
+    """Generate any missing key, and return the public keys. Raises ConfigError."""
+    _create(directory)
+    return PublicKeys(
+        control=keyfile.load_or_create(directory / CONTROL_KEY).public,
+        mesh=keyfile.load_or_create(directory / MESH_KEY).public,
+    )
 
 
 def load_key(directory: Path, name: str) -> PrivateKey:
@@ -99,5 +131,5 @@ def load_key(directory: Path, name: str) -> PrivateKey:
     """
     path = directory / name
     if not path.exists():
-        raise ConfigError(f"{path}: no key; make one with: wgmap-server keygen --dir {directory}")
+        raise ConfigError(f"{path}: no key; put it back from a backup, or replace this server")
     return keyfile.load(path)

@@ -15,12 +15,13 @@ from typing import Any
 
 import pytest
 
-from support.lab import Lab, running_lab
+from support.lab import Lab, add_anew, running_lab
 from support.processes.reconfigure import reconfigured
 from support.waiting import wait_until
 from wgmap.addresses import host_prefix
+from wgmap.errors import WgmapError
 from wgmap.wg import keyfile
-from wgmap_chaos.lab import removal
+from wgmap_chaos.lab import daemons, founding, removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 pytestmark = pytest.mark.netns
@@ -164,13 +165,17 @@ def test_the_drill_of_a_restore(tmp_path: Path) -> None:
         keys = _backups(lab, tmp_path)
         with lossless_pings(source, target, tmp_path / "pings"):
             _lose_everything(lab, keys)
-            lab.start_servers()
-            assert lab.status()["peers"] == 0
+            # The second server founds it, and must get the address that agents know it by.
+            first, founder, third = lab.file.servers
+            founding.init(founder.netns, founder.config)
+            daemons.start(lab.paths, founder.name, founder.netns, "wgmap-server")
             # Agents that the empty cluster finds on its interfaces do not count.
-            counts = wait_until(lambda: _all_counts(lab), "each server says how many it reaches")
-            assert counts == [0, 0, 0]
-            view = json.loads(lab.wgmap("restore", str(tmp_path / "ms2"), "--json"))
+            counts = wait_until(lambda: _all_counts(lab, founder), "it says how many it reaches")
+            assert counts == [0]
+            view = json.loads(lab.wgmap("restore", str(tmp_path / "ms2"), "--json", server=founder))
             assert (view["backup_of"], view["servers_rekeyed"]) == (before, [])
+            for server in (first, third):
+                add_anew(lab, server, inviter=founder)
             _wait_back(lab)
         assert lab.status()["cluster_id"] != before
         lab.forget(source, target)
@@ -211,10 +216,12 @@ def _wait_back(lab: Lab) -> None:
     wait_until(lambda: reachable(lab) == [2, 2, 2] or None, "the agents are back", 180.0)
 
 
-def _all_counts(lab: Lab) -> list[int | None] | None:
-    """Return ``reachable(lab)`` if every server has reported a count."""
-    counts = reachable(lab)
-    return None if None in counts else counts
+def _all_counts(lab: Lab, server: ServerEntry) -> list[int | None] | None:
+    """Return the reachable agents of each server that ``server`` knows, once all are reported."""
+    with contextlib.suppress(WgmapError):
+        counts = [row["reachable_agents"] for row in lab.status(server)["servers"]]
+        return None if None in counts else counts
+    return None
 
 
 def reachable(lab: Lab) -> list[int | None]:

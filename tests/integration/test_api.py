@@ -21,7 +21,7 @@ EXAMPLES = 1000 if LONG else 20  # of each operation
 # requests are rightly refused for rules that a schema cannot express, such as a name that is taken.
 NOT_CHECKED = ("ignored_auth", "missing_required_header", "positive_data_acceptance")
 # These paths stream without end or change the cluster's members. They have their own tests.
-NOT_ASKED = ("/v1/events", "/v1/restore", "/v1/leader", "/v1/servers", "/v1/servers/{name}")
+NOT_ASKED = ("/v1/events", "/v1/restore", "/v1/leader", "/v1/servers/{name}")
 
 
 @pytest.fixture

@@ -101,8 +101,10 @@ def test_nobody_else_may_open_what_a_server_writes(api: Api, tmp_path: Path) -> 
 
 
 def test_keys_are_private_from_their_first_moment(tmp_path: Path) -> None:
-    assert wgmap_server(["keygen", "--dir", str(tmp_path / "keys")]) == 0
-    files = list((tmp_path / "keys").iterdir())
+    config = tmp_path / "server.toml"
+    config.write_text(f'[server]\nname = "ms1"\nstate_dir = "{tmp_path}/keys"\nendpoints = ["::1"]')
+    assert wgmap_server(["init", "--config", str(config), "--no-start"]) == 0
+    files = list((tmp_path / "keys").glob("*.key"))
     assert len(files) == 2
     for path in files:
         assert path.stat().st_mode & 0o777 == 0o600

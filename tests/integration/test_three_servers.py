@@ -10,7 +10,7 @@ import pytest
 
 from support.builders import state_machine
 from support.builders.admin_cluster import config
-from support.builders.raft_cluster import loopback_members
+from support.builders.raft_cluster import found_together, loopback_members
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import prefix_from_bytes
 from wgmap.errors import ChangedError, UnavailableError
@@ -42,6 +42,7 @@ class Trio:
             directory = base / member.name
             make(directory)
             machine = self.machines[member.name] = Machine()
+            found_together(directory, members)
             log = self.logs[member.name] = RaftLog(member.name, members, directory, machine)
             self.apis[member.name] = _api(member.name, machine, log)
             await log.start()

@@ -9,6 +9,7 @@ The fixture ``lab`` is in ``support.shared_lab``. A test that needs a lab of its
 """
 
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,7 +20,7 @@ from typing import TypeVar
 import psutil
 
 from support.diagnostics import agent_state, observed
-from wgmap_chaos.lab import observation, removal, topology
+from wgmap_chaos.lab import founding, observation, removal, topology
 from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, ServerEntry
 from wgmap_chaos.lab.lab import Lab as Lab  # noqa: PLC0414  # re-exported with its fixture
 from wgmap_chaos.lab.locking import locked
@@ -126,3 +127,11 @@ def bare_underlay(plan: Topology) -> Iterator[Underlay]:
         finally:
             removal.remove(plan.id, plan.paths)
         assert leftovers(plan.paths.directory) == []
+
+
+def add_anew(lab: Lab, server: ServerEntry, *options: str, inviter: ServerEntry) -> None:
+    """Empty the disk of a stopped server, let it join as docs/servers.md says, and start it."""
+    shutil.rmtree(server.state_dir)
+    invitation = lab.wgmap("server", "invite", server.name, *options, server=inviter)
+    founding.join(server.netns, server.config, invitation)
+    lab.start_servers(server.name)

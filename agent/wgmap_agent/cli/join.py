@@ -83,6 +83,11 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     ``path`` is the agent's configuration file, which need not exist. With ``new``, the host joins
     under a new key and discards its old identity. Raises WgmapError.
     """
+    if invitation.server:
+        raise ConfigError(
+            f"this invitation is for the map server {invitation.server} (wgmap-server join);"
+            " for a host, make one with `wgmap invite`"
+        )
     place = config.place(path)  # the state directory, the socket and the control interface
     if new and (fixed := config.fixed_identity(path)):
         settings = _list_in_words(fixed)

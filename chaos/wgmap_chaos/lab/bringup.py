@@ -1,4 +1,4 @@
-"""Bootstrap the cluster of a new lab: keys, configuration files, first start and enrolment."""
+"""Start a new lab: configuration files, the cluster, and the enrolment of agents."""
 
 import json
 import tomllib
@@ -11,10 +11,10 @@ from typing import Any, TypeVar
 from wgmap.addresses import control_address
 from wgmap.config import to_toml
 from wgmap.wg.keys import PublicKey
-from wgmap_chaos.lab import shell
+from wgmap_chaos.lab import founding, shell
 from wgmap_chaos.lab.daemons import Daemons
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.lab.settings import Keys, agent_settings, server_settings
+from wgmap_chaos.lab.settings import agent_settings, server_settings
 from wgmap_chaos.lab.topology import (
     CONTROL_PREFIX,
     UNDERLAY4,
@@ -53,44 +53,51 @@ def _bring_up(
         futures = {host.name: pool.submit(work, host) for host in hosts}
         return lambda: {name: future.result() for name, future in futures.items()}
 
-    server_keys = submit_all(lambda host: _keygen("wgmap-server", host, topology), topology.servers)
-    agent_keys = submit_all(lambda host: _keygen("wgmap-agent", host, topology), topology.agents)
+    agent_keys = submit_all(lambda host: _keygen(host, topology), topology.agents)
     for host in topology.bare:
         _write(topology.paths.state(host.name) / "agent.toml", agent_settings(topology, host, ""))
-    for server in topology.servers:
-        _write(topology.paths.config(server.name), server_settings(topology, server, server_keys()))
-    for server in topology.servers:
-        daemons.start_server(server)
-    daemons.wait_servers(topology.servers)
-    daemons.wait_leader(topology.servers)
+    _start_cluster(topology, daemons)
     keys = agent_keys()
-    submit_all(
-        lambda host: _enrol(host, keys[host.name]["control_key"], topology), topology.agents
-    )()
+    submit_all(lambda host: _enrol(host, keys[host.name], topology), topology.agents)()
     for agent in topology.agents:
         daemons.start_agent(agent)
     daemons.wait_resolved(topology.agents)  # cheaper than polling the agents
     submit_all(daemons.wait_registered, topology.agents)()
     daemons.wait_mesh()
-    return {
-        name: control_address(CONTROL_PREFIX, PublicKey.parse(output["control_key"]))
-        for name, output in keys.items()
-    }
+    return {name: control_address(CONTROL_PREFIX, key) for name, key in keys.items()}
 
 
-def _keygen(program: str, host: Server | Agent, topology: Topology) -> Keys:
-    state = str(topology.paths.state(host.name))
-    argv = [shell.program(program), "keygen", "--dir", state, "--json"]
-    output = shell.run(shell.inside(host.netns, argv))
+def _start_cluster(topology: Topology, daemons: Daemons) -> None:
+    """Found the cluster on the first server, and let the others join."""
+    paths = topology.paths
+    first, *others = topology.servers
+    for server in topology.servers:
+        _write(paths.config(server.name), server_settings(topology, server))
+    founding.init(first.netns, paths.config(first.name))
+    daemons.start_server(first)
+    daemons.wait_servers([first])
+    daemons.wait_leader([first])
+    for server in others:
+        invitation = daemons.invite(first, server.name)
+        founding.join(server.netns, paths.config(server.name), invitation)
+        daemons.start_server(server)
+    daemons.wait_servers(others)
+    daemons.wait_leader(others)
+    daemons.wait_votes()
+
+
+def _keygen(agent: Agent, topology: Topology) -> PublicKey:
+    """Make an agent's keys, and return its public control key."""
+    state = str(topology.paths.state(agent.name))
+    argv = [shell.program("wgmap-agent"), "keygen", "--dir", state, "--json"]
+    output = shell.run(shell.inside(agent.netns, argv))
     try:
-        keys: Keys = json.loads(output)
-        PublicKey.parse(keys["control_key"])
+        return PublicKey.parse(json.loads(output)["control_key"])
     except (ValueError, KeyError, TypeError) as error:
-        raise LabError(f"{program} keygen printed {output!r}: {error}") from error
-    return keys
+        raise LabError(f"wgmap-agent keygen printed {output!r}: {error}") from error
 
 
-def _enrol(agent: Agent, control_key: str, topology: Topology) -> None:
+def _enrol(agent: Agent, control_key: PublicKey, topology: Topology) -> None:
     """Enrol an agent on the first server and write the configuration that this prints."""
     server = topology.servers[0]
     argv = [
@@ -101,7 +108,7 @@ def _enrol(agent: Agent, control_key: str, topology: Topology) -> None:
         "add",
         agent.name,
         "--control-key",
-        control_key,
+        str(control_key),
     ]
     for eid in agent.eids:
         argv += ["--prefix", str(eid)]

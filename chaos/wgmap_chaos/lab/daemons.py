@@ -9,8 +9,10 @@ from typing import Any
 from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import environment, interruption, observation, removal, shell
 from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.founding import INVITE_PATH
 from wgmap_chaos.lab.topology import Agent, Host, Paths, Server, Topology
 from wgmap_chaos.lab.waiting import POLL_S, Deadline
+from wgmap_cluster.cli.client import Client
 
 ORPHAN_GRACE_S = 3.0
 AGENT_POLL_S = 0.3
@@ -54,11 +56,25 @@ class Daemons:
             self._wait(server, partial(self._serves, server), "all its processes run and answer")
 
     def wait_leader(self, servers: Iterable[Server]) -> None:
-        """Wait until each of these servers knows a leader, and its cluster is bootstrapped."""
+        """Wait until each of these servers knows a leader, and has the cluster's data."""
         for server in servers:
-            self._wait(
-                server, partial(self._is_bootstrapped, server), "it has a leader and is founded"
-            )
+            self._wait(server, partial(self._has_leader, server), "it has a leader and data")
+
+    def invite(self, inviter: Server, name: str) -> str:
+        """Return an invitation for the server ``name``, as soon as ``inviter`` has a quorum."""
+        client = Client(self._paths.socket(inviter.name))
+
+        def attempt() -> str | None:
+            with suppress(UnavailableError):
+                return str(client.change("POST", INVITE_PATH, {"name": name})["invitation"])
+            return None
+
+        return str(self._wait(inviter, attempt, f"it invites {name}"))
+
+    def wait_votes(self) -> None:
+        """Wait until every server knows that all of them vote."""
+        for server in self._topology.servers:
+            self._wait(server, partial(self._all_vote, server), "all servers vote")
 
     def wait_mesh(self) -> None:
         """Wait until every server reaches all others: two followers may meet seconds later."""
@@ -126,7 +142,7 @@ class Daemons:
 
     def _wait(
         self, host: Host, condition: Callable[[], Any], event: str, poll_s: float = POLL_S
-    ) -> None:
+    ) -> Any:
         log = self._paths.log(host.name)
 
         def checked() -> Any:
@@ -134,7 +150,9 @@ class Daemons:
             self._check_alive()
             return condition()
 
-        self._deadline.wait(checked, lambda: f"{host.name}: {event}\n{shell.tail(log)}", poll_s)
+        return self._deadline.wait(
+            checked, lambda: f"{host.name}: {event}\n{shell.tail(log)}", poll_s
+        )
 
     def _check_alive(self) -> None:
         """Raise LabError if a started daemon has exited, because no wait could succeed then."""
@@ -147,9 +165,13 @@ class Daemons:
         pids = observation.server_pids(server.netns, self._paths.state(server.name))
         return None not in pids.values() and self._get(server, "/v1/status") is not None
 
-    def _is_bootstrapped(self, server: Server) -> bool:
+    def _has_leader(self, server: Server) -> bool:
         status = self._get(server, "/v1/status") or {}
         return bool(status.get("leader")) and bool(status.get("cluster_id"))
+
+    def _all_vote(self, server: Server) -> bool:
+        view = self._get(server, "/v1/servers") or {"servers": ()}
+        return sum(row["member"] for row in view["servers"]) == len(self._topology.servers)
 
     def _reaches_all(self, server: Server) -> bool:
         status = self._get(server, "/v1/status")

@@ -1,40 +1,23 @@
 """The configuration of a lab's daemons, as dictionaries ready for TOML."""
 
 import tomllib
-from collections.abc import Mapping
 from typing import Any
 
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY, Agent, Server, Topology
 
-Keys = Mapping[str, str]  # the output of keygen: base64 keys by name
 
-
-def server_settings(topology: Topology, server: Server, keys: Mapping[str, Keys]) -> dict[str, Any]:
-    """Return the configuration of a server; ``keys`` are those of all servers, by name."""
+def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
+    """Return the configuration of a server."""
     return {
         "server": {
             "name": server.name,
             "state_dir": str(topology.paths.state(server.name)),
+            "endpoints": [str(interface.ip) for interface in server.underlay],
             "admin_socket": str(topology.paths.socket(server.name)),
         },
         "control": {"interface": server.control_interface, "prefix": str(CONTROL_PREFIX)},
         "mesh": {"interface": server.mesh_interface},
-        "bootstrap": {
-            "server": [_bootstrap(other, keys[other.name]) for other in topology.servers]
-        },
         "overlay": {"prefixes": [str(prefix) for prefix in OVERLAY]},
-    }
-
-
-def _bootstrap(server: Server, keys: Keys) -> dict[str, Any]:
-    return {
-        "name": server.name,
-        "mesh_key": keys["mesh_key"],
-        "control_key": keys["control_key"],
-        "endpoint": str(server.underlay[0].ip),
-        "other_endpoints": [str(server.underlay[1].ip)],
-        "mesh_address": str(server.mesh),
-        "control_address": str(server.control),
     }
 
 

@@ -126,7 +126,7 @@ class Host(Node):
 
 @dataclass(frozen=True, slots=True)
 class Server(Host):
-    """A map server; the addresses in mesh and control tunnel are fixed by the bootstrap."""
+    """A map server; its addresses in the mesh and the control tunnels follow from its name."""
 
     mesh_interface: str
     mesh: IPv6Address

@@ -1,7 +1,7 @@
 """Finds the cluster's problems and their fixes, for ``wgmap status``, doctor and the web UI."""
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
@@ -58,6 +58,8 @@ class ClusterFacts(NamedTuple):
     clones: Mapping[str, str]  # by the name of a cloned peer: a description of its two hosts
     refusals: Mapping[str, Refusal] = {}  # by the name of the server at the other end
     removed: str | None = None  # this server's name, if it was removed from the cluster
+    joining: Collection[str] = ()  # the servers that have no vote yet
+    retiring: Collection[str] = ()  # the servers that are being removed
 
 
 class Problem(NamedTuple):
@@ -132,13 +134,14 @@ def _refusal_problem(other: str, refusal: Refusal) -> Problem:
     if refusal.cause is Cause.WIPED:
         return Problem(
             f"{name} is refused, because it has an empty or replaced disk",
-            f"on another server, run wgmap server remove {name}, then wgmap server add {name}",
+            f"stop {name} and empty its state directory, then replace it: pipe wgmap server invite"
+            f" {name} --replace on a server with data into wgmap-server join on {name}",
         )
     # Neither end can know which of the two clusters has the data that the operator wants.
     return Problem(
         f"{other} belongs to another cluster than this server",
         f"compare with wgmap status on {other}; in the cluster that you keep, replace the"
-        " other cluster's server (wgmap server remove, then wgmap server add)",
+        " other cluster's server (wgmap server invite NAME --replace)",
     )
 
 
@@ -146,7 +149,7 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     if cluster.removed is not None:  # Its view of the others is out of date.
         yield Problem(
             f"{cluster.removed} was removed from the cluster, and answers no agents",
-            "stop it and delete its state; to use the machine again, see wgmap server add",
+            "stop it and delete its state; to use the machine again, see wgmap server invite",
         )
         return
     # Refusals come first, because they explain a missing leader. Several servers may report one.
@@ -157,8 +160,9 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
         yield Problem(NO_LEADER, f"start and connect at least {quorum} of the servers")
     unreachable = _unreachable(cluster)
     alternative = "" if cluster.leader is None else ", or replace it"  # That needs a quorum.
+    yield from _membership_problems(cluster)
     for name in unreachable:
-        if name not in refusals:
+        if name not in refusals and name not in cluster.joining:
             yield Problem(f"{name} is unreachable", f"run wgmap doctor on {name}{alternative}")
     notes = {name: note for name, note in cluster.notes.items() if note is not None}
     yield from filter(None, (disk_problem(name, note.free_bytes) for name, note in notes.items()))
@@ -177,6 +181,20 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     versions = {server["version"] for server in cluster.servers if server["version"]}
     if len(versions) > 1:
         yield Problem("the servers run different versions", "finish the upgrade")
+
+
+def _membership_problems(cluster: ClusterFacts) -> Iterator[Problem]:
+    for name in cluster.joining:
+        yield Problem(
+            f"{name} is joining, and has no vote yet",
+            f"if this lasts, check that wgmap-server runs on {name} and that its mesh port is open"
+            f" (UDP 51821 by default), or undo it with wgmap server remove {name}",
+        )
+    for name in cluster.retiring:
+        yield Problem(
+            f"{name} is being removed",
+            f"if this lasts, start enough servers for a quorum without {name}",
+        )
 
 
 def _authority_problems(servers: list[ServerView]) -> Iterator[Problem]:

@@ -138,20 +138,13 @@ class Replica:
 
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
         """See OperatorsLog."""
-        return await self._proposal("propose", command, deadline_s=deadline_s)
+        proposal: Proposal = await self._call("propose", command, deadline_s=deadline_s)
+        return replace(proposal, result=msgspec.convert(proposal.result, Done | Refused | None))
 
     async def read_barrier(self, deadline_s: float = 1.0) -> int | None:
         """See OperatorsLog."""
         index: int | None = await self._call("read_barrier", deadline_s=deadline_s)
         return index
-
-    async def add_member(self, member: Member, deadline_s: float = 30.0) -> Proposal:
-        """See OperatorsLog."""
-        return await self._proposal("add_member", member, deadline_s=deadline_s)
-
-    async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
-        """See OperatorsLog."""
-        return await self._proposal("remove_member", name, deadline_s=deadline_s)
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
         """See OperatorsLog."""
@@ -162,10 +155,6 @@ class Replica:
         """See OperatorsLog."""
         answer: bytes | None = await self._call("ask", name, request, deadline_s=deadline_s)
         return answer
-
-    async def _proposal(self, method: str, *arguments: Any, deadline_s: float) -> Proposal:
-        proposal: Proposal = await self._call(method, *arguments, deadline_s=deadline_s)
-        return replace(proposal, result=msgspec.convert(proposal.result, Done | Refused | None))
 
     async def _call(self, method: str, *arguments: Any, deadline_s: float) -> Any:
         """Call a method of the log; raises its errors, or UnavailableError without an answer."""

@@ -21,8 +21,7 @@ from wgmap.errors import (
 from wgmap.net import unix
 
 READ_TIMEOUT_S = 30.0
-# A change waits for other servers. A revocation takes up to twice the largest staleness limit, and
-# a new server must receive the whole log.
+# A change waits for other servers. A revocation takes up to twice the largest staleness limit.
 CHANGE_TIMEOUT_S = 150.0
 CHUNK_BYTES = 64 * 1024
 MAX_RESPONSE_BYTES = 1 << 30  # A list of 100,000 peers or mappings has about 30 MB.

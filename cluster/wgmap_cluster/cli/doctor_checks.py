@@ -17,6 +17,7 @@ from wgmap.config import load
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.wg import keyfile
+from wgmap_cluster import membership_file
 from wgmap_cluster.admin.http.tokens import TokenFile
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.config import ServerConfig
@@ -106,7 +107,6 @@ def check_server(config_path: Path) -> Iterator[Finding]:
     if not control.insecure_listen:
         yield _check_secret_file(CONTROL_KEY, state_dir / CONTROL_KEY, keyfile.load)
         yield _check_interface(control.interface, control.port)
-    if config.mesh is not None:
         yield _check_secret_file(MESH_KEY, state_dir / MESH_KEY, keyfile.load)
         yield _check_interface(config.mesh.interface, config.mesh.port)
     yield _check_map_service(control.insecure_listen.port if control.insecure_listen else LISP_PORT)
@@ -118,10 +118,12 @@ def check_server(config_path: Path) -> Iterator[Finding]:
 
 def _check_state_dir(path: Path) -> Finding:
     if not path.is_dir():
-        return failed("state", f"no directory {path}", f"wgmap-server keygen --dir {path}")
+        return failed("state", f"no directory {path}", membership_file.FIRST_STEP)
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         return failed("state", f"{path} is open to others ({mode:o})", f"chmod 700 {path}")
+    if not (path / membership_file.NAME).exists():
+        return failed("state", f"{path} is new or was wiped", membership_file.FIRST_STEP)
     return passed("state", str(path))
 
 

@@ -22,6 +22,16 @@ COLUMNS = {
     "expires in": "expires_s",
 }
 
+valid_option = click.option(
+    "--valid",
+    "valid_s",
+    type=parse_duration,
+    default="1h",
+    show_default=True,
+    metavar="TIME",
+    help="How long the invitation is valid, such as 90s, 12h or 2d.",
+)
+
 
 @click.command()
 @click.argument(
@@ -34,15 +44,7 @@ COLUMNS = {
 @click.option(
     "--uses", default=1, show_default=True, metavar="N", help="Number of hosts that may join."
 )
-@click.option(
-    "--valid",
-    "valid_s",
-    type=parse_duration,
-    default="1h",
-    show_default=True,
-    metavar="TIME",
-    help="How long the invitation is valid, such as 90s, 12h or 2d.",
-)
+@valid_option
 @click.option(
     "--replace", is_flag=True, help="Let the host take over the name and addresses of peer NAME."
 )
@@ -84,5 +86,12 @@ def withdraw_invitation(client: Client, invitation_id: str) -> Report:
 
 
 def _format_invitations(views: Iterable[Row]) -> str:
-    rows = ({**view, "joined": f"{view['joined']} of {view['uses'] or '-'}"} for view in views)
+    rows = (
+        {
+            **view,
+            "name": f"server {view['name']}" if view["for_server"] else view["name"],
+            "joined": f"{view['joined']} of {view['uses'] or '-'}",
+        }
+        for view in views
+    )
     return format_table(rows, COLUMNS)

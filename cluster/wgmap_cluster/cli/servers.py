@@ -1,19 +1,18 @@
-"""``wgmap server``: list, add and remove the servers of the cluster, and transfer leadership."""
+"""``wgmap server``: list, invite and remove the servers of the cluster, and transfer leadership."""
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from wgmap.errors import WgmapError
 from wgmap_cluster.cli.client import Client, path_segment
 from wgmap_cluster.cli.command import Report, given, with_client
-from wgmap_cluster.cli.tables import format_table
+from wgmap_cluster.cli.invitations import valid_option
+from wgmap_cluster.cli.tables import format_duration, format_table
 
 if TYPE_CHECKING:
+    from wgmap_cluster.admin.api.invitations import InvitedView
     from wgmap_cluster.admin.api.servers import ServerSetView
 
-PROGRESS_TIMEOUT_S = 1.0  # for each request about a new server's progress
 COLUMNS = {
     "server": "name",
     "leads": "leader",
@@ -29,7 +28,7 @@ name_argument = click.argument("name", help="Name of the server.")
 
 @click.group()
 def server() -> None:
-    """List, add and remove servers, and transfer leadership."""
+    """List, invite and remove servers, and transfer leadership."""
 
 
 @server.command("list")
@@ -39,37 +38,22 @@ def list_servers(client: Client) -> Report:
     return _report(client.get("/v1/servers"))
 
 
-@server.command("add")
+@server.command("invite")
 @name_argument
-@click.option("--mesh-key", required=True, metavar="KEY", help="Public key of its mesh interface.")
-@click.option(
-    "--control-key", required=True, metavar="KEY", help="Public key of its control interface."
-)
-@click.option(
-    "--endpoint",
-    required=True,
-    metavar="ADDRESS[:PORT]",
-    help="Its underlay address, and the port of its control interface.",
-)
-@click.option(
-    "--other-endpoint",
-    "other_endpoints",
-    multiple=True,
-    metavar="ADDRESS[:PORT]",
-    help="A further address at which hosts reach it, usually its IPv6 address. May be repeated.",
-)
-@click.option("--mesh-address", required=True, metavar="ADDRESS", help="Its address in the mesh.")
-@click.option(
-    "--control-address",
-    required=True,
-    metavar="ADDRESS",
-    help="Its address in the control tunnels.",
-)
+@click.option("--replace", is_flag=True, help="First remove the lost server of this name.")
+@valid_option
 @with_client
-def add_server(client: Client, name: str, **options: str | tuple[str, ...]) -> Report:
-    """Add a running, empty server to the cluster."""
-    client.progress.watch(lambda: describe_joining(client.path, name))
-    return _report(client.change("POST", "/v1/servers", {"name": name, **options}))
+def invite_server(client: Client, name: str, replace: bool, valid_s: int) -> Report:
+    """Print an invitation with which a machine becomes a server.
+
+    Only the invitation is printed on standard output, so it can be piped into `wgmap-server join`.
+    Its holder gets all of the cluster's data and rights.
+    """
+    body = {"name": name, "replace": replace, "valid_s": valid_s}
+    created: InvitedView = client.change("POST", "/v1/server-invitations", body)
+    terms = f"server {name}, within {format_duration(valid_s)}"
+    notice = f"invitation {created['id']}: {terms}; on its machine: sudo wgmap-server join"
+    return Report(created, created["invitation"], notice=notice)
 
 
 @server.command("remove")
@@ -92,23 +76,6 @@ def transfer_leader(client: Client, name: str | None) -> Report:
     client.progress.say(f"waiting for {name or 'another server'} to lead")
     view = client.change("POST", "/v1/leader", given({"target": name}))
     return Report(view, f"{view['leader']} leads")
-
-
-def describe_joining(socket: Path, name: str) -> str:
-    """Return the progress line for a server that is being added.
-
-    This runs in the progress thread, while the request that adds the server is still open.
-    """
-    try:
-        view: ServerSetView = Client(socket).get("/v1/servers", timeout_s=PROGRESS_TIMEOUT_S)
-    except WgmapError:
-        return f"waiting for {name}"
-    new_server = next((row for row in view["servers"] if row["name"] == name), None)
-    if new_server is None or not new_server["connected"]:
-        return f"waiting for {name}: no connection with it yet"
-    if not new_server["member"]:
-        return f"waiting for {name}: it is catching up"
-    return f"{name} votes"
 
 
 def _report(view: "ServerSetView") -> Report:

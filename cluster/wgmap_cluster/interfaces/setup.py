@@ -8,10 +8,10 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from ipaddress import ip_interface
+from ipaddress import ip_address, ip_interface
 from typing import NoReturn
 
-from wgmap.addresses import IPAddress, IPNetwork, control_address, host_prefix
+from wgmap.addresses import IPAddress, IPNetwork, host_prefix
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.net.iproute import Network
@@ -19,6 +19,7 @@ from wgmap.net.routes import MIN_MTU, SCOPE_UNIVERSE, Route
 from wgmap.wg import probe
 from wgmap.wg.device import Backend, Device, DeviceConfig
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster import membership_file
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
 
@@ -51,12 +52,12 @@ def control_tunnel(config: ServerConfig) -> TunnelSpec | None:
     """
     if config.control.insecure_listen:
         return None
-    own = config.own_entry
+    _, own = membership_file.load(config)
     control = config.control
-    key = _load_own_key(config, CONTROL_KEY, own.control_key if own else None)
-    address = own.control_address if own else control_address(control.prefix, key.public)
+    key = _load_own_key(config, CONTROL_KEY, own.control_key)
+    address = ip_address(own.control_address)
     if address not in control.prefix:
-        raise ConfigError(f"control_address {address} is not in control.prefix")
+        raise ConfigError(f"control.prefix cannot be changed: this server's address is {address}")
     return TunnelSpec(control.interface, key, control.port, address, control.prefix)
 
 
@@ -70,23 +71,22 @@ def relay_key(config: ServerConfig) -> PublicKey | None:
 
 
 def mesh_tunnel(config: ServerConfig) -> TunnelSpec | None:
-    """Return the mesh interface's spec, or None on a single server. Raises ConfigError."""
-    own = config.own_entry
-    mesh = config.mesh
-    if mesh is None:
+    """Return the mesh interface's spec, or None with ``insecure_listen``. Raises ConfigError."""
+    if config.control.insecure_listen:
         return None
-    if own is None:
-        raise ConfigError("[mesh] requires a [[bootstrap.server]] of this server: its addresses")
+    _, own = membership_file.load(config)
+    mesh = config.mesh
     key = _load_own_key(config, MESH_KEY, own.mesh_key)
-    return TunnelSpec(mesh.interface, key, mesh.port, own.mesh_address, mtu=MIN_MTU)
+    return TunnelSpec(mesh.interface, key, mesh.port, ip_address(own.mesh_address), mtu=MIN_MTU)
 
 
-def _load_own_key(config: ServerConfig, name: str, expected: bytes | None) -> PrivateKey:
-    """Load a private key, and check it against the public key in the bootstrap section."""
+def _load_own_key(config: ServerConfig, name: str, expected: bytes) -> PrivateKey:
+    """Load a private key, and check it against the public key that the cluster knows."""
     key = load_key(config.server.state_dir, name)
-    if expected is not None and key.public != expected:
+    if key.public != expected:
         path = config.server.state_dir / name
-        raise ConfigError(f"bootstrap.server {config.server.name}: its key is not that of {path}")
+        fix = "put the right one back, or replace this server"
+        raise ConfigError(f"{path} is not the key of {config.server.name}; {fix}")
     return key
 
 

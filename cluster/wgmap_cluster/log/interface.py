@@ -63,8 +63,8 @@ class Role(Enum):
 class Member:
     """A server of the cluster. ``address`` is its mesh address and Raft port: ``[ADDRESS]:PORT``.
 
-    ``store`` is the ID of the disk that the server had when it was added, or b"" for the initial
-    members. Comparisons ignore it, because operators name a member without knowing it.
+    ``store`` is the ID of the disk that the server had when it became a member, or b"" if that is
+    not known. Comparisons ignore it, because callers name a member without knowing it.
     """
 
     name: str
@@ -171,14 +171,6 @@ class OperatorsLog(Protocol):
         """Return the members according to this server's log. Raises LogError if it is stopped."""
         ...
 
-    async def add_member(self, member: Member, deadline_s: float = 30.0) -> Proposal:
-        """Add a server once it has caught up. It must be running, with an empty state."""
-        ...
-
-    async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
-        """Remove a server. The leader cannot be removed: call ``hand_over`` first."""
-        ...
-
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
         """Transfer leadership to ``target``, or to any suitable server; return the new leader.
 
@@ -197,6 +189,14 @@ class ReplicatedLog(OperatorsLog, Protocol):
 
     async def stop(self) -> None:
         """Sync the files and disconnect. Idempotent."""
+        ...
+
+    async def add_member(self, member: Member, deadline_s: float = 30.0) -> Proposal:
+        """Add a server once it has caught up. It must be running, with an empty state."""
+        ...
+
+    async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
+        """Remove a server. The leader cannot be removed: call ``hand_over`` first."""
         ...
 
     def histograms(self) -> dict[str, Buckets]:

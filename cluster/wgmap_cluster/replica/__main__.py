@@ -12,17 +12,15 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from wgmap.addresses import Endpoint
 from wgmap.config import load
 from wgmap.daemon import log
 from wgmap.daemon.signals import on_shutdown_signal
-from wgmap.errors import ExitCode, WgmapError, first_error
+from wgmap.errors import ConfigError, ExitCode, WgmapError, first_error
 from wgmap.net.iproute import Network
 from wgmap.wg import probe
 from wgmap.wg.device import Device
-from wgmap_cluster import watchdog
-from wgmap_cluster.bootstrap import server_row
-from wgmap_cluster.config import RAFT_PORT, ServerConfig
+from wgmap_cluster import membership_file, watchdog
+from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPeers
 from wgmap_cluster.interfaces.setup import (
@@ -32,9 +30,11 @@ from wgmap_cluster.interfaces.setup import (
     open_interface,
     relay_key,
 )
-from wgmap_cluster.log.interface import LogError, Member, TemporaryError
+from wgmap_cluster.log.interface import LogError, TemporaryError
+from wgmap_cluster.log.raft import directory as log_directory
 from wgmap_cluster.log.raft.log import RaftLog
-from wgmap_cluster.replica.identity import ClusterIdentity
+from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.replica.members import keep_file, member_of
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state.machine import Machine, SnapshotError
 
@@ -76,6 +76,8 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
     machine = Machine()
     directory = config.server.state_dir
     with on_shutdown_signal(task.cancel):
+        saved, own = membership_file.load(config)
+        raft = open_log(config, saved, machine, on_fatal)
         spec = mesh_tunnel(config)
         async with Network() as network:
             control = None
@@ -84,17 +86,16 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
                 control = ControlPeers(
                     opening, machine, directory / ENDPOINTS_FILE, relay_key(config)
                 )
-            mesh = await _open_mesh(config, spec, network, machine) if spec else None
-            identity = ClusterIdentity(machine, directory)
-            raft = open_log(config, machine, identity, on_fatal)
+            mesh = await _open_mesh(saved, spec, network, machine) if spec else None
             replica = Replica(
                 config, machine, raft, control, mesh.plan.moved_servers if mesh else tuple
             )
-            await replica.run(identity.run, watchdog.heartbeat, *([mesh.run] if mesh else []))
+            saving = partial(keep_file, machine, directory, saved, own)
+            await replica.run(saving, watchdog.heartbeat, *([mesh.run] if mesh else []))
 
 
 async def _open_mesh(
-    config: ServerConfig, spec: TunnelSpec, network: Network, machine: Machine
+    saved: SavedMembership, spec: TunnelSpec, network: Network, machine: Machine
 ) -> MeshPeers:
     """Create the mesh interface and return the manager of its peers. Raises WgmapError."""
 
@@ -105,41 +106,36 @@ async def _open_mesh(
     device = await open_device()
     await device.close()
     mesh = MeshPeers(spec, network, open_device, machine)
-    mesh.plan.update(
-        {server.name: server_row(config, server) for server in config.bootstrap.server}
-    )
+    mesh.plan.update({server.name: server for server in saved.servers})
     return mesh
 
 
 def open_log(
     config: ServerConfig,
+    saved: SavedMembership,
     machine: Machine,
-    identity: Callable[[], bytes],
     on_fatal: Callable[[LogError], None],
 ) -> RaftLog:
-    """Create the state directory and the Raft log, without starting the log.
+    """Create the Raft log without starting it. ``on_fatal`` is called once if the log fails.
 
-    ``identity`` returns the cluster ID. ``on_fatal`` is called once if the log fails.
+    Raises ConfigError if there is neither a log nor another server from which to receive it.
     """
     directory = config.server.state_dir
-    name = config.server.name
-    mesh = config.mesh
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    members = [Member(name, f"127.0.0.1:{RAFT_PORT}")]  # Without a mesh, the address is unused.
-    if mesh is not None:
-        members = [
-            Member(server.name, str(Endpoint(server.mesh_address, mesh.raft_port)))
-            for server in config.bootstrap.server
-        ]
+    if len(saved.servers) == 1 and not log_directory.exists(directory):
+        raise ConfigError(
+            f"{directory} has no log, and there is no other server that has a copy; run"
+            " `wgmap-server init`, and then `wgmap restore` if you have a backup"
+        )
+    is_alone = config.control.insecure_listen is not None
     return RaftLog(
-        name,
-        members,
+        config.server.name,
+        [member_of(server, config.mesh.raft_port) for server in saved.servers],
         directory,
         machine,
-        bind_device=mesh.interface if mesh else None,
-        cluster_id=identity,
+        bind_device=None if is_alone else config.mesh.interface,
+        cluster_id=lambda: saved.cluster_id,
         on_fatal=on_fatal,
-        alone=mesh is None,
+        alone=is_alone,
     )
 
 

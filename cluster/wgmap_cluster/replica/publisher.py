@@ -26,7 +26,7 @@ from wgmap.daemon.stream_server import StreamServer
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogError, Outcome, RefusedError, ReplicatedLog
 from wgmap_cluster.state.audit import CLONED, clones
-from wgmap_cluster.state.commands import Join, Note, Refused
+from wgmap_cluster.state.commands import Join, JoinServer, Note, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import TABLES, Audit, VersionFloor, filter_rows
@@ -256,7 +256,7 @@ class Session:
         command = request.command
         applied = False
         reason = None
-        if isinstance(command, Join):
+        if isinstance(command, Join | JoinServer):
             origin = self._publisher.proposer.origin(f"invitation {command.invitation}")
             command = msgspec.structs.replace(command, origin=origin)
         try:

@@ -1,30 +1,26 @@
-"""The replica's long-running tasks: lease renewal, bootstrap, status, tunnels and expiry."""
+"""The replica's long-running tasks: lease renewal, members, status, tunnels and expiry."""
 
 import asyncio
-import os
-import random
 from collections.abc import Callable, Coroutine, Iterable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeAlias
 
-from wgmap.addresses import IPAddress, prefix_to_bytes
+from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.daemon import collector
 from wgmap.daemon.log import Log
-from wgmap_cluster.bootstrap import bootstrap_command
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog, Role
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
+from wgmap_cluster.replica.members import Voters
 from wgmap_cluster.replica.publisher import Publisher
 from wgmap_cluster.state.commands import Command, Refused, SetObserved
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
 from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredError, free_bytes
 
-BOOTSTRAP_RETRY_S = 0.3
 PUBLISH_S = 0.1
 RENEWALS = 8  # per lease duration
 # A full collection runs once an hour: operators' requests leave more garbage than datagrams do.
@@ -60,6 +56,7 @@ class Replica:
         self.machine = machine
         self.log = log
         self._proposer = Proposer(config.server.name, log)
+        self._voters = Voters(machine, log, self._proposer, self._propose, config.mesh.raft_port)
         self._lease_until = 0.0  # by this server's own clock
         self._had_lease = False
         self.publisher = Publisher(machine, log, self._proposer, self.status)
@@ -109,7 +106,7 @@ class Replica:
             partial(collector.collect, full_every=FULL_GC_EVERY),
             partial(self.publisher.serve, self._config.server.state_dir / SOCKET_NAME),
             self._keep_lease,
-            self._bootstrap,
+            self._voters.run,
             self._publish_status,
             self._count_reachable,
             self._keep_tunnels,
@@ -153,23 +150,6 @@ class Replica:
         elif self._had_lease and not has_lease:
             _LOG.warning("lease expired")
         self._had_lease = has_lease
-
-    async def _bootstrap(self) -> None:
-        """Create the cluster if it does not exist. All servers try, and the first command wins."""
-        cluster_id = os.urandom(16)
-        while not self.machine.state.cluster.id:
-            if await self.log.read_barrier() is not None and not self.machine.state.cluster.id:
-                origin = self._proposer.origin("bootstrap")
-                await self._propose(bootstrap_command(self._config, cluster_id, origin))
-            await asyncio.sleep(BOOTSTRAP_RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311
-        state = self.machine.state
-        _LOG.info(
-            "cluster created",
-            servers=",".join(sorted(state.servers)),
-            overlay=" ".join(map(text, state.cluster.overlay)),
-        )
-        if set(state.cluster.overlay) != set(map(prefix_to_bytes, self._config.overlay.prefixes)):
-            _LOG.warning("overlay.prefixes differs from the cluster's overlay and is ignored")
 
     async def _publish_status(self) -> None:
         while True:

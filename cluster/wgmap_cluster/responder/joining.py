@@ -1,8 +1,9 @@
 """Serves join requests: a new host sends its control key through the tunnel of an invitation.
 
-A ``Join`` command in the Raft log enrols the host. A request that the state machine would refuse,
-or has already applied, is answered from the tables instead, so that nobody can fill the log with
-commands that change nothing. ``wgmap.protocol.joining`` defines the messages.
+A ``Join`` command in the Raft log enrols the host, and ``JoinServer`` adds a map server. A request
+that the state machine would refuse, or has already applied, is answered from the tables instead, so
+that nobody can fill the log with commands that change nothing. ``wgmap.protocol.joining`` defines
+the messages.
 """
 
 import re
@@ -10,13 +11,16 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from wgmap.protocol.joining import Answer, Request, Status, decode, encode
+from wgmap.protocol.joining import Answer, Request, ServerRequest, Status, decode, encode
 from wgmap_cluster import agent_config
+from wgmap_cluster.membership_file import SavedMembership
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
-from wgmap_cluster.state import commands, invitations
-from wgmap_cluster.state.commands import Join, Origin, Reason
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.commands import Join, JoinServer, Origin, Reason
+from wgmap_cluster.state.machine import RULES
+from wgmap_cluster.state.rows import ServerEndpoint
 from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
 MAX_IN_FLIGHT = 256  # joins that are being committed; further requests are dropped and counted
@@ -29,7 +33,7 @@ _PLACEHOLDER_ORIGIN = Origin("replica", "", "")  # The replica fills in the orig
 class PendingJoin(NamedTuple):
     """A join that was proposed and has no result yet."""
 
-    command: Join
+    command: Join | JoinServer
     source: Source  # of the host's latest request
     proposed_at: float
 
@@ -49,11 +53,9 @@ class Joining:
         if len(data) > MAX_JOIN_BYTES:
             raise RefusedError("malformed")
         try:
-            request = decode(data, Request)
+            command = self._decode(invitation, data)
         except ValueError as error:
             raise RefusedError("malformed") from error
-        name = sanitize_host_name(request.host)
-        command = Join(invitation, request.control_key, name, _PLACEHOLDER_ORIGIN)
         if (answer := self._answer_from_tables(command)) is not None:
             yield Send(source, encode(answer))
             return
@@ -77,6 +79,22 @@ class Joining:
         self._pending[self._last_number] = PendingJoin(command, source, now)
         yield Propose(self._last_number, command)
 
+    def _decode(self, invitation: str, data: bytes) -> Join | JoinServer:
+        """Decode the kind of request that the invitation allows. Raises ValueError."""
+        if not self._follower.tables.invitations[invitation].for_server:
+            host = decode(data, Request)
+            name = sanitize_host_name(host.host)
+            return Join(invitation, host.control_key, name, _PLACEHOLDER_ORIGIN)
+        server = decode(data, ServerRequest)
+        return JoinServer(
+            invitation=invitation,
+            control_key=server.control_key,
+            mesh_key=server.mesh_key,
+            endpoints=tuple(ServerEndpoint(*endpoint) for endpoint in server.endpoints),
+            mesh_port=server.mesh_port,
+            origin=_PLACEHOLDER_ORIGIN,
+        )
+
     def on_propose_result(self, result: ProposeResult) -> Iterator[Action]:
         """Answer the host whose join was committed or has failed. Other results are ignored."""
         if (pending := self._pending.pop(result.number, None)) is None:
@@ -86,14 +104,16 @@ class Joining:
             answer = Answer(Status.REFUSED, str(Reason.EXPIRED))
         yield Send(pending.source, encode(answer))
 
-    def _answer_from_tables(self, command: Join) -> Answer | None:
+    def _answer_from_tables(self, command: Join | JoinServer) -> Answer | None:
         """Return the answer, or None if the command would change the state and needs a commit."""
         state = self._follower.tables
         try:
-            if invitations.join(state, command).rows:
+            if RULES[type(command)](state, command).rows:
                 return None
         except commands.RefusedError as error:
             return Answer(Status.REFUSED, str(error))
+        if isinstance(command, JoinServer):
+            return Answer(Status.JOINED, SavedMembership.of(state).encode())
         peer = state.peers[state.keys[command.control_key]]
         return Answer(Status.JOINED, agent_config.render_identity(peer, state))
 

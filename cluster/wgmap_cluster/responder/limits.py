@@ -20,7 +20,7 @@ Rate: TypeAlias = tuple[float, int]  # events per second, and burst size
 WIDE_PREFIX_PRICE = 16
 PACKET_BYTES = 1232  # the UDP payload of one packet in a control tunnel, whose route has 1,280
 MAX_REQUEST_BYTES = 1500  # of a Map-Request; 32 IPv6 records with an instance ID take 1,024
-MAX_JOIN_BYTES = 512  # of a join request; this release sends at most 300
+MAX_JOIN_BYTES = 1024  # of a join request; that of a server has up to 620
 
 
 @dataclass(frozen=True, slots=True)

@@ -213,15 +213,23 @@ class Expire(Command, frozen=True, tag=7):
     wall_s: WallTime = 0
 
 
-class SetServer(Command, frozen=True, tag=8):
-    """Add a map server, or change its keys and addresses."""
+class JoinServer(Command, frozen=True, tag=8):
+    """Add the map server that an invitation names. The leader then gives it a vote."""
 
-    server: Server
+    invitation: Name
+    control_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    mesh_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    endpoints: ServerEndpoints
+    mesh_port: Port
     origin: Origin
+    wall_s: WallTime = 0
 
-    def __post_init__(self) -> None:
-        """Raise ValueError for a malformed field."""
-        check_server(self.server)
+
+class RetireServer(Command, frozen=True, tag=22):
+    """Ask the leader to remove a map server, unless it is the last one."""
+
+    name: Name
+    origin: Origin
 
 
 class SetEndpoints(Command, frozen=True, tag=30):
@@ -250,7 +258,7 @@ class SetObserved(Command, frozen=True, tag=31):
 
 
 class RemoveServer(Command, frozen=True, tag=9):
-    """Remove a map server, unless it is the last one."""
+    """Delete the row of a retiring map server, which has lost its vote."""
 
     name: Name
     origin: Origin
@@ -322,6 +330,7 @@ class Invite(Command, frozen=True, tag=15):
     replaces: bool
     origin: Origin
     wall_s: WallTime = 0
+    for_server: bool = False
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
@@ -433,7 +442,7 @@ class Reason(StrEnum):
 
     BAD_COMMAND = "bad command"
     NOT_EMPTY = "the cluster exists already"
-    NOT_FOUNDED = "the cluster is not bootstrapped yet"
+    NOT_FOUNDED = "this server has not received the cluster's data yet"
     UNKNOWN_PEER = "no such peer"
     UNKNOWN_SERVER = "no such server"
     REVOKED = "the peer is revoked"

@@ -26,8 +26,51 @@ RESERVED_NAMES = frozenset({"gateway", "isatap", "localhost", "wpad"})
 
 def invite(state: State, command: commands.Invite) -> Applied:
     """Create an invitation, and delete ended ones if there is no room for its keys."""
+    if command.id in state.invitations:
+        raise RefusedError(Reason.CHANGED, f"there is an invitation {command.id}")
     name = command.name
     spec = command.spec.normalize()
+    replaced = None
+    if command.for_server:
+        _check_server_invitation(state, command)
+        entry = ("invite server", command.id, name)
+    else:
+        replaced = _check_host_invitation(state, command, spec)
+        detail = "; ".join((f"{name}, {command.uses} to join", *spec.describe_options()))
+        entry = ("invite", command.id, detail)
+    invitation = Invitation(
+        id=command.id,
+        name=name,
+        instance=replaced.instance if replaced else command.instance,
+        spec=spec,
+        keys=command.keys,
+        addresses=tuple(peers.derive_address(state, key) for key in command.keys),
+        expires=state.cluster.clock + command.valid_s,
+        uses=command.uses,
+        replaces=replaced.number if replaced else 0,
+        deadline=command.wall_s + command.valid_s if command.wall_s else 0.0,
+        for_server=command.for_server,
+    )
+    superseded = [
+        _withdrawn(state, old)
+        for old in state.invitations.values()
+        if command.for_server and old.for_server and old.name == name and not end_reason(state, old)
+    ]
+    audit_rows = record(state, command.origin, entry)
+    return Applied((*superseded, *_make_room(state, len(command.keys)), invitation, *audit_rows))
+
+
+def _check_server_invitation(state: State, command: commands.Invite) -> None:
+    if command.name in state.servers:
+        advice = "if it is lost, a new machine takes its place with --replace"
+        raise RefusedError(Reason.NAME_TAKEN, f"{command.name} is a server; {advice}")
+    if len(state.servers) >= commands.MAX_SERVERS:
+        raise RefusedError(Reason.LIMIT, f"more than {commands.MAX_SERVERS} servers")
+
+
+def _check_host_invitation(state: State, command: commands.Invite, spec: PeerSpec) -> Peer | None:
+    """Return the peer that the invitation replaces, if any; raises RefusedError."""
+    name = command.name
     existing = state.peer(name)
     if command.replaces and existing is None:
         raise RefusedError(Reason.UNKNOWN_PEER, name)
@@ -42,28 +85,12 @@ def invite(state: State, command: commands.Invite) -> Applied:
     if command.replaces and spec != PeerSpec():
         detail = f"a host that replaces {name} keeps its settings; change them with wgmap peer set"
         raise RefusedError(Reason.INVALID, detail)
-    if command.id in state.invitations:
-        raise RefusedError(Reason.CHANGED, f"there is an invitation {command.id}")
     families = len(_pool(state, command.instance))
     if not spec.prefixes and spec.effective_limit < families:
         detail = f"a host gets {families} addresses; raise --limit, or give --prefix"
         raise RefusedError(Reason.LIMIT, detail)
     peers.check_conflicts(state, Peer(0, name, b"", b"", command.instance, spec))
-    invitation = Invitation(
-        id=command.id,
-        name=name,
-        instance=existing.instance if existing else command.instance,
-        spec=spec,
-        keys=command.keys,
-        addresses=tuple(peers.derive_address(state, key) for key in command.keys),
-        expires=state.cluster.clock + command.valid_s,
-        uses=command.uses,
-        replaces=existing.number if existing else 0,
-        deadline=command.wall_s + command.valid_s if command.wall_s else 0.0,
-    )
-    detail = "; ".join((f"{name}, {command.uses} to join", *spec.describe_options()))
-    audit_rows = record(state, command.origin, ("invite", command.id, detail))
-    return Applied((*_make_room(state, len(command.keys)), invitation, *audit_rows))
+    return existing
 
 
 def withdraw(state: State, command: commands.Withdraw) -> Applied:
@@ -73,9 +100,20 @@ def withdraw(state: State, command: commands.Withdraw) -> Applied:
         raise RefusedError(Reason.NO_INVITATION, command.invitation)
     if not invitation.uses:
         return Applied(subjects=0)
-    ended = replace(invitation, uses=0, expires=min(invitation.expires, state.cluster.clock))
     entry = ("withdraw invitation", invitation.id, invitation.name)
-    return Applied((ended, *record(state, command.origin, entry)))
+    return Applied((_withdrawn(state, invitation), *record(state, command.origin, entry)))
+
+
+def _withdrawn(state: State, invitation: Invitation) -> Invitation:
+    return replace(invitation, uses=0, expires=min(invitation.expires, state.cluster.clock))
+
+
+def require_open(state: State, invitation: Invitation, wall_s: int) -> None:
+    """Raise RefusedError if nobody may join with an invitation at the Unix time ``wall_s``."""
+    if refusal := end_reason(state, invitation):
+        raise RefusedError(*refusal)
+    if _is_overdue(invitation, wall_s):  # After an outage, a join may precede any Expire.
+        raise RefusedError(Reason.EXPIRED)
 
 
 def end_reason(state: State, invitation: Invitation) -> tuple[Reason, str] | None:
@@ -126,7 +164,7 @@ def _make_room(state: State, new_keys: int) -> Iterator[Tombstone]:
 def join(state: State, command: commands.Join) -> Applied:
     """Enrol a host. If its key is enrolled already, nothing changes and no use is counted."""
     invitation = state.invitations.get(command.invitation)
-    if invitation is None:
+    if invitation is None or invitation.for_server:
         raise RefusedError(Reason.NO_INVITATION, command.invitation)
     if known := state.peers.get(state.keys.get(command.control_key, 0)):
         # Anybody may know a public key, so it must reveal nothing about another instance.
@@ -135,10 +173,7 @@ def join(state: State, command: commands.Join) -> Applied:
         if known.revoked:
             raise RefusedError(Reason.REVOKED, known.name)
         return Applied(subjects=0)
-    if refusal := end_reason(state, invitation):
-        raise RefusedError(*refusal)
-    if _is_overdue(invitation, command.wall_s):  # After an outage, a join may precede any Expire.
-        raise RefusedError(Reason.EXPIRED)
+    require_open(state, invitation, command.wall_s)
     if invitation.replaces:
         peer = state.peers[invitation.replaces]  # By now another peer may have its former name.
         name = peer.name

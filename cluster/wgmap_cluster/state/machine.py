@@ -31,14 +31,15 @@ DURING_RESTORE = (
     commands.RestoreRows,
     commands.RestoreEnd,
     commands.Expire,
-    commands.SetServer,
+    commands.RetireServer,
     commands.SetEndpoints,
     commands.SetObserved,
     commands.RemoveServer,
 )
 RULES: Mapping[type, Callable[..., Applied]] = {
     commands.Bootstrap: cluster.bootstrap,
-    commands.SetServer: servers.set_server,
+    commands.JoinServer: servers.join_server,
+    commands.RetireServer: servers.retire_server,
     commands.SetEndpoints: servers.set_endpoints,
     commands.SetObserved: servers.set_observed,
     commands.RemoveServer: servers.remove_server,

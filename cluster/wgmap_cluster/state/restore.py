@@ -1,6 +1,6 @@
 """Rules for restoring a backup, piece by piece, into an empty cluster.
 
-During a restore agents cannot register, and operators can change only the servers. Pieces are
+During a restore agents cannot register, and operators can only remove servers. Pieces are
 numbered and take effect once, so an interrupted restore continues where it stopped. The cluster's
 ID, servers and clock are not restored: the result is a new cluster.
 """

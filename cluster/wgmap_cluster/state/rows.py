@@ -82,6 +82,7 @@ class Server(Base, frozen=True, tag=1):
     mesh_address: Address
     control_address: Address
     observed: Address = b""  # the source of its mesh packets, if that is none of its endpoints
+    retiring: bool = False  # The leader removes it, as soon as the others have a quorum without it.
 
     key = property(attrgetter("name"))
 
@@ -197,6 +198,7 @@ class Invitation(Base, frozen=True, tag=9):
     joined: Word = 0
     last: str = ""  # the peer that joined last
     deadline: float = 0.0  # Unix time at which it expires at the latest; 0: none
+    for_server: bool = False  # It admits the map server ``name``, and no host.
 
     key = property(attrgetter("id"))
 

@@ -1,30 +1,74 @@
 """Rules for the table of servers, which gives the mesh and the agents their tunnels."""
 
 from collections.abc import Collection
+from hashlib import sha256
 
 from msgspec.structs import replace
 
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import MAX_SERVERS, Applied, Reason, RefusedError
+from wgmap_cluster.state.invitations import require_open
 from wgmap_cluster.state.rows import Server, tombstone
 from wgmap_cluster.state.state import State
 
+MESH_NETWORK = bytes.fromhex("fd77 676d 6d65 0000")  # the upper half of all mesh addresses
+_MAX_NUMBER_DIGITS = 4
 
-def set_server(state: State, command: commands.SetServer) -> Applied:
-    """Add a server or change its keys and addresses."""
-    new = command.server
-    if state.servers.get(new.name) == new:
+
+def addresses(control_prefix: bytes, name: str) -> tuple[bytes, bytes]:
+    """Return the mesh address and the control address of the server ``name``.
+
+    They depend only on the name, so a server keeps them when it is replaced or restored. They end
+    in a hash of the name, except that the usual names get short ones: ms3 ends in ``::3``.
+    """
+    digits = name.removeprefix("ms")
+    is_number = (
+        digits.isdigit() and not digits.startswith("0") and len(digits) <= _MAX_NUMBER_DIGITS
+    )
+    if digits != name and is_number:
+        interface_id = int(digits).to_bytes(8)
+    else:
+        interface_id = sha256(f"server {name}".encode()).digest()[:8]
+    return MESH_NETWORK + interface_id, control_prefix[1:9] + interface_id
+
+
+def join_server(state: State, command: commands.JoinServer) -> Applied:
+    """Add a server with its invitation. If it has joined with these keys, nothing changes."""
+    invitation = state.invitations.get(command.invitation)
+    if invitation is None or not invitation.for_server:
+        raise RefusedError(Reason.NO_INVITATION, command.invitation)
+    name = invitation.name
+    known = state.servers.get(name)
+    is_same = known and (known.mesh_key, known.control_key) == (
+        command.mesh_key,
+        command.control_key,
+    )
+    if known and is_same and invitation.joined and not known.retiring:
         return Applied(subjects=0)
-    check_servers({**state.servers, new.name: new}.values())
+    require_open(state, invitation, command.wall_s)
+    if known:
+        raise RefusedError(Reason.NAME_TAKEN, f"{name} is a server already")
+    mesh_address, control_address = addresses(state.cluster.control_prefix, name)
+    new = Server(
+        name=name,
+        mesh_key=command.mesh_key,
+        control_key=command.control_key,
+        endpoints=command.endpoints,
+        mesh_port=command.mesh_port,
+        mesh_address=mesh_address,
+        control_address=control_address,
+    )
+    check_servers((*state.servers.values(), new))
     for reason, owner in (
         (Reason.ADDRESS_TAKEN, state.addresses.get(new.control_address)),
         (Reason.KEY_TAKEN, state.keys.get(new.control_key) or state.keys.get(new.mesh_key)),
     ):
         if owner is not None:
             raise RefusedError(reason, f"by peer {state.peers[owner].name}")
-    audit_rows = record(state, command.origin, ("set server", new.name, ""))
-    return Applied((new, *audit_rows))
+    hosts = " ".join(endpoint.host for endpoint in new.endpoints)
+    audit_rows = record(state, command.origin, ("add server", name, hosts))
+    return Applied((new, replace(invitation, joined=1, last=name), *audit_rows))
 
 
 def set_endpoints(state: State, command: commands.SetEndpoints) -> Applied:
@@ -52,14 +96,26 @@ def _existing(state: State, name: str, mesh_key: bytes) -> Server:
     return server
 
 
-def remove_server(state: State, command: commands.RemoveServer) -> Applied:
-    """Remove a server, unless it is the last one."""
-    if command.name not in state.servers:
+def retire_server(state: State, command: commands.RetireServer) -> Applied:
+    """Mark a server for removal, unless no other would stay."""
+    server = state.servers.get(command.name)
+    if server is None:
         raise RefusedError(Reason.UNKNOWN_SERVER, command.name)
-    if len(state.servers) == 1:
+    if server.retiring:
+        return Applied(subjects=0)
+    if sum(not other.retiring for other in state.servers.values()) == 1:
         raise RefusedError(Reason.INVALID, "the last server cannot be removed")
-    audit_rows = record(state, command.origin, ("remove server", command.name, ""))
-    return Applied((tombstone(state.servers[command.name]), *audit_rows))
+    audit_rows = record(state, command.origin, ("retire server", server.name, ""))
+    return Applied((replace(server, retiring=True), *audit_rows))
+
+
+def remove_server(state: State, command: commands.RemoveServer) -> Applied:
+    """Delete a retiring server. A late repetition thus spares a successor of the same name."""
+    server = state.servers.get(command.name)
+    if server is None or not server.retiring:
+        raise RefusedError(Reason.UNKNOWN_SERVER, command.name)
+    audit_rows = record(state, command.origin, ("remove server", server.name, ""))
+    return Applied((tombstone(server), *audit_rows))
 
 
 def check_servers(servers: Collection[Server]) -> None:

@@ -19,7 +19,7 @@ from typing_extensions import TypedDict
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.net import unix
 from wgmap_cluster.log.interface import LogStatus, Member, Proposal
-from wgmap_cluster.state.commands import Join, Reason, Register, Renew
+from wgmap_cluster.state.commands import Join, JoinServer, Reason, Register, Renew
 from wgmap_cluster.state.rows import Row
 
 SOCKET_NAME = "stream.sock"  # in the state directory
@@ -71,7 +71,7 @@ class Propose(Message, frozen=True, tag=4):
     """Responder: a request to commit a command."""
 
     number: int
-    command: Register | Renew | Join
+    command: Register | Renew | Join | JoinServer
 
 
 class ProposeResult(Message, frozen=True, tag=5):
@@ -180,8 +180,6 @@ class ReplicaStatus(Message, frozen=True, tag=14):
 CALLS: dict[str, tuple[Any, Any]] = {
     "propose": (tuple[bytes, float], Proposal),
     "read_barrier": (tuple[float], int | None),
-    "add_member": (tuple[Member, float], Proposal),
-    "remove_member": (tuple[str, float], Proposal),
     "hand_over": (tuple[str | None, float], str),
     "ask": (tuple[str, bytes, float], bytes | None),
 }

@@ -25,6 +25,7 @@ from wgmap_cluster.state.commands import (
     Expire,
     Invite,
     Join,
+    JoinServer,
     Origin,
     encode,
     version_of,
@@ -97,7 +98,7 @@ class Proposer:
         Raises UpgradeRequiredError, or CommandError if the command is too large for the log. In
         both cases nothing was proposed.
         """
-        if isinstance(command, Expire | Invite | Join):
+        if isinstance(command, Expire | Invite | Join | JoinServer):
             command = msgspec.structs.replace(command, wall_s=self._wall_s())
         version = version_of(command)
         if version > 1:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from datetime import UTC, datetime
-from ipaddress import IPv6Network, ip_interface
+from ipaddress import ip_interface
 from itertools import cycle
 
 from wgmap.addresses import Endpoint, HostPort, control_address, host_prefix
@@ -28,6 +28,7 @@ from wgmap.protocol.joining import (
     Invitation,
     InvitationError,
     Request,
+    ServerRequest,
     Status,
     decode,
     encode,
@@ -63,7 +64,9 @@ def read_invitation(source: str) -> Invitation:
         raise ConfigError(str(error)) from error
 
 
-async def ask(invitation: Invitation, interface: str, join_request: Request) -> Answer:
+async def ask(
+    invitation: Invitation, interface: str, join_request: Request | ServerRequest
+) -> Answer:
     """Send a request to the servers, and return their acceptance or refusal.
 
     ``interface`` is the name of the temporary WireGuard interface. Raises UnavailableError if no
@@ -71,7 +74,6 @@ async def ask(invitation: Invitation, interface: str, join_request: Request) -> 
     """
     request = encode(join_request)
     backend = await probe.choose()
-    control_network = IPv6Network((invitation.prefix << 64, 64))
     hosts = (endpoint for server in invitation.servers for endpoint in server.endpoints)
     resolved = await resolve(hosts, DNS_TIMEOUT_S)
     if not any(resolved.values()):
@@ -87,7 +89,7 @@ async def ask(invitation: Invitation, interface: str, join_request: Request) -> 
                 await device.configure(DeviceConfig(key, peers=peers))
                 await device.close()
                 await network.up(interface)
-                address = control_address(control_network, key.public)
+                address = control_address(invitation.network, key.public)
                 await network.add_address(interface, ip_interface((address, 64)))
                 with closing(open_socket(address, 0, interface)) as udp:
                     answer = await _exchange(udp, invitation, request, now() + timeout_s) or answer

@@ -1,4 +1,4 @@
-"""Invitations, and the messages with which a host joins a cluster.
+"""Invitations, and the messages with which a host or a map server joins a cluster.
 
 An invitation is a single word: ``wgmap1``, then in base64url a checksum (three bytes of SHA-256)
 and ``Invitation`` as a msgpack array. The private keys of a few control tunnels are derived from
@@ -6,7 +6,8 @@ its secret. The map servers have the public keys, so to WireGuard an invitation 
 
 Through such a tunnel the host sends a ``Request`` to the LISP port and receives an ``Answer``. Both
 are shared extension messages (type 15, RFC 9304; sub-type 1901 is ours) that contain a msgpack
-array. A request is idempotent, because one control key joins only once.
+array. A request is idempotent, because one control key joins only once. With an invitation for a
+server, the request is a ``ServerRequest``.
 """
 
 import binascii
@@ -33,7 +34,7 @@ _CHECKSUM_BYTES = 3
 _LABEL = b"wgmap invitation"
 Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 HalfAddress = Annotated[int, Meta(ge=0)]  # 64 bits of an IPv6 address
-MessageT = TypeVar("MessageT", bound="Request | Answer")
+MessageT = TypeVar("MessageT", bound="Request | ServerRequest | Answer")
 
 
 class InvitationError(ValueError):
@@ -62,6 +63,12 @@ class Invitation(Struct, frozen=True, array_like=True):
     tunnels: Annotated[int, Meta(gt=0, lt=256)]
     prefix: HalfAddress  # the upper half of all control addresses
     servers: Annotated[tuple[InvitedServer, ...], Meta(min_length=1, max_length=MAX_SERVERS)]
+    server: str = ""  # the name of the map server that may join; empty if it is for hosts
+
+    @property
+    def network(self) -> ipaddress.IPv6Network:
+        """The cluster's control prefix."""
+        return ipaddress.IPv6Network((self.prefix << 64, 64))
 
     def private_keys(self) -> list[PrivateKey]:
         """Derive the keys of its tunnels. That many hosts can use it at the same time."""
@@ -99,11 +106,15 @@ def read(text: str) -> Invitation:
 def _validate(invitation: Invitation, server: InvitedServer) -> None:
     """Raise ValueError unless the server's key and addresses can be used."""
     PublicKey(server.key)
-    for endpoint in server.endpoints:
+    _validate_endpoints(server.endpoints)
+    invitation.control_address(server)
+
+
+def _validate_endpoints(endpoints: tuple[HostPort, ...]) -> None:
+    for endpoint in endpoints:
         parse_host(endpoint.host)
         if not 0 < endpoint.port < 1 << 16:
             raise ValueError("not a port")
-    invitation.control_address(server)
 
 
 def _checksum(data: bytes) -> bytes:
@@ -125,14 +136,30 @@ class Request(Struct, frozen=True, array_like=True):
     host: Annotated[str, Meta(max_length=MAX_HOST)]  # its host name
 
 
+class ServerRequest(Struct, frozen=True, array_like=True):
+    """A map server's request to join, with its public keys and its operator's endpoints."""
+
+    control_key: Key
+    mesh_key: Key
+    endpoints: Annotated[tuple[HostPort, ...], Meta(min_length=1, max_length=MAX_ENDPOINTS)]
+    mesh_port: Annotated[int, Meta(gt=0, lt=1 << 16)]
+
+    def __post_init__(self) -> None:
+        """Raise ValueError unless the keys and endpoints can be used."""
+        PublicKey(self.control_key)
+        PublicKey(self.mesh_key)
+        _validate_endpoints(self.endpoints)
+
+
 class Answer(Struct, frozen=True, array_like=True):
-    """A map server's reply to a ``Request``."""
+    """A map server's reply to a request."""
 
     status: Status
-    text: str = ""  # joined: the host's identity, as TOML; refused: the reason
+    # Joined: a host's identity as TOML, or a server's membership file. Refused: the reason.
+    text: str = ""
 
 
-def encode(message: Request | Answer) -> bytes:
+def encode(message: Request | ServerRequest | Answer) -> bytes:
     """Encode a request or an answer."""
     return MESSAGE + msgspec.msgpack.encode(message)
 

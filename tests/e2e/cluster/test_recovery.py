@@ -7,21 +7,17 @@ import json
 import os
 import shutil
 import signal
-import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
-import tomli_w
 
-from support.lab import Lab, execute, program, running_lab
+from support.lab import Lab, add_anew, execute, program, running_lab
 from support.waiting import wait_until
 from wgmap.errors import WgmapError
-from wgmap_chaos.lab import observation, removal, shell
+from wgmap_chaos.lab import founding, observation, removal, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
-from wgmap_cluster import state_dir
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -80,34 +76,12 @@ def stop(server: ServerEntry) -> None:
     kill(observation.server_pids(server.netns, server.state_dir).values())
 
 
-def set_bootstrap(server: ServerEntry, entries: list[dict[str, Any]]) -> None:
-    document = tomllib.loads(server.config.read_text())
-    document["bootstrap"]["server"] = entries
-    server.config.write_text(tomli_w.dumps(document))
-
-
-def own_entry(server: ServerEntry) -> dict[str, Any]:
-    entries: list[dict[str, Any]] = tomllib.loads(server.config.read_text())["bootstrap"]["server"]
-    return next(entry for entry in entries if entry["name"] == server.name)
-
-
 def authoritative_servers(lab: Lab) -> int:
     with suppress(WgmapError):
         status = lab.status()
         if status["cluster_id"]:
             return sum(bool(server["authoritative"]) for server in status["servers"])
     return 0
-
-
-def add_anew(lab: Lab, server: ServerEntry, members: list[ServerEntry]) -> None:
-    """Add a server with an empty disk and new keys, as docs/servers.md says."""
-    shutil.rmtree(server.state_dir)
-    entry = own_entry(server) | state_dir.make_keys(server.state_dir)
-    set_bootstrap(server, [entry, *map(own_entry, members)])
-    start(lab, server.name, server.netns, "wgmap-server", server.config)
-    fields = ("control_key", "mesh_key", "endpoint", "mesh_address", "control_address")
-    options = [f"--{field.replace('_', '-')}={entry[field]}" for field in fields]
-    lab.wgmap("server", "add", server.name, *options)
 
 
 def test_one_survivor_becomes_a_healthy_cluster_without_touching_a_host(
@@ -129,13 +103,13 @@ def test_one_survivor_becomes_a_healthy_cluster_without_touching_a_host(
     survivor.state_dir.mkdir(mode=0o700)
     for key in old.glob("*.key"):
         shutil.copy(key, survivor.state_dir)
-    set_bootstrap(survivor, [own_entry(survivor)])
+    founding.init(survivor.netns, survivor.config)
     start(site, survivor.name, survivor.netns, "wgmap-server", survivor.config)
     wait_until(lambda: authoritative_servers(site) == 1, "it is a cluster", PATIENCE_S)
     site.wgmap("restore", str(old))
     assert json.loads(site.wgmap("peer", "show", outcast.name, "--json"))["revoked"]
 
-    add_anew(site, second, [survivor])
-    add_anew(site, third, [survivor, second])
+    for lost in (second, third):
+        add_anew(site, lost, inviter=survivor)
     wait_until(lambda: authoritative_servers(site) == 3, "it has three servers", PATIENCE_S)
     wait_until(lambda: responsive_servers(site, host) > 0, "it answers a host", RECONNECT_S)

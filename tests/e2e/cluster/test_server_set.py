@@ -5,25 +5,23 @@ The tests run in order on one lab.
 
 import json
 import os
-import shutil
 import signal
 import threading
-import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
-import tomli_w
 
-from support.lab import Lab, execute, program, running_lab
+from support.lab import Lab, add_anew, execute, program, running_lab
 from support.netns import Namespace
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli import doctor
 from wgmap_chaos.lab import observation, removal, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
+from wgmap_cluster.log.raft.directory import WAL_NAME
+from wgmap_cluster.state_dir import make_keys
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -65,26 +63,6 @@ def end(*servers: ServerEntry) -> None:
     wait_until(lambda: not any(map(removal.alive, ended)), "they are gone")
 
 
-def wipe(server: ServerEntry) -> dict[str, str]:
-    """Give a stopped server an empty disk and new keys, and return the public keys."""
-    shutil.rmtree(server.state_dir)
-    server.state_dir.mkdir(mode=0o700)
-    argv = [program("wgmap-server"), "keygen", "--dir", str(server.state_dir), "--json"]
-    keygen = execute(*argv)
-    assert keygen.returncode == 0, keygen.stderr
-    keys: dict[str, str] = json.loads(keygen.stdout)
-    _configure(server.config, server.name, keys)
-    return keys
-
-
-def _configure(path: Path, name: str, keys: dict[str, str]) -> None:
-    document = tomllib.loads(path.read_text())
-    for each in document["bootstrap"]["server"]:
-        if each["name"] == name:
-            each.update(keys)
-    path.write_text(tomli_w.dumps(document))
-
-
 def start(lab: Lab, server: ServerEntry) -> None:
     """Start a server that cannot know a leader yet, and wait until it answers."""
     argv = [program("wgmap-server"), "run", "--config", str(server.config)]
@@ -97,25 +75,6 @@ def _answers(server: ServerEntry) -> bool:
     with suppress(UnavailableError):
         return bool(observation.admin_get(server.admin_socket, "/v1/status"))
     return False
-
-
-def add(lab: Lab, server: ServerEntry, keys: dict[str, str], on: ServerEntry) -> None:
-    lab.wgmap(
-        "server",
-        "add",
-        server.name,
-        "--endpoint",
-        str(server.underlay),
-        "--mesh-key",
-        keys["mesh_key"],
-        "--control-key",
-        keys["control_key"],
-        "--mesh-address",
-        str(server.mesh),
-        "--control-address",
-        str(server.control),
-        server=on,
-    )
 
 
 def shown(lab: Lab, on: ServerEntry) -> dict[str, Any]:
@@ -153,14 +112,12 @@ def test_a_server_is_replaced_by_one_with_an_empty_disk_under_load(four: Lab) ->
         former = control_peers(four, agent)
         wait_until(lambda a=agent: len(control_peers(four, a)) == 3, "it follows")  # type: ignore[misc]
         assert control_peers(four, agent).keys() <= former.keys()
-    keys = wipe(fourth)
-    start(four, fourth)  # It runs, but is no member yet.
     with lookups(four):
-        add(four, fourth, keys, on=others[2])
+        add_anew(four, fourth, inviter=others[2])
         wait_until(lambda: together(four, [*others, fourth]), "all four")
         # The agents learn the new key from the server list.
         wait_until(lambda: reachable(four, fourth) == 2, "their tunnels to it are up")
-    assert shown(four, fourth)["ms4"]["mesh_key"] == keys["mesh_key"]
+    assert shown(four, fourth)["ms4"]["mesh_key"] == str(make_keys(fourth.state_dir).mesh)
     with Namespace(four.file.agents[0].netns).entered():
         findings = doctor.check(four.file.agents[0].config)
     assert sum(finding.detail.startswith("it answers at") for finding in findings) == 4, findings
@@ -203,6 +160,22 @@ def test_all_servers_killed_at_once_come_back_with_the_server_that_was_added(fou
     end(*servers)
     four.start_servers()
     wait_until(lambda: together(four, servers), "all four")
+
+
+def test_a_server_without_its_log_is_named_on_both_sides_and_replaced(four: Lab) -> None:
+    first, wiped, *_ = four.file.servers
+    end(wiped)
+    (wiped.state_dir / WAL_NAME).unlink()
+    start(four, wiped)
+
+    def both_say_so() -> bool:
+        texts = (four.status(server)["health"]["text"] for server in (first, wiped))
+        return all("ms2 is refused" in text for text in texts)
+
+    wait_until(both_say_so, "both say that it is refused")
+    end(wiped)
+    add_anew(four, wiped, "--replace", inviter=first)
+    wait_until(lambda: together(four, list(four.file.servers)), "all four")
 
 
 def test_leadership_goes_to_the_server_that_an_operator_names(four: Lab) -> None:

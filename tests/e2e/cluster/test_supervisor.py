@@ -47,7 +47,7 @@ class Site:
         make_keys(state)
         self.key = load_key(state, CONTROL_KEY)
         self.agent_key = PrivateKey.generate()
-        self.address = str(control_address(PREFIX, self.key.public))
+        self.address = str(PREFIX[1])
         self.agent_address = str(control_address(PREFIX, self.agent_key.public))
         (state / "a1").write_text(self.agent_address)
         self._start_agent(folder)

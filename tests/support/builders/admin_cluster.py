@@ -17,7 +17,7 @@ from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.cli.main import main
 from wgmap_cluster.config import ServerConfig, ServerSection
-from wgmap_cluster.log.interface import Role
+from wgmap_cluster.log.interface import Member, Role
 from wgmap_cluster.state.commands import Command, encode
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state_dir import make_keys
@@ -81,6 +81,7 @@ async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -
     cluster = Cluster(machine, log, api, socket, responders=responders)
     for number in range(2, servers + 1):
         log.followers.add(f"ms{number}")
+        log.servers[f"ms{number}"] = Member(f"ms{number}", f"[fd00::{number}]:4343")
     await cluster.apply(state_machine.bootstrap(servers))
     return cluster
 

@@ -8,8 +8,12 @@ import msgpack
 
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.log.interface import LogError, Member, Proposal, Role
+from wgmap_cluster.log.raft.directory import FIRST_CONFIGURATION, SNAPSHOT_NAME, WAL_NAME
+from wgmap_cluster.log.raft.disk import Disk
 from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.raft.membership import pack_members
 from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.raft.wal import WriteAheadLog
 
 
 class ListMachine:
@@ -53,6 +57,19 @@ def loopback_members(count: int) -> tuple[Member, ...]:
     return tuple(Member(f"ms{i + 1}", f"127.0.0.1:{port}") for i, port in enumerate(ports))
 
 
+def found_together(state_dir: Path, members: Iterable[Member], disk: Disk | None = None) -> None:
+    """Unless there is a log, write one in which all ``members`` vote from the start.
+
+    Servers join one by one. Tests of the log skip those steps.
+    """
+    disk = disk or Disk()
+    if disk.read(state_dir / WAL_NAME) is None and disk.read(state_dir / SNAPSHOT_NAME) is None:
+        wal = WriteAheadLog(disk, state_dir / WAL_NAME)
+        wal.append((pack_members(tuple(members)), FIRST_CONFIGURATION, 0))
+        wal.sync()
+        wal.close()
+
+
 class PatientLog(RaftLog):
     """A log whose default deadlines are so long that a slow disk fails no test."""
 
@@ -73,6 +90,7 @@ class Cluster:
         self.base = base
         self.settings = settings
         self.members = loopback_members(count)
+        self._founders = {member.name for member in self.members}  # until their first start
         self.logs: dict[str, RaftLog] = {}
         self.machines: dict[str, ListMachine] = {}
         self.failures: dict[str, LogError] = {}
@@ -84,6 +102,9 @@ class Cluster:
     async def _start(self, name: str) -> None:
         state_dir = self.base / name
         state_dir.mkdir(exist_ok=True)
+        if name in self._founders:
+            self._founders.remove(name)
+            found_together(state_dir, self.members)
         machine = self.machines[name] = ListMachine()
         log = PatientLog(
             name,

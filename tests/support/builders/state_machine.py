@@ -2,6 +2,7 @@
 
 import ipaddress
 from collections.abc import Sequence
+from hashlib import sha256
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -12,6 +13,8 @@ from wgmap_cluster.state.commands import (
     Command,
     Done,
     Enrol,
+    Invite,
+    JoinServer,
     NewPeer,
     Offer,
     Origin,
@@ -62,6 +65,22 @@ def bootstrap(servers: int = 3) -> Bootstrap:
         overlay=(prefix("10.66.0.0/16"), prefix("fd66::/64")),
         servers=tuple(map(server, range(1, servers + 1))),
         origin=ORIGIN,
+    )
+
+
+def invite_server(name: str, invitation: str = "") -> Invite:
+    """Return an invitation for a map server. Its ID is the name unless another is given."""
+    invitation = invitation or name
+    tunnel_key = sha256(invitation.encode()).digest()
+    return Invite(
+        invitation, name, 0, PeerSpec(), (tunnel_key,), 60, 1, False, ORIGIN, for_server=True
+    )
+
+
+def join_server(row: Server, invitation: str = "") -> JoinServer:
+    """Return the request of a server with the keys and endpoints of ``row``."""
+    return JoinServer(
+        invitation or row.name, row.control_key, row.mesh_key, row.endpoints, row.mesh_port, ORIGIN
     )
 
 

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from support.builders.raft_cluster import ListMachine
+from support.builders.raft_cluster import ListMachine, found_together
 from wgmap_cluster.log.interface import LogError, Member
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.settings import Settings
@@ -67,6 +67,7 @@ async def main() -> None:
         settings=Settings(**json.loads(settings)),
     )
     try:
+        found_together(Path(state_dir), servers)
         await log.start()
     except LogError as error:
         end(error)

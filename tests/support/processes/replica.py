@@ -9,12 +9,14 @@ from pathlib import Path
 
 from support.fakes.responder import Client
 from support.waiting import TIMEOUT_S, eventually
+from wgmap_cluster import founding
 from wgmap_cluster.stream.messages import SOCKET_NAME
 
 CONFIG = """
 [server]
 name = "ms1"
 state_dir = "{directory}/state"
+endpoints = ["192.0.2.1"]
 admin_socket = "{directory}/admin.sock"
 [control]
 insecure_listen = "127.0.0.1:4342"
@@ -30,6 +32,7 @@ class ReplicaProcess:
         self.directory = directory
         self.config = directory / "server.toml"
         self.config.write_text(CONFIG.format(directory=directory))
+        founding.init(self.config, None, (), ())
         self.process: subprocess.Popen[bytes] | None = None
         self._admin: subprocess.Popen[bytes] | None = None
 

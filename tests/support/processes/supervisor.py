@@ -13,6 +13,7 @@ from support.netns import alive
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapReply
+from wgmap_cluster import founding
 
 ROLES = ("supervisor", "replica", "responder", "admin")
 PROGRAM = """
@@ -46,10 +47,11 @@ class Server:
         self.config = folder / "server.toml"
         listen = f'insecure_listen = "{self.address[0]}:{self.address[1]}"\n'
         self.config.write_text(
-            f'[server]\nname = "ms1"\nstate_dir = "{self.state}"\n'
+            f'[server]\nname = "ms1"\nstate_dir = "{self.state}"\nendpoints = ["192.0.2.1"]\n'
             f'admin_socket = "{folder}/admin.sock"\n[control]\n{control or listen}'
             f"{sections}"
         )
+        founding.init(self.config, None, (), ())
         self.prefix = prefix
         self._replica = replica
         self.log = (folder / "log").open("w+b")

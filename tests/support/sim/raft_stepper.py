@@ -8,6 +8,7 @@ from random import Random
 
 import msgpack
 
+from support.builders.raft_cluster import found_together
 from support.sim.disk import SimDisk
 from wgmap_cluster.log.interface import Member, Proposal, StateMachine
 from wgmap_cluster.log.raft import library
@@ -87,6 +88,7 @@ class Rig:
         self.machines: dict[str, RecordingMachine] = {}
         self.nodes: dict[str, RaftNode] = {}
         for name in names:
+            found_together(Path("/"), self.members, self.disks[name])
             self.boot(name)
 
     def boot(self, name: str, members: tuple[Member, ...] | None = None) -> RaftNode:

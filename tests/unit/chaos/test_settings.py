@@ -16,20 +16,11 @@ def key() -> str:
 
 def test_a_server_accepts_its_configuration(tmp_path: Path) -> None:
     lab = plan(tmp_path, 3, 4)
-    keys = {server.name: {"control_key": key(), "mesh_key": key()} for server in lab.servers}
-    text = tomli_w.dumps(server_settings(lab, lab.servers[1], keys))
+    text = tomli_w.dumps(server_settings(lab, lab.servers[1]))
     config = parse(text.encode(), ServerConfig, "test")
     assert config.server.name == "ms2"
-    assert config.mesh is not None
     assert config.mesh.interface == lab.servers[1].mesh_interface
-    assert [str(entry.control_key) for entry in config.bootstrap.server] == [
-        keys[server.name]["control_key"] for server in lab.servers
-    ]
-    assert [str(entry.underlay) for entry in config.bootstrap.server] == [
-        "192.0.2.1",
-        "192.0.2.2",
-        "192.0.2.3",
-    ]
+    assert list(map(str, config.server.endpoints)) == ["192.0.2.2", "2001:db8:6::2"]
     assert [str(prefix) for prefix in config.overlay.prefixes] == ["10.66.0.0/16", "fd66::/64"]
 
 

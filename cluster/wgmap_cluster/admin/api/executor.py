@@ -70,7 +70,7 @@ class Executor:
 
 
 def require_complete(state: State) -> None:
-    """Raise UnavailableError before the cluster is bootstrapped, and during a restore."""
+    """Raise UnavailableError before this server has any data, and during a restore."""
     if not state.cluster.id:
         raise UnavailableError(str(Reason.NOT_FOUNDED))
     if state.cluster.restoring:

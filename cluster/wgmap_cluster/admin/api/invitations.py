@@ -24,6 +24,7 @@ from wgmap_cluster.state.rows import Server
 MAX_VALID_S = 366 * 86400
 MAX_USES = 1 << 20
 NAME_PATTERN = r"^([A-Za-z0-9]|\{host\}|\{n\})([A-Za-z0-9_.-]|\{host\}|\{n\}){0,39}$"
+ValidField = Annotated[int, Field(strict=True, ge=1, le=MAX_VALID_S)]
 _RANDOM = secrets.SystemRandom()
 _STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "expired"}
 
@@ -35,7 +36,7 @@ class Invitation(PeerSettings):
     prefixes: Prefixes | None = None  # without any, each host gets the next free addresses
     instance: InstanceField = 0
     uses: Annotated[int, Field(strict=True, ge=1, le=MAX_USES)] = 1
-    valid_s: Annotated[int, Field(strict=True, ge=1, le=MAX_VALID_S)] = 3600
+    valid_s: ValidField = 3600
     replace: StrictBool = False  # the peer of this name gets the host's key and keeps its settings
 
 
@@ -44,6 +45,7 @@ class InvitationView(SettingsView):
 
     id: str
     name: str
+    for_server: bool
     instance: int
     state: str  # open | used | expired | withdrawn
     uses: int
@@ -76,6 +78,14 @@ class Invitations:
 
     async def invite(self, body: Invitation, origin: Origin) -> InvitedView:
         """Create an invitation. The response is the only copy of its secret."""
+        return await self._create(body, origin)
+
+    async def invite_server(self, name: str, valid_s: int, origin: Origin) -> InvitedView:
+        """Create the invitation of a map server, which supersedes any earlier one for its name."""
+        body = Invitation.model_construct(name=name, valid_s=valid_s)
+        return await self._create(body, origin, server=name)
+
+    async def _create(self, body: Invitation, origin: Origin, server: str = "") -> InvitedView:
         state = self._machine.state
         servers = list(state.servers.values())
         chosen = _RANDOM.sample(servers, min(joining.MAX_SERVERS, len(servers)))
@@ -84,7 +94,12 @@ class Invitations:
         tunnels = min(body.uses, MAX_TUNNELS)
         control_network = int.from_bytes(state.cluster.control_prefix[1:9])
         invitation = joining.Invitation(
-            secret, expires_at, tunnels, control_network, tuple(map(_invited_server, chosen))
+            secret,
+            expires_at,
+            tunnels,
+            control_network,
+            tuple(map(_invited_server, chosen)),
+            server=server,
         )
         command = Invite(
             id=secrets.token_hex(4),
@@ -96,6 +111,7 @@ class Invitations:
             uses=body.uses,
             replaces=body.replace,
             origin=origin,
+            for_server=bool(server),
         )
         await self._execute(command)
         return {"id": command.id, "invitation": invitation.write()}
@@ -116,6 +132,7 @@ class Invitations:
         return {
             "id": row.id,
             "name": row.name,
+            "for_server": row.for_server,
             "instance": row.instance,
             **settings_view(row.spec),
             "state": _STATES[closed[0]] if closed else "open",

@@ -35,7 +35,6 @@ from wgmap_cluster.admin.api.paging import (
 )
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
-from wgmap_cluster.config import check_unicast
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, NewPeer, Origin, Reason, SetPeer
@@ -163,8 +162,9 @@ class Enrolment(SettingsWithKeys):
             raise ValueError("give either control_key or control_address")
         if self.lisp_auth is not None and self.lisp_key is None:
             raise ValueError("lisp_auth without lisp_key")
-        if self.control_address is not None:
-            check_unicast(self.control_address)
+        address = self.control_address
+        if address is not None and (address.is_multicast or address.is_unspecified):
+            raise ValueError(f"{address} is not a unicast address")
         return self
 
     def peer(self) -> NewPeer:

@@ -46,7 +46,7 @@ class AdminApi:
         self.mappings = Mappings(machine, log, staleness_s)
         self.instances = Instances(machine, execute)
         self.invitations = Invitations(machine, execute)
-        self.servers = Servers(config, machine, log, execute)
+        self.servers = Servers(self.name, machine, log, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)
         self.audit_trail = AuditTrail(machine)
         self.contacts = Contacts(self.name, machine, log)

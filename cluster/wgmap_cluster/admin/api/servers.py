@@ -1,45 +1,43 @@
-"""Servers: list, add and remove them, and transfer the leadership.
+"""Servers: list, invite and remove them, and transfer the leadership.
 
-Two records list the servers. The Raft members vote. The table of ``rows.Server`` gives the mesh its
-tunnels and the agents their servers. They are changed one after the other, in the order that is
-harmless if this server crashes in between:
-
-- A server is added to the table first. The other servers then open tunnels to it, which it needs to
-  catch up; only after that does it vote. In between, nothing depends on its row.
-- A server is removed from the Raft members first, because the others must reach it for as long as
-  it votes. In between, its row is merely unused.
-
-In both cases, repeating the request on any server finishes the change.
+These requests change only the table of servers. The leader then changes the voting members of the
+log (``replica.members``), so an interrupted request leaves nothing half done.
 """
 
+import asyncio
 from ipaddress import ip_address
 
-from msgspec.structs import replace
+from pydantic import StrictBool
 from typing_extensions import TypedDict
 
-from wgmap.addresses import Endpoint
 from wgmap.config import NameField, Section
-from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableError
-from wgmap_cluster.admin.api.executor import Execute
+from wgmap.errors import ConflictError, NotFoundError, UnavailableError
+from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.admin.api.fields import format_key
+from wgmap_cluster.admin.api.invitations import Invitations, InvitedView, ValidField
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
-from wgmap_cluster.bootstrap import server_row
-from wgmap_cluster.config import BootstrapServer, ServerConfig
 from wgmap_cluster.endpoints import given_endpoints
-from wgmap_cluster.log.interface import (
-    LogStatus,
-    Member,
-    OperatorsLog,
-    Outcome,
-    Proposal,
-    RefusedError,
-)
-from wgmap_cluster.state.commands import Origin, RemoveServer, SetServer
+from wgmap_cluster.log.interface import LogStatus, OperatorsLog, RefusedError
+from wgmap_cluster.state.commands import Origin, RetireServer
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Server
+from wgmap_cluster.stream.watch import follow
 
-ADD_TIMEOUT_S = 120.0  # includes the time for the new server to receive the whole log
-REMOVE_TIMEOUT_S = 10.0
+REMOVE_TIMEOUT_S = 20.0
+BARRIER_TIMEOUT_S = 2.0
+NO_QUORUM = (
+    "not done: no quorum of servers answers; start the others, or if a majority is lost for good,"
+    " see docs/recovery.md"
+)
+
+
+class ServerInvitation(Section):
+    """An invitation for one map server."""
+
+    name: NameField
+    replace: StrictBool = False  # first remove the lost server of this name
+    valid_s: ValidField = 3600
 
 
 class NewLeader(Section):
@@ -54,6 +52,7 @@ class MemberView(TypedDict):
     name: str
     leader: bool
     member: bool  # whether it votes
+    retiring: bool  # whether it is being removed
     connected: bool  # to the server that answers the request
     endpoint: str | None
     other_endpoints: list[str] | None
@@ -65,7 +64,7 @@ class MemberView(TypedDict):
 
 
 class ServerSetView(TypedDict):
-    """The result of ``wgmap server list``, ``add`` and ``remove``."""
+    """The result of ``wgmap server list`` and ``remove``."""
 
     leader: str | None
     servers: list[MemberView]
@@ -82,19 +81,24 @@ class Servers:
     """The handlers of /v1/servers and /v1/leader."""
 
     def __init__(
-        self, config: ServerConfig, machine: Machine, log: OperatorsLog, execute: Execute
+        self,
+        server_name: str,
+        machine: Machine,
+        log: OperatorsLog,
+        execute: Execute,
+        invitations: Invitations,
     ) -> None:
-        self._name = config.server.name
-        self._config = config
+        self._name = server_name
         self._machine = machine
         self._log = log
         self._execute = execute
+        self._invitations = invitations
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
         return [
             Route("GET", "/v1/servers", self.list_servers, Role.READ),
-            Route("POST", "/v1/servers", self.add_server, Role.ADMIN),
+            Route("POST", "/v1/server-invitations", self.invite_server, Role.ADMIN),
             Route("DELETE", "/v1/servers/{name}", self.remove_server, Role.ADMIN),
             Route("POST", "/v1/leader", self.transfer_leader, Role.ADMIN),
         ]
@@ -109,47 +113,71 @@ class Servers:
             "servers": [self._view(name, status, votes=name in voters) for name in names],
         }
 
-    async def add_server(self, body: BootstrapServer, origin: Origin) -> ServerSetView:
-        """Add a server that is running with an empty state, and wait until it votes.
+    async def invite_server(self, body: ServerInvitation, origin: Origin) -> InvitedView:
+        """Create the invitation of a map server. The response is the only copy of its secret.
 
-        If a server of that name has other values, the status is 409: remove that server first.
-        Only its other endpoints can be changed by adding it again.
+        With "replace", the server of that name is removed first. The status is 409 if it still
+        runs, or if the name is taken without "replace".
         """
-        if self._config.mesh is None:
-            raise ConfigError("this server has no [mesh]: no other can join it")
-        endpoints = (Endpoint.parse(member.address) for member in self._log.members())
-        if any(endpoint.address.is_loopback for endpoint in endpoints):
-            raise ConfigError("this cluster was founded without [mesh]: no other can join it")
-        row = server_row(self._config, body)
-        existing = self._machine.state.servers.get(body.name, row)
-        if (
-            replace(existing, endpoints=(existing.endpoints[0], *row.endpoints[1:]), observed=b"")
-            != row
-        ):
-            raise ConflictError(f"{body.name} exists with other values; remove it first")
-        await self._execute(SetServer(row, origin))
-        address = Endpoint(body.mesh_address, self._config.mesh.raft_port)
-        proposal = await self._log.add_member(Member(body.name, str(address)), ADD_TIMEOUT_S)
-        _require_applied(proposal, f"{body.name} is in the table of servers and does not vote yet")
-        return self.list_servers()
+        await self._catch_up()
+        state = self._machine.state
+        require_complete(state)
+        name = body.name
+        if body.replace and name in state.servers:
+            if self._is_connected(name, self._log.status()):
+                fix = f"if you mean it, first run wgmap server remove {name} on another server"
+                raise ConflictError(f"{name} runs, so it is not replaced; {fix}")
+            await self.remove_server(name, origin)
+        elif body.replace:
+            # After a replacement that has failed halfway, the same command must work again.
+            invited = (row.name for row in state.invitations.values() if row.for_server)
+            if name not in invited:
+                raise NotFoundError(f"no server named {name!r}; to add one, omit --replace")
+        return await self._invitations.invite_server(name, body.valid_s, origin)
 
     async def remove_server(self, name: NameField, origin: Origin) -> ServerSetView:
-        """Remove a server. If it is the leader, it transfers the leadership first."""
-        rows = self._machine.state.servers
-        voters = self._voters()
-        if name not in rows and name not in voters:
+        """Remove a server. If it is the leader, it transfers the leadership first.
+
+        The status is 409 if the remaining servers would have no quorum.
+        """
+        await self._catch_up()
+        if name not in self._machine.state.servers:
             raise NotFoundError(f"no server named {name!r}")
         if name == self._name:
             raise ConflictError(f"{name} cannot remove itself: ask another server")
-        if voters == {name}:
-            raise ConflictError("the last server cannot be removed")
-        if self._log.status().leader == name:
-            await self.transfer_leader(NewLeader())
-        proposal = await self._log.remove_member(name, REMOVE_TIMEOUT_S)
-        _require_applied(proposal, f"{name} is not removed")
-        if name in rows:
-            await self._execute(RemoveServer(name, origin))
+        self._require_quorum_without(name)
+        await self._execute(RetireServer(name, origin))
+        try:
+            async with asyncio.timeout(REMOVE_TIMEOUT_S + self._log.status().extension_s):
+                async for _ in follow(self._machine, Server):
+                    row = self._machine.state.servers.get(name)
+                    if row is None or not row.retiring:
+                        break
+        except TimeoutError as error:
+            raise UnavailableError(
+                f"{name} is not removed yet; the leader does that as soon as the other servers have"
+                " a quorum without it, so see wgmap status"
+            ) from error
         return self.list_servers()
+
+    async def _catch_up(self) -> None:
+        if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
+            raise UnavailableError(NO_QUORUM)
+
+    def _require_quorum_without(self, name: str) -> None:
+        rows = self._machine.state.servers
+        status = self._log.status()
+        remaining = self._voters() - {name} - {row.name for row in rows.values() if row.retiring}
+        silent = sorted(other for other in remaining if not self._is_connected(other, status))
+        if 2 * len(silent) >= len(remaining):
+            raise ConflictError(
+                f"{name} is not removed, because too many of the remaining servers do not answer:"
+                f" {', '.join(silent)}; start or remove those first"
+            )
+
+    def _is_connected(self, name: str, status: LogStatus) -> bool:
+        other = status.others.get(name)
+        return name == self._name or (other is not None and other.connected and not other.refusal)
 
     async def transfer_leader(self, body: NewLeader) -> LeaderView:
         """Transfer the leadership to another server."""
@@ -167,12 +195,12 @@ class Servers:
 
     def _view(self, name: str, status: LogStatus, *, votes: bool) -> MemberView:
         row = self._machine.state.servers.get(name)
-        other = status.others.get(name)
         return {
             "name": name,
             "leader": status.leader == name,
             "member": votes,
-            "connected": name == self._name or (other is not None and other.connected),
+            "retiring": row is not None and row.retiring,
+            "connected": self._is_connected(name, status),
             "endpoint": str(given_endpoints(row)[0]) if row else None,
             "other_endpoints": list(map(str, given_endpoints(row)[1:])) if row else None,
             "observed": str(ip_address(row.observed)) if row and row.observed else None,
@@ -181,9 +209,3 @@ class Servers:
             "mesh_key": format_key(row.mesh_key) if row else None,
             "control_key": format_key(row.control_key) if row else None,
         }
-
-
-def _require_applied(proposal: Proposal, failure: str) -> None:
-    if proposal.outcome is not Outcome.APPLIED:
-        reason = proposal.reason or proposal.outcome.value
-        raise UnavailableError(f"{failure} ({reason}); the same request again continues it")

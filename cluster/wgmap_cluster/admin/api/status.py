@@ -127,8 +127,19 @@ class Status:
             name: other.refusal for name, other in log_status.others.items() if other.refusal
         }
         removed = self._name if log_status.removed else None
+        voters = {member.name for member in self._log.members()}
+        retiring = [name for name, row in state.servers.items() if row.retiring]
+        joining = [name for name in state.servers if name not in voters and name not in retiring]
         return ClusterFacts(
-            log_status.leader, servers, notes, restoring, clones(state), refusals, removed
+            leader=log_status.leader,
+            servers=servers,
+            notes=notes,
+            restoring=restoring,
+            clones=clones(state),
+            refusals=refusals,
+            removed=removed,
+            joining=joining,
+            retiring=retiring,
         )
 
     def _server_view(self, name: str, note: ServerNote | None, log_status: LogStatus) -> ServerView:

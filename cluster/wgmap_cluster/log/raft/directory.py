@@ -1,46 +1,68 @@
 """Consistency of the write-ahead log and the snapshot in the state directory.
 
-``load`` recovers the two files at startup. ``check_state`` inspects them without writing, for
-``wgmap-server check-state``, and ``replay`` reads the state from them, for ``wgmap restore``.
+``found`` creates the log of a new cluster, and ``load`` recovers the two files at startup.
+``check_state`` inspects them without writing, for ``wgmap-server check-state``, and ``replay``
+reads the state from them, for ``wgmap restore``.
 """
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from wgmap_cluster.log.interface import CannotApplyError, LogError, Member, StateMachine
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, Membership, pack_members
 from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
-from wgmap_cluster.log.raft.wal import LogImage, WriteAheadLog
+from wgmap_cluster.log.raft.wal import OWN_DISK, LogImage, WriteAheadLog
 
 WAL_NAME = "raft.wal"
 SNAPSHOT_NAME = "raft.snapshot"
+FIRST_CONFIGURATION = 2  # its index; entry 1 is the library's placeholder
+
+
+def exists(state_dir: Path) -> bool:
+    """Return whether a server has kept its log in this directory."""
+    return any((state_dir / name).exists() for name in (WAL_NAME, SNAPSHOT_NAME))
+
+
+def found(state_dir: Path, founder: Member, command: bytes) -> None:
+    """Create the log of a new cluster, with its only voter and first command. Raises LogError."""
+    wal = WriteAheadLog(Disk(), state_dir / WAL_NAME)
+    try:
+        members = (replace(founder, store=wal.disk_ids[OWN_DISK]),)
+        wal.append((pack_members(members), FIRST_CONFIGURATION, 0))
+        wal.append((COMMAND_ENTRY + command, FIRST_CONFIGURATION + 1, 0))
+        wal.sync()
+    finally:
+        wal.close()
 
 
 def load(
-    wal: WriteAheadLog, snapshots: SnapshotStore, name: str, members: tuple[Member, ...]
+    wal: WriteAheadLog, snapshots: SnapshotStore, name: str, known: tuple[Member, ...]
 ) -> Membership:
     """Make the log consistent with the snapshot, and return the membership that they hold.
 
-    A new log gets ``members`` as its initial configuration, at index 2. Raises LogError if one of
-    the files is missing although the other depends on it (P7).
+    Until an empty log has received a configuration, the other ``known`` servers count as the
+    members. So this server has no vote, and cannot found a cluster with other empty ones. Raises
+    LogError if one of the files is missing although the other depends on it (P7).
     """
     meta = snapshots.meta
+    disk_id = wal.disk_ids[OWN_DISK]
     if meta is None:
         if wal.first != 1:
             msg = f"{wal.path}: begins at {wal.first} and there is no {snapshots.path}"
             raise LogError(msg)
-        if wal.last == 1:
-            wal.append((pack_members(members), 2, 0))
+        if wal.is_new:  # The disk ID must be durable before another server sees it.
+            wal.set_disk_ids({})
             wal.sync()
-        membership = Membership(name, members, 1)
+        others = tuple(member for member in known if member.name != name)
+        membership = Membership(name, disk_id, others, 1)
     else:
         if wal.is_new:
             msg = f"{wal.path} is missing, but {snapshots.path} exists: term and vote lost"
             raise LogError(msg)
         align_with_snapshot(wal, meta)
-        membership = Membership(name, meta.members, meta.index)
+        membership = Membership(name, disk_id, meta.members, meta.index)
     membership.refresh(wal.entries)
     return membership
 

@@ -72,8 +72,8 @@ async def _empty_reply(_request: bytes) -> bytes:
 class RaftLog:
     """One server of the replicated log. ``ReplicatedLog`` documents the public methods.
 
-    ``members`` is the initial configuration. It must include this server and be equal on all
-    servers. It applies only to an empty ``state_dir``; afterwards the log holds the membership.
+    ``members`` are this server and the others that it knows. They may connect, but only the log
+    says who votes: with an empty ``state_dir`` this server waits until a leader adds it.
 
     ``bind_device`` binds the port and all connections to a network interface. With ``alone`` the
     server opens no port, and no other server can join it.

@@ -63,21 +63,35 @@ def unpack_members(command: bytes) -> tuple[Member, ...]:
 
 
 class Membership:
-    """The configuration according to the log of the server ``name``.
+    """The configuration according to the log of the server ``name``, whose disk has ``disk_id``.
 
-    ``base`` is the configuration at ``base_index``, from the snapshot or the initial members.
+    ``base`` is the configuration at ``base_index``, from the snapshot or the known servers.
     Configuration entries after that index override it.
     """
 
-    def __init__(self, name: str, base: tuple[Member, ...], base_index: int) -> None:
+    def __init__(
+        self, name: str, disk_id: bytes, base: tuple[Member, ...], base_index: int
+    ) -> None:
         self._name = name
+        self._disk_id = disk_id
         self._base = base
         self._base_index = base_index
         self.members = base  # the latest configuration, committed or not
         self.index = base_index  # the log index of that configuration
         self.committed = base  # the latest committed configuration; RaftNode updates it
-        self.learner: Member | None = None  # only on the leader
-        self._learner_deadline = float("-inf")
+        self.learners: dict[Member, float] = {}  # with their deadlines; only on the leader
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this server is a member.
+
+        A new server that replays the log may find its name in an old configuration. That member had
+        another disk, and two such servers must not take themselves for a majority.
+        """
+        return any(
+            member.name == self._name and member.store in (b"", self._disk_id)
+            for member in self.members
+        )
 
     def replace_base(self, members: tuple[Member, ...], index: int) -> None:
         """Adopt the configuration of a new snapshot that ends at ``index``."""
@@ -87,8 +101,8 @@ class Membership:
     def refresh(self, entries: list[Entry]) -> None:
         """Find the latest configuration again, after entries were appended or truncated."""
         self.members, self.index = self._find_latest(entries)
-        if self.learner in self.members:
-            self.learner = None
+        for member in self.members:
+            self.learners.pop(member, None)
 
     def members_at(self, entries: list[Entry], index: int) -> tuple[Member, ...]:
         """Return the configuration in effect at ``index``."""
@@ -109,13 +123,13 @@ class Membership:
         return {member.name for member in self.members} - {self._name}
 
     def connectable(self) -> tuple[Member, ...]:
-        """Return the servers to stay connected to: the members and the learner.
+        """Return the servers to stay connected to: the members and the learners.
 
         Members of the last committed configuration are included too. A server whose removal is not
         committed may become the leader, and must then be able to truncate that entry here.
         """
-        learners = () if self.learner is None else (self.learner,)
-        by_name = {member.name: member for member in (*self.committed, *self.members, *learners)}
+        servers = (*self.committed, *self.members, *self.learners)
+        by_name = {member.name: member for member in servers}
         return tuple(by_name.values())
 
     def disk_id_of(self, name: str) -> bytes:
@@ -164,12 +178,8 @@ class Membership:
             raise RefusedError(msg)
 
     def _require_caught_up(self, core: RaftCore, member: Member, responsive: set[str]) -> None:
-        """Make ``member`` the learner, and refuse until it has caught up. The caller retries."""
-        if self.learner is not None and self.learner != member:
-            msg = f"{self.learner.name} is being added"
-            raise RefusedError(msg)
-        self.learner = member
-        self._learner_deadline = now() + _LEARNER_TIMEOUT_S
+        """Make ``member`` a learner, and refuse until it has caught up. The caller retries."""
+        self.learners[member] = now() + _LEARNER_TIMEOUT_S
         match_index = core.match_indexes().get(member.name, 0)
         if match_index + _MAX_LEARNER_LAG < core.wal.last:
             msg = f"{member.name} is catching up ({match_index} of {core.wal.last})"
@@ -178,12 +188,16 @@ class Membership:
             msg = f"{member.name} does not answer"
             raise RefusedError(msg)
 
-    def expire_learner(self, *, is_leader: bool) -> bool:
-        """Drop the learner after its timeout or a loss of leadership. Return True if dropped."""
-        if self.learner is None or (is_leader and now() < self._learner_deadline):
-            return False
-        self.learner = None
-        return True
+    def expire_learners(self, *, is_leader: bool) -> bool:
+        """Drop learners after their timeout or a loss of leadership. Return whether any was."""
+        expired = [
+            member
+            for member, deadline in self.learners.items()
+            if not is_leader or deadline <= now()
+        ]
+        for member in expired:
+            del self.learners[member]
+        return bool(expired)
 
 
 class OtherServers:
@@ -246,12 +260,15 @@ class OtherServers:
         elect a leader that lacks committed entries. It must be removed and added again.
 
         The ID in the configuration overrides the remembered ID, because ``name`` may have been
-        replaced while this server was down.
+        replaced while this server was down. A server without a vote admits every disk: it may be
+        replaying a configuration from before the leader's disk.
         """
+        if not self._membership.is_voter:
+            return True
         remembered = self._core.wal.disk_ids
         expected = self._membership.disk_id_of(name) or remembered.get(name, disk_id)
         if expected != disk_id:
-            _LOG.error(f"{name} has an empty or replaced disk; remove it, then add it")
+            _LOG.error(f"{name} has an empty or replaced disk, and must be replaced")
             return False
         if name not in remembered:
             self._core.wal.set_disk_ids({**remembered, name: disk_id})

@@ -28,7 +28,13 @@ from wgmap_cluster.log.interface import (
     StateMachine,
 )
 from wgmap_cluster.log.raft import messages
-from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME, align_with_snapshot, load
+from wgmap_cluster.log.raft.directory import (
+    FIRST_CONFIGURATION,
+    SNAPSHOT_NAME,
+    WAL_NAME,
+    align_with_snapshot,
+    load,
+)
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
 from wgmap_cluster.log.raft.elections import Elections
 from wgmap_cluster.log.raft.library import RaftCore, now
@@ -62,7 +68,7 @@ OnMessage: TypeAlias = Callable[[str, messages.Ask | messages.Answer], None]
 class RaftNode(RaftCore):
     """One Raft server, restored from ``state_dir``. Raises LogError if the files are unusable.
 
-    ``members`` is the initial configuration, for an empty state directory. Messages that are not
+    ``members`` are the servers that may connect until the log is up to date. Messages that are not
     part of Raft go to the callback ``on_message``.
     """
 
@@ -109,8 +115,8 @@ class RaftNode(RaftCore):
         if self.snapshots.meta is not None:
             machine.restore(self.snapshots.pieces())
             self.advance_commit(self.last_applied)
-        elif wal.first == 1:
-            self.advance_commit(2)  # Entry 2 is the initial configuration, equal on all servers.
+        elif wal.first < FIRST_CONFIGURATION <= wal.last:
+            self.advance_commit(FIRST_CONFIGURATION)  # It is equal on all servers.
         self._update_members()
         if not self.voters():
             self.expire_election_timer()  # A single server need not wait for a leader.
@@ -291,7 +297,7 @@ class RaftNode(RaftCore):
         self._housekeeping_due = time + _HOUSEKEEPING_S
         self._update_timeouts()
         self.proposals.expire()
-        if self.membership.expire_learner(is_leader=self.is_leader):
+        if self.membership.expire_learners(is_leader=self.is_leader):
             self._update_members()
         self.others.send_note_if_due(time)
         if time >= self._commit_flush_due:
@@ -324,7 +330,7 @@ class RaftNode(RaftCore):
 
     def _replicate_to(self, names: set[str], min_room: float) -> None:
         """Send to the named servers whose window has room for at least ``min_room`` bytes."""
-        for node in list(self.match_index):  # the voters and the learner
+        for node in list(self.match_index):  # the voters and the learners
             if node.id in names and self._transport.connected(node.id):
                 room = self.settings.window_bytes - self._transport.backlog(node.id)
                 if room >= min_room:
@@ -453,9 +459,8 @@ class RaftNode(RaftCore):
         membership.refresh(self.wal.entries)
         membership.committed = membership.members_at(self.wal.entries, self.commit_index)
         self.set_voters(membership.others())
-        self.elections.is_voter = any(member.name == self.name for member in membership.members)
-        learner = membership.learner
-        if learner is not None and learner.name not in self.voters():
+        self.elections.is_voter = membership.is_voter
+        for learner in membership.learners:
             self.add_learner(learner.name)
         self.others.prune_disk_ids()
         current = {member.name: member for member in membership.connectable()}
@@ -484,12 +489,12 @@ class RaftNode(RaftCore):
             raise RefusedError(msg)
         if request[:1] != CHANGE_REQUEST:
             return request
-        learner = self.membership.learner
+        learners = set(self.membership.learners)
         try:
             return self.membership.entry_for(self, request, self.as_leader.responsive_servers())
         finally:
-            # A request to add a server makes it the learner even if the request is refused.
-            if self.membership.learner != learner:
+            # A request to add a server makes it a learner even if the request is refused.
+            if set(self.membership.learners) != learners:
                 self._update_members()
 
     def _on_appended(self, command: bytes) -> None:

@@ -9,6 +9,7 @@ from random import Random
 
 import msgpack
 
+from support.builders.raft_cluster import found_together
 from support.sim.disk import PowerLossError, SimDisk
 from support.sim.raft.checks import Checks, ViolationError
 from support.sim.raft.network import Network
@@ -156,6 +157,7 @@ class World:
         server.busy_since = self.time
         server.deadlines.clear()
         try:
+            found_together(Path("/"), self.members, server.disk)
             server.node = RaftNode(
                 server.name,
                 self.members,

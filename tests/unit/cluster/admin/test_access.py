@@ -59,7 +59,7 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int]] = {
     ("POST", "/v1/restore"): (ADMINS, 400),
     ("GET", "/v1/revocations"): (READERS, 200),
     ("GET", "/v1/servers"): (READERS, 200),
-    ("POST", "/v1/servers"): (ADMINS, 400),
+    ("POST", "/v1/server-invitations"): (ADMINS, 400),
     ("DELETE", "/v1/servers/{name}"): (ADMINS, 404),
     ("GET", "/v1/status"): (READERS, 200),
     ("GET", "/v1/test-alert"): (READERS, 200),

@@ -7,7 +7,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix, register, server
+from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix, register
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup
@@ -16,8 +16,8 @@ from wgmap_cluster.state.commands import (
     RestoreBegin,
     RestoreEnd,
     RestoreRows,
+    RetireServer,
     Revoke,
-    SetServer,
 )
 from wgmap_cluster.state.rows import (
     Audit,
@@ -194,13 +194,13 @@ def test_a_server_that_is_added_meanwhile_stays_in_the_audit_trail() -> None:
     new.done(RestoreBegin(digest, new.machine.state.cluster.control_prefix, ORIGIN))
     first, *others = pack(converter.convert(rows(pieces(cluster()))), 100)
     new.done(RestoreRows(digest, 1, first))
-    new.done(SetServer(server(4), ORIGIN))
+    new.done(RetireServer("ms3", ORIGIN))
     others += pack(converter.finish(), 100)
     for number, data in enumerate(others, 2):
         new.done(RestoreRows(digest, number, data))
     new.done(RestoreEnd(digest, 1 + len(others), "", ORIGIN))
     actions = [row.action for _, row in sorted(new.machine.state.audit.items())]
-    assert actions == ["bootstrap", "enrol", "enrol", "enrol", "revoke", "set server", "restore"]
+    assert actions == ["bootstrap", "enrol", "enrol", "enrol", "revoke", "retire server", "restore"]
 
 
 def test_who_was_revoked_since_does_not_come_back() -> None:

@@ -294,7 +294,7 @@ async def test_enrolment_before_the_bootstrap(tmp_path: Path) -> None:
     log = ClusterLog(machine)
     api = AdminApi(config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None))
 
-    with pytest.raises(UnavailableError, match="not bootstrapped"):
+    with pytest.raises(UnavailableError, match="has not received"):
         await api.peers.add_peer(A1, ORIGIN)
 
 

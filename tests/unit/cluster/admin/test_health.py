@@ -66,7 +66,7 @@ def test_a_problem_ages_until_it_is_solved() -> None:
 @pytest.mark.parametrize(
     ("cause", "what", "fix"),
     [
-        (Cause.WIPED, "empty or replaced disk", "wgmap server remove ms5"),
+        (Cause.WIPED, "empty or replaced disk", "wgmap server invite ms5 --replace"),
         (Cause.OTHER_CLUSTER, "ms5 belongs to another cluster", "in the cluster that you keep"),
         (Cause.TOO_OLD, "ms5 is too old", "upgrade wgmap on ms5"),
     ],

@@ -1,51 +1,74 @@
-"""Adding and removing servers through the admin API, on an in-memory log."""
+"""Inviting, replacing and removing servers through the admin API, on an in-memory log."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
-from support.builders.state_machine import ORIGIN, key
-from support.fakes.log import MemoryLog
-from wgmap.config import parse
-from wgmap.errors import ConfigError
-from wgmap.wg.keys import PublicKey
-from wgmap_cluster.admin.api.servers import Servers
-from wgmap_cluster.config import ServerConfig
-from wgmap_cluster.log.interface import Member
-from wgmap_cluster.state.commands import Command, Done
-from wgmap_cluster.state.machine import Machine
-
-CONFIG = f"""
-[server]
-name = "ms1"
-state_dir = "/unused"
-[mesh]
-[[bootstrap.server]]
-name = "ms1"
-mesh_key = "{PublicKey(key(201))}"
-control_key = "{PublicKey(key(221))}"
-endpoint = "192.0.2.1"
-mesh_address = "fd77:6d65::1"
-control_address = "fd77:676d:6170::1"
-"""
+from support.builders.admin_cluster import Cluster, serving, wgmap
+from support.builders.state_machine import join_server, server
+from wgmap.protocol import joining
+from wgmap_cluster.replica.members import Voters
+from wgmap_cluster.stream.proposer import Proposer
 
 
-async def test_nobody_joins_a_server_that_got_its_mesh_later() -> None:
-    """Its log holds an address that no other server can reach, so two servers have no quorum."""
-    machine = Machine()
-    done = list[Command]()
-    log = MemoryLog(machine)
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        log = cluster.log
+        voters = Voters(cluster.machine, log, Proposer("ms1", log), cluster.apply, 4343)
+        leading = asyncio.create_task(voters.run())
+        yield cluster
+        leading.cancel()
 
-    async def do(command: Command) -> Done:
-        done.append(command)
-        return Done(1)
 
-    config = parse(CONFIG.encode(), ServerConfig, "test")
-    assert config.own_entry is not None
-    servers = Servers(config, machine, log, do)
-    ms2 = config.own_entry.model_copy(update={"name": "ms2"})
-    log.servers["ms1"] = Member("ms1", "127.0.0.1:4343")
-    with pytest.raises(ConfigError, match=r"founded without \[mesh\]"):
-        await servers.add_server(ms2, ORIGIN)
-    assert (done, set(log.servers)) == ([], {"ms1"})
-    log.servers["ms1"] = Member("ms1", "[fd77:6d65::1]:4343")
-    await servers.add_server(ms2, ORIGIN)
-    assert set(log.servers) == {"ms1", "ms2"}
+async def test_an_invitation_names_its_server(cluster: Cluster) -> None:
+    ended = await wgmap(cluster, "server", "invite", "ms4")
+    assert joining.read(ended.out).server == "ms4"
+    assert "server ms4" in (await wgmap(cluster, "invitation", "list")).out
+
+
+async def test_a_lost_server_is_replaced_and_the_command_can_be_repeated(cluster: Cluster) -> None:
+    cluster.log.lose("ms3")
+    for _ in range(2):
+        ended = await wgmap(cluster, "server", "invite", "ms3", "--replace")
+        assert joining.read(ended.out).server == "ms3"
+    assert list(cluster.machine.state.servers) == list(cluster.log.servers) == ["ms1", "ms2"]
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("invite ms2", "--replace"),
+        ("invite ms2 --replace", "ms2 runs"),
+        ("invite ms1 --replace", "ms1 runs"),
+        ("invite ms9 --replace", "omit --replace"),
+        ("invite {host}", "name"),
+        ("remove ms2", "do not answer: ms3"),
+        ("remove ms1", "cannot remove itself"),
+        ("remove ms9", "no server named"),
+    ],
+)
+async def test_a_mistake_changes_nothing(cluster: Cluster, command: str, advice: str) -> None:
+    cluster.log.lose("ms3")
+    before = cluster.machine.copies()
+    ended = await wgmap(cluster, "server", *command.split())
+    assert ended.code != 0
+    assert advice in ended.err
+    assert cluster.machine.copies() == before
+
+
+async def test_without_a_quorum_a_replacement_points_to_the_recovery(cluster: Cluster) -> None:
+    cluster.log.quorum = False
+    ended = await wgmap(cluster, "server", "invite", "ms3", "--replace")
+    assert "docs/recovery.md" in ended.err
+
+
+async def test_status_names_a_server_that_has_no_vote_yet(tmp_path: Path) -> None:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        await wgmap(cluster, "server", "invite", "ms4")
+        [invitation] = cluster.machine.state.invitations
+        await cluster.apply(join_server(server(4), invitation))
+        [problem] = cluster.api.status.show_status()["problems"]
+    assert problem["what"] == "ms4 is joining, and has no vote yet"

@@ -221,6 +221,9 @@ async def test_doctor_finds_what_is_wrong_with_a_server(tmp_path: Path) -> None:
     (tmp_path / "state" / "control.key").chmod(0o640)
     (tmp_path / "state").chmod(0o700)
     _, found = await findings(None, *asked)
+    assert "is new or was wiped" in found["state"]["detail"]
+    (tmp_path / "state" / "membership.json").touch()
+    _, found = await findings(None, *asked)
     assert found["state"]["verdict"] == "ok"
     assert found["control.key"]["verdict"] == "fail"
     assert found["wgm-ctl"]["verdict"] == "fail"

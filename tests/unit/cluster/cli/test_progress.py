@@ -17,22 +17,8 @@ from wgmap.cli.program import walk
 from wgmap.cli.progress import QUIET_S
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.cli import main as cli_main
-from wgmap_cluster.cli.client import Client
-from wgmap_cluster.cli.servers import describe_joining
 
 KEY = str(PublicKey(state_machine.key(1)))
-ADDED = (
-    "--mesh-key",
-    KEY,
-    "--control-key",
-    KEY,
-    "--endpoint",
-    "192.0.2.4",
-    "--mesh-address",
-    "fd77::4",
-    "--control-address",
-    "fd77:1::4",
-)
 # Each command with its arguments ("FILE" is a backup, "PEERS" a list of peers) and its progress
 # text.
 COMMANDS = {
@@ -60,7 +46,7 @@ COMMANDS = {
     "instance list": ("", "waiting for the server"),
     "instance set": ("1 --max-mappings 5", "waiting for the server"),
     "server list": ("", "waiting for the server"),
-    "server add": (" ".join(("ms4", *ADDED)), "waiting for ms4"),
+    "server invite": ("ms4", "waiting for the server"),
     "server remove": ("ms3", "waiting until ms3 does not vote any more"),
     "server transfer-leader": ("ms2", "waiting for ms2 to lead"),
 }
@@ -211,16 +197,6 @@ async def test_with_its_standard_error_shut_a_command_works(cluster: Cluster) ->
     )
     out, _ = await process.communicate()
     assert (process.returncode, len(json.loads(out))) == (0, 1)
-
-
-async def test_how_far_a_server_is_that_is_added(cluster: Cluster, tmp_path: Path) -> None:
-    def look(name: str) -> str:
-        return describe_joining(Client(cluster.socket).path, name)
-
-    assert await asyncio.to_thread(look, "ms4") == "waiting for ms4: no connection with it yet"
-    cluster.log.hear("ms2", cluster.log.index)
-    assert await asyncio.to_thread(look, "ms2") == "waiting for ms2: it is catching up"
-    assert describe_joining(tmp_path / "none", "ms4") == "waiting for ms4"
 
 
 @pytest.mark.parametrize(

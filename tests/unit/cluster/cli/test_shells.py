@@ -52,7 +52,7 @@ def test_completion(shell: str, line: str, expected: str, tmp_path: Path) -> Non
     [
         ("wgmap", "wgmap peer revoke [OPTIONS] NAME"),
         ("wgmap-agent", "/etc/wgmap/agent.toml"),
-        ("wgmap-server", "--dir DIR"),
+        ("wgmap-server", "--config FILE"),
     ],
 )
 def test_manual_page(program: str, expected: str, tmp_path: Path) -> None:

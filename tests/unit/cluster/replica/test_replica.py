@@ -10,7 +10,17 @@ import pytest
 
 from bench.support.fake_replica import fill, listening
 from support.builders.admin_cluster import config
-from support.builders.state_machine import CONTROL, ORIGIN, bootstrap, enrol, key, prefix, register
+from support.builders.state_machine import (
+    CLUSTER_ID,
+    ORIGIN,
+    bootstrap,
+    enrol,
+    invite_server,
+    join_server,
+    key,
+    register,
+    server,
+)
 from support.fakes.device import MemoryDevice
 from support.fakes.log import MemoryLog
 from support.fakes.responder import Client
@@ -20,17 +30,19 @@ from wgmap.config import parse
 from wgmap.errors import UnavailableError
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster import membership_file
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.replica import Replica as Remote
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.log.interface import LogError, Member, Outcome, RefusedError
+from wgmap_cluster.log.interface import LogError, Member, Outcome, Proposal, RefusedError
+from wgmap_cluster.membership_file import SavedMembership
 from wgmap_cluster.replica import replica as module
+from wgmap_cluster.replica.members import keep_file
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import Instance
 from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
 
@@ -39,15 +51,6 @@ CONFIG = """
 name = "ms1"
 state_dir = "{directory}"
 staleness_s = 0.2
-[overlay]
-prefixes = ["10.66.0.0/16", "fd66::/64"]
-[[bootstrap.server]]
-name = "ms1"
-mesh_key = "{mesh}"
-control_key = "{control}"
-endpoint = "192.0.2.1:51999"
-mesh_address = "fd77:6d65::1"
-control_address = "fd77:676d:6170::1"
 """
 UNKNOWN_KEY = PublicKey(key(77))
 
@@ -57,8 +60,7 @@ class Whole:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        keys = {"mesh": PublicKey(key(201)), "control": PublicKey(key(221))}
-        written = CONFIG.format(directory=directory, **keys)
+        written = CONFIG.format(directory=directory)
         self.config = parse(written.encode(), ServerConfig, "test")
         self.machine = Machine()
         self.log = MemoryLog(self.machine)
@@ -85,29 +87,64 @@ def whole(tmp_path: Path) -> Whole:
     return Whole(tmp_path)
 
 
-async def test_it_founds_the_cluster_from_its_configuration(whole: Whole) -> None:
+async def test_it_founds_no_cluster_by_itself(whole: Whole) -> None:
     async with whole.running():
-        await eventually(lambda: bool(whole.machine.state.cluster.id))
-        state = whole.machine.state
-        assert state.cluster.control_prefix == prefix(str(CONTROL))
-        assert [text(each) for each in state.cluster.overlay] == ["10.66.0.0/16", "fd66::/64"]
-        row = state.servers["ms1"]
-        assert (row.endpoints[0].port, row.mesh_port) == (51999, 51821)
-        assert row.mesh_key == key(201)
+        await eventually(lambda: whole.log.barriers > 5)
+        assert not whole.machine.state.cluster.id
 
 
-async def test_a_cluster_that_exists_is_left_alone(whole: Whole) -> None:
-    whole.before(bootstrap())
+async def test_the_leader_gives_every_server_a_vote(whole: Whole) -> None:
+    whole.before(bootstrap(3))
     async with whole.running():
-        await eventually(lambda: whole.log.barriers > 2)
-        assert sorted(whole.machine.state.servers) == ["ms1", "ms2", "ms3"]
-        assert len(whole.log.commands) == 1
+        await eventually(lambda: len(whole.log.servers) == 3)
+    assert whole.log.servers["ms3"] == Member("ms3", "[fd77:6d65::3]:4343")
+
+
+async def test_a_retiring_server_loses_its_vote_before_its_row(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusals = list[str]()
+
+    async def refuse(name: str, _deadline_s: float) -> Proposal:
+        refusals.append(name)
+        return Proposal(Outcome.NOT_APPLIED, reason="no quorum without it")
+
+    whole.before(bootstrap(2), commands.RetireServer("ms2", ORIGIN))
+    whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")
+    async with whole.running():
+        with monkeypatch.context() as patch:
+            patch.setattr(whole.log, "remove_member", refuse)
+            await eventually(lambda: len(refusals) > 1)
+            assert "ms2" in whole.machine.state.servers
+        await eventually(lambda: "ms2" not in whole.machine.state.servers)
+        assert list(whole.log.servers) == ["ms1"]
+
+
+async def test_a_retiring_leader_hands_over(whole: Whole) -> None:
+    whole.before(bootstrap(2), commands.RetireServer("ms1", ORIGIN))
+    async with whole.running():
+        await eventually(lambda: whole.log.leads == "ms2")
+
+
+async def test_the_membership_file_follows_tables_that_list_this_server(tmp_path: Path) -> None:
+    machine = Machine()
+    own = server(4)
+    saved = SavedMembership(CLUSTER_ID, (own,))
+    keeping = asyncio.create_task(keep_file(machine, tmp_path, saved, own))
+    machine.apply(1, commands.encode(bootstrap(3)))
+    await asyncio.sleep(0)
+    assert membership_file.find(tmp_path) is None, "this table is from before it joined"
+    machine.apply(2, commands.encode(invite_server("ms4")))
+    machine.apply(3, commands.encode(join_server(own)))
+    found = await eventually(lambda: membership_file.find(tmp_path))
+    assert [row.name for row in found.servers] == ["ms1", "ms2", "ms3", "ms4"]
+    keeping.cancel()
 
 
 async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> None:
     left_over = DeviceConfig(peers=(PeerConfig(UNKNOWN_KEY, allowed_ips=()),))
     await whole.device.configure(left_over)
-    whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"))
+    whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
     whole.log.quorum = False
     async with whole.running():
         await eventually(lambda: whole.log.barriers > 3)
@@ -122,7 +159,7 @@ def admin_api(whole: Whole) -> AdminApi:
 
 
 async def test_a_revocation_takes_the_control_tunnel(whole: Whole) -> None:
-    whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"), enrol("a2", 2, "10.66.2.0/24"))
+    whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"), enrol("a2", 2, "10.66.2.0/24"))
     async with whole.running():
         await eventually(lambda: len(whole.device.peers) == 2)
         await admin_api(whole).revocations.revoke_peer("a1", ORIGIN)
@@ -152,7 +189,7 @@ async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_y
     monkeypatch.setattr(module, "TICK_S", 0.02)
     monkeypatch.setattr(commands, "VERSION", 2)
     monkeypatch.setattr(commands.Expire, "SINCE", 2)
-    whole.before(bootstrap())
+    whole.before(bootstrap(1))
     whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")  # it never sent its note
     async with whole.running():
         await eventually(lambda: whole.replica.note().authoritative)
@@ -164,7 +201,7 @@ async def test_housekeeping_proposes_nothing_that_another_server_does_not_read_y
 
 
 async def test_an_operator_has_the_numbers_of_replica_log_and_responders(whole: Whole) -> None:
-    whole.before(bootstrap())
+    whole.before(bootstrap(1))
     async with whole.running():
         client = await Client.attach(whole.directory / SOCKET_NAME)
         client.link.send(ResponderNote({"index": 1, "lookup.received": 7}))
@@ -182,7 +219,7 @@ async def test_the_leader_moves_the_clock_and_ends_registrations(
 ) -> None:
     monkeypatch.setattr(module, "TICK_S", 0.02)
     monkeypatch.setattr("wgmap_cluster.state.registration.GRACE_TTLS", 0.005)
-    whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"))
+    whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
     whole.before(register(1, 1, "10.66.1.0/24", ttl=1))
     async with whole.running():
         client = await Client.attach(whole.directory / SOCKET_NAME)
@@ -205,7 +242,7 @@ async def followed(whole: Whole) -> AsyncIterator[Remote]:
 
 
 async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> None:
-    whole.before(bootstrap(), enrol("a1", 1, "10.66.1.0/24"))
+    whole.before(bootstrap(1), enrol("a1", 1, "10.66.1.0/24"))
     async with whole.running(), followed(whole) as remote:
         for number in range(2, 30):
             command = commands.encode(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
@@ -216,8 +253,7 @@ async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> No
         assert isinstance(refused.result, Refused)
         assert refused.result.position == 0
         assert remote.machine.copies() == whole.machine.copies()
-        added = await remote.add_member(Member("ms2", "[fd00::2]:4343"), 1.0)
-        assert (added.outcome, "ms2" in whole.log.servers) == (Outcome.APPLIED, True)
+        whole.log.servers["ms2"] = Member("ms2", "[fd00::2]:4343")
         assert await remote.hand_over("ms2") == "ms2"
         with pytest.raises(RefusedError, match="nobody fits"):
             await remote.hand_over("ms9")
@@ -229,7 +265,7 @@ async def test_of_a_log_that_ends_the_admin_process_hears_why(
     async def full(*_: object) -> NoReturn:
         raise LogError("raft.wal: cannot write: No space left on device")
 
-    whole.before(bootstrap())
+    whole.before(bootstrap(1))
     async with whole.running(), followed(whole) as remote:
         monkeypatch.setattr(whole.log, "propose", full)
         with pytest.raises(LogError, match="No space left"):
@@ -237,7 +273,7 @@ async def test_of_a_log_that_ends_the_admin_process_hears_why(
 
 
 async def test_who_waits_for_a_replica_that_ends_is_notified(whole: Whole) -> None:
-    whole.before(bootstrap())
+    whole.before(bootstrap(1))
     async with followed_while_it_runs(whole) as (remote, end):
         whole.log.gate.clear()
         asked = asyncio.create_task(remote.propose(b"x", 30.0))

@@ -27,10 +27,8 @@ from wgmap_cluster.state.commands import (
     Offer,
     Reason,
     Register,
-    RemoveServer,
     Renew,
     Revoke,
-    SetServer,
 )
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -51,7 +49,7 @@ def versions(driver: Driver) -> dict[str, int]:
     }
 
 
-# Bootstrap and servers.
+# Bootstrap.
 
 
 def test_bootstrap_only_on_an_empty_state() -> None:
@@ -64,17 +62,6 @@ def test_bootstrap_only_on_an_empty_state() -> None:
     assert sorted(state.servers) == ["ms1", "ms2", "ms3"]
     assert driver.refused(replace(bootstrap(), cluster_id=b"d" * 16)) is Reason.NOT_EMPTY
     assert state.cluster.id == b"c" * 16
-
-
-def test_servers_come_and_go_but_the_last_stays() -> None:
-    driver = Driver()
-    driver.done(SetServer(server(4), ORIGIN))
-    assert not driver.done(SetServer(server(4), ORIGIN)).count
-    assert driver.refused(SetServer(server(4, "ms5"), ORIGIN)) is Reason.INVALID
-    for name in ("ms1", "ms2", "ms3"):
-        driver.done(RemoveServer(name, ORIGIN))
-    assert driver.refused(RemoveServer("ms1", ORIGIN)) is Reason.UNKNOWN_SERVER
-    assert driver.refused(RemoveServer("ms4", ORIGIN)) is Reason.INVALID
 
 
 # Enrolment.
@@ -100,13 +87,6 @@ def test_an_agent_cannot_be_enrolled_as_a_server(driver: Driver) -> None:
     for stolen in (its.control_key, its.mesh_key):
         thief = NewPeer("b", 0, PeerSpec(), control_key=stolen)
         assert driver.refused(Enrol((thief,), ORIGIN)) is Reason.KEY_TAKEN
-
-
-@pytest.mark.parametrize("field", ["control_key", "mesh_key"])
-def test_a_server_cannot_have_the_key_of_a_peer(driver: Driver, field: str) -> None:
-    added = replace(server(4), **{field: key(1)})
-    assert driver.refused(SetServer(added, ORIGIN)) is Reason.KEY_TAKEN
-    driver.done(set_peer(driver.machine, "a1", limit=3))
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,8 @@ from support.builders.state_machine import (
     address_of,
     bootstrap,
     enrol,
+    invite_server,
+    join_server,
     key,
     locator,
     new,
@@ -42,10 +44,10 @@ from wgmap_cluster.state.commands import (
     RestoreBegin,
     RestoreEnd,
     RestoreRows,
+    RetireServer,
     Revoke,
     SetInstance,
     SetPeer,
-    SetServer,
     decode,
     encode,
 )
@@ -140,7 +142,9 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(lambda peers: Renew(tuple(peers)), st.lists(PEERS)),
     st.builds(lambda c: Expire(c, (1, 2, 3, 4)), st.floats(0, 1000)),
     st.builds(Expire, st.floats(0, 1000)),
-    st.builds(lambda n: SetServer(server(n), ORIGIN), PEERS),
+    st.builds(lambda n: invite_server(f"ms{n}"), PEERS),
+    st.builds(lambda n: join_server(server(n)), PEERS),
+    st.builds(lambda n: RetireServer(f"ms{n}", ORIGIN), PEERS),
     st.builds(lambda n: RemoveServer(f"ms{n}", ORIGIN), PEERS),
 )
 HISTORIES = st.lists(

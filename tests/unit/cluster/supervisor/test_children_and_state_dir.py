@@ -15,11 +15,12 @@ from support.waiting import eventually
 from wgmap.config import load, parse
 from wgmap.daemon import systemd
 from wgmap.errors import ConfigError, ConflictError, WgmapError
-from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap.wg.keys import PrivateKey
+from wgmap_cluster import founding
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.setup import control_tunnel, mesh_tunnel
 from wgmap_cluster.main import main
-from wgmap_cluster.state_dir import MESH_KEY, load_key, locked, make_keys
+from wgmap_cluster.state_dir import MESH_KEY, locked, make_keys
 from wgmap_cluster.supervisor.supervisor import (
     RELOAD_RESULT_FILE,
     Supervisor,
@@ -77,37 +78,21 @@ def config(state: Path, text: str = "") -> ServerConfig:
     return parse((head + text).encode(), ServerConfig, "server.toml")
 
 
-def entry(public: dict[str, str], control: str = "fd77:676d:6170::5") -> str:
-    return (
-        f'[mesh]\n[[bootstrap.server]]\nname = "ms1"\nmesh_key = "{public["mesh_key"]}"\n'
-        f'control_key = "{public["control_key"]}"\nendpoint = "192.0.2.1"\n'
-        f'mesh_address = "fd78::1"\ncontrol_address = "{control}"\n'
-    )
+def founded(state: Path) -> ServerConfig:
+    return founding.init(written(state, 'endpoints = ["192.0.2.1"]\n'), None, (), ())
 
 
-def test_a_server_has_a_mesh_and_a_control_tunnel_at_its_bootstrap_addresses(
-    tmp_path: Path,
-) -> None:
-    public = make_keys(tmp_path)
-    found = config(tmp_path, entry(public))
+def test_a_server_has_a_mesh_and_a_control_tunnel_at_its_addresses(tmp_path: Path) -> None:
+    found = founded(tmp_path)
     mesh = mesh_tunnel(found)
     control = control_tunnel(found)
     assert mesh
     assert control
-    assert (mesh.interface, str(mesh.address), mesh.port) == ("wgm-mesh", "fd78::1", 51821)
-    assert str(mesh.key.public) == public["mesh_key"]
+    assert (mesh.interface, str(mesh.address)) == ("wgm-mesh", "fd77:676d:6d65::1")
+    assert mesh.key.public == make_keys(tmp_path).mesh
     assert (mesh.mtu, control.mtu) == (1280, 1420)
-    assert (control.interface, control.port) == ("wgm-ctl", 51822)
-    assert str(control.address) == "fd77:676d:6170::5"
-
-
-def test_a_single_server_derives_its_control_address(tmp_path: Path) -> None:
-    make_keys(tmp_path)
-    found = config(tmp_path)
-    control = control_tunnel(found)
-    assert control
-    assert control.address in found.control.prefix
-    assert mesh_tunnel(found) is None
+    assert (mesh.port, control.interface, control.port) == (51821, "wgm-ctl", 51822)
+    assert str(control.address) == "fd77:676d:6170::1"
 
 
 def test_an_unprotected_listener_needs_no_key(tmp_path: Path) -> None:
@@ -115,26 +100,24 @@ def test_an_unprotected_listener_needs_no_key(tmp_path: Path) -> None:
     assert control_tunnel(config(tmp_path / "none", text)) is None
 
 
-def test_keys_that_are_missing_or_not_those_of_the_bootstrap_are_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="wgmap-server keygen --dir"):
+def test_a_state_that_does_not_fit_the_configuration_is_named(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"belongs to no cluster.*wgmap-server init"):
         control_tunnel(config(tmp_path))
-    public = make_keys(tmp_path)
-    other = public | {"control_key": str(PrivateKey.generate().public)}
-    with pytest.raises(ConfigError, match=r"not that of .*control\.key"):
-        control_tunnel(config(tmp_path, entry(other)))
-    with pytest.raises(ConfigError, match=r"not in control\.prefix"):
-        control_tunnel(config(tmp_path, entry(public, control="fd99::1")))
-    with pytest.raises(ConfigError, match="requires a"):
-        mesh_tunnel(config(tmp_path, "[mesh]\n"))
-
-
-def test_what_two_servers_cannot_share_is_named(tmp_path: Path) -> None:
-    """No cluster can be founded with this configuration, and the servers would wait silently."""
-    public = make_keys(tmp_path)
-    first = entry(public)
-    second = first[first.index("[[") :].replace("ms1", "ms2")
-    with pytest.raises(ConfigError, match="two servers with one mesh_key"):
-        config(tmp_path, first + second)
+    found = founded(tmp_path)
+    with pytest.raises(ConfigError, match=r"control\.prefix cannot be changed"):
+        control_tunnel(config(tmp_path, '[control]\nprefix = "fd99::/64"'))
+    renamed = found.server.model_copy(update={"name": "ms9"})
+    with pytest.raises(ConfigError, match="cannot be renamed"):
+        control_tunnel(found.model_copy(update={"server": renamed}))
+    (tmp_path / MESH_KEY).unlink()
+    with pytest.raises(ConfigError, match=r"mesh\.key: no key"):
+        mesh_tunnel(found)
+    make_keys(tmp_path)
+    with pytest.raises(ConfigError, match=r"mesh\.key is not the key of ms1"):
+        mesh_tunnel(found)
+    (tmp_path / "membership.json").write_text("{")
+    with pytest.raises(ConfigError, match=r"membership\.json is damaged"):
+        mesh_tunnel(found)
 
 
 # --------------------------------------------------------------------------------- reload
@@ -150,14 +133,13 @@ def written(state: Path, text: str) -> Path:
 
 
 def test_what_the_processes_would_refuse_is_not_taken_over(tmp_path: Path) -> None:
-    public = make_keys(tmp_path)
+    found = founded(tmp_path)
     path = written(tmp_path, ADMIN.format(tmp_path / "none"))
     with pytest.raises(ConfigError, match=r"admin\.certificate"):
-        check_reload(path, config(tmp_path))
-    other = public | {"mesh_key": str(PrivateKey.generate().public)}
-    path = written(tmp_path, entry(other))
-    with pytest.raises(ConfigError, match=r"not that of .*mesh\.key"):
-        check_reload(path, config(tmp_path, entry(public)))
+        check_reload(path, found)
+    (tmp_path / MESH_KEY).write_text(PrivateKey.generate().encode())
+    with pytest.raises(ConfigError, match=r"mesh\.key is not the key"):
+        check_reload(written(tmp_path, ""), found)
 
 
 def test_a_reload_signals_nobody_where_the_server_was_killed(
@@ -217,22 +199,6 @@ async def test_who_asks_during_a_reload_waits_for_the_next(tmp_path: Path) -> No
 # -------------------------------------------------------------------------------- program
 
 
-def test_keygen_makes_private_files_and_keeps_them(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    folder = tmp_path / "state"
-    assert main(["keygen", "--dir", str(folder), "--json"]) == 0
-    first = json.loads(capsys.readouterr().out)
-    assert set(first) == {"control_key", "mesh_key"}
-    assert PublicKey.parse(first["mesh_key"]) == load_key(folder, MESH_KEY).public
-    assert {path.stat().st_mode & 0o777 for path in folder.iterdir()} == {0o600}
-    assert main(["--json", "keygen", "--dir", str(folder)]) == 0
-    assert json.loads(capsys.readouterr().out) == first
-    assert main(["keygen", "--dir", str(folder)]) == 0
-    lines = capsys.readouterr().out.splitlines()
-    assert lines == [f'{name} = "{value}"' for name, value in first.items()]
-
-
 def test_a_wrong_configuration_is_one_line_and_exit_code_2(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -246,7 +212,7 @@ def test_a_wrong_configuration_is_one_line_and_exit_code_2(
     assert "nmae: unknown key" in lines[1]
     path.write_text(f'[server]\nname = "ms1"\nstate_dir = "{tmp_path}"\n')
     assert main(["run", "--config", str(path)]) == 2
-    assert "keygen" in capsys.readouterr().err
+    assert "wgmap-server init" in capsys.readouterr().err
 
 
 def test_check_state_tells_what_is_there(

@@ -5,7 +5,7 @@ import pytest
 from support.sim.disk import SimDisk
 from support.sim.raft_stepper import Rig, RigTransport
 from wgmap_cluster.log.interface import Member, Outcome, Proposal
-from wgmap_cluster.log.raft.membership import MembershipChange
+from wgmap_cluster.log.raft.membership import Membership, MembershipChange
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
 
@@ -85,7 +85,7 @@ def test_a_server_keeps_its_connection_when_its_vote_begins_to_count(
     monkeypatch.setattr(RigTransport, "set_members", close_others)
     add_d(rig)
     assert rig.nodes["d"].leader == "a"
-    assert leader.membership.learner is None
+    assert not leader.membership.learners
 
 
 def test_a_dead_server_is_not_added_and_weakens_nothing() -> None:
@@ -102,7 +102,37 @@ def test_a_dead_server_is_not_added_and_weakens_nothing() -> None:
     rig.run(0.2, "ab")
     assert still[0].outcome is Outcome.APPLIED
     rig.run(6.0, "ab")
-    assert rig.nodes["a"].membership.learner is None
+    assert not rig.nodes["a"].membership.learners
+
+
+def test_servers_with_empty_disks_elect_no_leader() -> None:
+    rig = Rig()
+    for name in "bc":
+        rig.disks[name] = SimDisk()
+        rig.boot(name)
+    rig.isolate("a")
+    rig.run(10.0, "bc")
+    assert [(rig.nodes[name].term, rig.nodes[name].leader) for name in "bc"] == [(0, None)] * 2
+
+
+def test_a_namesake_in_an_old_configuration_gives_no_vote() -> None:
+    """A new server replays the entries that name the server which it replaces."""
+    old = (Member("a", "", b"disk of a"), Member("b", "", b"old disk"))
+    assert not Membership("b", b"new disk", old, 2).is_voter
+    assert Membership("b", b"old disk", old, 2).is_voter
+
+
+def test_a_dead_learner_keeps_no_other_server_out() -> None:
+    rig = Rig()
+    rig.elect("a")
+    rig.names += "d"
+    rig.boot("d", (*rig.members, D))
+    change(rig, "a", add=True, member=Member("e", "10.0.0.5:4343"))
+    change(rig, "a", add=True, member=D)
+    rig.tick("a")
+    rig.connect("a", "d")
+    add_d(rig)
+    assert names(rig, "a") == set("abcd")
 
 
 def test_one_change_at_a_time() -> None:
