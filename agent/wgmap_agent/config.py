@@ -12,11 +12,11 @@ from typing import Annotated, Any, NamedTuple, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from wgmap.addresses import MAX_OTHER_ENDPOINTS, PRIVATE, IPNetwork
+from wgmap.addresses import MAX_CANDIDATES, PRIVATE, IPNetwork
 from wgmap.config import (
     Address6Field,
     DocumentedSection,
-    EndpointField,
+    HostPortField,
     InterfaceField,
     KeyField,
     ListenField,
@@ -29,9 +29,11 @@ from wgmap.config import (
 )
 from wgmap.errors import ConfigError
 from wgmap_agent.core.prefixes import is_inside
+from wgmap_agent.core.types import ServerInfo
 from wgmap_agent.paths import SOCKET
 
 IDENTITY = "identity.toml"  # in the state directory
+SERVER_PORT = 51822  # the default of a map server's control.port
 # The ranges that a map server may route into tunnels without the operator's consent: private IPv4
 # addresses, and unique local IPv6 addresses (RFC 4193).
 PRIVATE_RANGES: tuple[IPNetwork, ...] = (*PRIVATE, ipaddress.IPv6Network("fc00::/7"))
@@ -184,12 +186,18 @@ class ServerEntry(DocumentedSection):
     """Name of the server in the cluster."""
     control_key: KeyField
     """Public key of its control interface."""
-    endpoint: EndpointField
-    """Underlay address and control port."""
-    other_endpoints: tuple[EndpointField, ...] = Field(default=(), max_length=MAX_OTHER_ENDPOINTS)
+    endpoint: HostPortField
+    """Underlay address or DNS name, and the control port if that is not 51822."""
+    other_endpoints: tuple[HostPortField, ...] = Field(default=(), max_length=MAX_CANDIDATES - 1)
     """Further endpoints, usually one with IPv6. The agent uses whichever answers."""
     control_address: Address6Field
     """Address inside the control tunnel."""
+
+    def info(self) -> ServerInfo:
+        """Return the server as the agent's core knows it."""
+        given = (self.endpoint, *self.other_endpoints)
+        endpoints = tuple(endpoint.with_default_port(SERVER_PORT) for endpoint in given)
+        return ServerInfo(self.name, self.control_key, endpoints, self.control_address)
 
 
 class AgentConfig(DocumentedSection):

@@ -3,6 +3,7 @@
 import hashlib
 import ipaddress
 import re
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import NamedTuple, Self, TypeAlias
@@ -12,6 +13,7 @@ IPNetwork: TypeAlias = IPv4Network | IPv6Network
 
 CONTROL_PREFIX_LENGTH = 64
 MAX_ENDPOINTS = 4  # that an operator can give to a map server
+MAX_CANDIDATES = MAX_ENDPOINTS + 1  # with the address at which that server was observed
 MAX_OTHER_ENDPOINTS = 3  # of a map server, besides its first
 MAX_DNS_NAME = 128  # characters; DNS allows 253, but lists of servers must fit into datagrams
 # RFC 1123, section 2.1. The last label begins with a letter, so no mistyped address is a name.
@@ -87,6 +89,23 @@ class HostPort(NamedTuple):
     def with_default_port(self, port: int) -> Self:
         """Return it with this port, unless it has one."""
         return self._replace(port=self.port or port)
+
+
+def expand(
+    endpoints: Iterable[HostPort], resolved: Mapping[str, Iterable[IPAddress]]
+) -> tuple[Endpoint, ...]:
+    """Replace each DNS name with its addresses in ``resolved``, if any, and drop duplicates."""
+    expanded: list[Endpoint] = []
+    for endpoint in endpoints:
+        address = literal_address(endpoint.host)
+        addresses = resolved.get(endpoint.host, ()) if address is None else (address,)
+        expanded += (Endpoint(address, endpoint.port) for address in addresses)
+    return tuple(dict.fromkeys(expanded))
+
+
+def dns_names(endpoints: Iterable[HostPort]) -> list[str]:
+    """Return the hosts that are DNS names."""
+    return [endpoint.host for endpoint in endpoints if endpoint.literal is None]
 
 
 @lru_cache(256)

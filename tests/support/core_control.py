@@ -6,7 +6,7 @@ from ipaddress import IPv6Address
 from typing import NamedTuple, TypeAlias
 
 from support.fakes.reflector import reflect
-from wgmap.addresses import Endpoint, IPAddress, IPNetwork
+from wgmap.addresses import Endpoint, HostPort, IPAddress, IPNetwork
 from wgmap.lisp import codec
 from wgmap.lisp.messages import (
     Action,
@@ -58,7 +58,7 @@ def info(number: int) -> ServerInfo:
     return ServerInfo(
         f"ms{number}",
         PublicKey(bytes([number]) * 32),
-        Endpoint(ipaddress.ip_address(f"192.0.2.{number}"), 51822),
+        (HostPort(f"192.0.2.{number}", 51822),),
         IPv6Address(f"fd77:676d:6170::{number}"),
     )
 
@@ -159,9 +159,7 @@ class Control:
 
     def answer(self, now: float, probe: OutgoingProbe, seen: Endpoint | None = None) -> None:
         """Answer a probe, as a server that saw this source; by default there is no NAT."""
-        server = next(
-            known for known in self.servers.all if probe.destination in known.info.endpoints
-        )
+        server = next(known for known in self.servers.all if probe.destination in known.candidates)
         source = seen or Endpoint(probe.source, IDENTITY.data_port)
         self.discovery.on_answer(now, reflect(server.info.control_key, probe.data, source, now))
         self.dispatch(now)
@@ -279,7 +277,7 @@ class Control:
 def handshakes(at: float, *servers: ServerInfo) -> DeviceState:
     """Return a dump of the control device, with a handshake of each server at the time ``at``."""
     peers = {
-        server.control_key: PeerState(server.control_key, server.endpoint, (), 25, EPOCH + at, 0, 0)
+        server.control_key: PeerState(server.control_key, None, (), 25, EPOCH + at, 0, 0)
         for server in servers
     }
     return DeviceState("wgm-control", None, 51821, peers)

@@ -9,10 +9,9 @@ import asyncio
 import os
 import secrets
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
@@ -29,6 +28,7 @@ from wgmap.lisp.records import DEFAULT_PORT
 from wgmap.net import sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import Network
+from wgmap.net.resolver import Resolved, resolve
 from wgmap.net.routes import MIN_MTU
 from wgmap.net.udp import FAMILIES
 from wgmap.protocol import nat_probe
@@ -37,6 +37,7 @@ from wgmap.protocol.nat_probe import Reflection
 from wgmap_agent.cli import formatting
 from wgmap_agent.config import AgentConfig, ServerEntry, load
 from wgmap_agent.core.servers import BLOCKED
+from wgmap_agent.core.types import ServerInfo
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.dns import LISTEN
 from wgmap_agent.host.store import learned_servers, wall_time
@@ -71,10 +72,9 @@ def check(path: Path) -> list[Finding]:
         is_connected = False
     # A connected agent uses the servers that it has learned. Otherwise it also tries the configured
     # servers, and those are probed, because the user can correct them.
-    if is_connected and (learned := learned_servers(config.agent.state_dir)):
-        servers = tuple(ServerEntry.model_construct(**asdict(server)) for server in learned)
-        config = config.model_copy(update={"server": servers})
-    findings += _check_servers(config, is_connected=is_connected)
+    learned = learned_servers(config.agent.state_dir) if is_connected else ()
+    servers = learned or tuple(server.info() for server in config.server)
+    findings += _check_servers(config, servers, is_connected=is_connected)
     findings += asyncio.run(_check_local_networks(config))
     if is_connected:
         findings += [
@@ -126,34 +126,42 @@ def _check_agent(config: AgentConfig) -> Iterator[Finding]:
         yield passed("data port", f"{port}: servers relay to it if it is in control.relay_ports")
 
 
-def _check_servers(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding]:
+def _check_servers(
+    config: AgentConfig, servers: Sequence[ServerInfo], *, is_connected: bool
+) -> Iterator[Finding]:
     """Probe the map servers outside the tunnels, and compare the clock with theirs.
 
     ``is_connected`` is whether a server has answered through its tunnel.
     """
-    servers, answers = _probe_all(config, config.agent.control_port)
+    hosts = (endpoint for server in servers for endpoint in server.endpoints)
+    resolved = asyncio.run(resolve(hosts))
+    for name in dict.fromkeys(host.host for host in resolved if not resolved[host]):
+        advice = f"check DNS on this host, with `getent hosts {name}`"
+        yield warned(name, "this name of a map server cannot be resolved", advice)
+    probe_all = partial(_probe_all, config.underlay.fwmark, servers, resolved)
+    places, answers = probe_all(config.agent.control_port)
     reflections = [answer for answer in answers if isinstance(answer, Reflection)]
     if not reflections and is_connected:
         yield passed("map servers", "they answer through the tunnel")
         return
     if not reflections:
-        ports = ", ".join(str(server.endpoint) for server in servers)
+        ports = ", ".join(places)
         reasons = "; ".join(sorted({str(answer) for answer in answers}))
         advice = (
             "allow outgoing UDP to them in this host's firewall (nft list ruleset); log in if the"
             " network has a login page, or ask its owner to allow it: wgmap does not work over TCP"
         )
-        _, fallback_answers = _probe_all(config, FALLBACK_PORT)
+        _, fallback_answers = probe_all(FALLBACK_PORT)
         if any(isinstance(answer, Reflection) for answer in fallback_answers):
             advice = f"port {FALLBACK_PORT} is open: set control_port = {FALLBACK_PORT} in [agent]"
         yield failed("map servers", f"none is reached at {ports} (UDP): {reasons}", advice)
         return
-    for server, answer in zip(servers, answers, strict=True):
+    for server, place, answer in zip(servers, places, answers, strict=True):
         if isinstance(answer, Reflection):
-            yield passed(server.name, f"it answers at {server.endpoint} (UDP)")
+            yield passed(server.name, f"it answers at {place} (UDP)")
         else:
             advice = "run wgmap status on another server"
-            yield warned(server.name, f"{server.endpoint} (UDP): {answer}", advice)
+            yield warned(server.name, f"{place} (UDP): {answer}", advice)
     ahead_s = wall_time() - reflections[0].time
     if abs(ahead_s) > MAX_CLOCK_OFFSET_S:
         direction = "ahead of" if ahead_s > 0 else "behind"
@@ -162,37 +170,36 @@ def _check_servers(config: AgentConfig, *, is_connected: bool) -> Iterator[Findi
 
 
 def _probe_all(
-    config: AgentConfig, port: int | None
-) -> tuple[list[ServerEntry], list[Reflection | str]]:
-    """Probe all servers at ``port`` (None: their own). Return the servers and the results.
+    mark: int, servers: Sequence[ServerInfo], resolved: Resolved, port: int | None
+) -> tuple[list[str], list[Reflection | str]]:
+    """Probe all servers at ``port`` (None: their own). Return an endpoint and a result for each.
 
-    Each returned server's ``endpoint`` is the first that has answered, or else its first.
+    The endpoint is the first that has answered, or else the server's first.
     """
-    with ThreadPoolExecutor(len(config.server)) as pool:
-        results = list(
-            pool.map(partial(_probe_server, config.underlay.fwmark, port), config.server)
-        )
-    return [server for server, _ in results], [answer for _, answer in results]
+    with ThreadPoolExecutor(len(servers)) as pool:
+        results = list(pool.map(partial(_probe_server, mark, resolved, port), servers))
+    return [place for place, _ in results], [answer for _, answer in results]
 
 
 def _probe_server(
-    mark: int, port: int | None, server: ServerEntry
-) -> tuple[ServerEntry, Reflection | str]:
+    mark: int, resolved: Resolved, port: int | None, server: ServerInfo
+) -> tuple[str, Reflection | str]:
     failures = []
-    for address, own_port in (server.endpoint, *server.other_endpoints):
-        candidate = server.model_copy(update={"endpoint": Endpoint(address, port or own_port)})
-        answer = _probe(mark, candidate)
-        if isinstance(answer, Reflection):
-            return candidate, answer
-        failures.append((candidate, answer))
-    return failures[0]
+    for host in server.endpoints:
+        for address, own_port in resolved[host]:
+            endpoint = Endpoint(address, port or own_port)
+            answer = _probe(mark, server, endpoint)
+            if isinstance(answer, Reflection):
+                return str(endpoint), answer
+            failures.append((str(endpoint), answer))
+    return failures[0] if failures else (str(server.endpoints[0]), "the name has no address")
 
 
-def _probe(mark: int, server: ServerEntry) -> Reflection | str:
+def _probe(mark: int, server: ServerInfo, endpoint: Endpoint) -> Reflection | str:
     """Return a server's answer to a probe, or the reason why there is none."""
     nonce = secrets.token_bytes(nat_probe.NONCE_BYTES)
     probe = nat_probe.probe(nat_probe.mac_key(server.control_key), nonce)
-    address, port = server.endpoint
+    address, port = endpoint
     # A packet socket also sees an answer that this host's firewall drops.
     capture = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(_ETH_P_ALL))
     with capture, socket.socket(FAMILIES[address.version], socket.SOCK_DGRAM) as udp:

@@ -227,6 +227,10 @@ class Agent:
         else:
             self._announce_move(now)
 
+    def on_resolved(self, now: float, name: str, addresses: tuple[IPAddress, ...]) -> None:
+        """Process the addresses of a name in ``Effects.resolve``; none if the lookup failed."""
+        self._servers.on_resolved(now, name, addresses)
+
     def on_timer(self, now: float) -> None:
         """Run the timers that are due."""
         while self._context.timers.run_next(now):

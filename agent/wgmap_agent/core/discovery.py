@@ -289,7 +289,7 @@ class Discovery:
     def _send_probes(self, own: OwnAddress, servers: Iterable[Server]) -> None:
         for server in servers:
             key = nat_probe.mac_key(server.info.control_key)
-            for destination in server.info.endpoints:
+            for destination in server.candidates:
                 if destination.address.version == own.address.version:
                     nonce = self._nonce_for(ProbePath(own, server, destination))
                     probe = OutgoingProbe(own.address, destination, nat_probe.probe(key, nonce))

@@ -70,13 +70,8 @@ class RecordReader:
         """Reject records with this key from now on. Call it before a new key is registered."""
         self._own_keys.add(key)
 
-    def read(
-        self, now: float, records: Iterable[Record], within: tuple[IPNetwork, ...] = ()
-    ) -> MappingUpdate:
-        """Group records by peer, validate them, and remember the revocations among them.
-
-        Prefixes must lie in one of ``within``, which defaults to the overlay.
-        """
+    def read(self, now: float, records: Iterable[Record]) -> MappingUpdate:
+        """Group records by peer, validate them, and remember the revocations among them."""
         update = MappingUpdate()
         records_by_peer: dict[int | bytes | None, list[Record]] = {}
         for record in records:
@@ -85,7 +80,7 @@ class RecordReader:
             elif record.peer_id and record.action is Action.AUTHENTICATION_FAILURE:
                 update.revoked.add(record.peer_id)
             elif record.peer_id or record.locators:
-                # Map servers have no peer ID, and are told apart by their keys.
+                # Records without a peer ID are told apart by their keys.
                 peer = record.peer_id or record.locators[0].key
                 records_by_peer.setdefault(peer, []).append(record)
             elif record.action in _DENYING_ACTIONS:
@@ -95,7 +90,7 @@ class RecordReader:
         if update.revoked:
             self._remember_revoked(update.revoked)
         for peer_records in records_by_peer.values():
-            mapping = self._read_mapping(now, peer_records, within or self._identity.overlay)
+            mapping = self._read_mapping(now, peer_records)
             if mapping is not None:
                 update.mappings.append(mapping)
             elif peer_id := peer_records[0].peer_id:
@@ -118,9 +113,7 @@ class RecordReader:
             self._saved.revoked = (*self._saved.revoked, *new_ids)[-MAX_REVOKED:]
             self._revoked = set(self._saved.revoked)
 
-    def _read_mapping(
-        self, now: float, records: list[Record], within: tuple[IPNetwork, ...]
-    ) -> Mapping | None:
+    def _read_mapping(self, now: float, records: list[Record]) -> Mapping | None:
         """Return the mapping in the records of one peer, or None if all are rejected.
 
         The key and the endpoints are taken from the first record.
@@ -132,7 +125,7 @@ class RecordReader:
         peer_reason = self._check_peer(first.peer_id, locators)
         accepted = []
         for record in records:
-            if reason := peer_reason or self._check_prefix(record.eid.prefix, within):
+            if reason := peer_reason or self._check_prefix(record.eid.prefix):
                 self._counters[f"record_rejected_{reason}"] += 1
             else:
                 accepted.append(record)
@@ -167,9 +160,9 @@ class RecordReader:
             return "own_key"
         return None
 
-    def _check_prefix(self, prefix: IPNetwork, within: tuple[IPNetwork, ...]) -> str | None:
+    def _check_prefix(self, prefix: IPNetwork) -> str | None:
         """Return the reason for rejecting a prefix, or None."""
-        if not is_covered(prefix, within):
+        if not is_covered(prefix, self._identity.overlay):
             return "outside_overlay"
         if overlaps(prefix, self._own_prefixes):
             return "own_prefix"

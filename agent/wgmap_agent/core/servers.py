@@ -1,18 +1,30 @@
 """The map servers: which exist, which are alive, and which one is asked first.
 
-There are no heartbeats. Each answer shows that a server is alive, and an idle agent relies on the
-handshake that WireGuard repeats every two minutes. A server that owes an answer for long becomes
-*unresponsive*, and its control tunnel is reset with backoff until it is heard again.
+Only a LISP message shows that a server is alive, because its WireGuard outlives its processes. An
+idle agent asks each server a question every few minutes. A server that owes an answer for long
+becomes *unresponsive*. Its control tunnel is then reset with backoff, and after each handshake it
+is asked again.
 
-A server may have several endpoints, usually one in each address family. Its control tunnel starts
-with the first one in a family that the host has. It changes to another one when that answers probes
-(``discovery``) and the current one does not.
+A server may have several endpoints, which are addresses or DNS names. Its *candidates* are the
+addresses that they stand for. Its control tunnel starts with the first one in a family that the
+host has. It changes to another one when that answers probes (``discovery``) and the current one
+does not. A name is resolved when it is first seen, and again at each reset of the tunnel.
 """
 
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv6Address
 
-from wgmap.addresses import MAX_OTHER_ENDPOINTS, Endpoint, IPNetwork, host_prefix, relay_prefix
+from wgmap.addresses import (
+    MAX_CANDIDATES,
+    Endpoint,
+    HostPort,
+    IPAddress,
+    IPNetwork,
+    dns_names,
+    expand,
+    host_prefix,
+    relay_prefix,
+)
 from wgmap.lisp import codec
 from wgmap.lisp.messages import CodecError, MapNotify, MapReply, Record
 from wgmap.lisp.sync_token import (
@@ -28,6 +40,8 @@ from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.events import CoreEvent, Reconnected
+from wgmap_agent.core.map_requests import RequestEncoder
+from wgmap_agent.core.nonces import SEQUENCE_BITS
 from wgmap_agent.core.packet import is_unicast
 from wgmap_agent.core.prefixes import is_inside
 from wgmap_agent.core.records import RecordReader, is_confirmed
@@ -46,8 +60,9 @@ from wgmap_agent.core.types import (
 MAX_SERVERS = 32
 FAR_MARGIN_S = 0.01  # A server is far if its round trip exceeds twice the shortest by this much.
 RTT_GAIN = 1 / 8  # of the smoothed round trip (RFC 6298, section 2)
-# The longest silence of an idle tunnel: a session lasts 180 s, and a keepalive starts the next.
-MAX_IDLE_SILENCE_S = 210.0
+# A server that has been silent for a time between these is asked whether it is alive.
+MIN_IDLE_S = 120.0
+MAX_IDLE_S = 170.0
 # From an unanswered request to the first reset of the tunnel. A server that has never been heard
 # may have learned our key only after our first initiation, which was then lost.
 FIRST_CONTACT_RESET_S = 1.0
@@ -61,6 +76,7 @@ BLOCKED_FIX = (
     "log in if this network has a login page, or ask its owner to allow outgoing UDP to there;"
     " if only port 443 is open, set control_port = 443 in [agent]; wgmap-agent doctor tests that"
 )
+UNRESOLVED_FIX = "these names cannot be resolved: check DNS on this host, with `getent hosts NAME`"
 SERVER_LIST = PublicKey(bytes(KEY_BYTES))  # The list is one more mapping that we subscribe to.
 
 
@@ -69,12 +85,14 @@ class Server:
     """One map server, and what this agent has measured of it. Times are in seconds."""
 
     info: ServerInfo
-    endpoint: Endpoint  # of its control tunnel
     tiebreak: float  # random, so that agents spread over equally good servers
+    candidates: tuple[Endpoint, ...] = ()  # its endpoints, with addresses in place of names
+    endpoint: Endpoint | None = None  # of its control tunnel; None until a name is resolved
     rtt: float | None = None  # smoothed
+    ping_nonce: int | None = None  # of the last request that only tested whether it is alive
     timed_nonce: int = 0  # of the request that measures the round trip
     timed_since: float = 0.0  # when that was sent; NEVER: its reply measures nothing
-    heard_at: float | None = None  # its last datagram, or its last new handshake
+    heard_at: float | None = None  # its last LISP message
     last_handshake: float | None = None  # as the device reports it
     unanswered_since: float = NEVER  # when its oldest unanswered request was sent
     unresponsive: bool = False
@@ -93,7 +111,7 @@ class ServersChanged(CoreEvent):
 
 @dataclass(frozen=True, slots=True)
 class ServerSilent(CoreEvent):
-    """The control tunnel to a server with several endpoints gets no answers."""
+    """It is unknown which candidates of a server work: its tunnel is silent, or some are new."""
 
     server: Server
 
@@ -120,6 +138,7 @@ class Servers:
         self._saved = saved
         self._attachment = attachment
         self._records = records
+        self._encoder = RequestEncoder(identity)
         self._settings = context.settings
         self._counters = context.counters
         self._timers = context.timers
@@ -140,7 +159,7 @@ class Servers:
     ) -> tuple[Server, MapReply | MapNotify] | None:
         """Decode a datagram from the control interface, and acknowledge it if it is a notification.
 
-        Returns the sender and the message, or None if the datagram is rejected.
+        Returns the sender and the message, or None if it is rejected or answers a ping.
         """
         server = next((known for known in self.all if known.info.control_address == source), None)
         if server is None:
@@ -159,6 +178,8 @@ class Servers:
         self._on_heard(now, server)
         if isinstance(message, MapNotify):
             self._acknowledge(now, server, message, data)
+        elif message.nonce == server.ping_nonce:
+            return None
         return server, message
 
     def ask(self, now: float, server: Server, request: bytes, nonce: int) -> None:
@@ -243,18 +264,31 @@ class Servers:
     # -------------------------------------------------------------------------------- liveness
 
     def on_device_dump(self, now: float, state: DeviceState, *, is_first: bool = False) -> None:
-        """Handle a dump of the control device, in which a new handshake shows a live server.
+        """Handle a dump of the control device, and ask the servers whose state is in doubt.
 
-        The handshakes in the first dump prove nothing, because an earlier run has made them.
+        After a new handshake, an unresponsive server may be back. The handshakes in the first dump
+        mean nothing, because an earlier run has made them.
         """
         for server in self.all:
             peer = state.peers.get(server.info.control_key)
-            if peer is not None and peer.last_handshake not in {None, server.last_handshake}:
-                server.last_handshake = peer.last_handshake
-                if not is_first:
-                    self._on_heard(now, server)
-            elif server.heard_at is not None and now - server.heard_at > MAX_IDLE_SILENCE_S:
-                self._expect_answer(now, server)
+            handshake = peer.last_handshake if peer else None
+            has_new_session = not is_first and handshake not in {None, server.last_handshake}
+            server.last_handshake = handshake
+            if server.unresponsive:
+                is_due = has_new_session
+            elif server.heard_at is None:
+                is_due = has_new_session and server.unanswered_since == NEVER
+            else:
+                idle_s = MIN_IDLE_S + server.tiebreak * (MAX_IDLE_S - MIN_IDLE_S)
+                is_due = now - server.heard_at > idle_s
+            if is_due:
+                self._ping(now, server)
+
+    def _ping(self, now: float, server: Server) -> None:
+        """Ask a server for the list of servers, only to see whether it answers."""
+        nonce = self._context.rng.getrandbits(SEQUENCE_BITS)
+        server.ping_nonce = nonce
+        self.ask(now, server, self._encoder.encode(self._identity.control_prefix, nonce), nonce)
 
     def _poll_device(self, now: float) -> None:
         self._context.effects.poll[Interface.CONTROL] = None
@@ -295,9 +329,11 @@ class Servers:
 
     def _report_if_blocked(self, now: float) -> None:
         if self.is_alone:
-            endpoints = ", ".join(str(server.endpoint) for server in self.all)
-            problem = f"{BLOCKED} at {endpoints} (UDP)"
-            self._context.problems.add(now, BLOCKED, problem, BLOCKED_FIX)
+            places = (server.endpoint or server.info.endpoints[0] for server in self.all)
+            problem = f"{BLOCKED} at {', '.join(map(str, places))} (UDP)"
+            has_address = any(server.endpoint for server in self.all)
+            fix = BLOCKED_FIX if has_address else UNRESOLVED_FIX
+            self._context.problems.add(now, BLOCKED, problem, fix)
 
     # ------------------------------------------------------------------------- control tunnels
 
@@ -327,7 +363,7 @@ class Servers:
             self._timers.call_at(now + ENDPOINT_GRACE_S, self._leave_silent_endpoint, server)
 
     def _leave_silent_endpoint(self, _: float, server: Server) -> None:
-        working = [endpoint for endpoint in server.info.endpoints if endpoint in server.answering]
+        working = [endpoint for endpoint in server.candidates if endpoint in server.answering]
         if working and server.endpoint not in working:
             server.endpoint = working[0]
             self._context.effects.wake.append((Interface.CONTROL, server.info.control_key))
@@ -335,11 +371,54 @@ class Servers:
     def _choose_endpoint(self, server: Server) -> None:
         """Keep a server's endpoint if it is still possible, or else take the first that is."""
         families = {address.version for address in self._attachment.underlay}
-        endpoints = server.info.endpoints
-        possible = [endpoint for endpoint in endpoints if endpoint.address.version in families]
-        candidates = possible or endpoints
+        server.candidates = expand(server.info.endpoints, self._saved.resolved)
+        possible = [
+            endpoint for endpoint in server.candidates if endpoint.address.version in families
+        ]
+        candidates = possible or server.candidates
         if server.endpoint not in candidates:
-            server.endpoint = candidates[0]
+            server.endpoint = next(iter(candidates), None)
+
+    def on_resolved(self, now: float, name: str, addresses: tuple[IPAddress, ...]) -> None:
+        """Use the new addresses of a DNS name. After a failed lookup, the known ones stay."""
+        servers = [server for server in self.all if name in dns_names(server.info.endpoints)]
+        known = self._saved.resolved.get(name, ())
+        # No server is reached through the overlay. Such an answer is from a DNS server inside it,
+        # unless the name has never led elsewhere: a local network may overlap the overlay.
+        if not all(map(self._is_in_overlay, (*addresses, *known))):
+            addresses = tuple(address for address in addresses if not self._is_in_overlay(address))
+        if not servers or not addresses:
+            return
+        # DNS may be ahead of a move, or lie, so an address stays for as long as it works.
+        in_use = [server.endpoint for server in servers if not server.unresponsive]
+        kept = [endpoint.address for endpoint in in_use if endpoint and endpoint.address in known]
+        addresses = tuple(dict.fromkeys((*addresses, *kept)))
+        if addresses == known:
+            return
+        self._remember(name, addresses)
+        for server in servers:
+            previous = server.endpoint
+            self._choose_endpoint(server)
+            if server.endpoint != previous:
+                server.resets += 1  # Otherwise WireGuard would wait 5 s with the next handshake.
+                self._ping(now, server)
+            self._context.events.append(ServerSilent(server))
+        self._context.events.append(ServersChanged())
+
+    def _is_in_overlay(self, address: IPAddress) -> bool:
+        prefixes = (*self._identity.overlay, self._identity.control_prefix)
+        return any(address in prefix for prefix in prefixes)
+
+    def _remember(self, name: str, addresses: tuple[IPAddress, ...]) -> None:
+        """Save the addresses of a name, and forget the names that no known server has."""
+        infos = (
+            *self._identity.servers,
+            *self._saved.servers,
+            *(server.info for server in self.all),
+        )
+        names = {name for info in infos for name in dns_names(info.endpoints)}
+        resolved = {**self._saved.resolved, name: addresses}
+        self._saved.resolved = {name: resolved[name] for name in resolved if name in names}
 
     def _reset_tunnel(self, now: float, server: Server) -> None:
         """Start a new handshake with a silent server, and repeat that with backoff."""
@@ -348,7 +427,8 @@ class Servers:
         silence_s = now - server.unanswered_since  # Each wait is as long as all before it.
         wait_s = min(max(RESET_S, silence_s), SELDOM_S) * self._context.rng.uniform(0.9, 1.1)
         self._timers.call_at(now + wait_s, self._reset_tunnel, server)
-        if server.info.other_endpoints:
+        self._context.effects.resolve.update(dns_names(server.info.endpoints))
+        if len(server.candidates) > 1:
             server.answering.clear()
             self._context.events.append(ServerSilent(server))
         if now - max(other.unanswered_since for other in self.all) > SELDOM_S:
@@ -371,40 +451,53 @@ class Servers:
         if not any(is_inside(record.eid.prefix, identity.control_prefix) for record in records):
             return None
         expires = now + LIST_REFRESH_S * self._context.rng.uniform(0.8, 1.0)
-        mappings = self._records.read(now, records, (identity.control_prefix,)).mappings
-        if len(mappings) < len(records):  # A part of the list would drop the other servers.
+        infos = tuple(filter(None, map(self._read_server, records)))
+        # A part of the list would drop the other servers.
+        if len({info.control_key for info in infos}) < len(records):
             self._counters["server_list_rejected"] += 1
             return replace(self.list, expires=expires)
         if not is_confirmed(records):
             return replace(self.list, expires=expires)
-        infos = tuple(map(self._read_server, mappings, records))
         self._saved.servers = () if set(infos) == set(identity.servers) else infos
         if not {server.info for server in self.all}.issuperset(map(self._with_port, infos)):
             self._context.events.append(ServersChanged())
         self._replace_servers(infos)
         return replace(self.list, expires=expires, confirmed=now)
 
-    def _read_server(self, mapping: Mapping, record: Record) -> ServerInfo:
-        """Return the server in a valid record. The list has no names, so known ones are kept."""
-        known = (*self._identity.servers, *(server.info for server in self.all))
-        names = {info.control_key: info.name for info in known}
-        address = IPv6Address(record.eid.prefix.network_address)
-        # The mapping has only the families that the host has now, and the next network may differ.
-        first, *others = (
-            Endpoint(locator.address, locator.port)
-            for locator in record.locators
+    def _read_server(self, record: Record) -> ServerInfo | None:
+        """Return the server in a record, or None if the record is invalid.
+
+        The list has no names of servers, so known ones are kept.
+        """
+        identity = self._identity
+        prefix = record.eid.prefix
+        is_other_host = prefix.num_addresses == 1 and identity.control_address not in prefix
+        if not is_other_host or not is_inside(prefix, identity.control_prefix):
+            return None
+        if record.eid.instance != identity.instance or not record.ttl_minutes:
+            return None
+        locators = [locator for locator in record.locators if not locator.key_revoked]
+        # Families that the host lacks are kept, because its next network may have them.
+        endpoints = record.server_endpoints or tuple(
+            HostPort(str(locator.address), locator.port)
+            for locator in locators
             if is_unicast(locator.address)
         )
-        name = names.get(mapping.key, str(address))
-        return ServerInfo(name, mapping.key, first, address, tuple(others[:MAX_OTHER_ENDPOINTS]))
+        if not locators or locators[0].key in {None, SERVER_LIST} or not endpoints:
+            return None
+        key = PublicKey(locators[0].key or b"")
+        known = (*identity.servers, *(server.info for server in self.all))
+        names = {info.control_key: info.name for info in known}
+        address = IPv6Address(prefix.network_address)
+        return ServerInfo(names.get(key, str(address)), key, endpoints[:MAX_CANDIDATES], address)
 
     def _with_port(self, info: ServerInfo) -> ServerInfo:
         """Return a server with the configured ``control_port``, if any, in all its endpoints."""
         port = self._identity.control_port
         if port is None:
             return info
-        first, *others = (Endpoint(endpoint.address, port) for endpoint in info.endpoints)
-        return replace(info, endpoint=first, other_endpoints=tuple(others))
+        endpoints = tuple(HostPort(endpoint.host, port) for endpoint in info.endpoints)
+        return replace(info, endpoints=endpoints)
 
     def _replace_servers(self, infos: tuple[ServerInfo, ...]) -> None:
         """Use these servers, and keep what was measured of those that stay.
@@ -419,8 +512,10 @@ class Servers:
             if not taken.isdisjoint(identifiers):
                 continue
             taken |= identifiers
-            new_server = Server(info, info.endpoint, self._context.rng.random())
+            new_server = Server(info, self._context.rng.random())
             server = previous.pop(info.control_key, new_server)
+            if server is new_server or server.info != info:
+                self._context.effects.resolve.update(dns_names(info.endpoints))
             server.info = info
             self._choose_endpoint(server)
             self.all.append(server)

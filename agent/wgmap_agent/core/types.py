@@ -13,7 +13,14 @@ from typing import Annotated, Any, NamedTuple, TypeAlias
 from pydantic import Field
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
-from wgmap.config import Address6Field, AddressField, EndpointField, KeyField, NetworkField
+from wgmap.config import (
+    Address6Field,
+    AddressField,
+    EndpointField,
+    HostPortField,
+    KeyField,
+    NetworkField,
+)
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problem
@@ -43,14 +50,9 @@ class ServerInfo:
 
     name: str
     control_key: KeyField
-    endpoint: EndpointField
+    # In the order in which they are tried.
+    endpoints: Annotated[tuple[HostPortField, ...], Field(min_length=1)]
     control_address: Address6Field
-    other_endpoints: tuple[EndpointField, ...] = ()
-
-    @property
-    def endpoints(self) -> tuple[Endpoint, ...]:
-        """All its endpoints, in the order in which they are tried."""
-        return self.endpoint, *self.other_endpoints
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +101,8 @@ class Saved:
     peers: tuple[Mapping, ...] = ()  # peers that were reached; ``expires`` is in Unix time here
     early: bool = False  # whether the virtual network was last known to allow early packets
     underlay: tuple[AddressField, ...] = ()  # the addresses of the last registration
+    # The last known addresses of the servers' DNS names, so that a start does not depend on DNS.
+    resolved: abc.Mapping[str, tuple[AddressField, ...]] = field(default_factory=dict)
 
 
 class DeviceEntry(NamedTuple):
@@ -201,6 +205,7 @@ class Effects:
     wake: list[tuple[Interface, PublicKey]] = field(default_factory=list)
     save: Saved | None = None
     poll: dict[Interface, None] = field(default_factory=dict)  # the devices to dump
+    resolve: set[str] = field(default_factory=set)  # DNS names to look up in the background
 
 
 @dataclass(slots=True)

@@ -16,6 +16,7 @@ from wgmap.addresses import (
     IPAddress,
     IPNetwork,
     control_address,
+    expand,
     host_prefix,
     relay_address,
     relay_prefix,
@@ -36,7 +37,6 @@ from wgmap_agent.core.types import (
     Kind,
     RouteEntry,
     Saved,
-    ServerInfo,
     State,
 )
 from wgmap_agent.host import dns_listener, firewall, routing
@@ -66,7 +66,7 @@ def identity(config: AgentConfig, control_key: PublicKey, data_key: PublicKey) -
         control_address=control_address(config.control.prefix, control_key),
         data_key=data_key,
         data_port=config.data.port,
-        servers=tuple(ServerInfo(**dict(server)) for server in config.server),
+        servers=tuple(server.info() for server in config.server),
         ttl_minutes=min(section.ttl_minutes, MAX_TTL_MINUTES),
         control_prefix=config.control.prefix,
         ranks=tuple((locator.prefix, locator.priority, locator.weight) for locator in locators),
@@ -201,7 +201,7 @@ async def base_state(
 ) -> tuple[Underlay, State]:
     """Read the underlay; return it and the base state. Raises NetworkError."""
     servers = saved.servers or agent.servers
-    endpoints = [endpoint for server in servers for endpoint in server.endpoints]
+    endpoints = expand((host for server in servers for host in server.endpoints), saved.resolved)
     host_rules = await kernel.network.rules()
     underlay = await read_underlay(config, kernel.network, endpoints, host_rules)
 

@@ -28,6 +28,7 @@ from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import udp
 from wgmap.net.errors import NetworkError
+from wgmap.net.resolver import Addresses, Resolver
 from wgmap.wg import probe
 from wgmap.wg.device import DeviceError, DeviceState
 from wgmap.wg.keys import PrivateKey
@@ -88,6 +89,7 @@ class Loop:
         self._last_scan_at = 0.0
         self._next_full_read_at = now() + FULL_READ_INTERVAL_S
         self._next_scan_at = self._next_full_read_at
+        self._resolver = Resolver(self._on_resolved)
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open devices and sockets, which ``stack`` closes, and start the core.
@@ -116,7 +118,10 @@ class Loop:
         underlay, self._base = await self._compute_base()
         self._underlay = underlay.addresses
         self._local_networks = desired.local_networks(config, underlay)
-        self._servers = saved.servers  # as of the last computation of the base state
+        self._servers = (
+            saved.servers,
+            saved.resolved,
+        )  # as of the last computation of the base state
         rng = random.Random()  # noqa: S311  # jitter and nonces; tunnels authenticate
         settings = desired.settings(config)
         epoch = wall_time() - now()  # the wall time at which ``now`` was 0
@@ -167,7 +172,8 @@ class Loop:
             loop.add_reader(source, read)
         try:
             async with asyncio.TaskGroup() as tasks:
-                workers = [tasks.create_task(self._work()), tasks.create_task(self._work_slowly())]
+                jobs = (self._work(), self._work_slowly(), self._resolver.run())
+                workers = [tasks.create_task(job) for job in jobs]
                 self.flush()
                 if await self._end is End.RELOADED:
                     await self._drain_queued_packets()
@@ -249,6 +255,10 @@ class Loop:
     def _on_early(self, at: float, received: tuple[Endpoint, bytes]) -> None:
         source, data = received
         self.agent.on_peer_message(at, source, data)
+
+    def _on_resolved(self, name: str, addresses: Addresses) -> None:
+        self.agent.on_resolved(now(), name, addresses)
+        self.flush()
 
     def flush(self) -> None:
         """Send the core's replies now, and schedule its effects. Call this after each event."""
@@ -441,8 +451,11 @@ class Loop:
             self._send_syncs(effects.syncs if self._counters["change_failed"] == failures else [])
             if effects.save is not None:
                 self._store.save(effects.save)
-            if self._servers != self._saved.servers:  # Each server needs a relay address and route.
-                self._servers = self._saved.servers
+            for name in effects.resolve:
+                self._resolver.request(name)
+            # Each server needs a relay address and route, and the way to it ranks our addresses.
+            if self._servers != (self._saved.servers, self._saved.resolved):
+                self._servers = self._saved.servers, self._saved.resolved
                 self._schedule_scan(Changed.STATE)
             with self._report_failure():
                 if effects.wake:  # These peers get their endpoint set again, and a keepalive.

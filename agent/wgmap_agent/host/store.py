@@ -17,7 +17,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from wgmap.addresses import Endpoint
+from wgmap.addresses import Endpoint, HostPort
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ConflictError, UnavailableError
@@ -203,7 +203,7 @@ def _to_json(value: Any) -> Any:
     if is_dataclass(value):
         return {field.name: _to_json(getattr(value, field.name)) for field in fields(value)}
     if isinstance(value, dict):
-        return {str(key): item for key, item in value.items()}
-    if isinstance(value, tuple) and not isinstance(value, Endpoint):
+        return {str(key): _to_json(item) for key, item in value.items()}
+    if isinstance(value, tuple) and not isinstance(value, Endpoint | HostPort):
         return [*map(_to_json, value)]
     return value if value is None or isinstance(value, int | float) else str(value)

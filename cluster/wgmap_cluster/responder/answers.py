@@ -11,12 +11,13 @@ import struct
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from functools import cache, lru_cache, partial
+from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from wgmap.addresses import prefix_from_bytes, relay_prefix
-from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Record
+from wgmap.addresses import dns_names, expand, prefix_from_bytes, relay_prefix
+from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Locator, LocatorForm, Record
 from wgmap.lisp.records import (
     AFI_LCAF,
     AUTHORITATIVE,
@@ -58,6 +59,7 @@ _P_BIT_OFFSET = 7
 _NO_MULTICAST = 255  # as a locator's multicast priority
 _LCAF_HEADER_BYTES = 8
 _IPV6_BYTES = 16
+_UNUSABLE = 255  # the priority of a locator that must not be used (RFC 9301, section 5.4)
 _KEY_HEADER = struct.pack("!BBBBH", 1, 0, WIREGUARD_KEY_ALGORITHM, 0, KEY_BYTES)
 _pack_record_header = struct.Struct("!IBBBBH").pack
 _pack_lcaf_header = partial(struct.Struct("!H2xBxH").pack, AFI_LCAF)  # takes type and length
@@ -181,9 +183,10 @@ class Answers:
         # If no overlay is configured, every address counts as inside.
         return _encode_negative(instance, prefix, in_overlay=bool(overlay_lengths or not overlay))
 
-    def server_mappings(self, instance: int) -> list[Mapping]:
-        """Return the map servers, each as a mapping of its control address to its endpoint."""
-        return [_server_mapping(instance, server) for server in self._tables.servers.values()]
+    def server_records(self, instance: int, *, with_keys: bool = True) -> list[bytes]:
+        """Return the map servers, each as a record of its control address with its endpoints."""
+        servers = self._tables.servers.values()
+        return [_encode_server(instance, server, with_key=with_keys) for server in servers]
 
 
 def _separating_length(boundary: bytes, address: bytes) -> int:
@@ -321,16 +324,29 @@ def _relay_network(server: PublicKey, instance: int) -> bytes:
     return relay_prefix(server, instance).network_address.packed[:8]
 
 
-def _server_mapping(instance: int, server: Server) -> Mapping:
-    """Return a server's mapping. The priorities of its locators keep the order of its endpoints."""
+@lru_cache(maxsize=1024)
+def _encode_server(instance: int, server: Server, *, with_key: bool) -> bytes:
+    """Encode a server's record. The priorities of its locators keep the order of its endpoints.
+
+    If it has a DNS name, the extension lists all its endpoints. If it has no address at all, an
+    unusable locator carries its key.
+    """
+    endpoints = tuple(control_endpoints(server))
+    literals = expand(endpoints, {})
+    key = server.control_key if with_key else None
+    form = LocatorForm.WGMAP if with_key else LocatorForm.PLAIN
     locators = tuple(
-        rows.Locator(endpoint.address.packed, endpoint.port, priority, 100)
-        for priority, endpoint in enumerate(
-            filter(None, (host.literal for host in control_endpoints(server))), 1
-        )
+        Locator(address, port, key, priority=priority, form=form)
+        for priority, (address, port) in enumerate(literals, 1)
     )
-    prefix = host(server.control_address)
-    return Mapping(instance, prefix, 0, server.control_key, locators, SERVERS_TTL_MINUTES, 0)
+    record = Record(
+        Eid(prefix_from_bytes(host(server.control_address)), instance),
+        locators or (Locator(IPv4Address(0), key=key, priority=_UNUSABLE, form=form),),
+        SERVERS_TTL_MINUTES,
+        authoritative=True,
+        server_endpoints=endpoints if with_key and dns_names(endpoints) else (),
+    )
+    return encode_record(record)
 
 
 @lru_cache(maxsize=4096)

@@ -345,12 +345,8 @@ class Lookups:
         answers = self._follower.answers
         if covers(self._follower.tables.cluster.control_prefix, eid[1]):
             self._notifier.on_server_lookup(peer.number, now)
-            servers = answers.server_mappings(peer.instance)
-            if servers:
-                return [
-                    encode_mapping(server if supports_keys else without_key(server))
-                    for server in servers
-                ]
+            if servers := answers.server_records(peer.instance, with_keys=supports_keys):
+                return servers
         self._notifier.on_negative_lookup(peer.number, eid, now)
         self._counters["answer.negative"] += 1
         return [answers.encode_negative(eid)]

@@ -25,7 +25,6 @@ from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import (
-    encode_mapping,
     encode_revocation,
     join_records,
     mark_partial,
@@ -174,7 +173,7 @@ class NotifyEncoder:
     def _subject_records(self, notification: Notification, instance: int) -> list[bytes]:
         answers = self._follower.answers
         if notification.subject == SERVER_SET:
-            return list(map(encode_mapping, answers.server_mappings(instance)))
+            return answers.server_records(instance)
         tables = self._follower.tables
         records, truncated = answers.peer_records(notification.subject)
         if not records:

@@ -10,18 +10,18 @@ import asyncio
 import random
 import socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from ipaddress import ip_interface
 from itertools import cycle
 
-from wgmap.addresses import Endpoint, HostPort, control_address, host_prefix
+from wgmap.addresses import Endpoint, control_address, host_prefix
 from wgmap.clock import now
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.lisp.codec import MAX_DATAGRAM
 from wgmap.net.iproute import Network
-from wgmap.net.resolver import resolve
+from wgmap.net.resolver import Resolved, resolve
 from wgmap.net.udp import open_socket
 from wgmap.protocol.joining import (
     Answer,
@@ -41,7 +41,6 @@ from wgmap.wg.keys import PublicKey
 PORT = 4342
 MAX_INPUT = 4096  # characters of an invitation
 ATTEMPT_TIMEOUTS_S = (1.0, 2.0, 3.0, 4.0, 5.0)
-DNS_TIMEOUT_S = 6.0  # The C library asks the second DNS server after 5 s.
 HEDGE_S = 0.15  # How long to wait for a server before asking the next.
 NO_QUORUM = "the map servers have no quorum; nothing was changed, try again later"
 
@@ -75,7 +74,7 @@ async def ask(
     request = encode(join_request)
     backend = await probe.choose()
     hosts = (endpoint for server in invitation.servers for endpoint in server.endpoints)
-    resolved = await resolve(hosts, DNS_TIMEOUT_S)
+    resolved = await resolve(hosts)
     if not any(resolved.values()):
         names = ", ".join(endpoint.host for endpoint in resolved)
         raise UnavailableError(f"cannot resolve the map servers' names ({names}); check DNS here")
@@ -100,9 +99,7 @@ async def ask(
     raise UnavailableError(_no_answer_message(invitation) if answer is None else NO_QUORUM)
 
 
-def _server_peers(
-    invitation: Invitation, resolved: Mapping[HostPort, list[Endpoint]], attempt: int
-) -> Iterator[PeerConfig]:
+def _server_peers(invitation: Invitation, resolved: Resolved, attempt: int) -> Iterator[PeerConfig]:
     for server in invitation.servers:
         if endpoints := [endpoint for host in server.endpoints for endpoint in resolved[host]]:
             yield PeerConfig(

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TypeAlias
 
-from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.addresses import HostPort, IPAddress, IPNetwork
 
 LISP_PORT = 4342
 WIREGUARD_KEY_ALGORITHM = 6  # RFC 8061: Curve25519 with ChaCha20-Poly1305
@@ -90,6 +90,8 @@ class Record:
     peer_id: int = 0  # 64 bits, chosen by the map servers; 0: none
     partial: bool = False  # its peer has further prefixes that did not fit into the message
     peer_name: str = ""  # only in the first record of a peer; for people, never an identity
+    # Only for a map server with a DNS name, which no locator can carry: all of its endpoints.
+    server_endpoints: tuple[HostPort, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

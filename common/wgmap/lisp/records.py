@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from struct import Struct
 from typing import NamedTuple, TypeAlias, assert_never
 
-from wgmap.addresses import IPAddress, IPNetwork
+from wgmap.addresses import MAX_CANDIDATES, HostPort, IPAddress, IPNetwork
 from wgmap.lisp import wire
 from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Locator, LocatorForm, Record
 from wgmap.lisp.wire import Reader
@@ -417,13 +417,24 @@ _EXTENSION = Struct(f"!{len(_EXTENSION_HEAD)}sH{len(_VENDOR)}sQ")
 _EXTENSION_LENGTH = len(_VENDOR) + 8  # without attributes
 _ATTRIBUTE = Struct("!BH")
 ATTRIBUTE_NAME = 1
-NO_EXTENSION = (0, "")  # the peer ID and name of a record without the extension
+ATTRIBUTE_SERVER_ENDPOINTS = 2  # HOST:PORT in ASCII, separated by spaces
 # The rule of enrolment. Names are printed on terminals, so no other character may pass.
 _PEER_NAME = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 
 
-def read_extension(reader: Reader) -> tuple[int, str] | None:
-    """Read wgmap's extension of a record, and return the peer's ID and name ("" if it has none).
+class Extension(NamedTuple):
+    """The fields of a ``Record`` that travel in wgmap's extension."""
+
+    peer_id: int = 0
+    peer_name: str = ""
+    server_endpoints: tuple[HostPort, ...] = ()
+
+
+NO_EXTENSION = Extension()
+
+
+def read_extension(reader: Reader) -> Extension | None:
+    """Read wgmap's extension of a record.
 
     Returns None, and reads nothing, if the next locator is not a valid extension.
     """
@@ -433,19 +444,20 @@ def read_extension(reader: Reader) -> tuple[int, str] | None:
         head, length, vendor, peer_id = fields
         attribute_bytes = length - _EXTENSION_LENGTH
         if head == _EXTENSION_HEAD and vendor == _VENDOR and 0 <= attribute_bytes <= reader.left:
-            name = _read_attributes(reader.take(attribute_bytes))
-            if name is not None:
-                return peer_id, name
+            extension = _read_attributes(peer_id, reader.take(attribute_bytes))
+            if extension is not None:
+                return extension
     reader.offset = start
     return None
 
 
-def _read_attributes(data: bytes) -> str | None:
-    """Return the peer's name or "", or None if the attributes are malformed.
+def _read_attributes(peer_id: int, data: bytes) -> Extension | None:
+    """Return the extension with these attributes, or None if they are malformed.
 
     Unknown types belong to later versions and are skipped. Types must rise, which limits the work.
     """
     name = ""
+    endpoints: tuple[HostPort, ...] = ()
     offset = 0
     previous_kind = 0
     while offset + _ATTRIBUTE.size <= len(data):
@@ -459,16 +471,36 @@ def _read_attributes(data: bytes) -> str | None:
             if not _PEER_NAME.fullmatch(data, start, offset):
                 return None
             name = data[start:offset].decode()
-    return name if offset == len(data) else None
+        elif kind == ATTRIBUTE_SERVER_ENDPOINTS:
+            endpoints = _read_server_endpoints(data[start:offset])
+            if not endpoints:
+                return None
+    return Extension(peer_id, name, endpoints) if offset == len(data) else None
 
 
-def encode_extension(peer_id: int, peer_name: str = "") -> bytes:
+def _read_server_endpoints(value: bytes) -> tuple[HostPort, ...]:
+    """Return the endpoints in an attribute, or none if it is malformed."""
+    try:
+        # With too many words, the last one contains a space and is no endpoint.
+        words = value.decode("ascii").split(" ", MAX_CANDIDATES - 1)
+        endpoints = tuple(map(HostPort.parse, words))
+    except ValueError:
+        return ()
+    return endpoints if all(endpoint.port for endpoint in endpoints) else ()
+
+
+def encode_extension(
+    peer_id: int, peer_name: str = "", server_endpoints: tuple[HostPort, ...] = ()
+) -> bytes:
     """Encode wgmap's extension, which counts as a record's last locator.
 
     The values are not checked, because the responder takes them from validated rows.
     """
     name = peer_name.encode()
     attributes = _ATTRIBUTE.pack(ATTRIBUTE_NAME, len(name)) + name if name else b""
+    if server_endpoints:
+        value = " ".join(map(str, server_endpoints)).encode()
+        attributes += _ATTRIBUTE.pack(ATTRIBUTE_SERVER_ENDPOINTS, len(value)) + value
     length = _EXTENSION_LENGTH + len(attributes)
     return _EXTENSION.pack(_EXTENSION_HEAD, length, _VENDOR, peer_id) + attributes
 
@@ -477,7 +509,8 @@ def _encode_checked_extension(record: Record) -> bytes:
     if record.peer_name and not _PEER_NAME.fullmatch(record.peer_name.encode()):
         msg = f"peer name: {record.peer_name!r} is not a valid name"
         raise ValueError(msg)
-    return encode_extension(wire.bits(record.peer_id, 64, "peer ID"), record.peer_name)
+    peer_id = wire.bits(record.peer_id, 64, "peer ID")
+    return encode_extension(peer_id, record.peer_name, record.server_endpoints)
 
 
 # --------------------------------------------------------------------------------------- records
@@ -512,7 +545,7 @@ def read_record(reader: Reader) -> Record:
     extension = read_extension(reader) if count else NO_EXTENSION
     if extension is None:
         locators.append(_read_locator(reader))
-    peer_id, peer_name = extension or NO_EXTENSION
+    peer_id, peer_name, server_endpoints = extension or NO_EXTENSION
     return Record(
         eid,
         tuple(locators),
@@ -524,6 +557,7 @@ def read_record(reader: Reader) -> Record:
         peer_id=peer_id,
         partial=bool(reserved & PARTIAL),
         peer_name=peer_name,
+        server_endpoints=server_endpoints,
     )
 
 
@@ -533,7 +567,7 @@ def encode_record(record: Record) -> bytes:
     action_byte |= AUTHORITATIVE * record.authoritative
     flags = NOT_EARLY * (not record.early) | PARTIAL * record.partial
     locators = tuple(map(encode_locator, record.locators))
-    if record.peer_id or record.peer_name:
+    if record.peer_id or record.peer_name or record.server_endpoints:
         locators += (_encode_checked_extension(record),)
     count = count_of(locators, "locators of a record")
     head = (

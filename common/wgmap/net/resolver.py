@@ -12,7 +12,9 @@ from wgmap.addresses import Endpoint, HostPort, IPAddress, literal_address
 MAX_PER_FAMILY = 2  # addresses of one name
 MAX_LOOKUPS = 8  # at the same time; each occupies a thread
 PAUSE_S = 3.0  # between the end of a lookup and the next one of the same name
+TIMEOUT_S = 6.0  # of ``resolve``; the C library asks the second DNS server after 5 s
 Addresses: TypeAlias = tuple[IPAddress, ...]
+Resolved: TypeAlias = dict[HostPort, list[Endpoint]]
 
 
 async def lookup(name: str) -> Addresses:
@@ -52,16 +54,14 @@ def _is_usable(address: IPAddress) -> bool:
     return not (address.is_multicast or address.is_unspecified)
 
 
-async def resolve(
-    endpoints: Iterable[HostPort], timeout_s: float
-) -> dict[HostPort, list[Endpoint]]:
+async def resolve(endpoints: Iterable[HostPort]) -> Resolved:
     """Resolve a few endpoints at once. A name without an answer in time gets an empty list."""
 
     async def resolve_one(endpoint: HostPort) -> list[Endpoint]:
         if endpoint.literal:
             return [endpoint.literal]
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(TIMEOUT_S):
                 return [Endpoint(address, endpoint.port) for address in await lookup(endpoint.host)]
         return []
 

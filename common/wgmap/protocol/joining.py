@@ -21,7 +21,7 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from wgmap.addresses import MAX_ENDPOINTS, HostPort, parse_host
+from wgmap.addresses import MAX_CANDIDATES, HostPort, parse_host
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 START = "wgmap1"
@@ -46,7 +46,7 @@ class InvitedServer(Struct, frozen=True, array_like=True):
 
     key: Key  # public, of its control interface
     # Its control endpoints on the underlay, in the order in which to try them.
-    endpoints: Annotated[tuple[HostPort, ...], Meta(min_length=1, max_length=MAX_ENDPOINTS + 1)]
+    endpoints: Annotated[tuple[HostPort, ...], Meta(min_length=1, max_length=MAX_CANDIDATES)]
     host: HalfAddress  # the lower half of its control address
 
     def at_port(self, port: int) -> "InvitedServer":

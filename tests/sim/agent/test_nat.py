@@ -6,6 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from support.builders.endpoints import first_endpoint
 from support.fakes.reflector import reflect
 from support.lanes import slow
 from support.sim.agents.host import Host
@@ -284,7 +285,7 @@ def test_a_forged_answer_to_a_probe_changes_nothing(knows_nonce: bool) -> None:
     guessed = nat_probe.probe(key, bytes(nat_probe.NONCE_BYTES))
     victim = Endpoint.parse("203.0.113.9:53")
     forged = reflect(server.control_key, real if knows_nonce else guessed, victim)
-    host.call(host.agent.on_peer_message, server.endpoint, forged)
+    host.call(host.agent.on_peer_message, first_endpoint(server), forged)
     lab.run(1)
     believed = victim.address if knows_nonce else nat_of(host).address
     assert lab.registered_addresses(host) == [str(believed)]

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 import pytest
 
+from support.builders.endpoints import first_endpoint
 from support.sim.agents.lab import Lab
 from support.sim.agents.network import Datagram
 from support.sim.agents.server import ServerHost
@@ -21,7 +22,7 @@ def causes_work(datagram: Datagram) -> bool:
 
 def run_and_find_peak(lab: Lab, servers: Iterable[ServerHost]) -> int:
     """Run one phase, and return the most messages that any of the servers got in one second."""
-    endpoints = {server.info.endpoint for server in servers}
+    endpoints = {first_endpoint(server.info) for server in servers}
     sent = lab.network.capture()
     lab.run(PHASE_S)
     per_second = Counter(

@@ -12,6 +12,7 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from itertools import islice
 
+from support.builders.endpoints import first_endpoint
 from support.builders.state_machine import (
     CONTROL,
     ORIGIN,
@@ -26,7 +27,7 @@ from support.builders.tables import give, request
 from support.fakes.reflector import reflect
 from support.properties.agent import Choices
 from support.sim.registering import Registering
-from wgmap.addresses import Endpoint, IPAddress, host_prefix
+from wgmap.addresses import Endpoint, HostPort, IPAddress, host_prefix
 from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import LISP_PORT, MapNotify, MapReply
 from wgmap.protocol import joining
@@ -64,7 +65,7 @@ SUBNETS = ipaddress.ip_network("10.66.64.0/22"), ipaddress.ip_network("fd66::bad
 SERVER = ServerInfo(
     "ms1",
     PublicKey(server(1).control_key),
-    Endpoint(ipaddress.ip_address(server(1).endpoints[0].host), server(1).endpoints[0].port),
+    (HostPort(server(1).endpoints[0].host, server(1).endpoints[0].port),),
     ipaddress.IPv6Address(server(1).control_address),
 )
 STEPS_S = (0.001, 0.06, 0.3, 3.0, 20.0, 200.0)
@@ -393,7 +394,7 @@ class Siege:
                 self.attacker.notified(message)
 
     def arrive_early(self, sender: Host, target: Endpoint, data: bytes) -> None:
-        if target == SERVER.endpoint:
+        if target == first_endpoint(SERVER):
             seen = endpoint(sender.number)
             answer = reflect(SERVER.control_key, data, seen, self.now, self.server.cookies)
             sender.agent.on_peer_message(self.now, target, answer)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Generic, TypeVar
 
+from support.builders.endpoints import first_endpoint
 from support.lanes import slow
 from support.sim.agents.host import TTL_MINUTES, Host
 from support.sim.agents.invariants import Invariants
@@ -219,7 +220,7 @@ def server_list(servers: Iterable[ServerHost]) -> tuple[Record, ...]:
     return tuple(
         Record(
             Eid(host_prefix(info.control_address)),
-            (Locator(info.endpoint.address, info.endpoint.port, info.control_key),),
+            (Locator(*first_endpoint(info), info.control_key),),
             TTL_MINUTES,
         )
         for info in infos

@@ -3,12 +3,13 @@
 from abc import abstractmethod
 from ipaddress import IPv6Address, ip_address
 
+from support.builders.endpoints import first_endpoint
 from support.fakes.reflector import reflect
 from support.sim.agents.host import CONTROL_PORT, Host
 from support.sim.agents.keys import control_key_of
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Device, Payload
-from wgmap.addresses import Endpoint, host_prefix, relay_address
+from wgmap.addresses import HostPort, host_prefix, relay_address
 from wgmap.wg.device import PeerConfig
 from wgmap_agent.core.types import ServerInfo
 
@@ -20,7 +21,7 @@ def server_info(number: int, ip_version: int = 4) -> ServerInfo:
     return ServerInfo(
         name,
         control_key_of(name).public,
-        Endpoint(address, CONTROL_PORT),
+        (HostPort(str(address), CONTROL_PORT),),
         IPv6Address(f"fd77:676d:6170::5:{number}"),
     )
 
@@ -37,7 +38,9 @@ class ServerHost(Machine):
     def __init__(self, network: Network, number: int, ip_version: int = 4) -> None:
         """``ip_version`` is that of the endpoint which agents know."""
         self.info = server_info(number, ip_version)
-        addresses = tuple(server_info(number, version).endpoint.address for version in (4, 6))
+        addresses = tuple(
+            first_endpoint(server_info(number, version)).address for version in (4, 6)
+        )
         super().__init__(network, self.info.name, addresses)
         self.device = Device(self, "ctl", self.info.control_key, CONTROL_PORT, self._on_packet)
         self.is_relay = True

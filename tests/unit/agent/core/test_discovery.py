@@ -9,7 +9,7 @@ from support.builders.state_machine import Driver, address_of, enrol, key
 from support.core_control import HIGH_KEY, IDENTITY, SERVERS, Addresses, Control
 from support.fakes.reflector import reflect
 from support.sim.registering import Registering
-from wgmap.addresses import Endpoint, IPAddress
+from wgmap.addresses import Endpoint, HostPort, IPAddress
 from wgmap.lisp import codec
 from wgmap.lisp.messages import MapNotify, MapRegister
 from wgmap.lisp.sync_token import OF_REGISTRATION, SyncToken
@@ -22,7 +22,7 @@ STEP_S = 0.005
 IPV4, IPV6, AWAY = map(ip_address, ("192.0.2.11", "2001:db8::b", "198.51.100.11"))
 CAMPUS, NAT = map(ip_address, ("198.18.0.2", "203.0.113.1"))
 DUAL_STACK = tuple(
-    replace(server, other_endpoints=(Endpoint.parse(f"[2001:db8::{number}]:51822"),))
+    replace(server, endpoints=(*server.endpoints, HostPort(f"2001:db8::{number}", 51822)))
     for number, server in enumerate(SERVERS, 1)
 )
 AGENT = replace(
@@ -96,7 +96,9 @@ class Site:
                 self.agent.receive(self.now, name, notify)
 
     def _answer(self, probe: OutgoingProbe) -> None:
-        server = next(server for server in DUAL_STACK if probe.destination in server.endpoints)
+        server = next(
+            server for server in DUAL_STACK if HostPort.of(probe.destination) in server.endpoints
+        )
         if self.dead & {server.name, probe.source}:
             return
         seen = Endpoint(probe.source, AGENT.data_port)

@@ -5,6 +5,7 @@ from ipaddress import IPv6Address, ip_address
 
 import pytest
 
+from support.builders.endpoints import first_endpoint
 from support.core_control import (
     CONTACT,
     IDENTITY,
@@ -20,9 +21,9 @@ from support.core_control import (
     record,
     revocation,
 )
-from wgmap.addresses import Endpoint, host_prefix
+from wgmap.addresses import Endpoint, HostPort, expand, host_prefix
 from wgmap.lisp import codec
-from wgmap.lisp.messages import Eid, Locator, MapNotify, MapNotifyAck, MapReply, Record
+from wgmap.lisp.messages import Eid, Locator, MapNotify, MapNotifyAck, MapReply, MapRequest, Record
 from wgmap.lisp.sync_token import NOTHING_HELD, UNKNOWN, SyncToken
 from wgmap_agent.core.servers import SERVER_LIST
 from wgmap_agent.core.types import Interface, Saved, ServerInfo
@@ -32,7 +33,8 @@ FIRST, SECOND = b"first incarnatio", b"second incarnati"
 
 def row(server: ServerInfo, **fields: object) -> Record:
     """A server as the servers describe it."""
-    locators = tuple(Locator(*endpoint, server.control_key) for endpoint in server.endpoints)
+    literals = expand(server.endpoints, {})
+    locators = tuple(Locator(*endpoint, server.control_key) for endpoint in literals)
     values: dict[str, object] = {"ttl_minutes": 60, "authoritative": True, **fields}
     eid = Eid(host_prefix(server.control_address), IDENTITY.instance)
     return Record(eid, locators, **values)  # type: ignore[arg-type]
@@ -166,24 +168,34 @@ def test_an_unanswered_control_tunnel_is_reset_after_one_second_then_less_and_le
     assert all(15 < count < 30 for count in resets(control).values())
 
 
-def test_handshakes_show_at_rest_which_servers_live() -> None:
+def idle(control: Control, start: int, end: int, alive: set[str]) -> int:
+    """Let time pass while WireGuard works on all servers; return the number of requests."""
+    count = 0
+    for at in range(start, end):
+        control.servers.on_device_dump(at, handshakes(at // 20 * 20, *SERVERS))
+        for name, message in control.sent():
+            count += isinstance(message, MapRequest)
+            if name in alive and isinstance(message, MapRequest):
+                control.receive(at, name, MapReply(message.nonce, ()))
+        control.on_timer(at)
+    return count
+
+
+def test_a_dead_server_whose_wireguard_still_runs_is_unresponsive_until_it_answers() -> None:
     control = quiet()
     control.measured()
-    for at in range(0, 600, 30):
-        control.servers.on_device_dump(at, handshakes(at // 120 * 120, *SERVERS[:2]))
-        control.on_timer(at)
+    idle(control, 1, 600, {"ms1", "ms2"})
     assert [control.server(one.name).unresponsive for one in SERVERS] == [False, False, True]
-    control.servers.on_device_dump(600.0, handshakes(600.0, *SERVERS))
-    assert len(control.servers.responsive(600.0)) == 3
+    assert (control.servers.status(600.0)[2].last_response_s or 0) > 590
+    idle(control, 600, 601, {"ms1", "ms2", "ms3"})
+    assert len(control.servers.responsive(601.0)) == 3
 
 
-def test_a_tunnel_at_rest_is_left_alone_until_its_next_handshake() -> None:
-    """A session lasts 180 s, and the keepalive that begins another comes up to 25 s later."""
+def test_an_idle_agent_asks_each_server_seldom_and_leaves_its_tunnel_alone() -> None:
     control = quiet()
     control.measured()
-    for at in range(0, 1000, 5):
-        control.servers.on_device_dump(at, handshakes(at // 205 * 205, *SERVERS))
-        control.on_timer(at)
+    control.sent()
+    assert 3 * 5 <= idle(control, 1, 1000, {"ms1", "ms2", "ms3"}) <= 3 * 8
     assert set(resets(control).values()) == {0}
 
 
@@ -207,14 +219,14 @@ def test_the_list_of_servers_is_looked_up_and_followed() -> None:
     requests = control.requests(IDENTITY.control_prefix)
     assert {name for name, _ in requests} == {"ms1", "ms2", "ms3"}
     new = info(4)
-    moved = replace(SERVERS[1], endpoint=Endpoint(new.endpoint.address, 9))
+    moved = replace(SERVERS[1], endpoints=(HostPort("192.0.2.4", 9),))
     reply = MapReply(requests[0][1].nonce, tuple(map(row, (new, SERVERS[0], moved))))
     assert control.receive(0.06, "ms1", reply) is None
     assert names(control) == {"ms1", "ms2", str(new.control_address)}
     peers = control.servers.peers()
     assert len(peers) == 3
     peer = peers[Interface.CONTROL, moved.control_key]
-    assert peer.endpoint == moved.endpoint
+    assert peer.endpoint == first_endpoint(moved)
     assert {one.control_key for one in control.saved.servers} == {
         one.control_key for one in (new, SERVERS[0], moved)
     }
@@ -265,14 +277,14 @@ def test_configured_servers_are_tried_again_when_all_others_are_gone() -> None:
 
 
 def test_servers_that_moved_are_tried_as_learnt_and_as_configured() -> None:
-    learnt = tuple(replace(one, endpoint=Endpoint(one.endpoint.address, 9)) for one in SERVERS)
+    learnt = tuple(replace(one, endpoints=(HostPort(one.endpoints[0].host, 9),)) for one in SERVERS)
     control = Control(saved=Saved(servers=learnt))
     control.lookups.start(2.0, TARGET, CONTACT + 5)
     tried = set[Endpoint | None]()
     for second in range(2, 200):
         control.run(second, second + 1)
         tried |= {peer.endpoint for peer in control.servers.peers().values()}
-    assert tried == {one.endpoint for one in (*learnt, *SERVERS)}
+    assert tried == {first_endpoint(one) for one in (*learnt, *SERVERS)}
     assert control.saved.servers == learnt, "until a server says otherwise"
 
 
@@ -286,7 +298,7 @@ def test_a_configured_server_does_not_take_the_address_of_one_that_replaced_it()
 
 IPV4, IPV6 = ip_address("192.0.2.11"), ip_address("2001:db8::b")
 SIX = Endpoint.parse("[2001:db8::1]:51822")
-DUAL = replace(SERVERS[0], other_endpoints=(SIX,))
+DUAL = replace(SERVERS[0], endpoints=(*SERVERS[0].endpoints, HostPort.of(SIX)))
 
 
 def tunnel_endpoint(control: Control) -> Endpoint | None:
@@ -297,7 +309,7 @@ def test_an_endpoint_of_a_family_that_the_host_lacks_is_learned_for_later() -> N
     control = Control()
     control.move(0.0, (IPV4,))
     control.receive(1.0, "ms1", MapNotify(5, (row(DUAL),)))
-    assert tunnel_endpoint(control) == DUAL.endpoint
+    assert tunnel_endpoint(control) == first_endpoint(DUAL)
     restarted = Control(saved=control.saved)
     restarted.move(0.0, (IPV6,))
     assert tunnel_endpoint(restarted) == SIX
@@ -313,7 +325,7 @@ def test_a_tunnel_leaves_an_endpoint_only_if_it_does_not_answer(is_first_dead: b
     if not is_first_dead:
         control.answer(0.1, four)
     control.run(0.1, 0.5)
-    assert tunnel_endpoint(control) == (SIX if is_first_dead else DUAL.endpoint)
+    assert tunnel_endpoint(control) == (SIX if is_first_dead else first_endpoint(DUAL))
 
 
 def test_the_endpoints_of_a_silent_server_are_probed_again() -> None:
@@ -322,7 +334,9 @@ def test_the_endpoints_of_a_silent_server_are_probed_again() -> None:
     for probe in control.probes():
         control.answer(0.01, probe)
     control.run(0.01, 60.0)  # The lookup of the list of servers gets no answer.
-    assert tunnel_endpoint(control) == DUAL.endpoint, "nothing shows that the other one is better"
+    assert tunnel_endpoint(control) == first_endpoint(DUAL), (
+        "nothing shows that the other one is better"
+    )
     control.answer(60.0, next(probe for probe in control.probes() if probe.destination == SIX))
     control.run(60.0, 60.5)
     assert tunnel_endpoint(control) == SIX
@@ -334,14 +348,74 @@ def test_the_control_port_applies_to_all_endpoints() -> None:
     assert [probe.destination.port for probe in control.probes()] == [443, 443]
 
 
-def test_a_handshake_of_a_former_run_shows_no_server() -> None:
-    servers = Control().servers
+# ---------------------------------------------------------------------------------------- DNS names
 
-    def heard() -> set[float | None]:
-        return {one.last_response_s for one in servers.status(2.0)}
+NAME = "ms1.example"
+NAMED = replace(SERVERS[0], endpoints=(HostPort(NAME, 51822),))
+OLD = Endpoint.parse("198.51.100.1:51822")
+NEW = Endpoint.parse("198.51.100.2:51822")
 
-    servers.on_device_dump(0.0, handshakes(0.0, *SERVERS), is_first=True)
-    servers.on_device_dump(1.0, handshakes(0.0, *SERVERS))
-    assert heard() == {None}
-    servers.on_device_dump(2.0, handshakes(2.0, *SERVERS))
-    assert heard() == {0.0}
+
+def named(saved: Saved | None = None) -> Control:
+    """An agent whose only server has a name, which was last resolved to OLD."""
+    control = Control(identity=replace(IDENTITY, servers=(NAMED,)), saved=saved)
+    control.move(0.0, (IPV4,))
+    if saved is None:
+        assert tunnel_endpoint(control) is None
+        resolve(control, 0.0, OLD)
+    return control
+
+
+def resolve(control: Control, now: float, *endpoints: Endpoint) -> None:
+    """Answer the agent's request for the name."""
+    assert control.context.effects.resolve == {NAME}
+    control.context.effects.resolve.clear()
+    control.servers.on_resolved(now, NAME, tuple(endpoint.address for endpoint in endpoints))
+    control.dispatch(now)
+
+
+def test_a_restarted_agent_reaches_a_named_server_while_dns_is_down() -> None:
+    restarted = named(named().saved)
+    resolve(restarted, 0.1)
+    assert tunnel_endpoint(restarted) == OLD
+
+
+def test_the_name_of_a_silent_server_is_resolved_again() -> None:
+    control = named()
+    control.run(0.0, 5.0)
+    resolve(control, 5.0, NEW)
+    assert tunnel_endpoint(control) == NEW
+    assert control.saved.resolved == {NAME: (NEW.address,)}
+
+
+@pytest.mark.parametrize("working", [OLD, NEW])
+def test_a_new_address_of_a_name_is_used_at_once_only_if_it_answers(working: Endpoint) -> None:
+    control = named(named().saved)
+    resolve(control, 0.01, NEW)
+    control.answer(0.02, next(probe for probe in control.probes() if probe.destination == working))
+    control.run(0.02, 0.5)
+    assert tunnel_endpoint(control) == working
+
+
+def test_an_answer_inside_the_overlay_does_not_displace_the_real_address() -> None:
+    control = named()
+    control.run(0.0, 5.0)
+    resolve(control, 5.0, Endpoint.parse("10.66.0.1:51822"))
+    assert tunnel_endpoint(control) == OLD
+
+
+def test_names_are_learned_from_the_list_of_servers() -> None:
+    control = Control()
+    keyed = (locator(NAMED.control_key, "0.0.0.0", priority=255),)
+    listed = replace(row(NAMED), locators=keyed, server_endpoints=NAMED.endpoints)
+    control.receive(1.0, "ms1", MapNotify(5, (listed,)))
+    assert control.saved.servers == (NAMED,)
+    resolve(control, 1.1, NEW)
+    assert tunnel_endpoint(control) == NEW
+
+
+def test_a_server_on_the_agents_own_machine_stays_in_the_list() -> None:
+    control = Control()
+    control.move(0.0, (first_endpoint(SERVERS[0]).address,))
+    control.receive(1.0, "ms1", MapNotify(5, (row(SERVERS[0]),)))
+    assert names(control) == {"ms1"}

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from support.waiting import eventually
-from wgmap.addresses import Endpoint
+from wgmap.addresses import Endpoint, HostPort
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError, UnavailableError
 from wgmap.wg.keys import PrivateKey
@@ -23,8 +23,22 @@ from wgmap_agent.host.store import Store, make_keys
 KEYS = [PrivateKey.generate().public for _ in range(3)]
 PLACE = Endpoint.parse("[2001:db8::1]:51820")
 PEER = Mapping(KEYS[0], (PLACE,), {ipaddress.ip_network("10.66.2.0/24"): 0}, 1e9, None, peer_id=9)
-SERVER = ServerInfo("ms1", KEYS[1], PLACE, ipaddress.IPv6Address("fd77::1"))
-SAVED = Saved(1 << 62, 7, (5, 1 << 62), (SERVER,), (PEER,), early=True, underlay=(PLACE.address,))
+SERVER = ServerInfo(
+    "ms1",
+    KEYS[1],
+    (HostPort.of(PLACE), HostPort("ms1.example", 9)),
+    ipaddress.IPv6Address("fd77::1"),
+)
+SAVED = Saved(
+    1 << 62,
+    7,
+    (5, 1 << 62),
+    (SERVER,),
+    (PEER,),
+    early=True,
+    underlay=(PLACE.address,),
+    resolved={"ms1.example": (PLACE.address,)},
+)
 
 
 @pytest_asyncio.fixture
