@@ -13,6 +13,7 @@ from support.builders.raft_cluster import (
     Cluster,
     ListMachine,
     PatientLog,
+    found_together,
     free_ports,
     loopback_members,
 )
@@ -366,6 +367,7 @@ async def test_a_failure_is_reported_once_and_nothing_hangs(tmp_path: Path) -> N
     failures: list[LogError] = []
     disk = FullDisk()
     member = loopback_members(1)
+    found_together(tmp_path, member)
     log = PatientLog("ms1", member, tmp_path, ListMachine(), disk=disk, on_fatal=failures.append)
     await log.start()
     assert (await log.propose(b"kept")).outcome is Outcome.APPLIED
@@ -396,7 +398,9 @@ async def test_callers_are_not_left_waiting_by_a_stop(three: Cluster) -> None:
 
 async def test_ipv6_addresses_work(tmp_path: Path) -> None:
     (port,) = free_ports(1)
-    log = PatientLog("ms1", [Member("ms1", f"[::1]:{port}")], tmp_path, ListMachine())
+    members = [Member("ms1", f"[::1]:{port}")]
+    found_together(tmp_path, members)
+    log = PatientLog("ms1", members, tmp_path, ListMachine())
     await log.start()
     assert (await log.propose(b"x")).outcome is Outcome.APPLIED
     _, writer = await asyncio.open_connection("::1", port)
