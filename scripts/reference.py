@@ -24,6 +24,7 @@ from wgmap.addresses import Endpoint, HostPort
 from wgmap.cli.exit import EPILOG
 from wgmap.cli.program import parameter_help, walk
 from wgmap.daemon.metrics.families import Catalogue
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.cli import main as agent_main
 from wgmap_agent.config import AgentConfig
@@ -40,6 +41,7 @@ from wgmap_cluster.state.machine import Machine
 REFERENCE_DIR = ROOT / "docs/reference"
 GENERATED_NOTICE = "<!-- Made by scripts/reference.py from the code: change it there. -->\n\n"
 TYPE_NAMES: dict[object, str] = {
+    ClusterKey: "cluster key",
     str: "text",
     int: "whole number",
     float: "number",

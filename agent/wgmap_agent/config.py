@@ -29,7 +29,7 @@ from wgmap.config import (
 )
 from wgmap.errors import ConfigError
 from wgmap_agent.core.prefixes import is_inside
-from wgmap_agent.core.types import ServerInfo
+from wgmap_agent.core.types import ClusterKeyField, ServerInfo
 from wgmap_agent.paths import SOCKET
 
 IDENTITY = "identity.toml"  # in the state directory
@@ -102,6 +102,9 @@ class ControlSection(DocumentedSection):
     """UDP port on the underlay. It need not be open, and must differ from a local map server's."""
     prefix: Network6Field = ipaddress.IPv6Network("fd77:676d:6170::/64")
     """Prefix of all control addresses, as on the servers."""
+    cluster_key: ClusterKeyField | None = None
+    """Public key of the cluster, with which the agent finds servers that have replaced all those it
+    knows; absent: it is learned at the first contact."""
     keepalive_s: int = Field(default=25, ge=0, lt=65536)
     """Seconds between two keepalives, which keep a NAT open; 0: none."""
 
@@ -236,6 +239,7 @@ class IdentityControl(Section):
     """The ``[control]`` section of an identity."""
 
     prefix: Network6Field
+    cluster_key: ClusterKeyField | None = None
 
 
 class Identity(Section):

@@ -51,7 +51,8 @@ def run_responder(server: str, state_dir: Path) -> None:
         if server == ATTACKED:
             port = PORTS["probe"]
             raw = rawport.open_raw(socket.AF_INET, port, (nat_probe.PROBE,), RECEIVE_BUFFER_BYTES)
-            Reflector([raw], port, SERVER_KEY, Cookies(bytes(SECRET_BYTES)), service.counters)
+            cookies = Cookies(bytes(SECRET_BYTES))
+            Reflector([raw], port, SERVER_KEY, cookies, service.counters, service.searches)
         await Responder(service, open_socket(own, PORTS["lisp"]), state_dir).run()
 
     # The responder would warn when its replica is killed at the end.

@@ -7,10 +7,12 @@ receives the same settings, without the comments, as its identity file.
 from ipaddress import ip_address
 
 from wgmap.config import to_toml
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.state.prefixes import covers, text
 from wgmap_cluster.state.rows import Peer, Server
+from wgmap_cluster.state.signing_keys import usable_key
 from wgmap_cluster.state.state import State
 
 # A TOML writer cannot produce comments, so these two are plain text.
@@ -44,6 +46,9 @@ def render_identity(peer: Peer, state: State) -> str:
     outside_overlay = [
         prefix for prefix in peer.spec.prefixes if not any(covers(wide, prefix) for wide in overlay)
     ]
+    control = {"prefix": text(state.cluster.control_prefix)}
+    if key := usable_key(state):  # Otherwise the agent learns it from the first server it reaches.
+        control["cluster_key"] = str(ClusterKey(key.number, key.public))
     return to_toml(
         {
             "agent": {
@@ -52,7 +57,7 @@ def render_identity(peer: Peer, state: State) -> str:
                 "prefixes": [text(prefix) for prefix in peer.spec.prefixes],
                 "overlay": [text(prefix) for prefix in (*overlay, *outside_overlay)],
             },
-            "control": {"prefix": text(state.cluster.control_prefix)},
+            "control": control,
             "server": [_server_table(server) for server in _sorted_servers(state)],
         }
     )

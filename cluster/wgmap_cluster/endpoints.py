@@ -3,6 +3,7 @@
 from ipaddress import ip_address
 
 from wgmap.addresses import HostPort
+from wgmap.protocol.joining import InvitedServer
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.state.rows import Server, ServerEndpoint
 
@@ -26,3 +27,9 @@ def control_endpoints(server: Server) -> list[HostPort]:
     if server.observed:
         endpoints.append(HostPort(str(ip_address(server.observed)), endpoints[0].port))
     return list(dict.fromkeys(endpoints))
+
+
+def invited_server(server: Server) -> InvitedServer:
+    """Return a server as invitations and answers to searches list it."""
+    interface_id = int.from_bytes(server.control_address[8:])
+    return InvitedServer(server.control_key, tuple(control_endpoints(server)), interface_id)

@@ -17,8 +17,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from msgspec.structs import replace
-
 from wgmap.cli import join_client, unit
 from wgmap.cli.progress import Progress
 from wgmap.clock import now
@@ -92,9 +90,7 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     if new and (fixed := config.fixed_identity(path)):
         settings = _list_in_words(fixed)
         raise ConfigError(f"{path} sets this host's identity; for --new, remove {settings} from it")
-    if port := config.control_port(path):
-        servers = tuple(server.at_port(port) for server in invitation.servers)
-        invitation = replace(invitation, servers=servers)
+    port = config.control_port(path)
     identity_path = place.state_dir / IDENTITY
     old_identity = identity_path.read_text() if identity_path.exists() and not new else ""
     # Save the key before sending it, so that the servers recognize a retry as the same host.
@@ -105,7 +101,7 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     try:
         # The temporary interface needs a name of its own, of at most 15 characters.
         interface = f"{place.control_interface[:14]}+"
-        answer = asyncio.run(join_client.ask(invitation, interface, request))
+        answer = asyncio.run(join_client.ask(invitation, interface, request, port))
     except UnavailableError:
         # Servers ignore an expired invitation. That is no error if the host has joined already.
         if not old_identity or not _is_registered(place):

@@ -15,7 +15,7 @@ from ipaddress import IPv6Address
 
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.lisp.messages import MapReply
-from wgmap.protocol.nat_probe import ANSWER
+from wgmap.protocol import nat_probe, search
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip
@@ -38,6 +38,7 @@ from wgmap_agent.core.reconcile import Reconciler
 from wgmap_agent.core.records import MappingUpdate, RecordReader, is_confirmed
 from wgmap_agent.core.registration import Registration
 from wgmap_agent.core.schedule import NEVER
+from wgmap_agent.core.server_search import ServerSearch
 from wgmap_agent.core.servers import Server, Servers, ServersChanged, ServerSilent
 from wgmap_agent.core.subscriptions import MappingExpired, Subscriptions
 from wgmap_agent.core.traces import Trace, Traces
@@ -91,6 +92,7 @@ class Agent:
         self._subscriptions = Subscriptions(
             context, self._servers, self._lookups, self._known_peers
         )
+        self._search = ServerSearch(context, saved, attachment, self._servers)
         self._traces = Traces(context, self._servers, encoder)
         self._discovery = Discovery(context, identity, attachment, self._servers)
         self._registration = Registration(
@@ -172,10 +174,12 @@ class Agent:
     def on_peer_message(self, now: float, source: Endpoint, data: bytes) -> None:
         """Process a datagram on the data port that is not WireGuard's.
 
-        It is an early message of another agent, or a map server's answer to a NAT probe.
+        It is an early message of another agent, or a map server's answer to a probe or a search.
         """
-        if data.startswith(bytes((ANSWER,))):
+        if data.startswith(bytes((nat_probe.ANSWER,))):
             self._discovery.on_answer(now, data)
+        elif data.startswith(bytes((search.ANSWER,))):
+            self._search.on_answer(now, data)
         else:
             self._peers.on_message(now, source, data)
 
@@ -354,6 +358,7 @@ class Agent:
                 case ServersChanged(lost):
                     self._subscriptions.on_servers_changed(now, lost)
                     self._discovery.on_servers_changed(now)
+                    self._search.on_servers_changed(now)
                 case Reconnected():  # It may be another cluster, restored from a backup.
                     self._registration.renew_soon(now)
                 case ServerSilent(server):

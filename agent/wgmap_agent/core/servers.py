@@ -9,9 +9,14 @@ A server may have several endpoints, which are addresses or DNS names. Its *cand
 addresses that they stand for. Its control tunnel starts with the first one in a family that the
 host has. It changes to another one when that answers probes (``discovery``) and the current one
 does not. A name is resolved when it is first seen, and again at each reset of the tunnel.
+
+The list of servers comes with the cluster's key, whose number rises whenever a server is removed.
+A list with an earlier key is ignored, and so are configured servers that are not in the last list:
+a removed server must not get this host back (ADR 20).
 """
 
 from dataclasses import dataclass, field, replace
+from hashlib import sha256
 from ipaddress import IPv6Address
 
 from wgmap.addresses import (
@@ -36,6 +41,9 @@ from wgmap.lisp.sync_token import (
     SyncToken,
     marked,
 )
+from wgmap.protocol.cluster_key import MAX_NUMBER, ClusterKey
+from wgmap.protocol.joining import InvitedServer
+from wgmap.protocol.search import Found
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_agent.core.context import Context
@@ -148,7 +156,11 @@ class Servers:
         # A fleet that starts at one moment must not repeat its handshakes at one moment.
         jitter_s = context.rng.randint(0, context.settings.keepalive_s // 5)
         self._keepalive_s = context.settings.keepalive_s - jitter_s
-        self._replace_servers((*saved.servers, *identity.servers))
+        if saved.cluster_key is not None and saved.configured_keys != _hash_keys(identity):
+            # The operator has named other servers or another cluster, which overrules the past.
+            saved.cluster_key = None
+            saved.servers = ()
+        self._replace_servers((*saved.servers, *self._configured_servers()))
         prefixes: dict[IPNetwork, int] = {identity.control_prefix: 0}
         self.list = Mapping(SERVER_LIST, (), prefixes, NEVER, None)
 
@@ -290,6 +302,11 @@ class Servers:
         server.ping_nonce = nonce
         self.ask(now, server, self._encoder.encode(self._identity.control_prefix, nonce), nonce)
 
+    def ping_all(self, now: float) -> None:
+        """Ask every server a question now, only to see whether it answers."""
+        for server in self.all:
+            self._ping(now, server)
+
     def _poll_device(self, now: float) -> None:
         self._context.effects.poll[Interface.CONTROL] = None
         self._timers.call_at(now + self._settings.poll_s, self._poll_device)
@@ -387,7 +404,7 @@ class Servers:
         # unless the name has never led elsewhere: a local network may overlap the overlay.
         if not all(map(self._is_in_overlay, (*addresses, *known))):
             addresses = tuple(address for address in addresses if not self._is_in_overlay(address))
-        if not servers or not addresses:
+        if not addresses:
             return
         # DNS may be ahead of a move, or lie, so an address stays for as long as it works.
         in_use = [server.endpoint for server in servers if not server.unresponsive]
@@ -420,6 +437,11 @@ class Servers:
         resolved = {**self._saved.resolved, name: addresses}
         self._saved.resolved = {name: resolved[name] for name in resolved if name in names}
 
+    def reset_tunnels(self) -> None:
+        """Start a new handshake with every server now, whatever its backoff."""
+        for server in self.all:
+            server.resets += 1
+
     def _reset_tunnel(self, now: float, server: Server) -> None:
         """Start a new handshake with a silent server, and repeat that with backoff."""
         server.resets += 1
@@ -434,13 +456,30 @@ class Servers:
         if now - max(other.unanswered_since for other in self.all) > SELDOM_S:
             # All servers may have moved, so the learned and the configured ones take turns.
             learned = self._saved.servers
-            configured = self._identity.servers
+            configured = self._configured_servers()
             is_turn_of_learned = server.resets % 2 == 1
             self._replace_servers(
                 learned + configured if is_turn_of_learned else configured + learned
             )
 
     # --------------------------------------------------------------------- the list of servers
+
+    @property
+    def cluster_key(self) -> ClusterKey | None:
+        """The latest key of the cluster that this host knows."""
+        return self._saved.cluster_key or self._identity.cluster_key
+
+    def known_endpoints(self) -> list[HostPort]:
+        """Return the endpoints of all learned and configured servers, also of removed ones."""
+        infos = map(self._with_port, (*self._saved.servers, *self._identity.servers))
+        return [endpoint for info in infos for endpoint in info.endpoints]
+
+    def adopt(self, found: Found) -> None:
+        """Use the servers that a search has found, whose key follows from ``cluster_key``."""
+        infos = tuple(map(self._read_found_server, found.servers))
+        if self._apply_list(infos, found.key):
+            self._counters["server_list_found"] += 1
+            self._context.events.append(Reconnected())
 
     def listed(self, now: float, records: tuple[Record, ...]) -> Mapping | None:
         """Apply the list of servers, and return the mapping that stands for it.
@@ -451,24 +490,56 @@ class Servers:
         if not any(is_inside(record.eid.prefix, identity.control_prefix) for record in records):
             return None
         expires = now + LIST_REFRESH_S * self._context.rng.uniform(0.8, 1.0)
+        key = _read_cluster_key(records[-1], identity.control_prefix)
+        if key is not None:
+            records = records[:-1]
         infos = tuple(filter(None, map(self._read_server, records)))
         # A part of the list would drop the other servers.
-        if len({info.control_key for info in infos}) < len(records):
+        if not infos or len({info.control_key for info in infos}) < len(records):
             self._counters["server_list_rejected"] += 1
             return replace(self.list, expires=expires)
-        if not is_confirmed(records):
+        if not is_confirmed(records) or self._is_outdated(key):
             return replace(self.list, expires=expires)
-        self._saved.servers = () if set(infos) == set(identity.servers) else infos
-        if not {server.info for server in self.all}.issuperset(map(self._with_port, infos)):
-            self._context.events.append(ServersChanged())
-        self._replace_servers(infos)
+        self._apply_list(infos, key)
         return replace(self.list, expires=expires, confirmed=now)
 
-    def _read_server(self, record: Record) -> ServerInfo | None:
-        """Return the server in a record, or None if the record is invalid.
+    def _is_outdated(self, key: ClusterKey | None) -> bool:
+        """Return whether a list with this key is older than ours. Its server may lag a little."""
+        known = self.cluster_key
+        return known is not None and (key is None or key.number < known.number)
 
-        The list has no names of servers, so known ones are kept.
-        """
+    def _apply_list(self, infos: tuple[ServerInfo, ...], key: ClusterKey | None) -> bool:
+        """Save and use a list of servers, and return whether any of them is new or has changed."""
+        self._saved.servers = () if set(infos) == set(self._identity.servers) else infos
+        if key is not None:
+            self._saved.cluster_key = key
+            self._saved.configured_keys = _hash_keys(self._identity)
+        has_news = not {server.info for server in self.all}.issuperset(map(self._with_port, infos))
+        if has_news:
+            self._context.events.append(ServersChanged())
+        self._replace_servers(infos)
+        return has_news
+
+    def _configured_servers(self) -> tuple[ServerInfo, ...]:
+        """Return the configured servers, except those that the cluster no longer has."""
+        configured = self._identity.servers
+        if self._saved.cluster_key is None or not self._saved.servers:
+            return configured
+        current_keys = {info.control_key for info in self._saved.servers}
+        return tuple(info for info in configured if info.control_key in current_keys)
+
+    def _name_of(self, key: PublicKey, address: IPv6Address) -> str:
+        """Return a server's name for display. Lists have no names, so known ones are kept."""
+        known = (*self._identity.servers, *(server.info for server in self.all))
+        return {info.control_key: info.name for info in known}.get(key, str(address))
+
+    def _read_found_server(self, server: InvitedServer) -> ServerInfo:
+        key = PublicKey(server.key)
+        address = self._identity.control_prefix[server.host]
+        return ServerInfo(self._name_of(key, address), key, server.endpoints, address)
+
+    def _read_server(self, record: Record) -> ServerInfo | None:
+        """Return the server in a record, or None if the record is invalid."""
         identity = self._identity
         prefix = record.eid.prefix
         is_other_host = prefix.num_addresses == 1 and identity.control_address not in prefix
@@ -486,10 +557,8 @@ class Servers:
         if not locators or locators[0].key in {None, SERVER_LIST} or not endpoints:
             return None
         key = PublicKey(locators[0].key or b"")
-        known = (*identity.servers, *(server.info for server in self.all))
-        names = {info.control_key: info.name for info in known}
         address = IPv6Address(prefix.network_address)
-        return ServerInfo(names.get(key, str(address)), key, endpoints[:MAX_CANDIDATES], address)
+        return ServerInfo(self._name_of(key, address), key, endpoints[:MAX_CANDIDATES], address)
 
     def _with_port(self, info: ServerInfo) -> ServerInfo:
         """Return a server with the configured ``control_port``, if any, in all its endpoints."""
@@ -526,3 +595,17 @@ class Servers:
         for server in self.all:
             relay = relay_prefix(server.info.control_key, self._identity.instance)
             self._attachment.relays.add(relay.network_address.packed[:8])
+
+
+def _read_cluster_key(record: Record, control_prefix: IPNetwork) -> ClusterKey | None:
+    """Return the cluster's key, if this is the record of the control prefix itself."""
+    public = record.locators[0].key if record.locators else None
+    if record.eid.prefix != control_prefix or not public or not 0 < record.peer_id <= MAX_NUMBER:
+        return None
+    return ClusterKey(record.peer_id, bytes(public))
+
+
+def _hash_keys(identity: Identity) -> str:
+    """Return a hash of the configured keys: those of the servers, and that of the cluster."""
+    keys = sorted(str(server.control_key) for server in identity.servers)
+    return sha256(" ".join((*keys, str(identity.cluster_key))).encode()).hexdigest()

@@ -10,7 +10,7 @@ from enum import StrEnum
 from ipaddress import IPv6Address, IPv6Network
 from typing import Annotated, Any, NamedTuple, TypeAlias
 
-from pydantic import Field
+from pydantic import Field, PlainValidator
 
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork
 from wgmap.config import (
@@ -22,11 +22,13 @@ from wgmap.config import (
     NetworkField,
 )
 from wgmap.daemon.metrics.histogram import Buckets
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problem
 
 CONTROL_PREFIX = IPv6Network("fd77:676d:6170::/64")
 PeerId: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 64)]  # assigned by the map servers
+ClusterKeyField = Annotated[ClusterKey, PlainValidator(lambda value: ClusterKey.parse(str(value)))]
 
 
 class Interface(StrEnum):
@@ -71,6 +73,7 @@ class Identity:
     ranks: tuple[tuple[IPNetwork, int, int], ...] = ()  # priority and weight of own addresses
     fwmark: int = 4342  # keeps the tunnels' packets out of the overlay
     control_port: int | None = None  # of all map servers, where the network allows no other
+    cluster_key: ClusterKey | None = None  # as configured; ``Servers`` has the current one
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +106,8 @@ class Saved:
     underlay: tuple[AddressField, ...] = ()  # the addresses of the last registration
     # The last known addresses of the servers' DNS names, so that a start does not depend on DNS.
     resolved: abc.Mapping[str, tuple[AddressField, ...]] = field(default_factory=dict)
+    cluster_key: ClusterKeyField | None = None  # learned together with ``servers``
+    configured_keys: str = ""  # a hash of the keys that were configured when that was learned
 
 
 class DeviceEntry(NamedTuple):
@@ -170,7 +175,7 @@ class StateChange(NamedTuple):
 
 
 class OutgoingProbe(NamedTuple):
-    """A probe for a map server, to be sent from the data port and from one of our addresses."""
+    """A probe or a search query for a map server, from the data port and one of our addresses."""
 
     source: IPAddress
     destination: Endpoint

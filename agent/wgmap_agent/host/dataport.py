@@ -11,10 +11,11 @@ import socket
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.net import rawport
 from wgmap.net.errors import named_errors
-from wgmap.protocol.nat_probe import ANSWER
+from wgmap.protocol import nat_probe, search
 from wgmap_agent.core.early_crypto import MessageType
 
-MESSAGE_TYPES = (*MessageType, ANSWER)  # the first bytes of the messages that the agent receives
+# The first bytes of the messages that the agent receives.
+MESSAGE_TYPES = (*MessageType, nat_probe.ANSWER, search.ANSWER)
 RECEIVE_BUFFER_BYTES = 4 << 20  # Early packets arrive in bursts.
 _MTU_DISCOVER = {
     socket.AF_INET: (socket.IPPROTO_IP, 10),  # IP_MTU_DISCOVER

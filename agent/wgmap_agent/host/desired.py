@@ -72,6 +72,7 @@ def identity(config: AgentConfig, control_key: PublicKey, data_key: PublicKey) -
         ranks=tuple((locator.prefix, locator.priority, locator.weight) for locator in locators),
         fwmark=config.underlay.fwmark,
         control_port=section.control_port,
+        cluster_key=config.control.cluster_key,
     )
 
 

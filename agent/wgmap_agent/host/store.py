@@ -21,6 +21,7 @@ from wgmap.addresses import Endpoint, HostPort
 from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, ConflictError, UnavailableError
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core.problems import Problems
@@ -204,6 +205,6 @@ def _to_json(value: Any) -> Any:
         return {field.name: _to_json(getattr(value, field.name)) for field in fields(value)}
     if isinstance(value, dict):
         return {str(key): _to_json(item) for key, item in value.items()}
-    if isinstance(value, tuple) and not isinstance(value, Endpoint | HostPort):
+    if isinstance(value, tuple) and not isinstance(value, Endpoint | HostPort | ClusterKey):
         return [*map(_to_json, value)]
     return value if value is None or isinstance(value, int | float) else str(value)

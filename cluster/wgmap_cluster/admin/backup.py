@@ -38,6 +38,7 @@ from wgmap_cluster.state.rows import (
     Registration,
     Revocation,
     Row,
+    SigningKey,
     VersionFloor,
     pack,
     table_of,
@@ -51,6 +52,7 @@ MAX_FRAME: Final = 256 * 1024
 # Invitations are left out: one that was used since the backup could otherwise be used again.
 KEPT: Final = (
     Cluster,
+    SigningKey,
     Instance,
     Allocation,
     Peer,
@@ -266,7 +268,9 @@ def ahead(version: int) -> int:
     return (version - 1 + AHEAD) % HIGHEST_VERSION + 1 if version != NO_VERSION else AHEAD
 
 
-def _advance_row(row: VersionFloor | Allocation) -> Row:
+def _advance_row(row: VersionFloor | Allocation | SigningKey) -> Row:
+    if isinstance(row, SigningKey):
+        return replace(row, successor=row.number + AHEAD) if row.secret else row
     if isinstance(row, VersionFloor):
         return replace(row, version=ahead(row.version))
     # Hosts that joined after the backup have the next addresses, so these are skipped.
@@ -289,6 +293,9 @@ class RowConverter:
 
     *Revocation numbers* continue REVOCATION_GAP higher, so that none is used twice. *Nonces* of
     registrations need no change: agents continue from their own, which are greater.
+
+    The *cluster's key* is retired, because the lost servers know it. Its successor is numbered
+    AHEAD higher, above any key that the lost cluster has made since the backup.
 
     The cluster's row comes first, so that audit entries made during the restore are numbered after
     the backup's. Peers come last: until then no agent has a control tunnel, so none sees an
@@ -318,7 +325,7 @@ class RowConverter:
                     if name in self._revoke:
                         self.revoked_names.add(name)
                         self._revoked_keys[number] = b""
-                case VersionFloor() | Allocation():
+                case VersionFloor() | Allocation() | SigningKey():
                     yield _advance_row(row)
                 case Registration(peer) if peer in self._revoked_keys:
                     self._revoked_keys[peer] = row.data_key

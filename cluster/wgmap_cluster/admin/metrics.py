@@ -51,6 +51,16 @@ RESPONDER = (
     MetricSpec(
         "probe.rejected", "Probes not answered: their sender doesn't know this server's key."
     ),
+    MetricSpec("search.answered", "Queries of hosts that search for the cluster, answered."),
+    MetricSpec(
+        "search.limited", "Queries not answered: over 50 a second from one source, or 1,000."
+    ),
+    MetricSpec(
+        "search.rejected", "Queries not answered: no key of this cluster, or a removed server."
+    ),
+    MetricSpec(
+        "search.withheld", "Queries not answered: no quorum, or the cluster's key is retired."
+    ),
     MetricSpec("join.received", "Requests of hosts that join."),
     MetricSpec("notification.acknowledged", "Notifications that were acknowledged."),
     MetricSpec("notification.timed_out", "Notifications that were never acknowledged."),

@@ -15,8 +15,11 @@ if TYPE_CHECKING:
     from wgmap_cluster.admin.backup import Head
 
 NO_KEYS_NOTICE = (
-    "the servers' private keys are NOT in this backup: if all servers are lost, every agent must"
-    " be given new ones (--encrypt-to KEY includes them, encrypted)"
+    "the servers' private keys are NOT in this backup: after a restore, agents must search for the"
+    " new servers (--encrypt-to KEY includes the keys, encrypted)"
+)
+CLUSTER_KEY_NOTICE = (
+    "it has the cluster's key, with which anybody can pose as the cluster: guard it"
 )
 
 
@@ -58,6 +61,7 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
     notice = NO_KEYS_NOTICE
     if key_owners:
         notice = f"encrypted keys of {', '.join(key_owners)} only: take a backup from each server"
+    notice += f"\nwgmap: {CLUSTER_KEY_NOTICE}"
     if summary.lisp_secrets:
         secrets = f"shared secrets of LISP clients ({summary.lisp_secrets})"
         notice += f"\nwgmap: {secrets} ARE in it: keep it private"

@@ -10,6 +10,7 @@ from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.daemon import collector
 from wgmap.daemon.log import Log
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog, Role
@@ -18,10 +19,12 @@ from wgmap_cluster.replica.members import Voters
 from wgmap_cluster.replica.publisher import Publisher
 from wgmap_cluster.state.commands import Command, Refused, SetObserved
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
 from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredError, free_bytes
 
 PUBLISH_S = 0.1
+KEY_CHECK_S = 0.2
 RENEWALS = 8  # per lease duration
 # A full collection runs once an hour: operators' requests leave more garbage than datagrams do.
 FULL_GC_EVERY = 360
@@ -111,6 +114,7 @@ class Replica:
             self._count_reachable,
             self._keep_tunnels,
             self._keep_clock,
+            self._keep_cluster_key,
         ]
         await self.log.start()
         try:
@@ -197,6 +201,17 @@ class Replica:
             if row is not None and leader in {own_name, name}:
                 _LOG.info("server moved", server=name, addresses=address)
                 await self._propose(SetObserved(name, row.mesh_key, address.packed))
+
+    async def _keep_cluster_key(self) -> None:
+        """On the leader, make the cluster's first key, and replace one that was retired."""
+        while True:
+            await asyncio.sleep(KEY_CHECK_S)
+            command = due_rotation(self.machine.state, self.log.members())
+            if command is not None and self.log.status().role is Role.LEADER:
+                _LOG.info(
+                    "new cluster key proposed", key=ClusterKey(command.number, command.public)
+                )
+                await self._propose(command)
 
     async def _propose(self, command: Command) -> None:
         try:

@@ -3,7 +3,7 @@
     python -m wgmap_cluster.responder --config FILE --socket-fd N [N ...]
 
 The supervisor starts it and passes down the sockets: first the UDP socket for LISP, then a UDP
-socket for DNS and raw sockets for NAT probes, if there are any.
+socket for DNS and raw sockets for NAT probes and searches, if there are any.
 """
 
 import argparse
@@ -86,7 +86,14 @@ async def _run(
     responder = Responder(service, lisp_socket, config.server.state_dir)
     probe_sockets = [sock for sock in other_sockets if sock.type == socket.SOCK_RAW]
     if control and cookies:
-        Reflector(probe_sockets, control.port, control.key.public, cookies, service.counters)
+        Reflector(
+            probe_sockets,
+            control.port,
+            control.key.public,
+            cookies,
+            service.counters,
+            service.searches,
+        )
     for sock in other_sockets:
         if sock not in probe_sockets:
             DnsServer(sock, service.follower, service.counters, service.budget).start()

@@ -184,9 +184,23 @@ class Answers:
         return _encode_negative(instance, prefix, in_overlay=bool(overlay_lengths or not overlay))
 
     def server_records(self, instance: int, *, with_keys: bool = True) -> list[bytes]:
-        """Return the map servers, each as a record of its control address with its endpoints."""
-        servers = self._tables.servers.values()
-        return [_encode_server(instance, server, with_key=with_keys) for server in servers]
+        """Return a record for each map server, and then one with the cluster's key.
+
+        While that key is retired the list is not authoritative. An agent thus never learns that a
+        server is gone without also learning a key that this server does not know.
+        """
+        tables = self._tables
+        servers = tables.servers.values()
+        records = [_encode_server(instance, server, with_key=with_keys) for server in servers]
+        key = tables.last_signing_key()
+        if key is None or not with_keys:
+            return records
+        if key.successor:
+            return list(map(_clear_a_bit, records))
+        prefix = tables.cluster.control_prefix
+        locator = rows.Locator(bytes(4), DEFAULT_PORT, _UNUSABLE, 0)  # It only carries the key.
+        mapping = Mapping(instance, prefix, 0, key.public, (locator,), SERVERS_TTL_MINUTES, 0)
+        return [*records, encode_mapping(mapping, peer_id=key.number)]
 
 
 def _separating_length(boundary: bytes, address: bytes) -> int:

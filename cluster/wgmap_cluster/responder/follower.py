@@ -12,7 +12,16 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.prefixes import is_host
-from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation, Row, Server, Tombstone
+from wgmap_cluster.state.rows import (
+    Mapping,
+    Peer,
+    Place,
+    Revocation,
+    Row,
+    Server,
+    SigningKey,
+    Tombstone,
+)
 from wgmap_cluster.stream.messages import Frame
 
 SERVER_SET = 0  # the subject that stands for the map servers; no peer has this number
@@ -39,7 +48,7 @@ def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
     match deleted or row:
         case Mapping() as mapping:
             _collect_mapping_effects(tables, mapping.key, None if deleted else mapping, effects)
-        case Server():
+        case Server() | SigningKey():
             effects.changed[SERVER_SET] = None
         case Revocation(number) as revocation if number not in tables.revocations:
             effects.revocations[number] = revocation
@@ -91,7 +100,7 @@ def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
     effects = Effects()
     for subject in subjects:
         if subject == SERVER_SET:
-            if old.servers != new.servers:
+            if old.servers != new.servers or old.last_signing_key() != new.last_signing_key():
                 effects.changed[subject] = None
             continue
         before = old.peer_mappings.get(subject, {})

@@ -3,7 +3,8 @@
 The answer carries a cookie, with which the agent can register that endpoint (``cookies``).
 
 Probes arrive on the control interface's UDP port, which WireGuard owns, so they are read from raw
-sockets (``wgmap.net.rawport``). ``wgmap.protocol.nat_probe`` defines the messages.
+sockets (``wgmap.net.rawport``). ``wgmap.protocol.nat_probe`` defines the messages. Searches for the
+cluster arrive in the same way, and are passed to ``searches``.
 """
 
 import asyncio
@@ -16,10 +17,11 @@ from contextlib import suppress
 from wgmap.addresses import Endpoint, IPAddress
 from wgmap.clock import now
 from wgmap.net import rawport
-from wgmap.protocol import nat_probe
+from wgmap.protocol import nat_probe, search
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.cookies import Cookies
+from wgmap_cluster.responder.searches import Searches
 
 MAX_ANSWERS_PER_S = 50_000  # for all agents together
 SOURCE_RATE = (500.0, 2000)  # per second, and burst; many agents may be behind one NAT
@@ -36,12 +38,14 @@ class Reflector:
         key: PublicKey,
         cookies: Cookies,
         counters: Counter[str],
+        searches: Searches,
     ) -> None:
         """Start answering on the running loop. ``port`` and ``key`` are the control interface's."""
         self._port = port
         self._mac_key = nat_probe.mac_key(key)
         self._cookies = cookies
         self._counters = counters
+        self._searches = searches
         self._total_limit = RateLimiter(MAX_ANSWERS_PER_S, MAX_ANSWERS_PER_S // 10)
         self._source_limit = RateLimiter(*SOURCE_RATE)
         for sock in sockets:
@@ -51,10 +55,13 @@ class Reflector:
         for _ in range(PROBES_PER_TURN):
             with suppress(OSError):
                 try:
-                    probe = rawport.receive(sock)
+                    received = rawport.receive(sock)
                 except BlockingIOError:
                     return
-                self._answer(sock, probe)
+                if received.data[0] != search.QUERY:
+                    self._answer(sock, received)
+                elif answer := self._searches.answer(received.data, received.source.address, now()):
+                    rawport.answer(sock, received, self._port, answer)
 
     def _answer(self, sock: socket.socket, probe: rawport.Received) -> None:
         unix_time = int(time.clock_gettime(time.CLOCK_REALTIME))

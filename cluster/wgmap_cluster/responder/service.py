@@ -31,6 +31,7 @@ from wgmap_cluster.responder.lookups import Lookups, Refreshes
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import XTR_ID_BIT
 from wgmap_cluster.responder.registrations import Registrations
+from wgmap_cluster.responder.searches import Searches
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import (
     Attach,
@@ -71,6 +72,7 @@ class Service:
             self.follower, self._notifier, self._refreshes, self.counters, self.budget
         )
         self._registrations = Registrations(self.follower, cookies, self.counters, self.budget)
+        self.searches = Searches(self.follower, self.counters)
         self._joining = Joining(self.follower, self.counters)
         self._join_limit = RateLimiter(*settings.joins)
         self._next_note_at = 0.0

@@ -37,6 +37,8 @@ from wgmap_cluster.state.rows import (
     Row,
     Server,
     ServerEndpoints,
+    Signature,
+    SigningKeyBytes,
     Word,
     unpack,
 )
@@ -353,6 +355,24 @@ class Withdraw(Command, frozen=True, tag=17):
 
     invitation: Name
     origin: Origin
+
+
+class RotateKey(Command, frozen=True, tag=40):
+    """Append a key to the chain of the cluster's keys, if one of this number is due.
+
+    It takes effect only while the last key and the servers are those that its proposer saw.
+    """
+
+    number: Annotated[int, Meta(ge=1, lt=1 << 32)]
+    public: SigningKeyBytes
+    signature: Signature
+    secret: SigningKeyBytes
+    predecessor: Key  # the last public key; b"": none
+    servers: Annotated[tuple[Key, ...], Meta(max_length=MAX_SERVERS)]  # their control keys
+
+    def __repr__(self) -> str:
+        """Describe the command without its private key."""
+        return f"RotateKey({self.number})"
 
 
 AnyCommand: Any = reduce(or_, Command.__subclasses__())  # the union of all of the above

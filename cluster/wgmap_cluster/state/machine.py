@@ -17,6 +17,7 @@ from wgmap_cluster.state import (
     registration,
     restore,
     servers,
+    signing_keys,
 )
 from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, RefusedError
 from wgmap_cluster.state.rows import Row, pack, unpack
@@ -43,6 +44,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.SetEndpoints: servers.set_endpoints,
     commands.SetObserved: servers.set_observed,
     commands.RemoveServer: servers.remove_server,
+    commands.RotateKey: signing_keys.rotate,
     commands.SetInstance: instances.set_instance,
     commands.Enrol: peers.enrol,
     commands.SetPeer: peers.set_peer,

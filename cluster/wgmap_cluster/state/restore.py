@@ -2,7 +2,8 @@
 
 During a restore agents cannot register, and operators can only remove servers. Pieces are
 numbered and take effect once, so an interrupted restore continues where it stopped. The cluster's
-ID, servers and clock are not restored: the result is a new cluster.
+ID, servers and clock are not restored: the result is a new cluster. It continues the backup's chain
+of keys in place of its own, so that hosts recognise it.
 """
 
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from wgmap_cluster.state.rows import (
     Revocation,
     Row,
     Server,
+    SigningKey,
     Tombstone,
     VersionFloor,
     tombstone,
@@ -63,7 +65,8 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         detail = f"the backup's control prefix is {backup_prefix}, this cluster's {cluster_prefix}"
         raise RefusedError(Reason.INVALID, detail)
     begun = replace(cluster, restoring=command.digest, restored=0)
-    return Applied((*map(tombstone, state.audit.values()), begun), 0)
+    replaced: list[Row] = [*state.audit.values(), *state.signing_keys.values()]
+    return Applied((*map(tombstone, replaced), begun), 0)
 
 
 def rows(state: State, command: commands.RestoreRows) -> Applied:
@@ -140,8 +143,8 @@ def _check(row: Row) -> None:
             check(prefixes=row.prefixes, keys=(row.data_key,))
         case VersionFloor():
             check(prefixes=(row.prefix,))
-        case Registration():
-            check(keys=(row.data_key,))
+        case Registration(data_key=key) | SigningKey(secret=key):
+            check(keys=(key,))
         case Audit() | Allocation():
             pass
         case Server() | Invitation() | Tombstone():

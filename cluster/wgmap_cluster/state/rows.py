@@ -22,6 +22,8 @@ Long = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Nonce = Annotated[int, Meta(ge=0)]  # 64 bits
 Name = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z")]
 Key = Annotated[bytes, Meta(max_length=32)]  # of WireGuard; b"": none
+SigningKeyBytes = Annotated[bytes, Meta(min_length=32, max_length=32)]  # of Ed25519
+Signature = Annotated[bytes, Meta(max_length=64)]
 Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
 MAX_LOCATORS = 8  # of a mapping
 # The format pins these two limits, whatever ``wgmap.addresses`` allows.
@@ -210,6 +212,20 @@ class Allocation(Base, frozen=True, tag=10):
     last: Long  # the last host number that was assigned
 
 
+class SigningKey(Base, frozen=True, tag=11):
+    """A key in the chain of the cluster's keys (``wgmap.protocol.cluster_key``)."""
+
+    number: Word
+    public: SigningKeyBytes
+    signature: Signature  # by the key before it; b"" in the first
+    secret: Key  # the private key; b"" once there is a later key
+    successor: Word = 0  # the number that the next key must have; 0: no former server knows this
+
+    def __repr__(self) -> str:
+        """Describe the row without its private key."""
+        return f"SigningKey({self.number})"
+
+
 class Tombstone(Base, frozen=True, tag=255):
     """The removal of a row: the number of its table, and its key."""
 
@@ -231,6 +247,7 @@ Row: TypeAlias = (
     | Instance
     | Invitation
     | Allocation
+    | SigningKey
     | Tombstone
 )
 

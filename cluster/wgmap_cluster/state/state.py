@@ -27,6 +27,7 @@ from wgmap_cluster.state.rows import (
     Revocation,
     Row,
     Server,
+    SigningKey,
     Tombstone,
     VersionFloor,
     newest,
@@ -90,6 +91,8 @@ class State:
         self.instances: dict[int, Instance] = {}
         self.invitations: dict[str, Invitation] = {}
         self.allocations: dict[int, Allocation] = {}
+        self._signing_keys = SortedDict()
+        self.signing_keys: dict[int, SigningKey] = self._signing_keys
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -102,6 +105,7 @@ class State:
             self.instances,
             self.invitations,
             self.allocations,
+            self.signing_keys,
         )
         self.names: dict[str, int] = {}  # peer numbers by name, including revoked peers
         self.keys: dict[bytes, int] = {}  # peer numbers by control key
@@ -302,6 +306,15 @@ class State:
         """
         newer = self._revocations.irange(minimum=number, inclusive=(False, True))
         return (self.revocations[later] for later in islice(newer, limit))
+
+    def last_signing_key(self) -> SigningKey | None:
+        """Return the last key of the cluster's chain, or None before it has one."""
+        return self.signing_keys[self._signing_keys.keys()[-1]] if self.signing_keys else None
+
+    def signing_keys_after(self, number: int, limit: int) -> list[SigningKey]:
+        """Return the first ``limit`` keys of the cluster's chain after a number."""
+        later = self._signing_keys.irange(minimum=number, inclusive=(False, True))
+        return [self.signing_keys[each] for each in islice(later, limit)]
 
     def counts(self) -> Counts:
         """Return the sizes of the tables."""

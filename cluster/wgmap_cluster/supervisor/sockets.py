@@ -13,7 +13,7 @@ from wgmap.net.iproute import ChangeListener, Network
 from wgmap.net.rawport import open_raw
 from wgmap.net.socket_filter import bind_to_interface
 from wgmap.net.udp import open_socket
-from wgmap.protocol import nat_probe
+from wgmap.protocol import nat_probe, search
 from wgmap.protocol.dns import DNS_PORT
 from wgmap.wg import probe
 from wgmap.wg.device import Device
@@ -65,14 +65,15 @@ def open_dns_sockets(control: TunnelSpec) -> list[socket.socket]:
 
 
 def open_probe_sockets(control: TunnelSpec) -> list[socket.socket]:
-    """Open raw sockets for NAT probes (``wgmap.protocol.nat_probe``) on the control port.
+    """Open raw sockets for NAT probes and searches (``wgmap.protocol``) on the control port.
 
     There is one for each address family that the host supports. Raises NetworkError.
     """
+    types = nat_probe.PROBE, search.QUERY
     sockets: list[socket.socket] = []
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
-            sockets.append(open_raw(family, control.port, (nat_probe.PROBE,), PROBE_BUFFER_BYTES))
+            sockets.append(open_raw(family, control.port, types, PROBE_BUFFER_BYTES))
         except OSError as error:
             if error.errno != errno.EAFNOSUPPORT:
                 raise NetworkError("raw socket for probes", error.errno or errno.EIO) from error

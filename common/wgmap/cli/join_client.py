@@ -3,18 +3,22 @@
 Each attempt creates a new interface and picks one of the invitation's keys at random, because only
 one of two hosts that use the same key at the same time gets an answer. The servers are asked in
 quick succession, so a dead server causes almost no delay. If a server has several endpoints,
-each attempt uses the next one to which this host has a route.
+each attempt uses the next one to which this host has a route. If no server answers, they may all
+have been replaced, so the cluster is searched for at their endpoints (``wgmap.protocol.search``).
 """
 
 import asyncio
+import os
 import random
 import socket
 import sys
-from collections.abc import Iterator
-from contextlib import closing, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from ipaddress import ip_interface
-from itertools import cycle
+from itertools import chain, cycle
+
+from msgspec.structs import replace
 
 from wgmap.addresses import Endpoint, control_address, host_prefix
 from wgmap.clock import now
@@ -34,6 +38,7 @@ from wgmap.protocol.joining import (
     encode,
     read,
 )
+from wgmap.protocol.search import QUERY_BYTES, RESEND_S, ForkError, Search
 from wgmap.wg import probe
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
@@ -41,6 +46,7 @@ from wgmap.wg.keys import PublicKey
 PORT = 4342
 MAX_INPUT = 4096  # characters of an invitation
 ATTEMPT_TIMEOUTS_S = (1.0, 2.0, 3.0, 4.0, 5.0)
+ATTEMPTS_BEFORE_SEARCH = 2
 HEDGE_S = 0.15  # How long to wait for a server before asking the next.
 NO_QUORUM = "the map servers have no quorum; nothing was changed, try again later"
 
@@ -64,23 +70,29 @@ def read_invitation(source: str) -> Invitation:
 
 
 async def ask(
-    invitation: Invitation, interface: str, join_request: Request | ServerRequest
+    invitation: Invitation,
+    interface: str,
+    join_request: Request | ServerRequest,
+    port: int | None = None,
 ) -> Answer:
     """Send a request to the servers, and return their acceptance or refusal.
 
-    ``interface`` is the name of the temporary WireGuard interface. Raises UnavailableError if no
-    server decides, and DeviceError, NetworkError or ConfigError if the tunnel cannot be set up.
+    ``interface`` is the name of the temporary WireGuard interface. ``port`` replaces the port of
+    every server. Raises UnavailableError if no server decides, and DeviceError, NetworkError or
+    ConfigError if the tunnel cannot be set up.
     """
     request = encode(join_request)
     backend = await probe.choose()
-    hosts = (endpoint for server in invitation.servers for endpoint in server.endpoints)
-    resolved = await resolve(hosts)
-    if not any(resolved.values()):
-        names = ", ".join(endpoint.host for endpoint in resolved)
-        raise UnavailableError(f"cannot resolve the map servers' names ({names}); check DNS here")
+    invitation = _at_port(invitation, port)
+    resolved = await _resolve_servers(invitation)
     answer = None
     async with Network() as network:
         for attempt, timeout_s in enumerate(ATTEMPT_TIMEOUTS_S):
+            if attempt == ATTEMPTS_BEFORE_SEARCH and answer is None:
+                endpoints = chain.from_iterable(resolved.values())
+                if current := await _with_current_servers(invitation, endpoints):
+                    invitation = _at_port(current, port)
+                    resolved = await _resolve_servers(invitation)
             key = random.choice(invitation.private_keys())  # noqa: S311  # the choice is no secret
             peers = tuple(_server_peers(invitation, resolved, attempt))
             try:
@@ -97,6 +109,67 @@ async def ask(
             if answer is not None and answer.status is not Status.UNAVAILABLE:
                 return answer
     raise UnavailableError(_no_answer_message(invitation) if answer is None else NO_QUORUM)
+
+
+def _at_port(invitation: Invitation, port: int | None) -> Invitation:
+    if port is None:
+        return invitation
+    return replace(invitation, servers=tuple(server.at_port(port) for server in invitation.servers))
+
+
+async def _resolve_servers(invitation: Invitation) -> Resolved:
+    """Return the addresses of the servers' endpoints. Raises UnavailableError if there is none."""
+    hosts = (endpoint for server in invitation.servers for endpoint in server.endpoints)
+    resolved = await resolve(hosts)
+    if not any(resolved.values()):
+        names = ", ".join(endpoint.host for endpoint in resolved)
+        raise UnavailableError(f"cannot resolve the map servers' names ({names}); check DNS here")
+    return resolved
+
+
+async def _with_current_servers(
+    invitation: Invitation, endpoints: Iterable[Endpoint]
+) -> Invitation | None:
+    """Search for the cluster, and return the invitation with the servers that it has now.
+
+    Returns None if nothing is found. Raises UnavailableError if the answers contradict each other.
+    """
+    if invitation.cluster_key is None:
+        return None
+    search = Search(now(), invitation.cluster_key, endpoints, os.urandom)
+    await _run_search(search)
+    try:
+        found = search.result()
+    except ForkError as error:
+        raise UnavailableError(f"{error}. Ask for a new invitation") from error
+    return None if found is None else replace(invitation, servers=found.servers)
+
+
+async def _run_search(search: Search) -> None:
+    """Send a search's queries and pass it the answers, until it is over."""
+    loop = asyncio.get_running_loop()
+    sockets: dict[int, socket.socket] = {}  # by IP version
+
+    def send(queries: Iterable[tuple[Endpoint, bytes]]) -> None:
+        for endpoint, query in queries:
+            if udp := sockets.get(endpoint.address.version):
+                with suppress(OSError):  # The host has no route to this endpoint.
+                    udp.sendto(query, (str(endpoint.address), endpoint.port))
+
+    def on_readable(udp: socket.socket) -> None:
+        with suppress(OSError):
+            send(search.on_answer(now(), udp.recv(QUERY_BYTES)))
+
+    with ExitStack() as stack:
+        for version, family in ((4, socket.AF_INET), (6, socket.AF_INET6)):
+            with suppress(OSError):  # The host has no IPv6.
+                udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+                sockets[version] = stack.enter_context(udp)
+                loop.add_reader(udp, on_readable, udp)
+                stack.callback(loop.remove_reader, udp)
+        while now() < search.ends_at:
+            send(search.queries())
+            await asyncio.sleep(min(RESEND_S, search.ends_at - now()))
 
 
 def _server_peers(invitation: Invitation, resolved: Resolved, attempt: int) -> Iterator[PeerConfig]:

@@ -21,7 +21,8 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from wgmap.addresses import MAX_CANDIDATES, HostPort, parse_host
+from wgmap.addresses import MAX_CANDIDATES, MAX_ENDPOINTS, HostPort, parse_host
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 START = "wgmap1"
@@ -63,6 +64,7 @@ class Invitation(Struct, frozen=True, array_like=True):
     tunnels: Annotated[int, Meta(gt=0, lt=256)]
     prefix: HalfAddress  # the upper half of all control addresses
     servers: Annotated[tuple[InvitedServer, ...], Meta(min_length=1, max_length=MAX_SERVERS)]
+    cluster_key: ClusterKey | None = None  # with which a host finds later servers (``search``)
     server: str = ""  # the name of the map server that may join; empty if it is for hosts
 
     @property
@@ -96,18 +98,17 @@ def read(text: str) -> Invitation:
         if data[:_CHECKSUM_BYTES] == _checksum(data[_CHECKSUM_BYTES:]):
             invitation = msgspec.msgpack.decode(data[_CHECKSUM_BYTES:], type=Invitation)
             for server in invitation.servers:
-                _validate(invitation, server)
+                check_server(server)
             return invitation
     except (binascii.Error, ValueError):
         pass
     raise InvitationError("the invitation is incomplete: copy the whole line again")
 
 
-def _validate(invitation: Invitation, server: InvitedServer) -> None:
+def check_server(server: InvitedServer) -> None:
     """Raise ValueError unless the server's key and addresses can be used."""
     PublicKey(server.key)
     _validate_endpoints(server.endpoints)
-    invitation.control_address(server)
 
 
 def _validate_endpoints(endpoints: tuple[HostPort, ...]) -> None:

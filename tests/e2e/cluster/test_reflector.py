@@ -12,10 +12,13 @@ from wgmap.protocol import nat_probe
 from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.responder import reflector
 from wgmap_cluster.responder.cookies import Cookies
+from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.searches import Searches
 
 pytestmark = pytest.mark.netns
 RATE = 20
 PROBES = 200
+NO_SEARCHES = Searches(Follower(None), Counter())
 
 
 async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -28,7 +31,7 @@ async def test_answers_to_probes_are_limited(monkeypatch: pytest.MonkeyPatch) ->
         udp.bind(("127.0.0.1", 0))
         address = udp.getsockname()
         with rawport.open_raw(socket.AF_INET, address[1], (nat_probe.PROBE,), 1 << 20) as raw:
-            reflector.Reflector([raw], address[1], key, Cookies(bytes(32)), counters)
+            reflector.Reflector([raw], address[1], key, Cookies(bytes(32)), counters, NO_SEARCHES)
             for _ in range(PROBES):
                 udp.sendto(probe, address)
             await eventually(lambda: counters.total() == PROBES, "all probes are read")
@@ -53,7 +56,7 @@ async def test_one_source_cannot_use_up_the_answers_of_others(
         other.bind(("127.0.0.2", 0))
         address = flood.getsockname()
         with rawport.open_raw(socket.AF_INET, address[1], (nat_probe.PROBE,), 1 << 20) as raw:
-            reflector.Reflector([raw], address[1], key, Cookies(bytes(32)), counters)
+            reflector.Reflector([raw], address[1], key, Cookies(bytes(32)), counters, NO_SEARCHES)
             for _ in range(PROBES):
                 flood.sendto(probe, address)
             await eventually(lambda: counters.total() == PROBES, "the flood is read")

@@ -9,17 +9,18 @@ from typing_extensions import TypedDict
 
 from wgmap.config import NameField
 from wgmap.protocol import joining
+from wgmap_cluster.admin.api.cluster_key import current_key
 from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import InstanceField, Prefixes
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, settings_view
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
-from wgmap_cluster.endpoints import control_endpoints
+from wgmap_cluster.endpoints import invited_server
+from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
 from wgmap_cluster.state.invitations import end_reason
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Server
 
 MAX_VALID_S = 366 * 86400
 MAX_USES = 1 << 20
@@ -64,8 +65,9 @@ class InvitedView(TypedDict):
 class Invitations:
     """The handlers of /v1/invitations."""
 
-    def __init__(self, machine: Machine, execute: Execute) -> None:
+    def __init__(self, machine: Machine, log: OperatorsLog, execute: Execute) -> None:
         self._machine = machine
+        self._log = log
         self._execute = execute
 
     def routes(self) -> list[Route]:
@@ -86,6 +88,7 @@ class Invitations:
         return await self._create(body, origin, server=name)
 
     async def _create(self, body: Invitation, origin: Origin, server: str = "") -> InvitedView:
+        cluster_key = await current_key(self._machine, self._log, self._execute)
         state = self._machine.state
         servers = list(state.servers.values())
         chosen = _RANDOM.sample(servers, min(joining.MAX_SERVERS, len(servers)))
@@ -98,7 +101,8 @@ class Invitations:
             expires_at,
             tunnels,
             control_network,
-            tuple(map(_invited_server, chosen)),
+            tuple(map(invited_server, chosen)),
+            cluster_key,
             server=server,
         )
         command = Invite(
@@ -141,9 +145,3 @@ class Invitations:
             "last": row.last or None,
             "expires_s": None if closed else row.expires - state.cluster.clock,
         }
-
-
-def _invited_server(row: Server) -> joining.InvitedServer:
-    interface_id = int.from_bytes(row.control_address[8:])
-    endpoints = tuple(control_endpoints(row))
-    return joining.InvitedServer(row.control_key, endpoints, interface_id)

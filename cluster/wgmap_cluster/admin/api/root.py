@@ -45,7 +45,7 @@ class AdminApi:
         self.revocations = Revocations(machine, execute, self.status.collect_notes, staleness_s)
         self.mappings = Mappings(machine, log, staleness_s)
         self.instances = Instances(machine, execute)
-        self.invitations = Invitations(machine, execute)
+        self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)
         self.audit_trail = AuditTrail(machine)

@@ -12,11 +12,22 @@ from support.builders.state_machine import set_peer
 from support.sim.agents.host import Host
 from support.sim.agents.lab import BaseLab
 from support.sim.agents.server import ServerHost, server_info
+from wgmap.addresses import IPAddress
 from wgmap.lisp.messages import LISP_PORT
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.responder.actions import Action, Requeue, Send
 from wgmap_cluster.responder.limits import Settings
 from wgmap_cluster.responder.service import Service
-from wgmap_cluster.state.commands import Command, Done, Enrol, Refused, Revoke
+from wgmap_cluster.state.commands import (
+    Command,
+    Done,
+    Enrol,
+    Refused,
+    RemoveServer,
+    RetireServer,
+    Revoke,
+)
+from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import Barrier, BarrierDone, Frame, Lease, Propose, ProposeResult
 
 TICK_S = 0.05
@@ -69,21 +80,50 @@ class Cluster(BaseLab["Responder"]):
     def revoke(self, number: int) -> None:
         assert isinstance(self.apply(Revoke(f"a{number}", state_machine.ORIGIN)), Done)
 
+    def rotate_key(self) -> ClusterKey:
+        """Do what the leader does when the cluster has no usable key, and return the new key."""
+        command = due_rotation(self.state, ())
+        assert command is not None
+        assert self.apply(command) == Done(1)
+        return ClusterKey(command.number, command.public)
+
+    def remove_server(self, number: int) -> None:
+        """Switch a server off and remove it. The cluster's key is not rotated yet."""
+        self.servers[number - 1].die()
+        self.servers[number - 1].cut_off()
+        for command in (RetireServer, RemoveServer):
+            assert isinstance(self.apply(command(f"ms{number}", state_machine.ORIGIN)), Done)
+
+    def replace_server(self, number: int) -> None:
+        """Remove a server, and add one with its name and addresses and a new key."""
+        row = self.state.servers[f"ms{number}"]
+        self.remove_server(number)
+        generation = self.rotate_key().number
+        new = Responder(self, number, generation)
+        self.servers[number - 1] = new
+        for host in self.hosts:
+            new.admit(host)
+        row = replace(row, control_key=bytes(new.info.control_key))
+        self.state.put(row)
+        self._publish(Frame(self.driver.machine.index, (row,)))
+
     def apply(self, command: Command) -> Done | Refused:
         """Commit a command, and pass its changes to the responders that are not cut off."""
         result = self.driver.apply(command)
-        frame = Frame(self.driver.machine.index, tuple(self.driver.changed()))
+        self._publish(Frame(self.driver.machine.index, tuple(self.driver.changed())))
+        return result
+
+    def _publish(self, frame: Frame) -> None:
         for responder in self.servers:
             if not responder.is_cut_off:
                 responder.execute(responder.service.on_replica_message(frame, self.now))
-        return result
 
 
 class Responder(ServerHost):
     """A map server with the real responder."""
 
-    def __init__(self, cluster: Cluster, number: int) -> None:
-        super().__init__(cluster.network, number)
+    def __init__(self, cluster: Cluster, number: int, generation: int = 0) -> None:
+        super().__init__(cluster.network, number, generation=generation)
         self._cluster = cluster
         self.is_cut_off = False
         self.restart()
@@ -114,6 +154,9 @@ class Responder(ServerHost):
         sender = str(agent), LISP_PORT
         if self.service.admit(message, sender, self.world.now):
             self.execute(self.service.serve(message, sender, self.world.now))
+
+    def answer_search(self, query: bytes, source: IPAddress, /) -> bytes | None:
+        return self.service.searches.answer(query, source, self.world.now)
 
     def execute(self, actions: Iterable[Action]) -> None:
         now = self.world.now

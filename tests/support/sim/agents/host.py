@@ -11,7 +11,8 @@ from support.sim.agents.loop import Loop
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Device, Payload
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, relay_address
-from wgmap.protocol import nat_probe
+from wgmap.protocol import nat_probe, search
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.agent import Agent
@@ -32,6 +33,7 @@ DATA_PORT_KINDS = {
     0xE7: "early.mtu_answer",
     0xFF: "opener",
     nat_probe.PROBE: "probe.request",
+    search.QUERY: "search.query",
 }
 Arguments = TypeVarTuple("Arguments")
 
@@ -40,8 +42,8 @@ class Host(Machine):
     """Host N is called ``aN``, has the overlay address 10.66.N.1, and the Nth lowest data key.
 
     Attributes:
-        prefixes: Its overlay prefixes. Like ``servers`` and ``settings`` they are configuration,
-            which the agent reads when it starts.
+        prefixes: Its overlay prefixes. Like ``servers``, ``cluster_key`` and ``settings`` they are
+            configuration, which the agent reads when it starts.
         saved: The agent's state on the disk.
         data_secret: The private data key on the disk.
         clock_offset_s: The error of its wall clock, from the next start of the agent on.
@@ -60,6 +62,7 @@ class Host(Machine):
         *,
         control_address: IPv6Address,
         servers: tuple[ServerInfo, ...],
+        cluster_key: ClusterKey | None = None,
         settings: Settings,
         check: "Callable[[Host], None]",
     ) -> None:
@@ -70,6 +73,7 @@ class Host(Machine):
         self.prefixes: tuple[IPNetwork, ...] = (ip_network(self.eid),)
         self.control_address = control_address
         self.servers = servers
+        self.cluster_key = cluster_key
         self.settings = settings
         self.saved = Saved()
         self.data_secret = key_of(number)
@@ -117,6 +121,7 @@ class Host(Machine):
             data_port=DATA_PORT,
             servers=self.servers,
             ttl_minutes=TTL_MINUTES,
+            cluster_key=self.cluster_key,
         )
 
     # The agent

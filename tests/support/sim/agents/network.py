@@ -30,6 +30,7 @@ class Datagram(NamedTuple):
       a registration), ``.push`` (any other notification), ``.ack`` or ``.relay``.
     - ``early.packet``, ``early.ack`` and others that start with ``early``: between agents
     - ``opener``: one byte that opens the sender's NAT
+    - ``search.query``, ``search.answer``: searches for the cluster
     - ``probe.request``, ``probe.answer``: NAT probes
     """
 

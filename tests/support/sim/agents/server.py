@@ -1,6 +1,7 @@
 """A map server's machine: its control device, its relay, and its answers to NAT probes."""
 
 from abc import abstractmethod
+from dataclasses import replace
 from ipaddress import IPv6Address, ip_address
 
 from support.builders.endpoints import first_endpoint
@@ -9,7 +10,8 @@ from support.sim.agents.host import CONTROL_PORT, Host
 from support.sim.agents.keys import control_key_of
 from support.sim.agents.network import Datagram, Machine, Network
 from support.sim.agents.wireguard import Device, Payload
-from wgmap.addresses import HostPort, host_prefix, relay_address
+from wgmap.addresses import HostPort, IPAddress, host_prefix, relay_address
+from wgmap.protocol import search
 from wgmap.wg.device import PeerConfig
 from wgmap_agent.core.types import ServerInfo
 
@@ -35,9 +37,17 @@ class ServerHost(Machine):
         relayed: The number of datagrams that it has relayed.
     """
 
-    def __init__(self, network: Network, number: int, ip_version: int = 4) -> None:
-        """``ip_version`` is that of the endpoint which agents know."""
+    def __init__(
+        self, network: Network, number: int, ip_version: int = 4, *, generation: int = 0
+    ) -> None:
+        """``ip_version`` is that of the endpoint which agents know.
+
+        A later ``generation`` takes over the addresses of an earlier one, and has another key.
+        """
         self.info = server_info(number, ip_version)
+        if generation:
+            key = control_key_of(f"{self.info.name}.{generation}").public
+            self.info = replace(self.info, control_key=key)
         addresses = tuple(
             first_endpoint(server_info(number, version)).address for version in (4, 6)
         )
@@ -74,10 +84,16 @@ class ServerHost(Machine):
     def receive(self, datagram: Datagram) -> None:
         if datagram.destination.port != CONTROL_PORT or self.is_dead:
             return
-        if isinstance(datagram.content, bytes):
-            self._answer_probe(datagram)
-        else:
+        if not isinstance(datagram.content, bytes):
             self.device.receive(datagram)
+        elif datagram.content[0] != search.QUERY:
+            self._answer_probe(datagram)
+        elif answer := self.answer_search(datagram.content, datagram.source.address):
+            self.send_udp("search.answer", CONTROL_PORT, datagram.source, answer, len(answer))
+
+    def answer_search(self, _query: bytes, _source: IPAddress, /) -> bytes | None:
+        """Return the answer to a query of a host that searches for the cluster, if any."""
+        return None
 
     def _answer_probe(self, probe: Datagram) -> None:
         if answer := reflect(self.info.control_key, probe.content, probe.source):

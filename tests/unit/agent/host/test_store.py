@@ -14,6 +14,7 @@ from support.waiting import eventually
 from wgmap.addresses import Endpoint, HostPort
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError, UnavailableError
+from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Mapping, Saved, ServerInfo
@@ -38,6 +39,7 @@ SAVED = Saved(
     early=True,
     underlay=(PLACE.address,),
     resolved={"ms1.example": (PLACE.address,)},
+    cluster_key=ClusterKey(3, bytes(32)),
 )
 
 

@@ -10,6 +10,7 @@ from support.builders.admin_cluster import Cluster, serving, wgmap
 from support.builders.state_machine import join_server, server
 from wgmap.protocol import joining
 from wgmap_cluster.replica.members import Voters
+from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.proposer import Proposer
 
 
@@ -52,6 +53,9 @@ async def test_a_lost_server_is_replaced_and_the_command_can_be_repeated(cluster
 )
 async def test_a_mistake_changes_nothing(cluster: Cluster, command: str, advice: str) -> None:
     cluster.log.lose("ms3")
+    first_key = due_rotation(cluster.machine.state, ())  # A real leader has made it by now.
+    assert first_key is not None
+    await cluster.apply(first_key)
     before = cluster.machine.copies()
     ended = await wgmap(cluster, "server", *command.split())
     assert ended.code != 0

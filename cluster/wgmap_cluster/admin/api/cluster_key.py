@@ -1,0 +1,36 @@
+"""The cluster's public key, for invitations."""
+
+import asyncio
+from contextlib import suppress
+
+from wgmap.errors import ChangedError, UnavailableError
+from wgmap.protocol.cluster_key import ClusterKey
+from wgmap_cluster.admin.api.executor import Execute, require_complete
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.signing_keys import usable_key
+from wgmap_cluster.stream.key_rotation import due_rotation
+
+MAX_ATTEMPTS = 50
+RETRY_S = 0.1
+
+
+async def current_key(machine: Machine, log: OperatorsLog, execute: Execute) -> ClusterKey:
+    """Return a key that no former server knows. Raises UnavailableError.
+
+    Just after the cluster's start or a server's removal there is none, and it is made here instead
+    of waiting for the leader. A former server could otherwise answer the invited host.
+    """
+    for attempt in range(MAX_ATTEMPTS):
+        require_complete(machine.state)
+        if key := usable_key(machine.state):
+            return ClusterKey(key.number, key.public)
+        if command := due_rotation(machine.state, log.members()):
+            with suppress(ChangedError):
+                await execute(command)
+        if command is None or attempt:
+            await asyncio.sleep(RETRY_S)
+    raise UnavailableError(
+        "a server is still being removed, so the cluster's key is not yet replaced;"
+        " see `wgmap status`, and try again"
+    )

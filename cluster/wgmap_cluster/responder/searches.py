@@ -1,0 +1,56 @@
+"""Answers the queries of hosts that search for the cluster (``wgmap.protocol.search``)."""
+
+from collections import Counter
+
+from wgmap.addresses import IPAddress
+from wgmap.protocol import search
+from wgmap.protocol.cluster_key import ClusterKey, Link
+from wgmap_cluster.endpoints import invited_server
+from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.state.signing_keys import usable_key
+
+# Per second, and burst. An answer costs about 0.1 ms, most of it for the signature.
+TOTAL_RATE = (1000.0, 500)
+SOURCE_RATE = (50.0, 200)  # Many hosts may be behind one NAT.
+
+
+class Searches:
+    """Answers queries from the responder's tables, and keeps no state but its rate limits."""
+
+    def __init__(self, follower: Follower, counters: Counter[str]) -> None:
+        self._follower = follower
+        self._counters = counters
+        self._total_limit = RateLimiter(*TOTAL_RATE)
+        self._source_limit = RateLimiter(*SOURCE_RATE)
+
+    def answer(self, data: bytes, source: IPAddress, now: float) -> bytes | None:
+        """Return the answer to a datagram on the control port, or None if it gets none."""
+        query = None if self._follower.is_removed else search.read_query(data, self._find_key)
+        if query is None:  # A sender that knows no key must not use up the limits.
+            self._counters["search.rejected"] += 1
+            return None
+        network = source.packed[:8]  # An IPv6 host can send from a whole /64.
+        if not (self._source_limit.allows(network, now) and self._total_limit.allows(None, now)):
+            self._counters["search.limited"] += 1
+            return None
+        answer = self._build_answer(query, now)
+        self._counters["search.answered" if answer else "search.withheld"] += 1
+        return answer
+
+    def _find_key(self, number: int) -> ClusterKey | None:
+        row = self._follower.tables.signing_keys.get(number)
+        return None if row is None else ClusterKey(row.number, row.public)
+
+    def _build_answer(self, query: search.Query, now: float) -> bytes | None:
+        tables = self._follower.tables
+        # Links are true whatever this server has missed, and they expose a former server's forgery.
+        if rows := tables.signing_keys_after(query.key.number, search.MAX_LINKS_PER_PAGE):
+            links = (Link(ClusterKey(row.number, row.public), row.signature) for row in rows)
+            return search.answer_with_links(query, links)
+        key = usable_key(tables)
+        # Without a lease, this server may have been removed without learning of it.
+        if key is None or not self._follower.is_authoritative(now):
+            return None
+        servers = [invited_server(tables.servers[name]) for name in sorted(tables.servers)]
+        return search.answer_with_servers(query, key.secret, servers)
