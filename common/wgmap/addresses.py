@@ -14,7 +14,6 @@ IPNetwork: TypeAlias = IPv4Network | IPv6Network
 CONTROL_PREFIX_LENGTH = 64
 MAX_ENDPOINTS = 4  # that an operator can give to a map server
 MAX_CANDIDATES = MAX_ENDPOINTS + 1  # with the address at which that server was observed
-MAX_OTHER_ENDPOINTS = 3  # of a map server, besides its first
 MAX_DNS_NAME = 128  # characters; DNS allows 253, but lists of servers must fit into datagrams
 # RFC 1123, section 2.1. The last label begins with a letter, so no mistyped address is a name.
 _DNS_NAME = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_-]{0,62}\.)*[A-Za-z][A-Za-z0-9_-]{0,62}\.?")

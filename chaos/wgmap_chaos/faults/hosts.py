@@ -4,6 +4,8 @@
 """
 
 import asyncio
+import os
+import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from random import Random
@@ -195,18 +197,47 @@ async def move_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await _wait_until_known(lab, server, server.underlay)
 
 
+@asynccontextmanager
+async def renumber_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
+    """Give a server another underlay address during the block, and write it into its file."""
+    server = lab.server(name)
+    try:
+        await _renumber(lab, server, server.underlay, SPARE_ADDRESS)
+        await _wait_until_known(lab, server, SPARE_ADDRESS, is_given=True)
+        yield Effect((server.name,))
+    finally:
+        await _renumber(lab, server, SPARE_ADDRESS, server.underlay)
+    await _wait_until_known(lab, server, server.underlay, is_given=True)
+
+
+async def _renumber(lab: Lab, server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
+    await _replace_address(server, old, new)
+    server.config.write_text(server.config.read_text().replace(f'"{old}"', f'"{new}"'))
+    for pid in lab.pids(server.name, ("supervisor",)):
+        os.kill(pid, signal.SIGHUP)
+
+
 async def _replace_address(server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
     for verb, address in (("add", new), ("del", old)):
         interface = f"{address}/{UNDERLAY4.prefixlen}"
         await _run_on_server(server, "ip", "address", verb, interface, "dev", server.underlay_port)
 
 
-async def _wait_until_known(lab: Lab, server: ServerEntry, address: IPAddress) -> None:
-    """Wait until the cluster has learned a server's address; raises LabError."""
+async def _wait_until_known(
+    lab: Lab, server: ServerEntry, address: IPAddress, *, is_given: bool = False
+) -> None:
+    """Wait until the cluster knows a server at an address; raises LabError.
+
+    With ``is_given``, it must be the server's first endpoint, and not merely observed.
+    """
 
     async def is_known() -> bool:
         cluster = await lab.get(server.name, "/v1/servers") or {"servers": ()}
-        return any(row["endpoint"].startswith(f"{address}:") for row in cluster["servers"])
+        for row in cluster["servers"]:
+            if row["name"] == server.name and row["endpoint"]:
+                given = row["endpoint"].rpartition(":")[0]
+                return str(address) == str(given if is_given else row["observed"] or given)
+        return False
 
     await until(is_known, f"the cluster knows {server.name} at {address}")
 
@@ -267,4 +298,5 @@ KINDS = (
         servers=1,
     ),
     FaultType("a server's address changes", "servers", against(victims.any_server, move_server)),
+    FaultType("a server is renumbered", "servers", against(victims.any_server, renumber_server)),
 )

@@ -9,44 +9,73 @@ To initiate, a server *resets* the peer: it removes the peer and adds it again. 
 at once instead of waiting up to 5 s. The lower server repeats this until a handshake completes.
 After 180 s of silence no session is left, and both servers reset. That lets in a server whose wall
 clock went back, which WireGuard would refuse because of its earlier handshakes' timestamps.
+
+While a peer is heard, WireGuard's roaming owns its endpoint. For a silent peer the *candidates*
+take turns: where it was last heard, the operator's endpoints, its observed address, and its entry
+in ``[mesh.peers]``. Its DNS names are resolved again at each turn.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+import math
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
 from wgmap import clock
-from wgmap.addresses import Endpoint, IPAddress, host_prefix
+from wgmap.addresses import Endpoint, HostPort, dns_names, expand, host_prefix
 from wgmap.net.iproute import Network
+from wgmap.net.resolver import Addresses, Resolver
 from wgmap.net.routes import Route
 from wgmap.wg.device import Device, DeviceConfig, DeviceState, PeerConfig, PeerState
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.endpoints import control_endpoints, given_endpoints
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity
 from wgmap_cluster.interfaces.setup import TunnelSpec, configure_network, run_with_device
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
 from wgmap_cluster.stream.watch import follow
 
-KEEPALIVE_S = 10  # Two followers exchange no Raft messages, but must still hear each other.
-HANDSHAKE_TIMEOUT_S = 1.0  # It doubles with each attempt.
+KEEPALIVE_S = 10
+HANDSHAKE_TIMEOUT_S = 1.0  # It doubles with each round through the candidates.
 MAX_HANDSHAKE_TIMEOUT_S = 30.0
+LOST_AFTER_S = 12.0  # of silence; members of the log send each other notes far more often
+TURN_S = 6.0  # for one candidate; WireGuard repeats an initiation after 5 s
+RESOLVE_INTERVAL_S = 60.0  # for the names of servers that answer
 SYNC_INTERVAL_S = 0.5
 DEBOUNCE_S = 0.1  # The kernel reports one change of an address in several messages.
 
 
-class MeshPlan:
-    """Computes the changes that the mesh device needs, without I/O."""
+@dataclass(slots=True)
+class Sighting:
+    """Where and when a peer was last heard, and when its next candidate is due."""
 
-    def __init__(self, own_key: PublicKey) -> None:
-        """``own_key`` is this server's public mesh key."""
-        self._own_key = own_key
-        self.peers: dict[PublicKey, PeerConfig] = {}  # the desired peers, with their endpoints
-        self.state = DeviceState("", None, 0, {})  # of the device, at the last step
-        self._names: dict[PublicKey, str] = {}
+    next_turn_at: float
+    endpoint: Endpoint | None = None
+    heard_at: float = -math.inf
+
+
+class MeshPlan:
+    """Computes the changes that the mesh device needs, without I/O.
+
+    Attributes:
+        own_key: This server's public mesh key.
+        peers: The desired peers, each with the first of its endpoints that has an address.
+        state: The device at the last step.
+    """
+
+    def __init__(self, own_key: PublicKey, hints: Mapping[str, HostPort] | None = None) -> None:
+        """``hints`` is ``[mesh.peers]``: a further candidate for some servers, by their names."""
+        self.own_key = own_key
+        self.peers: dict[PublicKey, PeerConfig] = {}
+        self.state = DeviceState("", None, 0, {})
+        self._hints = hints or {}
+        self._servers: dict[PublicKey, Server] = {}  # the others
+        self._resolved: dict[str, Addresses] = {}
+        self._names_to_resolve = set[str]()
+        self._resolve_all_at = -math.inf
         self._activities: dict[PublicKey, Activity] = {}
-        self._readdressed = set[PublicKey]()  # Their endpoints in the table have just changed.
+        self._sightings: dict[PublicKey, Sighting] = {}
 
     def update(self, servers: Mapping[str, Server]) -> None:
         """Set the desired peers from the table of servers.
@@ -54,29 +83,72 @@ class MeshPlan:
         A table from before this server was added is ignored. A new server replays the log from the
         start, and the keys of that time could cut it off from the leader, which has the rest.
         """
-        previous = self.peers
-        if previous and all(server.mesh_key != self._own_key for server in servers.values()):
+        if self.peers and all(server.mesh_key != self.own_key for server in servers.values()):
             return
-        self._names = {PublicKey(server.mesh_key): name for name, server in servers.items()}
-        self._names.pop(self._own_key, None)
-        self.peers = {key: peer_config(servers[name]) for key, name in self._names.items()}
-        for key, peer in self.peers.items():
-            if previous.get(key, peer).endpoint != peer.endpoint:
-                self._readdressed.add(key)
+        self._servers = {PublicKey(server.mesh_key): server for server in servers.values()}
+        self._servers.pop(self.own_key, None)
+        self._resolve_all_at = -math.inf
+        self._update_peers()
 
-    def moved_servers(self) -> Iterator[tuple[str, IPAddress]]:
-        """Yield (name, address) for each server that sends from an address other than its row's.
+    def take_names(self, now: float) -> set[str]:
+        """Return and clear the DNS names that must be resolved. Answers go to ``on_resolved``."""
+        names = self._names_to_resolve
+        self._names_to_resolve = set()
+        if now >= self._resolve_all_at:
+            self._resolve_all_at = now + RESOLVE_INTERVAL_S
+            names = {name for key in self._servers for name in dns_names(self._hosts(key))}
+            self._resolved = {name: self._resolved[name] for name in names & self._resolved.keys()}
+        return names
 
-        A private address in place of a public one, or the reverse, is not a move: that is a NAT,
-        and others still reach the server at the address in the table.
+    def on_resolved(self, name: str, addresses: Addresses) -> None:
+        """Use the addresses of a DNS name. After a failed lookup, the known ones stay."""
+        if addresses:
+            self._resolved[name] = addresses
+            self._update_peers()
+
+    def observations(self, now: float) -> dict[str, bytes]:
+        """Return the right value of ``Server.observed`` for each server that is heard, by name.
+
+        A private address in place of a public one, or the reverse, is a NAT or an internal network,
+        and is of no use to others.
         """
-        for key, desired in self.peers.items():
-            actual = self.state.peers.get(key)
-            if actual and actual.last_handshake and actual.endpoint and desired.endpoint:
-                observed = actual.endpoint.address
-                configured = desired.endpoint.address
-                if observed != configured and observed.is_private == configured.is_private:
-                    yield self._names[key], observed
+        observations = {}
+        for key, server in self._servers.items():
+            sighting = self._sightings.get(key)
+            if sighting and sighting.endpoint and now - sighting.heard_at < LOST_AFTER_S:
+                source = sighting.endpoint.address
+                given = [address for address, _ in expand(given_endpoints(server), self._resolved)]
+                is_alike = any(address.is_private == source.is_private for address in given)
+                has_moved = is_alike and source not in given
+                observations[server.name] = source.packed if has_moved else b""
+        return observations
+
+    def _update_peers(self) -> None:
+        self.peers = {}
+        for key, server in self._servers.items():
+            endpoint = next(iter(expand(self._hosts(key), self._resolved)), None)
+            prefixes = (host_prefix(ip_address(server.mesh_address)),)
+            self.peers[key] = PeerConfig(key, endpoint, prefixes, KEEPALIVE_S)
+
+    def _hosts(self, key: PublicKey) -> list[HostPort]:
+        server = self._servers[key]
+        hosts = [HostPort(host, server.mesh_port) for host, _ in control_endpoints(server)]
+        if hint := self._hints.get(server.name):
+            hosts.append(hint.with_default_port(server.mesh_port))
+        return hosts
+
+    def _candidates(self, key: PublicKey) -> list[Endpoint]:
+        candidates = self._sightings[key].endpoint, *expand(self._hosts(key), self._resolved)
+        return list(dict.fromkeys(filter(None, candidates)))
+
+    def _next_candidate(self, now: float, actual: PeerState) -> Endpoint | None:
+        """Begin the turn of the candidate after the current one, and return it."""
+        self._sightings[actual.key].next_turn_at = now + TURN_S
+        self._names_to_resolve.update(dns_names(self._hosts(actual.key)))
+        candidates = self._candidates(actual.key)
+        if actual.endpoint in candidates:
+            return candidates[(candidates.index(actual.endpoint) + 1) % len(candidates)]
+        return candidates[0] if candidates else None
 
     def step(
         self, now: float, state: DeviceState, *, refresh_endpoints: bool = False
@@ -89,15 +161,17 @@ class MeshPlan:
         """
         self.state = state
         self._activities = {key: self._activities.get(key) or Activity(now) for key in self.peers}
+        self._sightings = {
+            key: self._sightings.get(key) or Sighting(now + TURN_S) for key in self.peers
+        }
         changes = [PeerConfig(key, remove=True) for key in state.peers if key not in self.peers]
         for key, desired in self.peers.items():
             if actual := state.peers.get(key):
                 changes += self._compare(now, desired, actual, refresh_endpoint=refresh_endpoints)
             else:
                 self._activities[key] = Activity(now)
-                initiates = self._own_key < key
+                initiates = self.own_key < key and desired.endpoint is not None
                 changes.append(desired if initiates else PeerConfig(key, None, desired.allowed_ips))
-        self._readdressed.clear()
         return changes
 
     def _compare(
@@ -105,12 +179,17 @@ class MeshPlan:
     ) -> list[PeerConfig]:
         key = desired.key
         activity = self._activities[key]
-        activity.update(now, actual)
-        if activity.reset_if_silent(now, self._silence_timeout_s(activity, actual)):
+        sighting = self._sightings[key]
+        self._note_activity(now, actual)
+        if actual.endpoint is None and desired.endpoint is None:
+            self._names_to_resolve.update(dns_names(self._hosts(key)))
+        elif activity.reset_if_silent(now, self._silence_timeout_s(activity, actual)):
             if actual.endpoint is None:
                 # Only add the endpoint. A reset could destroy a handshake that is arriving now.
+                sighting.next_turn_at = now + TURN_S
                 return [desired]
-            endpoint = actual.endpoint if actual.last_handshake else desired.endpoint
+            candidate = self._next_candidate(now, actual)
+            endpoint = sighting.endpoint if actual.last_handshake else candidate
             return [
                 PeerConfig(key, remove=True),
                 PeerConfig(key, endpoint, desired.allowed_ips, KEEPALIVE_S),
@@ -121,33 +200,35 @@ class MeshPlan:
             change = replace(change, allowed_ips=desired.allowed_ips)
         if actual.last_handshake and actual.keepalive_s != KEEPALIVE_S:
             change = replace(change, keepalive_s=KEEPALIVE_S)
-        # WireGuard's roaming owns the endpoint, so it is overwritten only when the table changes.
+        endpoint = actual.endpoint
         # A peer without an endpoint gets none here, because the other server initiates.
-        if actual.endpoint and key in self._readdressed:
-            change = replace(change, endpoint=desired.endpoint)
-        elif refresh_endpoint:
-            change = replace(change, endpoint=actual.endpoint)
+        if endpoint and now >= sighting.next_turn_at:
+            endpoint = self._next_candidate(now, actual) or endpoint
+        if endpoint != actual.endpoint or refresh_endpoint:
+            change = replace(change, endpoint=endpoint)
         return [change] if change != no_change else []
+
+    def _note_activity(self, now: float, actual: PeerState) -> None:
+        activity = self._activities[actual.key]
+        sighting = self._sightings[actual.key]
+        previous = activity.counters
+        activity.update(now, actual)
+        if activity.counters != previous:
+            sighting.endpoint = actual.endpoint
+            sighting.next_turn_at = now + LOST_AFTER_S
+            if any(previous):  # The first counters may be from long before this process started.
+                sighting.heard_at = now
 
     def _silence_timeout_s(self, activity: Activity, actual: PeerState) -> float:
         """Return how long a peer may be silent before this server initiates a handshake."""
         if actual.last_handshake is not None:
             return SESSION_TIMEOUT_S
-        if self._own_key < actual.key:
-            backoff = 2.0 ** min(activity.resets, 10)
+        if self.own_key < actual.key:
+            rounds = activity.resets // max(1, len(self._candidates(actual.key)))
+            backoff = 2.0 ** min(rounds, 10)
             return min(HANDSHAKE_TIMEOUT_S * backoff, MAX_HANDSHAKE_TIMEOUT_S)
         # An endpoint means that the lower server has called, or that we have initiated once.
         return SESSION_TIMEOUT_S if actual.endpoint else HANDSHAKE_TIMEOUT_S
-
-
-def peer_config(server: Server) -> PeerConfig:
-    """Return the WireGuard peer for another server."""
-    return PeerConfig(
-        PublicKey(server.mesh_key),
-        Endpoint(ip_address(server.observed or server.endpoints[0].host), server.mesh_port),
-        (host_prefix(ip_address(server.mesh_address)),),
-        KEEPALIVE_S,
-    )
 
 
 class MeshPeers:
@@ -159,8 +240,9 @@ class MeshPeers:
         network: Network,
         open_device: Callable[[], Awaitable[Device]],
         machine: Machine,
+        hints: Mapping[str, HostPort] | None = None,
     ) -> None:
-        """Subscribe to the kernel's network changes. ``run`` processes them."""
+        """Subscribe to the kernel's network changes. ``hints`` is ``[mesh.peers]``."""
         self._spec = spec
         self._network = network
         self._open_device = open_device
@@ -168,7 +250,8 @@ class MeshPeers:
         self._network_changes = network.changes()
         self._network_changed = False
         self._sync_now = asyncio.Event()
-        self.plan = MeshPlan(spec.key.public)
+        self.plan = MeshPlan(spec.key.public, hints)
+        self._resolver = Resolver(self.plan.on_resolved)
 
     async def run(self) -> None:
         """Maintain the mesh until cancelled."""
@@ -176,6 +259,7 @@ class MeshPeers:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(run_with_device(self._open_device, self._synchronize))
                 tasks.create_task(self._follow_servers())
+                tasks.create_task(self._resolver.run())
                 while True:
                     await self._network_changes.wait()
                     self._network_changed = True
@@ -205,6 +289,8 @@ class MeshPeers:
         await self._network.set_routes(self._spec.interface, routes)
         now = clock.now()
         changes = self.plan.step(now, await device.read(), refresh_endpoints=network_changed)
+        for name in self.plan.take_names(now):
+            self._resolver.request(name)
         if changes:
             await device.configure(DeviceConfig(peers=tuple(changes)))
         with suppress(TimeoutError):

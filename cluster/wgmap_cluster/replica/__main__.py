@@ -86,16 +86,18 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
                 control = ControlPeers(
                     opening, machine, directory / ENDPOINTS_FILE, relay_key(config)
                 )
-            mesh = await _open_mesh(saved, spec, network, machine) if spec else None
-            replica = Replica(
-                config, machine, raft, control, mesh.plan.moved_servers if mesh else tuple
-            )
+            mesh = await _open_mesh(config, saved, spec, network, machine) if spec else None
+            replica = Replica(config, machine, raft, control, mesh.plan if mesh else None)
             saving = partial(keep_file, machine, directory, saved, own)
             await replica.run(saving, watchdog.heartbeat, *([mesh.run] if mesh else []))
 
 
 async def _open_mesh(
-    saved: SavedMembership, spec: TunnelSpec, network: Network, machine: Machine
+    config: ServerConfig,
+    saved: SavedMembership,
+    spec: TunnelSpec,
+    network: Network,
+    machine: Machine,
 ) -> MeshPeers:
     """Create the mesh interface and return the manager of its peers. Raises WgmapError."""
 
@@ -105,7 +107,7 @@ async def _open_mesh(
     # The interface must exist before the log binds its port to it.
     device = await open_device()
     await device.close()
-    mesh = MeshPeers(spec, network, open_device, machine)
+    mesh = MeshPeers(spec, network, open_device, machine, config.mesh.peers)
     mesh.plan.update({server.name: server for server in saved.servers})
     return mesh
 

@@ -1,29 +1,32 @@
 """The replica's long-running tasks: lease renewal, members, status, tunnels and expiry."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, TypeAlias
 
-from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.daemon import collector
 from wgmap.daemon.log import Log
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
+from wgmap_cluster.interfaces.mesh import MeshPlan
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog, Role
+from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.members import Voters
 from wgmap_cluster.replica.publisher import Publisher
-from wgmap_cluster.state.commands import Command, Refused, SetObserved
+from wgmap_cluster.state.commands import Command, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
 from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredError, free_bytes
 
 PUBLISH_S = 0.1
+ADDRESSES_INTERVAL_S = 1.0
 KEY_CHECK_S = 0.2
 RENEWALS = 8  # per lease duration
 # A full collection runs once an hour: operators' requests leave more garbage than datagrams do.
@@ -46,15 +49,15 @@ class Replica:
         machine: Machine,
         log: ReplicatedLog,
         control: ControlPeers | None,
-        moved: Callable[[], Iterable[tuple[str, IPAddress]]] = tuple,
+        mesh: MeshPlan | None = None,
     ) -> None:
         """Assemble the replica, without reading or starting anything.
 
         ``control`` manages the peers of the control interface, if there is such an interface.
-        ``moved`` returns (name, address) of each server whose packets come from a new address.
+        ``mesh`` tells where the other servers are heard, if there is a mesh interface.
         """
         self._config = config
-        self._moved = moved
+        self._mesh = mesh
         self._control = control
         self.machine = machine
         self.log = log
@@ -114,6 +117,7 @@ class Replica:
             self._count_reachable,
             self._keep_tunnels,
             self._keep_clock,
+            self._keep_addresses,
             self._keep_cluster_key,
         ]
         await self.log.start()
@@ -188,19 +192,26 @@ class Replica:
             command = clock.tick(now(), term, self.machine.state)
             if command is not None:
                 await self._propose(command)
-            await self._update_moved_servers(status.leader)
 
-    async def _update_moved_servers(self, leader: str | None) -> None:
-        """Record the new underlay address of each server that has moved.
-
-        The leader does this for its followers, and the followers do it for the leader.
-        """
+    async def _keep_addresses(self) -> None:
+        """Propose this server's endpoints from its file, and the addresses that it observes."""
         own_name = self._config.server.name
-        for name, address in self._moved():
-            row = self.machine.state.servers.get(name)
-            if row is not None and leader in {own_name, name}:
-                _LOG.info("server moved", server=name, addresses=address)
-                await self._propose(SetObserved(name, row.mesh_key, address.packed))
+        while self._mesh is not None:
+            await asyncio.sleep(ADDRESSES_INTERVAL_S)
+            leader = self.log.status().leader
+            if leader is None or now() >= self._lease_until:
+                continue  # The table may be outdated.
+            servers = self.machine.state.servers
+            origin = self._proposer.origin()
+            if change := endpoints_change(self._config, self._mesh.own_key, servers, origin):
+                hosts = ",".join(endpoint.host for endpoint in change.endpoints)
+                _LOG.info("endpoints changed", addresses=hosts)
+                await self._propose(change)
+            observations = self._mesh.observations(now())
+            for moved in observed_changes(own_name, leader, servers, observations):
+                address = ip_address(moved.address) if moved.address else "its endpoints"
+                _LOG.info("server moved", server=moved.name, addresses=address)
+                await self._propose(moved)
 
     async def _keep_cluster_key(self) -> None:
         """On the leader, make the cluster's first key, and replace one that was retired."""

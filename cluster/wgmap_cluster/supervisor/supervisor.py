@@ -42,7 +42,14 @@ RELOAD_RESULT_FILE = "reload.txt"  # in the state directory; an error message, o
 RELOADED = "reloaded"
 UNCHANGED = "unchanged"
 RELOAD_TIMEOUT_S = 60.0
-SETTINGS_THAT_NEED_RESTART = ("server.name", "server.state_dir", "control", "mesh")
+SETTINGS_THAT_NEED_RESTART = (
+    "server.name",
+    "server.state_dir",
+    "control",
+    "mesh.interface",
+    "mesh.port",
+    "mesh.raft_port",
+)
 _LOG = Log("supervisor")
 
 

@@ -5,8 +5,9 @@ import json
 import pytest
 
 from support.lab import Lab
-from support.waiting import wait_until
+from support.waiting import eventually, wait_until
 from wgmap_agent.host.store import learned_servers
+from wgmap_chaos.faults.hosts import SPARE_ADDRESS, renumber_server
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 NEW = "192.0.2.99"
@@ -27,22 +28,36 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
         lab.run(server.netns, "ip", "addr", "add", f"{target}/24", "dev", port)
         lab.run(server.netns, "ip", "addr", "del", f"{source}/24", "dev", port)
 
-    def known() -> str:
+    def known() -> tuple[str, str | None]:
         rows = json.loads(lab.wgmap("server", "list", "--json"))["servers"]
-        endpoint: str = next(row["endpoint"] for row in rows if row["name"] == server.name)
-        return endpoint.rpartition(":")[0]
+        row = next(row for row in rows if row["name"] == server.name)
+        return row["endpoint"].rpartition(":")[0], row["observed"]
 
     def is_asked_there() -> bool:
         """The agent may have changed to the server's IPv6 endpoint while the old one was dead."""
         learned = learned_servers(agent.state_dir)
-        moved = [info for info in learned if str(info.endpoint.address) == NEW]
+        moved = [info for info in learned if info.endpoints[-1].host == NEW]
         in_use = lab.run(agent.netns, "wg", "show", agent.control_interface, "endpoints").split()
         return any(str(endpoint) in in_use for info in moved for endpoint in info.endpoints)
 
     move(old, NEW)
     try:
-        wait_until(lambda: known() == NEW, "the table has its new address")
+        wait_until(lambda: known() == (old, NEW), "its new address is observed, and no more")
         wait_until(is_asked_there, "an agent asks it there")
     finally:
         move(NEW, old)
-    wait_until(lambda: known() == old, "the table has its old address")
+    wait_until(lambda: known() == (old, None), "it is seen at its endpoint again")
+
+
+@pytest.mark.slow
+async def test_a_reload_applies_new_endpoints(lab: Lab) -> None:
+    server = lab.file.servers[1]
+
+    def endpoints() -> list[str]:
+        rows = json.loads(lab.wgmap("server", "list", "--json"))["servers"]
+        return [row["endpoint"] for row in rows]
+
+    before = endpoints()
+    async with renumber_server(lab, server.name):
+        await eventually(lambda: endpoints() == [before[0], f"{SPARE_ADDRESS}:51822", before[2]])
+    await eventually(lambda: endpoints() == before)

@@ -329,7 +329,7 @@ async def test_an_element_that_waits_for_the_device_is_not_set_once_its_session_
         async def meanwhile(_: StateChange) -> None:
             loop._send(Replies(lost=[removal]))
 
-        loop._servers = ()
+        loop._servers = (), {}
         monkeypatch.setattr(loop, "_wireguard", SimpleNamespace(apply=meanwhile), raising=False)
         monkeypatch.setattr(loop._kernel.firewall, "update_elements", applied.extend)
         monkeypatch.setattr(loop.agent, "take_effects", lambda _: effects)
@@ -352,7 +352,7 @@ async def test_a_dump_is_not_taken_for_newer_than_the_changes_before_it(
         tun: Any = stack.enter_context(NoTun(""))
         loop = NoDevices(waiting.config, waiting.store, tun)
         await loop.open(stack)
-        loop._servers = ()
+        loop._servers = (), {}
         devices = {Interface.DATA: SimpleNamespace(read=AsyncMock())}
         wireguard = SimpleNamespace(apply=meanwhile, devices=devices)
         monkeypatch.setattr(loop, "_wireguard", wireguard, raising=False)

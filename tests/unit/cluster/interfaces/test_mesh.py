@@ -6,15 +6,15 @@ from dataclasses import replace
 import pytest
 
 from support.fakes.device import MemoryDevice
-from wgmap.addresses import Endpoint, host_prefix
+from wgmap.addresses import Endpoint, HostPort, host_prefix
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
 from wgmap_cluster.interfaces.mesh import (
     HANDSHAKE_TIMEOUT_S,
     KEEPALIVE_S,
+    LOST_AFTER_S,
     MeshPlan,
-    peer_config,
 )
 from wgmap_cluster.state.rows import Server, ServerEndpoint
 
@@ -33,6 +33,12 @@ def server(key: PublicKey, underlay: str) -> Server:
         mesh_address=ipaddress.ip_address(f"fd77:6d65::{key[0]}").packed,
         control_address=bytes(16),
     )
+
+
+def peer_config(row: Server) -> PeerConfig:
+    endpoint = Endpoint.parse(f"{row.endpoints[0].host}:51821")
+    prefixes = (host_prefix(ipaddress.ip_address(row.mesh_address)),)
+    return PeerConfig(PublicKey(row.mesh_key), endpoint, prefixes, KEEPALIVE_S)
 
 
 SERVERS = {"low": server(LOW, "192.0.2.1"), "high": server(HIGH, "192.0.2.9")}
@@ -116,7 +122,11 @@ async def test_an_established_tunnel_is_left_alone_while_packets_come() -> None:
     for second in range(2, 1000):
         side.hears(148 + second, ROAMED)
         assert await side.step(second) == []
-    assert list(side.plan.moved_servers()) == [("high", ROAMED.address)]
+    assert side.plan.observations(1000) == {"9": ROAMED.address.packed}
+    side.hears(5000, TO_HIGH.endpoint)
+    await side.step(1000)
+    assert side.plan.observations(1000) == {"9": b""}
+    assert side.plan.observations(1000 + LOST_AFTER_S) == {}
 
 
 @pytest.mark.parametrize("own", [LOW, HIGH])
@@ -124,7 +134,7 @@ async def test_both_reset_a_peer_after_180_s_of_silence_where_it_was_last(own: P
     side = await established(own)
     side.hears(149, ROAMED)
     await side.step(2)
-    assert await side.step(SESSION_TIMEOUT_S + 1) == []
+    assert not any(change.remove for change in await side.step(SESSION_TIMEOUT_S + 1))
     removed, added = await side.step(SESSION_TIMEOUT_S + 2)
     assert removed == PeerConfig(side.other, remove=True)
     assert (added.endpoint, added.keepalive_s) == (ROAMED, KEEPALIVE_S)
@@ -150,8 +160,8 @@ async def test_servers_come_move_and_go() -> None:
     assert added.key == third
     moved = {"low": SERVERS["low"], "high": server(HIGH, "192.0.2.99")}
     side.plan.update(moved)
-    removed, corrected = await side.step(3)
-    assert removed == PeerConfig(third, remove=True)
+    assert await side.step(3) == [PeerConfig(third, remove=True)], "it is still heard"
+    (corrected,) = await side.step(1 + LOST_AFTER_S)
     assert corrected == PeerConfig(HIGH, peer_config(moved["high"]).endpoint, update_only=True)
     assert side.plan.peers.keys() == {HIGH}
 
@@ -169,3 +179,36 @@ async def test_restating_sets_an_endpoint_as_it_is() -> None:
     assert await side.step(2, refresh_endpoints=True) == [
         PeerConfig(HIGH, ROAMED, update_only=True)
     ]
+
+
+@pytest.mark.parametrize("own", [LOW, HIGH])
+@pytest.mark.parametrize("was_heard", [False, True])
+async def test_a_silent_peer_is_sought_at_all_its_candidates(
+    own: PublicKey, was_heard: bool
+) -> None:
+    side = await established(own) if was_heard else Side(own)
+    side.plan = MeshPlan(own, {str(side.other[0]): HostPort("203.0.113.5", 0)})
+    side.plan.update(SERVERS)
+    tried = set()
+    for second in range(2, 20):
+        await side.step(second)
+        tried.add(str(side.device.peers[side.other].endpoint))
+    assert tried - {"None"} == {f"192.0.2.{side.other[0]}:51821", "203.0.113.5:51821"}
+
+
+async def test_the_name_of_a_peer_is_resolved_again_when_it_falls_silent() -> None:
+    side = Side(LOW)
+    side.plan.update({**SERVERS, "high": server(HIGH, "high.example")})
+    assert await side.step(0) == [PeerConfig(HIGH, allowed_ips=TO_HIGH.allowed_ips)]
+    assert side.plan.take_names(0) == {"high.example"}
+    side.plan.on_resolved("high.example", (ipaddress.ip_address("192.0.2.9"),))
+    assert await side.step(1) == [TO_HIGH]
+    side.hears(148)
+    await side.step(2)
+    assert side.plan.take_names(2) == set()
+    await side.step(2 + LOST_AFTER_S)
+    assert side.plan.take_names(2 + LOST_AFTER_S) == {"high.example"}
+    side.plan.on_resolved("high.example", (ROAMED.address,))
+    side.plan.on_resolved("high.example", ())
+    (change,) = await side.step(30)
+    assert change.endpoint == Endpoint(ROAMED.address, 51821)

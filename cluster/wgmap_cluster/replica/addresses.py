@@ -1,0 +1,37 @@
+"""Keeps the addresses in the table of servers current. Each of the two kinds has one writer."""
+
+from collections.abc import Iterator, Mapping
+
+from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.endpoints import own_endpoints
+from wgmap_cluster.state.commands import Origin, SetEndpoints, SetObserved
+from wgmap_cluster.state.rows import Server
+
+
+def endpoints_change(
+    config: ServerConfig, mesh_key: bytes, servers: Mapping[str, Server], origin: Origin
+) -> SetEndpoints | None:
+    """Return the command that makes this server's row equal to its file, if they differ."""
+    row = servers.get(config.server.name)
+    if row is None or row.mesh_key != mesh_key:
+        return None
+    endpoints = own_endpoints(config) or row.endpoints
+    if (endpoints, config.mesh.port) == (row.endpoints, row.mesh_port):
+        return None
+    return SetEndpoints(row.name, mesh_key, endpoints, config.mesh.port, origin)
+
+
+def observed_changes(
+    own_name: str, leader: str, servers: Mapping[str, Server], observations: Mapping[str, bytes]
+) -> Iterator[SetObserved]:
+    """Yield the commands that record ``MeshPlan.observations``, where this server is the witness.
+
+    Two servers may see a third at different addresses, and must not overwrite each other forever.
+    So the leader reports on its followers, and the live follower with the first name on the leader.
+    """
+    first_follower = min({own_name, *observations} - {leader}, default=None)
+    for name, address in observations.items():
+        row = servers.get(name)
+        witness = first_follower if name == leader else leader
+        if witness == own_name and row is not None and row.observed != address:
+            yield SetObserved(name, row.mesh_key, address)
