@@ -18,7 +18,7 @@ def endpoints_change(
     endpoints = own_endpoints(config) or row.endpoints
     if (endpoints, config.mesh.port) == (row.endpoints, row.mesh_port):
         return None
-    return SetEndpoints(row.name, mesh_key, endpoints, config.mesh.port, origin)
+    return SetEndpoints(row.name, row.mesh_key, endpoints, config.mesh.port, origin)
 
 
 def observed_changes(

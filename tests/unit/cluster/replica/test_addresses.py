@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from support.builders.state_machine import ORIGIN, bootstrap, key, server
 from wgmap.config import check
+from wgmap.wg.keys import PublicKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
@@ -24,11 +25,11 @@ def apply(machine: Machine, command: commands.Command) -> object:
 def test_the_file_sets_the_endpoints_and_an_observed_address_only_comes_last() -> None:
     machine = Machine()
     apply(machine, bootstrap())
-    own_key = SERVERS["ms1"].mesh_key
+    own_key = PublicKey(SERVERS["ms1"].mesh_key)
     change = endpoints_change(CONFIG, own_key, machine.state.servers, ORIGIN)
     assert change is not None
     apply(machine, change)
-    apply(machine, SetObserved("ms1", own_key, ELSEWHERE))
+    apply(machine, SetObserved("ms1", bytes(own_key), ELSEWHERE))
     assert endpoints_change(CONFIG, own_key, machine.state.servers, ORIGIN) is None
     endpoints = list(map(str, control_endpoints(machine.state.servers["ms1"])))
     assert endpoints == ["ms1.example:51822", "[2001:db8::1]:443", "198.51.100.7:51822"]
