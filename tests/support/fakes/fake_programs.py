@@ -21,6 +21,7 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 PROGRAMS = ("wgmap", "wgmap-server", "wgmap-agent")
+MEMBER_FILE = "member"  # in the state directory of a server that has founded or joined the cluster
 
 
 def install(directory: Path) -> Path:
@@ -44,6 +45,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("command")
     parser.add_argument("words", nargs="*")
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--no-start", action="store_true")
     for option in ("--dir", "--config", "--socket"):
         parser.add_argument(option, type=Path)
     for option in ("--control-key", "--allowed-endpoint"):
@@ -55,8 +57,11 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 def main(arguments: Sequence[str]) -> None:
     options = _parse(arguments)
     if options.command == "keygen":
-        names = ("control_key", "mesh_key" if "server" in options.program else "data_key")
+        names = ("control_key", "data_key")
         _say(json.dumps({name: _key(f"{options.dir}{name}") for name in names}))
+    elif options.command in ("init", "join"):
+        section = tomllib.loads(options.config.read_text())["server"]
+        (Path(section["state_dir"]) / MEMBER_FILE).touch()
     elif options.command == "peer":
         _say(_agent_settings(options.words[1], options.prefix))
     elif options.program == "wgmap-server":
@@ -106,11 +111,23 @@ def _serve(section: dict[str, Any]) -> None:
         def do_GET(self) -> None:
             url = urlsplit(self.path)
             eid = parse_qs(url.query).get("eid", [""])[0]
-            answer = (
-                {"leader": "ms1", "cluster_id": "00", "servers": [{"state": "leader"}]}
-                if url.path == "/v1/status"
-                else {"found": (registry / eid).exists()}
-            )
+            members = registry.parent.glob(f"*/{MEMBER_FILE}")
+            answers = {
+                "/v1/status": {
+                    "leader": "ms1",
+                    "cluster_id": "00",
+                    "servers": [{"state": "leader"}],
+                },
+                "/v1/servers": {"servers": [{"member": True} for _ in members]},
+                "/v1/resolve": {"found": (registry / eid).exists()},
+            }
+            self._reply(answers[url.path])
+
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self._reply({"invitation": "a word"})
+
+        def _reply(self, answer: object) -> None:
             self.send_response(200)
             self.end_headers()
             self.wfile.write(json.dumps(answer).encode())
