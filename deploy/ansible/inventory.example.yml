@@ -11,7 +11,9 @@ all:
       hosts:
         ms1: {ansible_host: 198.51.100.1}
         ms2: {ansible_host: 198.51.100.2}
-        ms3: {ansible_host: 198.51.100.3}
+        ms3:
+          ansible_host: 198.51.100.3
+          map_server_endpoints: [ms3.example.net, "2001:db8::3"]  # instead of ansible_host
     agents:
       hosts:
         web1: {ansible_host: 203.0.113.11}  # gets the next free addresses

@@ -76,7 +76,7 @@ def wrong(path: str, value: Any) -> Any:
         wrong("all.vars.common_wheelhouse", f"gone/{WHEELHOUSE}"),
         wrong("all.vars.common_overlay", "10.66.0.0/16"),
         wrong("all.vars.common_wireguard", "both"),
-        wrong("map_servers.ms2.map_server_endpoint", "ms2.example"),
+        wrong("map_servers.ms2.map_server_endpoints", ["192.0.2"]),
         wrong("map_servers.ms2.map_server_raft_port", "many"),
         wrong("map_servers.ms2.map_server_mesh_port", 51822),  # the control port
         wrong("map_servers.ms2.map_server_staleness_s", 0),

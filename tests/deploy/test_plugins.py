@@ -1,16 +1,12 @@
 """The Ansible collection's filter and test plugins, called as plain functions."""
 
 import importlib.util
-import ipaddress
 import json
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
-
-from wgmap.addresses import control_address
-from wgmap.wg.keys import PrivateKey
 
 PLUGINS = Path(__file__).parents[2] / "deploy/ansible/plugins"
 
@@ -29,7 +25,8 @@ def load(kind: str, name: str) -> ModuleType:
 CLUSTER = load("filter", "cluster")
 ENROLMENT = load("filter", "enrolment")
 MONITORING = load("filter", "monitoring")
-DERIVED = load("filter", "addresses")
+CONTACT = load("filter", "contact")
+MESH = load("filter", "mesh")
 SETTINGS = load("filter", "settings")
 
 
@@ -161,17 +158,30 @@ def test_endpoints_that_are_allowed_no_more_are_taken_away() -> None:
     assert found["changed"] == [{"name": "a1", "arguments": ["--no-allowed-endpoints"]}]
 
 
-def test_an_address_is_derived_as_agents_do() -> None:
-    key = PrivateKey.generate().public
-    prefix = ipaddress.IPv6Network("fd77:676d:6170::/64")
-    derived = DERIVED.derived_address(str(key), str(prefix))
-    assert derived == str(control_address(prefix, key))
+def test_the_contact_is_a_server_that_has_a_leader() -> None:
+    def answer(host: str, leader: str | None) -> dict[str, Any]:
+        servers = [{"name": name, "leader": name == leader} for name in ("ms3", "ms4")]
+        return {"item": host, "rc": 0, "stdout": json.dumps({"servers": servers})}
+
+    useless = [{"item": "off", "unreachable": True}, {"item": "empty", "rc": 2}, answer("a", None)]
+    assert CONTACT.contact(useless) == {}
+    found = CONTACT.contact([*useless, answer("b", "ms4")])
+    assert found == {"host": "b", "servers": ["ms3", "ms4"]}
 
 
-@pytest.mark.parametrize(("key", "prefix"), [("no", "fd77::/64"), ("AAAA", "fd77::/64")])
-def test_what_is_no_key_is_refused(key: str, prefix: str) -> None:
-    with pytest.raises(ValueError, match="derived_address"):
-        DERIVED.derived_address(key, prefix)
+def test_a_mesh_peer_is_the_first_endpoint_with_the_port_of_the_mesh() -> None:
+    hostvars = {
+        "ms1.example": {},
+        "ms2": {"ansible_host": "2001:db8::2", "map_server_mesh_port": 7},
+        "ms3": {"ansible_host": "10.0.0.3", "map_server_endpoints": ["192.0.2.3:443", "other"]},
+        "host4": {"map_server_name": "ms4", "map_server_endpoints": ["[2001:db8::4]:443"]},
+    }
+    assert MESH.mesh_peers(hostvars, hostvars) == {
+        "ms1.example": "ms1.example:51821",
+        "ms2": "[2001:db8::2]:7",
+        "ms3": "192.0.2.3:51821",
+        "ms4": "[2001:db8::4]:51821",
+    }
 
 
 def test_hosts_with_a_page_on_an_address_are_asked() -> None:
@@ -191,9 +201,7 @@ GOOD = {
     "common_overlay": ["10.66.0.0/16", "fd66::/32"],
     "common_control_prefix": "fd77:676d:6170::/64",
     "map_server_name": "ms1.example",
-    "map_server_endpoint": "2001:db8::1",
-    "map_server_other_endpoints": ["192.0.2.1"],
-    "map_server_mesh_prefix": "fd77:676d:6d65::/64",
+    "map_server_endpoints": ["2001:db8::1", "[2001:db8::1]:443", "192.0.2.1", "ms1.example:443"],
     "map_server_metrics": "",
     "agent_name": "a1",
     "agent_prefixes": ["10.66.1.1/32", "fd66::1/128"],
@@ -229,9 +237,7 @@ WRONG: dict[str, list[Any]] = {
     "common_overlay": [[], "10.66.0.0/16", ["10.66.0.1/16"], [7]],
     "common_control_prefix": ["fd77::/48", "10.0.0.0/24", None],
     "map_server_name": ["", "ms 1", "x" * 64],
-    "map_server_endpoint": ["ms1.example", "", None, "192.0.2.1:51822"],
-    "map_server_other_endpoints": ["192.0.2.1", ["ms1.example"], ["192.0.2.1"] * 4],
-    "map_server_mesh_prefix": ["fd77::1/64"],
+    "map_server_endpoints": ["ms1", [], ["a"] * 5, [""], ["192.0.2"], ["a b"], ["ms1:70000"]],
     "map_server_metrics": ["9342", "192.0.2.1"],
     "agent_name": ["-a"],
     "agent_prefixes": ["10.66.1.1/32", ["10.66.1.1"], ["10.67.0.1/32"], ["fd67::/64"]],

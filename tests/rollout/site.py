@@ -123,6 +123,14 @@ class Site:
             (machine.root.parent / part).mkdir()
         self._mount(machine)
 
+    def renumber(self, name: str, number: int) -> None:
+        """Give a stopped machine the address NETWORK.number in place of its own."""
+        machine = self.machines[name]
+        inside = ("ip", "-n", machine.netns, "addr")
+        run(*inside, "del", f"{machine.address}/24", "dev", "eth0")
+        machine.address = f"{NETWORK}.{number}"
+        run(*inside, "add", f"{machine.address}/24", "dev", "eth0")
+
     def on(self, name: str, *command: str, check: bool = True, timeout_s: float = 300) -> str:
         """Run a command on a machine, over ssh as root."""
         words = [

@@ -33,8 +33,10 @@ def test_a_deployment_leaves_agents_that_are_registered(fleet: Fleet) -> None:
 
 def test_hosts_join_with_invitations_that_appear_in_no_log(fleet: Fleet) -> None:
     invitations = json.loads(fleet.on("ms1", "wgmap --json invitation list"))
-    assert {row["last"]: row["state"] for row in invitations} == dict.fromkeys(AGENTS, "used")
-    logs = [fleet.on(name, "journalctl --output=export | tr -cd '[:print:]'") for name in AGENTS]
+    assert {row["state"] for row in invitations} == {"used"}
+    assert {row["last"] for row in invitations} >= set(AGENTS)
+    journal = "journalctl --output=export | tr -cd '[:print:]'"
+    logs = [fleet.on(name, journal) for name in (*fleet.servers, *AGENTS)]
     assert not re.search(rf"{START}[\w-]{{80}}", " ".join((*logs, fleet.site.log.read_text())))
 
 

@@ -1,5 +1,6 @@
 """Upgrades and changes to the set of servers, while packets flow and lookups continue."""
 
+import json
 import logging
 import shlex
 from pathlib import Path
@@ -7,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from rollout import releases
-from rollout.fleet import AGENTS, SPARE, Fleet
+from rollout.fleet import AGENTS, SPARE, Fleet, eid
 from wgmap import __version__
 
 LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(3600)]
+RENUMBERED = 31  # the last byte of the first new address
 INSTALLS = "wgmap-install.service"
 BROKEN = Path("/etc/systemd/system/wgmap-server.service.d/99-broken.conf")
 # Lists the files that pip recorded for a release and that are missing or have another size.
@@ -226,11 +228,35 @@ def test_a_server_less(fleet: Fleet) -> None:
     assert "wgmap" not in fleet.on(SPARE, "nft list tables")
 
 
+def test_a_server_comes_to_the_host_of_an_agent_and_leaves_again(fleet: Fleet) -> None:
+    with fleet.watch() as watched:
+        fleet.servers.append("a2")
+        fleet.play("deploy")
+        fleet.settle()
+        # It reads the agent's sockets of wireguard-go again, after the server's were created.
+        fleet.on("a2", "systemctl restart wgmap-agent")
+        assert set(fleet.play("deploy", "--limit", "a2").changed.values()) == {0}
+        fleet.settle()
+        agent = fleet.property("a2", "wgmap-agent", "MainPID")
+        fleet.play("remove_server", "-e", "server=a2")
+        fleet.servers.remove("a2")
+        fleet.settle()
+    assert watched.unhurt, watched
+    assert fleet.property("a2", "wgmap-agent", "MainPID") == agent
+    assert fleet.agent("a2")["problems"] == []
+    tables = fleet.on("a2", "nft list tables")
+    assert "wgmap-agent" in tables
+    assert "wgmap-server" not in tables
+    assert fleet.on("a2", "wgmap-agent --version && ls /etc/wgmap/agent.toml")
+
+
 def test_a_server_that_was_destroyed_is_replaced(fleet: Fleet) -> None:
     fleet.site.kill("ms2")
     fleet.site.wipe("ms2")
     with fleet.watch() as watched:
         fleet.site.boot(["ms2"])
+        refused = fleet.try_play("servers", "--limit", "ms2")
+        assert "replace_server -e server=ms2" in refused.output
         fleet.play("replace_server", "-e", "server=ms2")
         fleet.settle()
     LOG.info("%s", watched)
@@ -247,6 +273,20 @@ def test_a_reinstalled_agent_keeps_its_name_and_addresses(fleet: Fleet) -> None:
     after = fleet.peers()["a1"]
     assert after["prefixes"] == before["prefixes"]
     assert after["control_key"] != before["control_key"]
+
+
+def test_all_servers_get_new_addresses_at_once(fleet: Fleet) -> None:
+    for number, name in enumerate(fleet.servers, RENUMBERED):
+        fleet.site.kill(name)
+        fleet.site.renumber(name, number)
+    fleet.site.boot(fleet.servers)
+    fleet.play("deploy")
+    fleet.settle()
+    listed = json.loads(fleet.on("ms1", "wgmap --json server list"))["servers"]
+    assert {entry["name"]: entry["endpoint"] for entry in listed} == {
+        name: f"{fleet.site.machines[name].address}:51822" for name in fleet.servers
+    }
+    fleet.until(lambda: fleet.on("a1", f"ping -nc1 -W2 {eid('a3')}"), "a1 reaches a3")
 
 
 def installs(fleet: Fleet, name: str) -> bool:

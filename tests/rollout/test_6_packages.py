@@ -3,7 +3,6 @@
 These tests have machines of their own, so this file also runs alone.
 """
 
-import json
 import logging
 import shlex
 import shutil
@@ -22,20 +21,6 @@ LOG = logging.getLogger(__name__)
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
 AGENT = "wgmap-agent"
 SERVER = "wgmap-server"
-SERVER_CONFIG = """
-[server]
-name = "ms1"
-state_dir = "/var/lib/wgmap"
-[mesh]
-[overlay]
-prefixes = {overlay}
-[[bootstrap.server]]
-name = "ms1"
-{keys}
-endpoint = "{address}"
-mesh_address = "fd77:676d:6d65::1"
-control_address = "fd77:676d:6170::1"
-"""
 
 
 @pytest.fixture(scope="module")
@@ -73,13 +58,10 @@ def addresses(fleet: Fleet, machine: str, name: str) -> set[str]:
 
 
 def test_a_map_server_starts_from_its_package(fleet: Fleet) -> None:
-    keygen = "wgmap-server keygen --dir /var/lib/wgmap"
-    assert keygen in install(fleet, "ms1", SERVER)
-    keys = fleet.on("ms1", keygen)
-    address = fleet.site.machines["ms1"].address
-    config = SERVER_CONFIG.format(overlay=json.dumps(OVERLAY), keys=keys, address=address)
-    write(fleet, "ms1", "/etc/wgmap/server.toml", config)
-    fleet.on("ms1", "systemctl enable --now wgmap-server")
+    assert "sudo wgmap-server init" in install(fleet, "ms1", SERVER)
+    assert fleet.on("ms1", "stat -c '%U %a' /var/lib/wgmap") == "wgmap-server 700"
+    overlay = " ".join(f"--overlay {prefix}" for prefix in OVERLAY)
+    fleet.on("ms1", f"wgmap-server init {overlay}")
     fleet.settle()
     assert "skuid" in fleet.on("ms1", "nft list table inet wgmap-server")
 
@@ -158,6 +140,31 @@ def test_packages_have_completions_and_manual_pages(fleet: Fleet) -> None:
         assert fleet.known_to_zsh(machine) == {name: f"_{name}" for name in programs}
         for name in programs:
             assert ".TH" in fleet.on(machine, f"zcat /usr/share/man/man8/{name}.8.gz")
+
+
+def test_a_machine_has_both_packages_and_keeps_one_without_the_other(fleet: Fleet) -> None:
+    install(fleet, "a3", SERVER)
+    invitation = fleet.on("ms1", "wgmap server invite a3")
+    fleet.on("a3", f"echo {invitation} | wgmap-server join")
+    fleet.servers.append("a3")
+    fleet.settle()
+
+    fleet.on("a3", f"dpkg --purge {AGENT}")
+    fleet.on("a3", "wgmap status --check")
+    assert "skuid" in fleet.on("a3", "nft list table inet wgmap-server")
+    install(fleet, "a3", AGENT)
+    invitation = fleet.on("a3", "wgmap invite a3 --replace")
+    fleet.on("a3", f"echo {invitation} | wgmap-agent join")
+    fleet.site.kill("a3")
+    fleet.site.boot(["a3"])
+    fleet.settle()
+
+    fleet.on("ms1", "wgmap server remove a3")
+    fleet.servers.remove("a3")
+    fleet.on("a3", f"dpkg --purge {SERVER}")
+    assert "skuid" in fleet.on("a3", "nft list table inet wgmap-agent")
+    fleet.on("a3", "systemctl restart wgmap-agent")
+    ping(fleet, "a3", eid("a1"))
 
 
 def test_an_upgrade_of_the_packages_loses_no_packet(fleet: Fleet) -> None:

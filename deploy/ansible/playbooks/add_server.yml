@@ -15,7 +15,7 @@
 - name: Validate the inventory
   import_playbook: validate.yml
 
-- name: Install the new map server
+- name: Add the map server
   hosts: "{{ server | default('unnamed') }}"
   become: true
   gather_facts: false
@@ -24,25 +24,12 @@
     - role: wgmap.rollout.common
     - role: wgmap.rollout.map_server
   tasks:
-    - name: Start the new server, which waits to be added
-      ansible.builtin.systemd_service:
-        name: wgmap-server.service
-        daemon_reload: true
-        enabled: true
-        state: started
-        no_block: true
-      when: not ansible_check_mode
-
-- name: Add the new server
-  hosts: map_servers:!{{ server | default('unnamed') }}
-  become: true
-  gather_facts: false
-  tasks:
-    - name: Add the server to the cluster
+    - name: Start it if an interrupted run has let it join
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
-        tasks_from: add
-      vars:
-        map_server_new: "{{ server }}"
-      run_once: true
-      when: not ansible_check_mode
+        tasks_from: start
+
+    - name: Join the cluster
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: join

@@ -1,5 +1,5 @@
 ---
-# Removes a server and deletes its state: -e server=NAME. Remove it from the inventory afterwards.
+# Removes a server and uninstalls it: -e server=NAME. Remove it from the inventory afterwards.
 - name: Set the common facts
   import_playbook: facts.yml
 
@@ -16,7 +16,7 @@
         quiet: true
 
 - name: Remove the server
-  hosts: map_servers:!{{ server | default('unnamed') }}
+  hosts: "{{ server | default('unnamed') }}"
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -25,18 +25,15 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: remove
-      vars:
-        map_server_old: "{{ hostvars[server].map_server_name | default(server) }}"
-      run_once: true
       when: not ansible_check_mode
 
-- name: Stop the service
+- name: Uninstall the server
   hosts: "{{ server | default('unnamed') }}"
   become: true
   gather_facts: false
   ignore_unreachable: true
   tasks:
-    - name: Stop the server and delete its state
+    - name: Uninstall the server with its state
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
-        tasks_from: wipe
+        tasks_from: uninstall

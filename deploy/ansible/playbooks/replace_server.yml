@@ -1,5 +1,6 @@
 ---
 # Replaces a server whose disk or machine was lost, under the same name: -e server=NAME.
+# The others need only a quorum.
 - name: Set the common facts
   import_playbook: facts.yml
 
@@ -15,8 +16,9 @@
           server: say -e server=NAME, one of {{ groups.map_servers | default([]) | join(', ') }}
         quiet: true
 
+# The cluster refuses a removal that would cost it the quorum, so the state is deleted only then.
 - name: Remove the lost server
-  hosts: map_servers:!{{ server | default('unnamed') }}
+  hosts: "{{ server | default('unnamed') }}"
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -25,17 +27,8 @@
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: remove
-      vars:
-        map_server_old: "{{ hostvars[server].map_server_name | default(server) }}"
-      run_once: true
       when: not ansible_check_mode
 
-- name: Wipe the lost server
-  hosts: "{{ server | default('unnamed') }}"
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  tasks:
     - name: Stop the server and delete its state
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server

@@ -21,7 +21,7 @@
 
     - name: Look for state
       ansible.builtin.stat:
-        path: "{{ map_server_state_dir | default('/var/lib/wgmap') }}/cluster_id"
+        path: "{{ map_server_state_dir | default('/var/lib/wgmap') }}/membership.json"
       register: restore_state
 
     - name: Inspect the existing state
@@ -41,19 +41,20 @@
           and (restore_found.restoring or restore_found.peers + restore_found.revoked == 0)
         fail_msg: >-
           {{ inventory_hostname }} has the state of a cluster. A restore is for the loss of all
-          servers; where a majority lives, replace_server loses nothing. Delete the state of a dead
-          cluster with remove_server or by hand.
+          servers; where a majority lives, replace_server loses nothing. If an interrupted run has
+          restored the backup, deploy adds the other servers. Delete a dead cluster with uninstall.
         quiet: true
       vars:
         restore_found: "{{ restore_asked.stdout | from_json }}"
 
-- name: Give the servers their keys
+- name: Install the servers with their keys
   hosts: map_servers
   become: true
   gather_facts: false
   any_errors_fatal: true
   roles:
     - role: wgmap.rollout.common
+    - role: wgmap.rollout.map_server
   tasks:
     - name: Take the keys out of the backup
       ansible.builtin.include_role:
@@ -65,8 +66,21 @@
         map_server_has_state: "{{ restore_state.stat.exists }}"
       when: backup_key is defined and not ansible_check_mode
 
-- name: Bootstrap a new cluster
-  import_playbook: servers.yml
+- name: Found a new cluster
+  hosts: map_servers
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Found a cluster if there is none
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: found
+
+    - name: Start and wait for the cluster
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: start
 
 - name: Restore the backup
   hosts: map_servers[0]
@@ -96,3 +110,6 @@
         map_server_backup: "{{ restore_newest }}"
         map_server_revoked: "{{ backup_revoked | expanduser | realpath if backup_revoked is defined else '' }}"
       when: not ansible_check_mode
+
+- name: Let the other servers join
+  import_playbook: servers.yml

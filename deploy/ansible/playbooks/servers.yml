@@ -12,16 +12,38 @@
     - role: wgmap.rollout.common
     - role: wgmap.rollout.map_server
 
-- name: Start the map servers
+- name: Start the members of the cluster
   hosts: map_servers
   become: true
   gather_facts: false
   tags: [servers]
   tasks:
+    - name: Found a cluster if there is none
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: found
+        apply: {tags: [servers]}
+      tags: [servers]
+
     - name: Start and wait for the cluster
       ansible.builtin.include_role:
         name: wgmap.rollout.map_server
         tasks_from: start
+        apply: {tags: [servers]}
+      tags: [servers]
+
+- name: Let the empty map servers join, one at a time
+  hosts: map_servers
+  become: true
+  gather_facts: false
+  serial: 1
+  any_errors_fatal: true
+  tags: [servers]
+  tasks:
+    - name: Join the cluster
+      ansible.builtin.include_role:
+        name: wgmap.rollout.map_server
+        tasks_from: join
         apply: {tags: [servers]}
       tags: [servers]
 

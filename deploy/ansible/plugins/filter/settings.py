@@ -36,7 +36,10 @@ WHEELHOUSE = re.compile(r"wgmap-wheelhouse-[0-9][^-]*-cp3[0-9]+-[a-z0-9_]+\.tar"
 NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
 TAG = re.compile(f"{NAME.pattern}(={NAME.pattern})?")
 MAX_TAGS = 32
-MAX_OTHER_ENDPOINTS = 3
+MAX_ENDPOINTS = 4
+WITH_PORT = re.compile(r"(?P<host>\[.*\]|[^:]*):(?P<port>[0-9]+)")
+DNS_NAME = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_-]*\.)*[A-Za-z][A-Za-z0-9_-]*\.?")
+ENDPOINT_FORM = "an address or a DNS name, as HOST or HOST:PORT"
 INTERFACE = re.compile(r"[^\s/:]{1,15}")
 BATCH = re.compile(r"[1-9][0-9]*%?")
 DOMAIN = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
@@ -79,18 +82,24 @@ def _ipv6_64_prefix(value: Any) -> str | None:
     return None if is_valid else f"{value} is not an IPv6 /64"
 
 
-def _address(value: Any) -> str | None:
+def _endpoints(value: Any) -> str | None:
+    if not isinstance(value, list) or not 1 <= len(value) <= MAX_ENDPOINTS:
+        return f"{value} is not a list of 1 to {MAX_ENDPOINTS} endpoints ([ONE, ANOTHER])"
+    invalid = [str(item) for item in value if not _is_endpoint(str(item))]
+    return f"{', '.join(invalid)} is not {ENDPOINT_FORM}" if invalid else None
+
+
+def _is_endpoint(text: str) -> bool:
+    host = text
+    if with_port := WITH_PORT.fullmatch(text):
+        host = with_port["host"].strip("[]")
+        if PORT(with_port["port"]):
+            return False
     try:
-        ipaddress.ip_address(str(value))
+        ipaddress.ip_address(host)
     except ValueError:
-        return f"{value} is not an address (agents cannot resolve names before they are connected)"
-    return None
-
-
-def _other_addresses(value: Any) -> str | None:
-    if not isinstance(value, list) or len(value) > MAX_OTHER_ENDPOINTS:
-        return f"{value} is not a list of up to {MAX_OTHER_ENDPOINTS} addresses"
-    return next(filter(None, map(_address, value)), None)
+        return bool(DNS_NAME.fullmatch(host))
+    return True
 
 
 def _name(value: Any) -> str | None:
@@ -210,9 +219,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "map_server_staleness_s": _seconds_check(0.1, 60),
     "map_server_ready_timeout_s": _integer_check(1, 86400),
     "map_server_raft_port": PORT,
-    "map_server_endpoint": _address,
-    "map_server_other_endpoints": _other_addresses,
-    "map_server_mesh_prefix": _ipv6_64_prefix,
+    "map_server_endpoints": _endpoints,
     "map_server_metrics": _listen,
     "agent_name": _name,
     "agent_prefixes": _prefixes,

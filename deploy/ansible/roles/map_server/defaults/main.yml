@@ -1,10 +1,8 @@
 ---
 map_server_name: "{{ inventory_hostname }}"
 
-# Where the other servers and the agents reach it: an address, not a name.
-map_server_endpoint: "{{ ansible_host | default(inventory_hostname) }}"
-# Further addresses at which agents reach it, on the same port: usually its IPv6 address.
-map_server_other_endpoints: []
+# Where the agents and the other servers reach it: addresses or DNS names, each HOST or HOST:PORT.
+map_server_endpoints: ["{{ ansible_host | default(inventory_hostname) }}"]
 
 map_server_state_dir: /var/lib/wgmap
 map_server_user: wgmap-server
@@ -13,7 +11,6 @@ map_server_config: /etc/wgmap/server.toml
 # No authoritative answer is older than this many seconds.
 map_server_staleness_s: 1.0
 
-map_server_mesh_prefix: fd77:676d:6d65::/64
 map_server_mesh_port: 51821
 map_server_control_port: 51822
 map_server_raft_port: 4343

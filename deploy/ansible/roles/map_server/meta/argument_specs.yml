@@ -9,15 +9,10 @@ argument_specs:
       map_server_name:
         type: str
         description: Its name in the cluster; the default is the inventory's name.
-      map_server_endpoint:
-        type: str
-        required: true
-        description: The underlay address that servers and agents reach it at.
-      map_server_other_endpoints:
+      map_server_endpoints:
         type: list
         elements: str
-        default: []
-        description: Up to three further addresses that agents reach it at, such as its IPv6 address.
+        description: Up to four addresses or DNS names at which agents and servers reach it, each HOST or HOST:PORT.
       map_server_state_dir:
         type: path
         default: /var/lib/wgmap
@@ -34,10 +29,6 @@ argument_specs:
         type: float
         default: 1.0
         description: No authoritative answer is older, in seconds (0.1 to 60).
-      map_server_mesh_prefix:
-        type: str
-        default: fd77:676d:6d65::/64
-        description: The /64 of the servers' addresses in the mesh.
       map_server_mesh_port:
         type: int
         default: 51821
@@ -99,14 +90,14 @@ argument_specs:
   validate:
     short_description: The variables, before a host is touched.
     options: *options
-  keys:
-    short_description: The keys, made on the host.
+  found:
+    short_description: Found a cluster, if every server of the inventory is known to be empty.
     options: *options
   configure:
     short_description: Configuration and units.
     options: *options
   start:
-    short_description: Start it, and wait until it answers.
+    short_description: Start it if it is a member, and wait until it answers.
     options: *options
   healthy:
     short_description: Wait until the whole cluster is well.
@@ -123,11 +114,11 @@ argument_specs:
   revive:
     short_description: Go back to the previous release where the present one does not serve.
     options: *options
-  add:
-    short_description: Let another server into the cluster (map_server_new).
+  join:
+    short_description: Join the cluster of the other servers, unless it is a member.
     options: *options
   remove:
-    short_description: Take another server out of the cluster (map_server_old).
+    short_description: Have the other servers remove it from the cluster.
     options: *options
   wipe:
     short_description: Stop it and delete its state.

@@ -1,36 +1,4 @@
 ---
-- name: Collect the members' identities
-  ansible.builtin.slurp:
-    src: /etc/wgmap/member.json
-  loop: "{{ groups[map_server_group] }}"
-  delegate_to: "{{ item }}"
-  register: map_server_slurped
-  ignore_unreachable: true
-  failed_when: false
-  check_mode: false
-
-- name: Record the members
-  ansible.builtin.set_fact:
-    map_server_members: >-
-      {{ map_server_slurped.results | selectattr('content', 'defined')
-         | map(attribute='content') | map('b64decode') | map('from_json') | list }}
-
-- name: Check for an existing configuration
-  ansible.builtin.stat:
-    path: "{{ map_server_config }}"
-    get_checksum: false
-  register: map_server_configured
-
-- name: Fail if a member is missing at the first start
-  ansible.builtin.assert:
-    that: map_server_members | length == groups[map_server_group] | length
-    fail_msg: >-
-      only {{ map_server_members | map(attribute='name') | join(', ') }} of
-      {{ groups[map_server_group] | join(', ') }} told their keys;
-      all are needed to configure {{ inventory_hostname }} for the first time
-    quiet: true
-  when: not map_server_configured.stat.exists and not ansible_check_mode
-
 - name: Write the configuration
   ansible.builtin.template:
     src: server.toml.j2
@@ -38,7 +6,6 @@
     owner: root
     group: "{{ map_server_user }}"
     mode: "0640"
-  when: map_server_members | length == groups[map_server_group] | length
 
 - name: Write the systemd unit
   ansible.builtin.template:

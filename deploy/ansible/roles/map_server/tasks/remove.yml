@@ -1,18 +1,11 @@
 ---
-- name: List the members
-  ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", --json, server, list]
-  register: map_server_list
-  changed_when: false
-  check_mode: false
+# Everything runs on other servers, because this one may be dead.
+- name: Find a server that can remove this one
+  ansible.builtin.include_tasks: contact.yml
 
 - name: Remove the server from the cluster
   ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", server, remove, "{{ map_server_old }}"]
+    argv: ["{{ common_bin }}/wgmap", server, remove, "{{ map_server_name }}"]
+  delegate_to: "{{ map_server_contact.host }}"
   changed_when: true
-  when: >-
-    (map_server_list.stdout | from_json).servers
-    | selectattr('name', 'equalto', map_server_old) | length > 0
-
-- name: Wait until the cluster is healthy
-  ansible.builtin.import_tasks: healthy.yml
+  when: map_server_name in map_server_contact.servers

@@ -35,28 +35,6 @@
           - /run/wgmap-restore/keys
       changed_when: true
 
-    - name: Create the group
-      ansible.builtin.group:
-        name: "{{ map_server_user }}"
-        system: true
-
-    - name: Create the user
-      ansible.builtin.user:
-        name: "{{ map_server_user }}"
-        group: "{{ map_server_user }}"
-        system: true
-        create_home: false
-        home: "{{ map_server_state_dir }}"
-        shell: /usr/sbin/nologin
-
-    - name: Create the state directory
-      ansible.builtin.file:
-        path: "{{ map_server_state_dir }}"
-        state: directory
-        owner: "{{ map_server_user }}"
-        group: "{{ map_server_user }}"
-        mode: "0700"
-
     - name: Install the keys
       ansible.builtin.copy:
         src: "/run/wgmap-restore/keys/{{ map_server_name }}/{{ item }}"

@@ -6,9 +6,7 @@
     quiet: true
   vars:
     map_server_wrong: >-
-      {{ {'map_server_name': map_server_name, 'map_server_endpoint': map_server_endpoint,
-          'map_server_other_endpoints': map_server_other_endpoints,
-          'map_server_mesh_prefix': map_server_mesh_prefix,
+      {{ {'map_server_name': map_server_name, 'map_server_endpoints': map_server_endpoints,
           'map_server_metrics': map_server_metrics,
           'map_server_staleness_s': map_server_staleness_s,
           'map_server_ready_timeout_s': map_server_ready_timeout_s,
@@ -18,12 +16,6 @@
           'map_server_mesh_interface': map_server_mesh_interface,
           'map_server_control_interface': map_server_control_interface}
          | wgmap.rollout.wrong_settings }}
-
-- name: Validate that the mesh has a prefix of its own
-  ansible.builtin.assert:
-    that: map_server_mesh_prefix != common_control_prefix
-    fail_msg: "map_server_mesh_prefix: {{ map_server_mesh_prefix }} is common_control_prefix too"
-    quiet: true
 
 - name: Validate that the host is in the servers' group
   ansible.builtin.assert:

@@ -13,5 +13,4 @@
     state: absent
   loop:
     - "{{ map_server_state_dir }}"
-    - /etc/wgmap/member.json
     - "{{ map_server_config }}"

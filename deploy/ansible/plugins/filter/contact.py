@@ -1,0 +1,49 @@
+"""A filter that chooses the map server through which the set of servers is changed."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+DOCUMENTATION = """
+name: contact
+short_description: Choose a map server that has a leader
+description:
+  - Reads the results of C(wgmap --json server list), from a loop over hosts.
+options:
+  _input:
+    description: The results, including those of hosts that failed or were unreachable.
+    type: list
+    elements: dict
+    required: true
+"""
+
+EXAMPLES = """
+contact: "{{ asked.results | wgmap.rollout.contact }}"
+"""
+
+RETURN = """
+_value:
+  description:
+    - C(host) is the chosen host, and C(servers) lists the names of the cluster's servers. The
+      dictionary is empty if no host has a leader.
+  type: dict
+"""
+
+
+def contact(results: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the first host that knows a leader, and the names of the cluster's servers."""
+    for result in results:
+        if result.get("rc") == 0:
+            servers = json.loads(result["stdout"])["servers"]
+            if any(server["leader"] for server in servers):
+                return {"host": result["item"], "servers": [server["name"] for server in servers]}
+    return {}
+
+
+class FilterModule:
+    """The entry point through which Ansible finds the filters."""
+
+    def filters(self) -> dict[str, Any]:
+        """Return the filters by name."""
+        return {"contact": contact}

@@ -1,0 +1,25 @@
+---
+# Any other server that has a leader will do, and one that is down must not matter.
+- name: Ask the other servers for the list of servers
+  ansible.builtin.command:
+    argv: ["{{ common_bin }}/wgmap", --json, server, list]
+  loop: "{{ groups[map_server_group] | reject('equalto', inventory_hostname) }}"
+  delegate_to: "{{ item }}"
+  register: map_server_asked
+  changed_when: false
+  failed_when: false
+  ignore_unreachable: true
+  ignore_errors: true
+
+- name: Choose a server that has a leader
+  ansible.builtin.set_fact:
+    map_server_contact: "{{ map_server_asked.results | wgmap.rollout.contact }}"
+
+- name: Fail without a quorum
+  ansible.builtin.assert:
+    that: map_server_contact | length > 0
+    fail_msg: >-
+      No server besides {{ inventory_hostname }} has a leader, so the set of servers cannot change.
+      Start the others (`wgmap status` there tells more). If most are lost for good, see
+      docs/recovery.md.
+    quiet: true
