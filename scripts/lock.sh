@@ -13,12 +13,10 @@ compile() {
 options=("$@")
 
 compile deploy/requirements-build.in -o deploy/requirements-build.lock
-compile pyproject.toml -o deploy/requirements.lock
-compile pyproject.toml --extra chaos --group dev --group docs \
+compile pyproject.toml --extra etcd -o deploy/requirements.lock
+compile pyproject.toml --extra chaos --extra etcd --group dev --group docs \
     -c deploy/requirements.lock -c deploy/requirements-build.lock -o requirements/dev.lock
-compile pyproject.toml --extra chaos -c requirements/dev.lock -o requirements/demo.lock
-for group in bench fuzz; do
-    compile --group $group -c requirements/dev.lock -c deploy/requirements-build.lock \
-        -o requirements/$group.lock
-done
+compile pyproject.toml --extra chaos --extra etcd -c requirements/dev.lock -o requirements/demo.lock
+compile --group fuzz -c requirements/dev.lock -c deploy/requirements-build.lock \
+    -o requirements/fuzz.lock
 compile --group rollout -o requirements/rollout.lock

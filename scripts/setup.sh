@@ -2,7 +2,7 @@
 # Installs what a task needs on Debian 12 or Ubuntu 24.04, and does nothing if it is there already.
 # Debian packages are installed through sudo; Python packages come from the locks in requirements/.
 #
-#   scripts/setup.sh PROFILE...     demo, dev, browser, resolved, rollout, machines, fuzz or bench
+#   scripts/setup.sh PROFILE...     demo, dev, etcd, browser, resolved, rollout, machines, fuzz or bench
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -67,6 +67,15 @@ unpack_resolved() { # DIRECTORY
     rm -r "$downloads"
 }
 
+# Debian's package would start an etcd of its own, at every boot. Labs need only the programs.
+install_etcd() {
+    if ! command -v etcd >/dev/null && [[ -d /run/systemd/system ]]; then
+        scripts/as-root systemctl mask --quiet etcd.service
+    fi
+    command -v etcd >/dev/null || apt_install etcd-server
+    command -v etcdctl >/dev/null || apt_install etcd-client
+}
+
 for profile in "$@"; do
     case $profile in
     demo)
@@ -75,6 +84,10 @@ for profile in "$@"; do
     dev)
         apt_install strace jq zsh fish groff-base
         install_wgmap requirements/dev.lock
+        install_etcd
+        ;;
+    etcd)
+        install_etcd
         ;;
     browser)
         # Ubuntu's Chromium is a snap. There the tests of the web UI are skipped, and say so.
@@ -95,7 +108,6 @@ for profile in "$@"; do
         ;;
     bench)
         apt_install iperf3
-        install_lock .venv requirements/bench.lock
         ;;
     *)
         echo "$0: there is no profile '$profile'; the top of this file lists them" >&2
