@@ -1,0 +1,1 @@
+"""A real etcd for labs and tests. Start reading at ``cluster.EtcdCluster``."""

@@ -1,0 +1,80 @@
+"""One member of an etcd cluster: its addresses, its files and its process."""
+
+import os
+import signal
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from wgmap_chaos.lab import shell
+from wgmap_chaos.lab.waiting import Deadline
+
+KILL_S = 20.0
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A member; its pid is in a file, so that any process can control it."""
+
+    name: str
+    directory: Path
+    log: Path
+    endpoint: str  # HOST:PORT, for clients
+    peer_url: str
+
+    @property
+    def data(self) -> Path:
+        """Its data directory."""
+        return self.directory / self.name
+
+    @property
+    def pid(self) -> int | None:
+        """Its process, frozen or not; None if there is none."""
+        with suppress(FileNotFoundError, psutil.Error):
+            pid = int(self._pid_file.read_text())
+            if str(self.data) in psutil.Process(pid).cmdline():  # The pid may have been reused.
+                return pid
+        return None
+
+    def spawn(self, argv: Sequence[str]) -> None:
+        """Start its process, whose arguments must name the data directory; raises LabError."""
+        daemon = shell.Daemon(argv, self.log)
+        self._pid_file.write_text(str(daemon.pid))
+        Deadline(KILL_S).wait(
+            lambda: self.pid, lambda: f"{self.name} runs\n{shell.tail(self.log)}", poll_s=0.005
+        )
+
+    def kill(self) -> None:
+        """Send SIGKILL, if it runs, and wait until its ports and files are free."""
+        if (pid := self.pid) is None:
+            return
+        with suppress(psutil.NoSuchProcess):
+            process = psutil.Process(pid)
+            process.kill()
+            # A zombie keeps its descriptors until its last thread has ended.
+            Deadline(KILL_S, may_shrink=False).wait(
+                lambda: process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1,
+                lambda: f"the end of {self.name}",
+                poll_s=0.005,
+            )
+        with suppress(ChildProcessError):  # Another process has started it.
+            os.waitpid(pid, os.WNOHANG)
+
+    def freeze(self) -> None:
+        """Send SIGSTOP: its connections stay open, and nothing answers."""
+        self._signal(signal.SIGSTOP)
+
+    def thaw(self) -> None:
+        """Send SIGCONT."""
+        self._signal(signal.SIGCONT)
+
+    @property
+    def _pid_file(self) -> Path:
+        return self.directory / f"{self.name}.pid"
+
+    def _signal(self, number: signal.Signals) -> None:
+        if (pid := self.pid) is not None:
+            os.kill(pid, number)
