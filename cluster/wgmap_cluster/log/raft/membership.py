@@ -159,6 +159,10 @@ class Membership:
             if name == self._name:
                 msg = "it is the leader; transfer leadership first"
                 raise RefusedError(msg)
+            # A learner would otherwise receive entries until its timeout.
+            self.learners = {
+                learner: until for learner, until in self.learners.items() if learner.name != name
+            }
             return tuple(member for member in self.members if member.name != name)
         by_name = {member.name: member for member in self.members}
         if by_name.get(name) == change.member:

@@ -362,3 +362,22 @@ def test_a_new_server_catches_up_through_a_time_when_the_leader_was_no_member(
     add_d(rig)
     rig.run(0.2)
     assert rig.machines["d"].commands == rig.machines["a"].commands
+
+
+def test_a_removed_learner_gets_no_later_entry() -> None:
+    """The next entries have the cluster's new key, which the removed server must not know."""
+    rig = Rig()
+    rig.elect("a")
+    rig.names += "d"
+    rig.boot("d", (*rig.members, D))
+    change(rig, "a", add=True, member=D)
+    rig.tick("a")
+    rig.connect("a", "d")
+    rig.propose("a", b"before")
+    rig.run(0.3)
+    removal = change(rig, "a", add=False, member=Member("d", ""))
+    rig.run(0.2)
+    assert removal[0].outcome is Outcome.APPLIED
+    rig.propose("a", b"secret")
+    rig.run(0.3)
+    assert rig.machines["d"].commands == rig.machines["a"].commands[:-1]
