@@ -122,7 +122,8 @@ class Loop:
             saved.servers,
             saved.resolved,
         )  # as of the last computation of the base state
-        rng = random.Random()  # noqa: S311  # jitter and nonces; tunnels authenticate
+        # A former server sees enough nonces in one search to predict an ordinary generator.
+        rng = random.SystemRandom()
         settings = desired.settings(config)
         epoch = wall_time() - now()  # the wall time at which ``now`` was 0
         context = Context(settings, rng, epoch, store.problems)
