@@ -67,7 +67,9 @@ class Joining:
             if pending.proposed_at + PROPOSAL_TIMEOUT_S > now
         }
         for number, pending in self._pending.items():
-            if pending.command.control_key == command.control_key:  # a retransmission
+            # Anybody may know a public key, so a retransmission must also have the same invitation.
+            known = pending.command
+            if (known.invitation, known.control_key) == (invitation, command.control_key):
                 self._pending[number] = pending._replace(source=source)
                 return
         invitation_joins = sum(

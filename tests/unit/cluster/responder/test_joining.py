@@ -127,3 +127,13 @@ def test_a_removed_server_is_silent_until_it_has_a_lease_again() -> None:
     assert made.service.counters["rejected.server_removed"] == 1
     made.service.on_replica_message(Lease(made.now + 1), made.now)
     assert len(ask(made)) == 1
+
+
+def test_the_holder_of_another_invitation_cannot_divert_an_answer() -> None:
+    made = network()
+    elsewhere = "fd77:676d:6170::def"
+    made.change(replace(ROW, id="i2", keys=(key("other"),), addresses=(packed(elsewhere),)))
+    (proposed,) = told(ask(made))
+    assert isinstance(proposed, Propose)
+    ask(made, at=elsewhere)
+    assert answer(committed(made, proposed)).status is Status.JOINED
