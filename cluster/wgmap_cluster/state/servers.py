@@ -59,16 +59,24 @@ def join_server(state: State, command: commands.JoinServer) -> Applied:
         mesh_address=mesh_address,
         control_address=control_address,
     )
+    if owner := _owner_of_keys(state, {new.control_key, new.mesh_key}):
+        advice = "delete the *.key files in this machine's state directory"
+        raise RefusedError(Reason.KEY_TAKEN, f"by {owner}; {advice}")
     check_servers((*state.servers.values(), new))
-    for reason, owner in (
-        (Reason.ADDRESS_TAKEN, state.addresses.get(new.control_address)),
-        (Reason.KEY_TAKEN, state.keys.get(new.control_key) or state.keys.get(new.mesh_key)),
-    ):
-        if owner is not None:
-            raise RefusedError(reason, f"by peer {state.peers[owner].name}")
+    if number := state.addresses.get(new.control_address):
+        raise RefusedError(Reason.ADDRESS_TAKEN, f"by peer {state.peers[number].name}")
     hosts = " ".join(endpoint.host for endpoint in new.endpoints)
     audit_rows = record(state, command.origin, ("add server", name, hosts))
     return Applied((new, replace(invitation, joined=1, last=name), *audit_rows))
+
+
+def _owner_of_keys(state: State, keys: set[bytes]) -> str:
+    """Describe the server or peer that has one of these keys, or return ""."""
+    for name, server in sorted(state.servers.items()):
+        if keys & {server.control_key, server.mesh_key}:
+            return f"server {name}"
+    numbers = sorted(state.keys[key] for key in keys if key in state.keys)
+    return f"peer {state.peers[numbers[0]].name}" if numbers else ""
 
 
 def set_endpoints(state: State, command: commands.SetEndpoints) -> Applied:

@@ -66,7 +66,7 @@ def test_a_server_cannot_have_the_key_of_a_peer_or_a_server(driver: Driver, fiel
     thief = replace(server(4), **{field: key(1)})
     assert driver.refused(join_server(thief)) is Reason.KEY_TAKEN
     clone = replace(server(4), **{field: getattr(server(2), field)})
-    assert driver.refused(join_server(clone)) is Reason.INVALID
+    assert driver.refused(join_server(clone)) is Reason.KEY_TAKEN
 
 
 def test_only_a_retiring_server_is_removed_and_the_last_stays(driver: Driver) -> None:
