@@ -90,8 +90,11 @@ class Invitations:
     async def _create(self, body: Invitation, origin: Origin, server: str = "") -> InvitedView:
         cluster_key = await current_key(self._machine, self._log, self._execute)
         state = self._machine.state
-        servers = list(state.servers.values())
-        chosen = _RANDOM.sample(servers, min(joining.MAX_SERVERS, len(servers)))
+        voters = {member.name for member in self._log.members()}
+        servers = _RANDOM.sample(list(state.servers.values()), len(state.servers))
+        # A server without a vote may never have been started.
+        servers.sort(key=lambda row: row.retiring or row.name not in voters)
+        chosen = servers[: joining.MAX_SERVERS]
         secret = secrets.token_bytes(16)
         expires_at = int(time.clock_gettime(time.CLOCK_REALTIME)) + body.valid_s
         tunnels = min(body.uses, MAX_TUNNELS)

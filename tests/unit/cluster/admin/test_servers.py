@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.builders.admin_cluster import Cluster, serving, wgmap
-from support.builders.state_machine import join_server, server
+from support.builders.state_machine import invite_server, join_server, server
 from wgmap.protocol import joining
 from wgmap_cluster.replica.members import Voters
 from wgmap_cluster.stream.key_rotation import due_rotation
@@ -76,3 +76,15 @@ async def test_status_names_a_server_that_has_no_vote_yet(tmp_path: Path) -> Non
         await cluster.apply(join_server(server(4), invitation))
         [problem] = cluster.api.status.show_status()["problems"]
     assert problem["what"] == "ms4 is joining, and has no vote yet"
+
+
+async def test_an_invitation_lists_voters_rather_than_servers_that_never_ran(
+    tmp_path: Path,
+) -> None:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        voters = {row.control_key for row in cluster.machine.state.servers.values()}
+        for number in range(4, 10):
+            await cluster.apply(invite_server(f"ms{number}"))
+            await cluster.apply(join_server(server(number)))
+        invitation = joining.read((await wgmap(cluster, "invite")).out)
+    assert {listed.key for listed in invitation.servers} == voters
