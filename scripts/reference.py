@@ -163,6 +163,8 @@ def metrics() -> str:
         " counter starts at 0 when its process starts. The names in the last column are those of"
         " `GET /v1/counters` and of `wgmap-agent status`.\n\n## wgmap-server\n\n"
         + _metrics(server_metrics.families(Replica(Path()), {}), *servers)
+        + "\n## wgmap-server on etcd\n\nThese replace the metrics of Raft.\n\n"
+        + _metrics(server_metrics.etcd_families({}, {}), server_metrics.ETCD)
         + "\n## wgmap-agent\n\n"
         + _metrics(agent, agent_metrics.COUNTERS)
     )

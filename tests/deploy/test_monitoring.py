@@ -20,6 +20,8 @@ SERVERS = {"ms1": "192.0.2.1:9342"}
 AGENTS = {"a1": "192.0.2.11:9343", "a2": "/run/metrics.sock"}
 S = "wgmap_server_"
 A = "wgmap_agent_"
+EXPIRY = S + "etcd_certificate_expiry_timestamp_seconds"
+DAY_S = 86400
 
 
 def slow(histogram: str, bound: float, fast: int) -> dict[str, tuple[str, str]]:
@@ -50,6 +52,15 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
         S + "raft_slow_fsyncs_total": ("0+2", "0+1"),
         S + "raft_fsync_seconds_count": ("0+12", "0+12"),
     },
+    "WgmapEtcdNotWritable": {
+        S + 'etcd_writable{instance="ms1"}': ("0", "0"),
+        S + 'etcd_writable{instance="ms2"}': ("0", "1"),
+        S + "etcd_history_lost": ("0", "0"),
+    },
+    "WgmapEtcdHistoryLost": {S + "etcd_history_lost": ("1", "0")},
+    "WgmapEtcdMemberSilent": {S + "etcd_members_silent": ("1", "0")},
+    "WgmapEtcdSlow": slow(S + "etcd_transaction", 0.1, 900),
+    "WgmapEtcdCertificateExpiring": {EXPIRY: (str(14 * DAY_S), str(15 * DAY_S))},
     "WgmapNeedsUpgrade": {
         S + 'build_info{instance="ms1", version="1"}': ("1", "_"),
         S + 'build_info{instance="ms2", version="2"}': ("1", "1"),
@@ -74,6 +85,16 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
         A + "icmp_unreachable_rate_limited_total": ("0", "0"),
     },
     "WgmapTestAlert": {S + "test_alert": ("1", "_")},
+}
+ON_ETCD: dict[str, dict[str, tuple[str, str]]] = {
+    "WgmapNoLeader": {S + "has_leader": ("0", "0"), S + "etcd_writable": ("_", "0")},
+    "WgmapMapServerLagging": {
+        S + 'etcd_applied_index{instance="ms1"}': ("0+9000", "0+9000"),
+        S + 'etcd_applied_index{instance="ms2"}': ("0", "0+8900"),
+    },
+    "WgmapLeaderChanges": {S + "etcd_is_leader": ("0 1 " * 11 + "0", "0 1 " * 6 + "0")},
+    "WgmapEtcdNotWritable": {S + "etcd_writable": ("0", "0"), S + "etcd_history_lost": ("0", "1")},
+    "WgmapEtcdCertificateExpiring": {EXPIRY: ("1", "0")},  # expired; no certificate
 }
 
 
@@ -132,6 +153,8 @@ def test_alerts_fire_when_they_should_and_not_otherwise(written: ControlHost) ->
         A + "unreachable_peers": ("0", "1"),
     }
     cases += [case("WgmapAgentLimitReached", peer_is_off, fires=fires) for fires in (True, False)]
+    for alert, series in ON_ETCD.items():
+        cases += [case(alert, series, fires=fires) for fires in (True, False)]
     tests = written.directory / "wgmap/alerts_test.yml"
     tests.write_text(json.dumps({"rule_files": ["alerts.yml"], "tests": cases}))
     done = written.run("promtool", "test", "rules", str(tests))

@@ -68,7 +68,8 @@ def test_every_panel_shows_something(fleet: Fleet) -> None:
     queries = [(panel["title"], target["expr"]) for panel in panels for target in panel["targets"]]
     assert len(queries) > 20
     for title, query in queries:
-        if "shed" in query or query.endswith("> 0"):  # empty unless something is wrong
+        is_of_etcd = "_etcd_" in query and "_raft_" not in query
+        if is_of_etcd or "shed" in query or query.endswith("> 0"):  # empty in this cluster
             ask(fleet, "query", query=query)
             continue
         fleet.until(

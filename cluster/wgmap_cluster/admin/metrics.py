@@ -11,6 +11,7 @@ from wgmap import __version__
 from wgmap.clock import now
 from wgmap.config import Listen
 from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, histogram
+from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.replica import Replica
@@ -83,7 +84,7 @@ RESPONDER = (
     MetricSpec("registration.not_committed", "Registrations that no quorum committed in time."),
     MetricSpec("registration.outdated", "Registrations with a nonce below the stored one."),
     MetricSpec("registration.received", "Map-Registers of enrolled peers."),
-    MetricSpec("registration.unchanged", "Renewals, answered without an entry in the Raft log."),
+    MetricSpec("registration.unchanged", "Renewals, answered without an entry in the log."),
     MetricSpec("lookup.received", "Map-Requests that were served."),
     MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
     MetricSpec("shed.", "Datagrams dropped: more came than could be served.", "class"),
@@ -140,6 +141,44 @@ RAFT = (
     MetricSpec("proposals.", "Commands of this server: applied, rejected or unknown.", "result"),
     MetricSpec("reads.", "Linearizable reads: confirmed by a quorum, or rejected.", "result"),
     MetricSpec("malformed_frames", "Connections closed because of a malformed frame."),
+)
+ETCD = (
+    MetricSpec(
+        "is_leader", "1 if this server keeps the clock and writes snapshots.", is_gauge=True
+    ),
+    MetricSpec(
+        "last_applied",
+        "Entries in etcd that are applied here.",
+        is_gauge=True,
+        name="applied_index",
+    ),
+    MetricSpec("log_bytes", "Size of the entries in etcd since the last snapshot.", is_gauge=True),
+    MetricSpec("snapshot_bytes", "Size of the last snapshot in etcd.", is_gauge=True),
+    MetricSpec(
+        "etcd_members_silent",
+        "Endpoints of etcd that do not answer this server.",
+        is_gauge=True,
+        name="members_silent",
+    ),
+    MetricSpec(
+        "etcd_writable", "1 if etcd takes this server's writes.", is_gauge=True, name="writable"
+    ),
+    MetricSpec(
+        "etcd_history_lost",
+        "1 if etcd lacks entries that this server has seen.",
+        is_gauge=True,
+        name="history_lost",
+    ),
+    MetricSpec(
+        "etcd_certificate_expiry_s",
+        "Unix time at which the client certificate expires; 0 without one.",
+        is_gauge=True,
+        name="certificate_expiry_timestamp_seconds",
+    ),
+    MetricSpec("etcd_failovers", "Changes to another endpoint of etcd.", name="failovers"),
+    MetricSpec("etcd_listings", "Listings of the log, each before a new watch.", name="listings"),
+    MetricSpec("snapshots_taken", "Snapshots written to etcd.", name="snapshots_written"),
+    MetricSpec("snapshots_installed", "Snapshots loaded from etcd."),
 )
 
 
@@ -226,13 +265,27 @@ def families(
     )
     for name, text in HISTOGRAMS.items():
         yield histogram(f"{PREFIX}_{name}_seconds", text, counters["histograms"].get(name))
-    fsyncs = "Duration of fsyncs of the Raft log."
-    yield histogram(f"{PREFIX}_raft_fsync_seconds", fsyncs, counters["histograms"].get("fsync"))
     yield from from_counters(f"{PREFIX}_responder", RESPONDER, responders)
     yield from from_counters(f"{PREFIX}_replica", REPLICA, counters["replica"])
     yield from from_counters(f"{PREFIX}_relay", RELAY, relay)
     yield gauge(f"{PREFIX}_relay_limit_bytes_per_second", "`control.relay_total`.", relay_limit)
+    # Only the engine in use has metrics: zeros of the other one would raise its alerts.
+    engine_families = etcd_families if "etcd_writable" in log else raft_families
+    yield from engine_families(log, counters["histograms"])
+
+
+def raft_families(log: Mapping[str, int], histograms: Mapping[str, Buckets]) -> Iterator[Metric]:
+    """Yield the metric families of the embedded log, from its ``stats()`` and histograms."""
+    text = "Duration of fsyncs of the Raft log."
+    yield histogram(f"{PREFIX}_raft_fsync_seconds", text, histograms.get("fsync"))
     yield from from_counters(f"{PREFIX}_raft", RAFT, log)
+
+
+def etcd_families(log: Mapping[str, int], histograms: Mapping[str, Buckets]) -> Iterator[Metric]:
+    """Yield the metric families of the log in etcd, from its ``stats()`` and histograms."""
+    text = "Duration of transactions in etcd."
+    yield histogram(f"{PREFIX}_etcd_transaction_seconds", text, histograms.get("etcd_txn"))
+    yield from from_counters(f"{PREFIX}_etcd", ETCD, log)
 
 
 def _sum(counters: Iterable[Mapping[str, int]]) -> Counter[str]:

@@ -17,8 +17,8 @@ def agent_names() -> set[str]:
 
 
 def server_names() -> set[str]:
-    """Return the names of a server's metrics."""
-    return _names(server.families(Replica(Path()), {}))
+    """Return the names of a server's metrics, on either engine."""
+    return _names([*server.families(Replica(Path()), {}), *server.etcd_families({}, {})])
 
 
 def _names(families: Iterable[Metric]) -> set[str]:

@@ -26,7 +26,8 @@ monitoring_rules:
     summary: Prometheus reaches no map server.
     impact: Hosts can set up tunnels only to peers that they already know. Established tunnels keep working.
   WgmapNoLeader:
-    expr: max(wgmap_server_has_leader) == 0
+    # On etcd, WgmapEtcdNotWritable reports this with the right runbook.
+    expr: max(wgmap_server_has_leader unless wgmap_server_etcd_writable) == 0
     for: 30s
     severity: critical
     summary: The map servers have no leader.
@@ -44,17 +45,24 @@ monitoring_rules:
     summary: <instance> is running, but its answers are not authoritative.
     impact: Agents use the other servers.
   WgmapMapServerLagging:
-    expr: max by (server) (wgmap_server_raft_follower_lag) > {{ monitoring_limits.lag_entries }}
+    # Servers are scraped at different moments, so on etcd each is compared with the others' past.
+    expr: >-
+      (max by (server) (wgmap_server_raft_follower_lag)
+      or label_replace(scalar(max(wgmap_server_etcd_applied_index offset 1m)) - wgmap_server_etcd_applied_index,
+      "server", "$1", "instance", "(.*)")) > {{ monitoring_limits.lag_entries }}
     for: 2m
     severity: warning
     summary: <server> is more than {{ monitoring_limits.lag_entries }} entries behind the leader.
     impact: Its answers are not authoritative until it has caught up.
   WgmapLeaderChanges:
-    expr: sum(increase(wgmap_server_raft_elections_won_total[15m])) > 6
+    # On etcd, a change of the leader changes the metric of two servers.
+    expr: >-
+      sum(increase(wgmap_server_raft_elections_won_total[15m])) > 6
+      or sum(changes(wgmap_server_etcd_is_leader[15m])) / 2 > 6
     for: 0s
     severity: warning
     summary: The leader changed more than 6 times in 15 minutes.
-    impact: Each election delays registrations and revocations.
+    impact: Each election delays registrations and revocations. On etcd, servers keep losing their connection to it.
   WgmapDiskAlmostFull:
     expr: wgmap_server_disk_free_bytes < {{ monitoring_limits.free_bytes }}
     for: 1m
@@ -67,6 +75,36 @@ monitoring_rules:
     severity: warning
     summary: Over 10 % of the fsyncs on <instance> take more than {{ monitoring_limits.fsync_s }} s.
     impact: Registrations and revocations wait for the disks of a quorum.
+  WgmapEtcdNotWritable:
+    expr: max(wgmap_server_etcd_writable) == 0 unless max(wgmap_server_etcd_history_lost) == 1
+    for: 30s
+    severity: critical
+    summary: No map server can write to etcd.
+    impact: Enrolment, registration and revocation are blocked. Established tunnels keep working.
+  WgmapEtcdHistoryLost:
+    expr: max(wgmap_server_etcd_history_lost) == 1
+    for: 0s
+    severity: critical
+    summary: etcd was restored, emptied or edited. Do not restart the map servers.
+    impact: Only the memory of the running servers has all data. Enrolment, registration and revocation are blocked.
+  WgmapEtcdMemberSilent:
+    expr: wgmap_server_etcd_members_silent > 0
+    for: 1m
+    severity: warning
+    summary: A member of etcd does not answer <instance>.
+    impact: The server uses the other members. etcd may tolerate no further failure.
+  WgmapEtcdSlow:
+    expr: histogram_quantile(0.9, sum by (instance, le) (rate(wgmap_server_etcd_transaction_seconds_bucket[5m]))) > {{ monitoring_limits.fsync_s }}
+    for: 5m
+    severity: warning
+    summary: Over 10 % of the transactions of <instance> in etcd take more than {{ monitoring_limits.fsync_s }} s.
+    impact: Registrations and revocations wait for etcd.
+  WgmapEtcdCertificateExpiring:
+    expr: (wgmap_server_etcd_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+    for: 1m
+    severity: warning
+    summary: The certificate of <instance> for etcd expires within 14 days.
+    impact: Once it has expired, the server cannot connect to etcd.
   WgmapNeedsUpgrade:
     expr: count(count by (version) (wgmap_server_build_info)) > 1
     for: 1h
@@ -150,7 +188,7 @@ monitoring_panels:
   - title: Cluster
     panels:
       - {title: Map servers, unit: short, queries: [[sum(wgmap_server_ready), ready], ['count(up{job="wgmap-server"})', all]]}
-      - {title: Leader, unit: short, queries: [[wgmap_server_raft_is_leader, "<instance>"]]}
+      - {title: Leader, unit: short, queries: [[wgmap_server_raft_is_leader or wgmap_server_etcd_is_leader, "<instance>"]]}
       - {title: Agents connected, unit: short, queries: [[wgmap_server_control_tunnels, "<instance>"]]}
       - title: Peers and mappings
         unit: short
@@ -173,6 +211,12 @@ monitoring_panels:
         unit: reqps
         queries: [["sum by (instance, class) (rate(wgmap_server_responder_shed_total[5m]))", "<instance> <class>"]]
       - {title: Relayed traffic, unit: Bps, queries: [["rate(wgmap_server_relay_bytes_total[5m])", "<instance>"]]}
+      - title: Registration, until committed
+        unit: s
+        queries:
+          - ["histogram_quantile(0.5, sum by (le) (rate(wgmap_server_registration_seconds_bucket[5m])))", p50]
+          - ["histogram_quantile(0.99, sum by (le) (rate(wgmap_server_registration_seconds_bucket[5m])))", p99]
+      - {title: Free disk space, unit: bytes, queries: [[wgmap_server_disk_free_bytes, "<instance>"]]}
   - title: What first replies wait for
     panels:
       - {title: Round trip from agents to map servers, unit: s, queries: [["avg by (server) (wgmap_agent_server_rtt_seconds)", "<server>"]]}
@@ -224,10 +268,24 @@ monitoring_panels:
       - title: Fsync, p99
         unit: s
         queries: [["histogram_quantile(0.99, sum by (instance, le) (rate(wgmap_server_raft_fsync_seconds_bucket[5m])))", "<instance>"]]
-      - title: Registration, until committed
-        unit: s
-        queries:
-          - ["histogram_quantile(0.5, sum by (le) (rate(wgmap_server_registration_seconds_bucket[5m])))", p50]
-          - ["histogram_quantile(0.99, sum by (le) (rate(wgmap_server_registration_seconds_bucket[5m])))", p99]
       - {title: Size of the Raft log, unit: bytes, queries: [[wgmap_server_raft_log_bytes, "<instance>"]]}
-      - {title: Free disk space, unit: bytes, queries: [[wgmap_server_disk_free_bytes, "<instance>"]]}
+  - title: etcd
+    panels:
+      - {title: Takes writes, unit: short, queries: [[wgmap_server_etcd_writable, "<instance>"]]}
+      - {title: Silent members, unit: short, queries: [[wgmap_server_etcd_members_silent, "<instance>"]]}
+      - title: Transaction, p99
+        unit: s
+        queries: [["histogram_quantile(0.99, sum by (instance, le) (rate(wgmap_server_etcd_transaction_seconds_bucket[5m])))", "<instance>"]]
+      - title: Failovers and listings in 15 minutes
+        unit: short
+        queries:
+          - ["increase(wgmap_server_etcd_failovers_total[15m])", "<instance> failovers"]
+          - ["increase(wgmap_server_etcd_listings_total[15m])", "<instance> listings"]
+      - title: Size in etcd
+        unit: bytes
+        queries:
+          - [max(wgmap_server_etcd_log_bytes), log]
+          - [max(wgmap_server_etcd_snapshot_bytes), snapshot]
+      - title: Time until the certificate expires
+        unit: s
+        queries: [["(wgmap_server_etcd_certificate_expiry_timestamp_seconds > 0) - time()", "<instance>"]]
