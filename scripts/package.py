@@ -42,11 +42,12 @@ class Package(NamedTuple):
     name: str  # also the name of its unit
     role: str  # in the Ansible collection
     programs: tuple[str, ...]
+    wheel_directories: tuple[str, ...]  # of the wheelhouse
 
 
 PACKAGES = (
-    Package("wgmap-agent", "agent", ("wgmap-agent",)),
-    Package("wgmap-server", "map_server", ("wgmap-server", "wgmap")),
+    Package("wgmap-agent", "agent", ("wgmap-agent",), (".",)),
+    Package("wgmap-server", "map_server", ("wgmap-server", "wgmap"), (".", "etcd")),
 )
 
 
@@ -78,7 +79,9 @@ class PackageTree:
         modules = f"{self._library}/lib/{PYTHON}/site-packages"
         library = self._root / modules
         with tarfile.open(wheelhouse) as archive:
-            for wheel in filter(None, map(archive.extractfile, archive)):
+            wanted = self._package.wheel_directories
+            members = [member for member in archive if str(Path(member.name).parent) in wanted]
+            for wheel in filter(None, map(archive.extractfile, members)):
                 zipfile.ZipFile(wheel).extractall(library)  # noqa: S202  # our own build
         mode = PycInvalidationMode.UNCHECKED_HASH
         compileall.compile_dir(library, ddir=f"/{modules}", quiet=1, invalidation_mode=mode)
@@ -114,6 +117,8 @@ class PackageTree:
         self._render("sysusers.conf.j2", f"usr/lib/sysusers.d/{name}.conf")
         if self._package.role == "agent":
             self._render("polkit.rules.j2", f"usr/share/polkit-1/rules.d/50-{name}.rules")
+        else:
+            self._render("mesh.conf.j2", f"{UNITS}/{name}-wg@wgm-mesh.service.d/30-package.conf")
 
     def build(self, version: str, directory: Path) -> Path:
         """Add the control files and build the package; return its path."""

@@ -2,6 +2,7 @@
 # Builds what hosts without a way to a package index are installed from: one tar with the wheels of
 # wgmap and of everything that it needs. What is downloaded must have the hashes of the lock file;
 # packages that have no wheels are compiled here, so build it on the hosts' kind of machine.
+# The wheels that only the extra `etcd` needs are in the directory etcd, so that agents can omit them.
 #
 #   scripts/wheelhouse.sh [DIRECTORY]     writes DIRECTORY/wgmap-wheelhouse-VERSION-PYTHON-PLATFORM.tar
 set -euo pipefail
@@ -19,7 +20,13 @@ pip=("$work/venv/bin/python" -m pip --quiet --disable-pip-version-check)
 "${pip[@]}" wheel --no-deps --no-build-isolation --no-index --wheel-dir "$work/wheels" .
 
 # What is missing in it is found here, not on the first host.
-"${pip[@]}" install --dry-run --ignore-installed --no-index --find-links "$work/wheels" wgmap
+"${pip[@]}" install --dry-run --ignore-installed --no-index --find-links "$work/wheels" 'wgmap[etcd]'
+
+"${pip[@]}" download --no-index --find-links "$work/wheels" --dest "$work/house" wgmap
+mkdir "$work/house/etcd"
+for wheel in "$work"/wheels/*.whl; do
+    [[ -e $work/house/${wheel##*/} ]] || mv "$wheel" "$work/house/etcd"
+done
 
 version=$("$work/venv/bin/python" -c 'import sys; sys.path.insert(0, "common"); import wgmap; print(wgmap.__version__)')
 tags=$("$work/venv/bin/python" - <<'END'
@@ -30,6 +37,6 @@ END
 )
 mkdir -p "$out"
 name="$out/wgmap-wheelhouse-$version-$tags.tar"
-tar --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -C "$work/wheels" -cf "$name.new" .
+tar --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -C "$work/house" -cf "$name.new" .
 mv "$name.new" "$name"
 echo "$name"

@@ -8,6 +8,12 @@ all:
     common_overlay: [10.66.0.0/16, "fd66::/64"]
   children:
     map_servers:
+      # To keep the log in an existing etcd, see docs/ansible.md:
+      # vars:
+      #   map_server_etcd_endpoints: [etcd1.example.net, etcd2.example.net, etcd3.example.net]
+      #   map_server_etcd_ca: /path/to/etcd-ca.pem
+      #   map_server_etcd_certificate: /path/to/wgmap.pem
+      #   map_server_etcd_key: /path/to/wgmap.key
       hosts:
         ms1: {ansible_host: 198.51.100.1}
         ms2: {ansible_host: 198.51.100.2}

@@ -9,9 +9,8 @@ REPOSITORY = Path(__file__).parents[2]
 
 def test_the_lock_pins_every_dependency_with_hashes() -> None:
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
-    wanted = {
-        _normal(re.split(r"[<>=]", requirement)[0]) for requirement in project["dependencies"]
-    }
+    requirements = project["dependencies"] + project["optional-dependencies"]["etcd"]
+    wanted = {_normal(re.split(r"[<>=]", requirement)[0]) for requirement in requirements}
     lock = (REPOSITORY / "deploy/requirements.lock").read_text()
     entries = re.findall(r"^(\S+)==\S+ \\\n((?:    --hash=\S+(?: \\)?\n)+)", lock, re.MULTILINE)
     assert wanted <= {_normal(name) for name, _ in entries}

@@ -239,6 +239,11 @@ WRONG: dict[str, list[Any]] = {
     "map_server_name": ["", "ms 1", "x" * 64],
     "map_server_endpoints": ["ms1", [], ["a"] * 5, [""], ["192.0.2"], ["a b"], ["ms1:70000"]],
     "map_server_metrics": ["9342", "192.0.2.1"],
+    "map_server_etcd_endpoints": ["", "etcd1", ["https://etcd1:2379"]],
+    "map_server_etcd_prefix": ["", "/", "/wgmap", '/a"b/'],
+    "map_server_etcd_ca": ["gone.pem"],
+    "map_server_etcd_certificate": ["gone.pem"],
+    "map_server_etcd_key": ["gone.pem", "/"],
     "agent_name": ["-a"],
     "agent_prefixes": ["10.66.1.1/32", ["10.66.1.1"], ["10.67.0.1/32"], ["fd67::/64"]],
     "agent_overlay": [["10.66.0.0/33"]],
@@ -296,6 +301,25 @@ def test_a_wrong_setting_is_named_and_is_the_only_one(name: str, value: Any) -> 
 def test_what_no_two_may_share_is_named(name: str, other: str) -> None:
     found = SETTINGS.wrong_settings(GOOD | {name: GOOD[other]})
     assert found == [f"{name}: {GOOD[other]} is {other} too"]
+
+
+def test_on_etcd_the_mesh_is_not_validated() -> None:
+    mesh = {"map_server_mesh_port": GOOD["map_server_control_port"], "map_server_raft_port": 0}
+    assert SETTINGS.wrong_settings(GOOD | mesh | {"map_server_etcd_endpoints": ["::1"]}) == []
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "given", "missing"),
+    [("etcd1", 3, 0), ("etcd1", 0, 3), ("127.0.0.1:2379", 0, 0), ("localhost", 2, 1)],
+)
+def test_etcd_needs_all_three_files_unless_it_is_on_loopback(
+    endpoint: str, given: int, missing: int
+) -> None:
+    files = dict.fromkeys(SETTINGS.ETCD_FILES, "") | dict.fromkeys(
+        SETTINGS.ETCD_FILES[:given], __file__
+    )
+    found = SETTINGS.wrong_settings(GOOD | files | {"map_server_etcd_endpoints": [endpoint]})
+    assert len(found) == missing
 
 
 def test_all_that_is_wrong_is_said_at_once() -> None:

@@ -47,6 +47,7 @@ class Fleet:
         self.wheelhouse = wheelhouse
         self.servers = [name for name in servers if name != SPARE]
         self.agents = list(AGENTS)  # the enrolled agents
+        self.variables: dict[str, Any] = {}  # further ones, for all hosts
         self.recaps: list[Recap] = []
         for number, name in enumerate(servers, FIRST_SERVER):
             site.add(name, number)
@@ -66,6 +67,7 @@ class Fleet:
                     "common_wheelhouse": str(self.wheelhouse),
                     "common_overlay": OVERLAY,
                     "agent_jitter_s": 2,
+                    **self.variables,
                 },
                 "children": {
                     "map_servers": {

@@ -1,6 +1,6 @@
 ---
 # Replaces a server whose disk or machine was lost, under the same name: -e server=NAME.
-# The others need only a quorum.
+# The others need only a quorum; on etcd, one of them is enough.
 - name: Set the common facts
   import_playbook: facts.yml
 

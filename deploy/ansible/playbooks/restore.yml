@@ -2,7 +2,7 @@
 # After the loss of all map servers: -e backup_dir=DIR, as backup.yml wrote it; with
 # -e backup_key=FILE (the private half of backup_encrypt_to) the servers get their old keys and agents
 # come back by themselves; with -e backup_revoked=FILE (one name a line) peers that were revoked
-# after the backup stay revoked.
+# after the backup stay revoked. On etcd, map_server_etcd_prefix must be unused.
 - name: Validate the inventory
   import_playbook: validate.yml
 
@@ -41,7 +41,7 @@
           and (restore_found.restoring or restore_found.peers + restore_found.revoked == 0)
         fail_msg: >-
           {{ inventory_hostname }} has the state of a cluster. A restore is for the loss of all
-          servers; where a majority lives, replace_server loses nothing. If an interrupted run has
+          servers; where the cluster still works, replace_server loses nothing. If an interrupted run has
           restored the backup, deploy adds the other servers. Delete a dead cluster with uninstall.
         quiet: true
       vars:

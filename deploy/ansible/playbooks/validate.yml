@@ -34,7 +34,10 @@
         fail_msg: "{{ inventory_hostname }}: {{ validate_wrong | join('; ') }}"
         quiet: true
       vars:
-        validate_names: "{{ query('ansible.builtin.varnames', '^(map_server|agent)_.*_(port|interface)$') }}"
+        # The endpoints of etcd tell whether there is a mesh.
+        validate_names: >-
+          {{ query('ansible.builtin.varnames', '^(map_server|agent)_.*_(port|interface)$')
+             + ['map_server_etcd_endpoints'] }}
         validate_wrong: >-
           {{ dict(validate_names | zip(query('ansible.builtin.vars', *validate_names)))
              | wgmap.rollout.wrong_settings }}

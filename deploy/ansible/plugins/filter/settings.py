@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -44,17 +45,23 @@ INTERFACE = re.compile(r"[^\s/:]{1,15}")
 BATCH = re.compile(r"[1-9][0-9]*%?")
 DOMAIN = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
 LISTEN = re.compile(r"/.+|.+:[0-9]{1,5}")
+LOOPBACK = re.compile(r"::1|(localhost|127[0-9.]+|\[::1\])(:[0-9]+)?")
+ETCD_PREFIX = re.compile(r"/[A-Za-z0-9._/-]+/")
+ETCD_FILES = ("map_server_etcd_ca", "map_server_etcd_certificate", "map_server_etcd_key")
+MESH_SETTINGS = ("map_server_mesh_port", "map_server_mesh_interface", "map_server_raft_port")
 PREFIX_FORM = "a prefix (ADDRESS/LENGTH without host bits)"
 
 
 def wrong_settings(settings: dict[str, Any]) -> list[str]:
     """Return a sentence for each variable that is wrong."""
+    if settings.get("map_server_etcd_endpoints"):
+        settings = {name: value for name, value in settings.items() if name not in MESH_SETTINGS}
     problems = []
     for name, value in settings.items():
         reason = CHECKS[name](value) if name in CHECKS else None
         if reason:
             problems.append(f"{name}: {reason}")
-    problems = problems or _duplicates(settings)
+    problems = problems or _duplicates(settings) + _missing_credentials(settings)
     prefixes = settings.get("agent_prefixes")
     overlay = settings.get("agent_overlay")
     if not problems and prefixes and overlay:
@@ -85,6 +92,12 @@ def _ipv6_64_prefix(value: Any) -> str | None:
 def _endpoints(value: Any) -> str | None:
     if not isinstance(value, list) or not 1 <= len(value) <= MAX_ENDPOINTS:
         return f"{value} is not a list of 1 to {MAX_ENDPOINTS} endpoints ([ONE, ANOTHER])"
+    return _any_endpoints(value)
+
+
+def _any_endpoints(value: Any) -> str | None:
+    if not isinstance(value, list):
+        return f"{value} is not a list ([ONE, ANOTHER])"
     invalid = [str(item) for item in value if not _is_endpoint(str(item))]
     return f"{', '.join(invalid)} is not {ENDPOINT_FORM}" if invalid else None
 
@@ -100,6 +113,26 @@ def _is_endpoint(text: str) -> bool:
     except ValueError:
         return bool(DNS_NAME.fullmatch(host))
     return True
+
+
+def _etcd_prefix(value: Any) -> str | None:
+    is_valid = ETCD_PREFIX.fullmatch(str(value))
+    return None if is_valid else f"{value} is not a prefix such as /wgmap/, with both slashes"
+
+
+def _optional_file(value: Any) -> str | None:
+    is_valid = value == "" or Path(str(value)).expanduser().is_file()
+    return None if is_valid else f"there is no file {value} on the control host"
+
+
+def _missing_credentials(settings: dict[str, Any]) -> list[str]:
+    """Return a sentence for each file that the connection to etcd lacks."""
+    endpoints = settings.get("map_server_etcd_endpoints") or []
+    has_some = any(settings.get(name) for name in ETCD_FILES)
+    if not endpoints or (not has_some and all(map(LOOPBACK.fullmatch, endpoints))):
+        return []
+    reason = "etcd needs all three PEM files, or none if it is on loopback"
+    return [f"{name}: {reason}" for name in ETCD_FILES if settings.get(name) == ""]
 
 
 def _name(value: Any) -> str | None:
@@ -221,6 +254,9 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "map_server_raft_port": PORT,
     "map_server_endpoints": _endpoints,
     "map_server_metrics": _listen,
+    "map_server_etcd_endpoints": _any_endpoints,
+    "map_server_etcd_prefix": _etcd_prefix,
+    **dict.fromkeys(ETCD_FILES, _optional_file),
     "agent_name": _name,
     "agent_prefixes": _prefixes,
     "agent_overlay": _nonempty_prefixes,

@@ -11,6 +11,15 @@ map_server_config: /etc/wgmap/server.toml
 # No authoritative answer is older than this many seconds.
 map_server_staleness_s: 1.0
 
+# With endpoints, the cluster keeps its log in this etcd, and the servers have no mesh.
+map_server_etcd_endpoints: []
+map_server_etcd_prefix: /wgmap/
+
+# PEM files on the control host: all three, or none if etcd is on loopback.
+map_server_etcd_ca: ""
+map_server_etcd_certificate: ""
+map_server_etcd_key: ""
+
 map_server_mesh_port: 51821
 map_server_control_port: 51822
 map_server_raft_port: 4343

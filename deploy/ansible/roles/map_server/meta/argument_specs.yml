@@ -29,6 +29,27 @@ argument_specs:
         type: float
         default: 1.0
         description: No authoritative answer is older, in seconds (0.1 to 60).
+      map_server_etcd_endpoints:
+        type: list
+        elements: str
+        default: []
+        description: Members of an existing etcd, each HOST or HOST:PORT. Without any, the servers replicate the log themselves.
+      map_server_etcd_prefix:
+        type: str
+        default: /wgmap/
+        description: Prefix of the cluster's keys in etcd.
+      map_server_etcd_ca:
+        type: str
+        default: ""
+        description: PEM file on the control host with the authority of etcd's certificates.
+      map_server_etcd_certificate:
+        type: str
+        default: ""
+        description: PEM file on the control host with the server's client certificate for etcd.
+      map_server_etcd_key:
+        type: str
+        default: ""
+        description: PEM file on the control host with that certificate's key; it may be encrypted with Ansible Vault.
       map_server_mesh_port:
         type: int
         default: 51821
@@ -106,7 +127,7 @@ argument_specs:
     short_description: Bring a change into use on a running server, between two looks at the cluster.
     options: *options
   transfer:
-    short_description: Let another server lead.
+    short_description: Let another server lead, unless the log is in etcd.
     options: *options
   upgrade:
     short_description: Bring another release into use.

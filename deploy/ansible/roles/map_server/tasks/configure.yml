@@ -1,4 +1,11 @@
 ---
+- name: Refuse to move a member to another log
+  ansible.builtin.import_tasks: engine.yml
+
+- name: Install the credentials for etcd
+  ansible.builtin.include_tasks: credentials.yml
+  when: map_server_etcd_endpoints | length > 0 and map_server_etcd_ca | length > 0
+
 - name: Write the configuration
   ansible.builtin.template:
     src: server.toml.j2
@@ -22,6 +29,8 @@
   vars:
     common_service: wgmap-server
     common_user: "{{ map_server_user }}"
-    common_interfaces: ["{{ map_server_mesh_interface }}", "{{ map_server_control_interface }}"]
-    common_open: "{{ {map_server_control_interface: 'udp dport { 53, 4342 }',
-                      map_server_mesh_interface: 'tcp dport ' ~ map_server_raft_port} }}"
+    common_interfaces: >-
+      {{ ([] if map_server_etcd_endpoints else [map_server_mesh_interface]) + [map_server_control_interface] }}
+    common_open: >-
+      {{ dict([(map_server_control_interface, 'udp dport { 53, 4342 }')]
+              + ([] if map_server_etcd_endpoints else [(map_server_mesh_interface, 'tcp dport ' ~ map_server_raft_port)])) }}

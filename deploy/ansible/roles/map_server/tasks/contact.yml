@@ -20,6 +20,7 @@
     that: map_server_contact | length > 0
     fail_msg: >-
       No server besides {{ inventory_hostname }} has a leader, so the set of servers cannot change.
-      Start the others (`wgmap status` there tells more). If most are lost for good, see
-      docs/recovery.md.
+      {{ 'One other server and etcd must run' if map_server_etcd_endpoints else 'Start the others' }}
+      (`wgmap status` there tells more). If they are lost for good, see
+      {{ 'docs/etcd.md' if map_server_etcd_endpoints else 'docs/recovery.md' }}.
     quiet: true

@@ -31,7 +31,7 @@
           changed_when: true
           no_log: true
 
-        - name: Join with the invitation, and wait until the server votes
+        - name: Join with the invitation, and wait until the server answers
           ansible.builtin.command:
             argv: ["{{ common_bin }}/wgmap-server", join, --config, "{{ map_server_config }}"]
             stdin: "{{ map_server_invitation.stdout }}"

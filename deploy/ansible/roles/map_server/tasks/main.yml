@@ -31,3 +31,11 @@
 
 - name: Write configuration and units
   ansible.builtin.import_tasks: configure.yml
+
+- name: Add the client for etcd to the active release
+  ansible.builtin.include_role:
+    name: wgmap.rollout.common
+    tasks_from: etcd_client
+  vars:
+    common_wanted_dir: "{{ common_current.stat.lnk_source | default(common_release_dir) }}"
+  when: map_server_etcd_endpoints | length > 0

@@ -1,4 +1,9 @@
 ---
+- name: Remove the credentials for etcd
+  ansible.builtin.file:
+    path: "{{ map_server_etcd_dir }}"
+    state: absent
+
 - name: Uninstall the service
   ansible.builtin.include_role:
     name: wgmap.rollout.common

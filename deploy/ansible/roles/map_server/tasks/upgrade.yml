@@ -18,6 +18,14 @@
 - name: Activate the release
   when: map_server_due
   block:
+    - name: Add the client for etcd to the release
+      ansible.builtin.include_role:
+        name: wgmap.rollout.common
+        tasks_from: etcd_client
+      vars:
+        common_wanted_dir: "{{ map_server_release_dir }}"
+      when: map_server_etcd_endpoints | length > 0
+
     - name: Transfer leadership
       ansible.builtin.include_tasks: transfer.yml
 

@@ -1,0 +1,152 @@
+"""Map servers on an existing etcd, with Ansible and from the package.
+
+These tests have machines of their own, so this file also runs alone.
+"""
+
+import logging
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import tomli_w
+
+from rollout import releases, suites
+from rollout.fleet import SPARE, Fleet, eid
+from rollout.site import CONTROL_HOST, NETWORK, REPOSITORY, Site
+from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.lab.etcd.cluster import EtcdCluster
+
+LOG = logging.getLogger(__name__)
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
+SERVER = "wgmap-server"
+CLIENT = "ls -d /opt/wgmap/current/lib/*/site-packages/grpc"
+
+
+@pytest.fixture(scope="module")
+def site() -> Iterator[Site]:
+    with Site() as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module")
+def etcd(site: Site) -> Iterator[EtcdCluster]:
+    """Run one member beside Ansible. It has TLS, and a user that is limited to a prefix."""
+    address = f"{NETWORK}.{CONTROL_HOST}"
+    with EtcdCluster(site.directory / "etcd", 1, address=address, netns=site.bridge) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def fleet(site: Site, etcd: EtcdCluster, wheelhouses: tuple[Path, Path]) -> Fleet:
+    """Boot ms1, the spare machine and the agents."""
+    fleet = Fleet(site, wheelhouses[0], ["ms1", SPARE])
+    fleet.variables = {f"map_server_etcd_{key}": value for key, value in etcd.settings().items()}
+    return fleet
+
+
+def has_mesh(fleet: Fleet, name: str) -> bool:
+    return "wgm-mesh" in fleet.on(name, "ip -br link; pgrep -a wireguard-go")
+
+
+def ping(fleet: Fleet, source: str, target: str) -> None:
+    command = f"ping -nc1 -W2 {eid(target)}"
+    fleet.until(lambda: fleet.on(source, command), f"{source} reaches {target}")
+
+
+def test_a_deployment_on_etcd_connects_the_agents(fleet: Fleet) -> None:
+    fleet.play("deploy")
+    fleet.settle()
+    assert fleet.status()["engine"] == "etcd"
+    ping(fleet, "a1", "a2")
+    assert not has_mesh(fleet, "ms1")
+    assert "wgm-mesh" not in fleet.on("ms1", "nft list table inet wgmap-server")
+    assert fleet.on("ms1", "stat -c '%U %a' /etc/wgmap/etcd/key.pem") == "wgmap-server 600"
+    assert fleet.on("a1", CLIENT, check=False) == ""
+    fetch = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read().decode())"
+    url = f"http://{fleet.site.machines['ms1'].address}:9342/metrics"
+    metrics = fleet.on("ms1", f"python3 -c '{fetch}' {url}")
+    assert "\nwgmap_server_etcd_writable 1.0" in metrics
+    assert "_raft_" not in metrics
+    assert "Not described" not in metrics
+
+
+def test_a_new_certificate_restarts_nothing(fleet: Fleet, etcd: EtcdCluster) -> None:
+    before = fleet.property("ms1", SERVER, "InvocationID")
+    etcd.issue_certificate()
+    assert fleet.play("servers").changed["ms1"] == 1
+    assert fleet.on("ms1", "cat /etc/wgmap/etcd/key.pem") == etcd.key.read_text().strip()
+    assert fleet.property("ms1", SERVER, "InvocationID") == before
+
+
+def test_a_deployment_does_not_move_the_log(fleet: Fleet) -> None:
+    recap = fleet.try_play("servers", "-e", '{"map_server_etcd_endpoints": []}')
+    assert "ms1 keeps its log in etcd below /wgmap/" in recap.output
+    assert "[etcd]" in fleet.on("ms1", "cat /etc/wgmap/server.toml")
+
+
+def test_a_server_comes_to_an_agents_host_and_alone_replaces_the_first(fleet: Fleet) -> None:
+    fleet.servers.append("a2")
+    fleet.play("add_server", "-e", "server=a2")
+    fleet.settle()
+    with fleet.watch() as watched:
+        fleet.site.kill("ms1")
+        fleet.site.wipe("ms1")
+        fleet.site.boot(["ms1"])
+        fleet.play("replace_server", "-e", "server=ms1")
+        fleet.settle()
+    LOG.info("%s", watched)
+    assert watched.unhurt, watched
+
+
+def test_an_upgrade_needs_no_transfer(fleet: Fleet, wheelhouses: tuple[Path, Path]) -> None:
+    fleet.wheelhouse = wheelhouses[1]
+    with fleet.watch() as watched:
+        recap = fleet.play("upgrade", "--limit", "map_servers")
+        fleet.settle()
+    assert recap.changed_in("Transfer leadership") == []
+    assert set(fleet.running().values()) == {releases.NEXT}
+    LOG.info("%s", watched)
+    assert watched.unhurt, watched
+
+
+def test_a_backup_is_restored_below_a_new_prefix(fleet: Fleet, tmp_path: Path) -> None:
+    key = PrivateKey.generate()
+    secret = tmp_path / "operator.key"
+    secret.touch(mode=0o600)
+    secret.write_text(f"{key.encode()}\n")
+    files = "-e", f"backup_dir={tmp_path / 'files'}"
+    before = {name: peer["control_key"] for name, peer in fleet.peers().items()}
+    with fleet.watch() as watched:
+        fleet.play("remove_server", "-e", "server=a2")
+        fleet.servers.remove("a2")
+        fleet.play("backup", *files, "-e", f"backup_encrypt_to={key.public}")
+        fleet.play("uninstall", "--tags", "servers", "-e", "confirm=yes")
+        fleet.variables["map_server_etcd_prefix"] = "/wgmap-2/"
+        fleet.play("restore", *files, "-e", f"backup_key={secret}")
+        fleet.settle()
+    assert not watched.lost, watched
+    assert {name: peer["control_key"] for name, peer in fleet.peers().items()} == before
+    assert fleet.on("a2", "ls /etc/wgmap/etcd", check=False) == ""
+
+
+def test_a_server_from_the_package_joins(fleet: Fleet, etcd: EtcdCluster, tmp_path: Path) -> None:
+    machine = fleet.site.machines[SPARE]
+    suites.CHOSEN.package(REPOSITORY, fleet.wheelhouse, tmp_path)
+    shutil.copytree(tmp_path, machine.root / "mnt", dirs_exist_ok=True)
+    assert "/grpc/" not in fleet.on(SPARE, "dpkg --contents /mnt/wgmap-agent_*.deb")
+    fleet.on(SPARE, f"dpkg --install /mnt/{SERVER}_*.deb")
+    settings = etcd.settings(fleet.variables["map_server_etcd_prefix"])
+    for name in ("ca", "certificate", "key"):
+        shutil.copy(settings[name], machine.root / f"etc/wgmap/{name}.pem")
+        settings[name] = f"/etc/wgmap/{name}.pem"
+    server = {"name": SPARE, "state_dir": "/var/lib/wgmap", "endpoints": [machine.address]}
+    config = tomli_w.dumps({"server": server, "etcd": settings})
+    (machine.root / "etc/wgmap/server.toml").write_text(config)
+    fleet.on(SPARE, f"chown {SERVER} /etc/wgmap/key.pem")
+    invitation = fleet.on("ms1", f"wgmap server invite {SPARE}")
+    fleet.on(SPARE, f"echo {invitation} | wgmap-server join")
+    fleet.servers.append(SPARE)
+    fleet.settle()
+    assert not has_mesh(fleet, SPARE)
+    assert fleet.property(SPARE, f"{SERVER}-wg@wgm-mesh", "ActiveState") == "inactive"
