@@ -7,9 +7,9 @@ PARALLEL = -n 3 --dist loadscope --no-loadscope-reorder --durations=20
 
 help: ## List the targets; start with demo or test
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s%s\n", $$1, $$2 }' Makefile
-demo: ## Show three servers and four agents over real WireGuard
-	@scripts/setup.sh demo
-	@scripts/as-root .venv/bin/python -m wgmap_chaos.demo
+demo: ## Show three servers and four agents over real WireGuard; ENGINE=etcd runs them on etcd
+	@scripts/setup.sh demo $(filter etcd,$(ENGINE))
+	@scripts/as-root .venv/bin/python -m wgmap_chaos.demo $(ENGINE:%=--engine %)
 setup: ## Install missing Debian packages (with sudo) and the development tools into .venv
 	@scripts/setup.sh dev
 check: setup ## Check format, lint, types and import rules
@@ -28,9 +28,9 @@ test-all: test docs ## Run everything that CI runs (30 min)
 	.venv/bin/pytest $(PARALLEL) -m slow
 test-long: setup ## Run a suite that is too long for CI; without SUITE=NAME, list the suites
 	@scripts/test-long.sh $(SUITE) $(ARGS)
-chaos: setup ## Run the system under random faults: SCENARIO, SEED, MINUTES, SERVERS, AGENTS
+chaos: setup ## Run the system under random faults: SCENARIO, ENGINE, SEED, MINUTES, SERVERS, AGENTS
 	@scripts/as-root .venv/bin/wgmap-chaos run $(SCENARIO:%=--scenario %) $(SEED:%=--seed %) \
-		$(MINUTES:%=--minutes %) $(SERVERS:%=--servers %) $(AGENTS:%=--agents %)
+		$(ENGINE:%=--engine %) $(MINUTES:%=--minutes %) $(SERVERS:%=--servers %) $(AGENTS:%=--agents %)
 bench: setup ## Run a benchmark, with ARGS=--short briefly; without NAME=NAME, list the benchmarks
 	@scripts/setup.sh bench
 	@scripts/as-root .venv/bin/python -m bench $(NAME) $(ARGS)

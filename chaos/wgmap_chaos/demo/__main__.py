@@ -10,8 +10,10 @@ from wgmap.clock import now
 from wgmap.errors import ExitCode, WgmapError
 from wgmap_chaos.demo.steps import Demo
 from wgmap_chaos.lab import interruption
+from wgmap_chaos.lab.cli import ENGINES
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.netem import MAX_DELAY_MS
+from wgmap_chaos.lab.topology import Engine
 
 
 @click.command()
@@ -21,12 +23,16 @@ from wgmap_chaos.lab.netem import MAX_DELAY_MS
 @click.option(
     "--delay", type=click.FloatRange(0, MAX_DELAY_MS), default=0.0, help="One-way delay in ms."
 )
-def main(out: Path, delay: float) -> None:
+@click.option("--engine", type=ENGINES, default=Engine.EMBEDDED, help="Where servers keep the log.")
+def main(out: Path, delay: float, engine: Engine) -> None:
     """Bring a lab up, run the demo's steps, take the lab down, and draw the timeline."""
-    print("Three map servers and four agents over real WireGuard", flush=True)
+    print(f"Three map servers ({engine}) and four agents over real WireGuard", flush=True)
     started = now()
     try:
-        with interruption.interruptible(), Lab(servers=3, agents=4, delay_ms=delay) as lab:
+        with (
+            interruption.interruptible(),
+            Lab(servers=3, agents=4, engine=engine, delay_ms=delay) as lab,
+        ):
             demo = Demo(lab, click.echo)
             demo.check(f"every agent registered after {now() - started:.1f} s", held=True)
             interruption.run(demo.run())

@@ -7,8 +7,9 @@ from collections.abc import Awaitable, Callable
 from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.errors import WgmapError
+from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.demo.timeline import FirstContact, Timeline
-from wgmap_chaos.faults import servers
+from wgmap_chaos.faults import etcd, servers
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until, until_true
@@ -50,6 +51,8 @@ class Demo:
             await self._step(
                 "The leader is killed (SIGKILL) under a flow and first contacts", self._kill_leader
             )
+            if self._lab.plan.etcd:
+                await self._step("etcd's leader is killed (SIGKILL)", self._kill_etcd_leader)
             await self._step("Both ends of a tunnel move at the same moment", self._move_both)
 
     def check(self, text: str, *, held: bool) -> None:
@@ -104,7 +107,6 @@ class Demo:
     async def _kill_leader(self) -> None:
         """Check that the flow loses nothing, and that new pairs meet even during the election."""
         lab = self._lab
-        record = self._flow.record
         old_leader = await lab.wait_for_leader()
         a2, a3, a4 = self._agents[1:4]
 
@@ -130,6 +132,26 @@ class Demo:
         status = await asyncio.to_thread(lab.status, lab.server(old_leader))
         state = next(row["state"] for row in status["servers"] if row["name"] == old_leader)
         self.check(f"{old_leader} is back as {state}", held=state in ("leader", "follower"))
+        await self._check_flow()
+
+    async def _kill_etcd_leader(self) -> None:
+        """Check that the servers soon take changes again, and that the flow loses nothing."""
+        lab = self._lab
+        leader = await asyncio.to_thread(lab.etcd.leader)
+        killed_at = self.timeline.mark(f"{leader.name} killed")
+        async with etcd.killed(lab, [leader]):
+            key = str(PrivateKey.generate().public)
+            peer = {"name": "a5", "prefixes": ["10.66.5.1/32"], "control_key": key}
+            await lab.change("POST", "/v1/peers", peer)
+            pause_s = self.timeline.mark("a peer is enrolled") - killed_at
+            self.check(
+                f"a peer is enrolled {pause_s:.2f} s after {leader.name} was killed",
+                held=pause_s < ELECTION_LIMIT_S,
+            )
+        await self._check_flow()
+
+    async def _check_flow(self) -> None:
+        record = self._flow.record
         sent = len(record.sent)
         await asyncio.sleep(QUIET_S)  # the last of those packets are still in transit
         lost = sum(number < sent for number in record.lost)

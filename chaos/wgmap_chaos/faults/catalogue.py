@@ -9,6 +9,7 @@ from wgmap_chaos.faults import (
     clocks,
     descriptors,
     disks,
+    etcd,
     hosts,
     links,
     membership,
@@ -19,10 +20,12 @@ from wgmap_chaos.faults import (
     upgrades,
 )
 from wgmap_chaos.faults.fault import FaultType
+from wgmap_chaos.lab.topology import Engine
 
 KINDS = (
     *servers.KINDS,
     *disks.KINDS,
+    *etcd.KINDS,
     *memory.KINDS,
     *descriptors.KINDS,
     *clocks.KINDS,
@@ -37,9 +40,13 @@ KINDS = (
 
 
 def choose(
-    names: Sequence[str], server_count: int, agent_count: int, nat_count: int = 0
+    names: Sequence[str],
+    server_count: int,
+    agent_count: int,
+    nat_count: int = 0,
+    engine: Engine = Engine.EMBEDDED,
 ) -> list[FaultType]:
-    """Return the named fault types (default: all) that a lab of this size allows.
+    """Return the named fault types (default: all) that a lab of this size and engine allows.
 
     Raises ConfigError for an unknown name, for a named fault that needs a feature which this
     machine lacks, and if no fault remains.
@@ -54,10 +61,15 @@ def choose(
     possible = [
         kind
         for kind in wanted
-        if kind.servers <= server_count and kind.agents <= agent_count and kind.nats <= nat_count
+        if engine in kind.engines
+        and kind.servers <= server_count
+        and kind.agents <= agent_count
+        and kind.nats <= nat_count
     ]
     if not possible:
-        raise ConfigError(f"none of these faults is possible with {server_count} servers")
+        raise ConfigError(
+            f"none of these faults is possible with {server_count} servers and the engine {engine}"
+        )
     return possible
 
 

@@ -10,10 +10,11 @@ from pathlib import Path
 from random import Random
 
 from wgmap_chaos.faults import processes, victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against
+from wgmap_chaos.faults.fault import Effect, FaultType, against, only_on
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES
+from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.lab.waiting import until, until_true
 from wgmap_cluster.log.raft.directory import WAL_NAME
 
@@ -201,7 +202,8 @@ def _tear_any_log(lab: Lab, rng: Random) -> AbstractAsyncContextManager[Effect]:
     return torn_tail(lab, rng.choice(lab.server_names), rng.randbytes(rng.randint(1, 400)))
 
 
-KINDS = (
+KINDS = only_on(
+    Engine.EMBEDDED,
     FaultType("a slow disk", "servers", _slow_any_disk, servers=1),
     FaultType("a failing disk", "servers", against(victims.any_server, failing_disk)),
     FaultType("a full disk", "servers", against(victims.any_server, full_disk)),

@@ -8,11 +8,12 @@ run combines the action with a random *choice of victim* from ``victims``.
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import TypeAlias, TypeVar
 
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.topology import Engine
 
 VictimT = TypeVar("VictimT")
 WIREGUARD = "wireguard"  # the role of a host's wireguard-go processes
@@ -41,6 +42,7 @@ class FaultType:
     servers: int = 3  # the smallest lab that it needs: servers, agents and NATs
     agents: int = 0
     nats: int = 0
+    engines: tuple[Engine, ...] = tuple(Engine)  # those on which it exists
     also: str = ""  # a second area that it disturbs
     hold_s: float = 0.0  # its minimum duration, whatever the scenario says
     missing: Callable[[], str] = str  # names a feature that the machine lacks, or returns ""
@@ -49,6 +51,11 @@ class FaultType:
         """Return whether the two faults share an area."""
         areas = {self.area, self.also} - {""}
         return bool(areas & {other.area, other.also})
+
+
+def only_on(engine: Engine, *kinds: FaultType) -> tuple[FaultType, ...]:
+    """Declare that these faults exist on one engine only."""
+    return tuple(replace(kind, engines=(engine,)) for kind in kinds)
 
 
 def against(

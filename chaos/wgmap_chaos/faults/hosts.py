@@ -4,8 +4,6 @@
 """
 
 import asyncio
-import os
-import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from random import Random
@@ -14,15 +12,17 @@ from wgmap.addresses import IPAddress
 from wgmap.net.routes import PROTOCOL
 from wgmap_agent.host.firewall import table_name
 from wgmap_chaos.faults import processes, victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against
+from wgmap_chaos.faults.fault import Effect, FaultType, against, only_on
 from wgmap_chaos.lab import observation, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_chaos.lab.lab import Lab
-from wgmap_chaos.lab.topology import UNDERLAY4
+from wgmap_chaos.lab.topology import UNDERLAY4, Engine
 from wgmap_chaos.lab.waiting import until
 from wgmap_cluster.interfaces.firewall import TABLES
 
 SPARE_ADDRESS = UNDERLAY4[254]  # no other host ever has it
+RELOADED_ROLES = ("replica", "responder", "admin")  # A reload restarts them in turn.
+RELOAD_S = 180.0
 ROUTES = 5000  # the size of a routing daemon's table
 
 # Things that network managers, other VPNs and scripts were seen to do. $0 is the TUN interface, $1
@@ -202,19 +202,19 @@ async def renumber_server(lab: Lab, name: str) -> AsyncIterator[Effect]:
     """Give a server another underlay address during the block, and write it into its file."""
     server = lab.server(name)
     try:
-        await _renumber(lab, server, server.underlay, SPARE_ADDRESS)
+        await _renumber(server, server.underlay, SPARE_ADDRESS)
         await _wait_until_known(lab, server, SPARE_ADDRESS, is_given=True)
-        yield Effect((server.name,))
+        yield Effect((server.name,), RELOADED_ROLES)
     finally:
-        await _renumber(lab, server, SPARE_ADDRESS, server.underlay)
+        await _renumber(server, SPARE_ADDRESS, server.underlay)
     await _wait_until_known(lab, server, server.underlay, is_given=True)
 
 
-async def _renumber(lab: Lab, server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
+async def _renumber(server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
     await _replace_address(server, old, new)
     server.config.write_text(server.config.read_text().replace(f'"{old}"', f'"{new}"'))
-    for pid in lab.pids(server.name, ("supervisor",)):
-        os.kill(pid, signal.SIGHUP)
+    reload = (shell.program("wgmap-server"), "reload", "--config", str(server.config))
+    await asyncio.to_thread(shell.run, shell.inside(server.netns, reload), timeout_s=RELOAD_S)
 
 
 async def _replace_address(server: ServerEntry, old: IPAddress, new: IPAddress) -> None:
@@ -297,6 +297,12 @@ KINDS = (
         against(victims.any_server, flush_firewall),
         servers=1,
     ),
-    FaultType("a server's address changes", "servers", against(victims.any_server, move_server)),
+    # Only the mesh observes an address that the operator has not written down.
+    *only_on(
+        Engine.EMBEDDED,
+        FaultType(
+            "a server's address changes", "servers", against(victims.any_server, move_server)
+        ),
+    ),
     FaultType("a server is renumbered", "servers", against(victims.any_server, renumber_server)),
 )

@@ -6,11 +6,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from wgmap_chaos.faults import victims
-from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against
+from wgmap_chaos.faults.fault import WIREGUARD, Effect, FaultType, against, only_on
 from wgmap_chaos.faults.servers import power_off
 from wgmap_chaos.lab import daemons, founding
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES
+from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.lab.waiting import until
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME, WAL_NAME
 from wgmap_cluster.state_dir import CONTROL_KEY, load_key
@@ -73,5 +74,8 @@ async def add_anew(lab: Lab, name: str, *, replace: bool) -> None:
 
 KINDS = (
     FaultType("replace a server", "servers", against(victims.any_server, replaced)),
-    FaultType("a server loses its log", "servers", against(victims.any_server, log_lost)),
+    *only_on(
+        Engine.EMBEDDED,
+        FaultType("a server loses its log", "servers", against(victims.any_server, log_lost)),
+    ),
 )

@@ -8,11 +8,12 @@ from dataclasses import asdict
 from random import Random
 
 from wgmap_chaos.faults import cuts, shapes, victims
-from wgmap_chaos.faults.fault import Effect, FaultType, against
+from wgmap_chaos.faults.fault import Effect, FaultType, against, only_on
 from wgmap_chaos.lab import commands
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.netem import Counters, Quality
+from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.lab.waiting import until
 
 MAX_LOSS_PERCENT = 3.0
@@ -180,7 +181,8 @@ def _duplicate_and_reorder(lab: Lab, rng: Random) -> AbstractAsyncContextManager
     return degraded(lab, quality, lambda frames: frames.duplicated > 0 and frames.overtaken > 0)
 
 
-KINDS = (
+_MESH_KINDS = only_on(
+    Engine.EMBEDDED,
     FaultType("cut the leader off", "mesh", against(victims.leader, isolated)),
     FaultType("cut a server off", "mesh", against(victims.any_server, isolated)),
     FaultType("the leader is deaf", "mesh", against(victims.leader, deaf)),
@@ -189,6 +191,9 @@ KINDS = (
     FaultType("ring of servers", "mesh", against(victims.shuffled_servers, ring)),
     FaultType("halves of servers", "mesh", against(_minority_with_leader, split)),
     FaultType("bridge of servers", "mesh", against(victims.shuffled_servers, bridged), servers=5),
+)
+KINDS = (
+    *_MESH_KINDS,
     FaultType("an agent without servers", "agents", _cut_agent_from_servers, servers=1, agents=1),
     FaultType(
         "an agent that hears no server",

@@ -78,7 +78,7 @@ async def rolled_back(lab: Lab, name: str) -> AsyncIterator[Effect]:
         async with paused(lab, name):
             sockets = shutil.ignore_patterns("*.sock")
             shutil.copytree(directory, snapshot, ignore=sockets, dirs_exist_ok=True)
-        await _wait_for_new_entries(lab, name)
+        await wait_for_new_entries(lab, name)
         await power_off(lab, name)
         shutil.rmtree(directory)
         shutil.copytree(snapshot, directory)
@@ -89,7 +89,7 @@ async def rolled_back(lab: Lab, name: str) -> AsyncIterator[Effect]:
     await until(has_other_leader, f"a leader other than {name}")
     await asyncio.to_thread(lab.start_servers, name)
     yield Effect((name,), (*SERVER_ROLES, WIREGUARD))
-    await _wait_for_new_entries(lab, name)
+    await wait_for_new_entries(lab, name)
 
 
 @asynccontextmanager
@@ -120,7 +120,7 @@ async def terminate(lab: Lab, name: str) -> None:
     await until_true(lambda: not lab.pids(name), f"{name} exits on SIGTERM")
 
 
-async def _wait_for_new_entries(lab: Lab, name: str) -> None:
+async def wait_for_new_entries(lab: Lab, name: str) -> None:
     """Wait until a server has applied entries that no log holds yet."""
 
     async def applied_index(server: str) -> int:

@@ -38,6 +38,7 @@ class Run(_Record):
     command: str  # repeats the run
     commit: str
     seed: int
+    engine: str = "embedded"
     servers: int
     agents: int
     clients: int

@@ -14,7 +14,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab import founding, shell
 from wgmap_chaos.lab.daemons import Daemons
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.lab.settings import agent_settings, server_settings
+from wgmap_chaos.lab.settings import agent_settings, etcd_cluster, server_settings
 from wgmap_chaos.lab.topology import (
     CONTROL_PREFIX,
     UNDERLAY4,
@@ -56,6 +56,8 @@ def _bring_up(
     agent_keys = submit_all(lambda host: _keygen(host, topology), topology.agents)
     for host in topology.bare:
         _write(topology.paths.state(host.name) / "agent.toml", agent_settings(topology, host, ""))
+    if etcd := etcd_cluster(topology):
+        etcd.start()
     _start_cluster(topology, daemons)
     keys = agent_keys()
     submit_all(lambda host: _enrol(host, keys[host.name], topology), topology.agents)()

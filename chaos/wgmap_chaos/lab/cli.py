@@ -14,7 +14,7 @@ from wgmap.cli.progress import Progress
 from wgmap_chaos.lab import commands, topology
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.netem import MAX_DELAY_MS, Quality
-from wgmap_chaos.lab.topology import Nat, NatGroup
+from wgmap_chaos.lab.topology import Engine, Nat, NatGroup
 
 
 class _Range(click.FloatRange):
@@ -30,6 +30,7 @@ class _Range(click.FloatRange):
 MILLISECONDS = _Range(0, MAX_DELAY_MS)
 PERCENT = _Range(0, 100)
 DIR_OPTION = global_option("--dir", type=PATH, help="The lab's directory (default: .lab).")
+ENGINES = click.Choice(Engine, case_sensitive=False)
 # Their names are the fields of Quality.
 QUALITY_OPTIONS = (
     click.Option(["--delay", "delay_ms"], type=MILLISECONDS, metavar="MS", help="One-way delay."),
@@ -56,6 +57,12 @@ def lab() -> None:
 @click.option("--agents", default=4, show_default=True, help="Number of agents.")
 @click.option("--hosts", default=0, show_default=True, help="Number of hosts that have not joined.")
 @click.option(
+    "--engine",
+    type=ENGINES,
+    default=Engine.EMBEDDED,
+    help="Where servers keep their log (default: embedded); etcd adds three members.",
+)
+@click.option(
     "--nat",
     "nats",
     type=NatGroup.parse,
@@ -64,12 +71,19 @@ def lab() -> None:
     help=f"Put agents (a1, or a2,a3 together) behind a NAT of a kind: {', '.join(Nat)}.",
 )
 def up(
-    servers: int, agents: int, hosts: int, nats: tuple[NatGroup, ...], **options: float | None
+    servers: int,
+    agents: int,
+    hosts: int,
+    engine: Engine,
+    nats: tuple[NatGroup, ...],
+    **options: float | None,
 ) -> None:
     """Create a lab and leave it running."""
     quality = Quality(**{name: value or 0.0 for name, value in options.items()})
     with _progress("making the lab"):
-        inventory = commands.up(_directory(), servers, agents, quality, nats=nats, hosts=hosts)
+        inventory = commands.up(
+            _directory(), servers, agents, quality, nats=nats, hosts=hosts, engine=engine
+        )
     _print_lab(inventory, "the lab is up")
 
 
@@ -111,6 +125,14 @@ def start_agents(names: tuple[str, ...]) -> None:
     with _progress("starting agents"):
         inventory = commands.start_agents(_directory(), names)
     _print_lab(inventory, "agents run")
+
+
+@lab.command("start-etcd")
+def start_etcd() -> None:
+    """Start the members of etcd that are not running."""
+    with _progress("starting etcd"):
+        inventory = commands.start_etcd(_directory())
+    _print_lab(inventory, "etcd runs")
 
 
 @lab.command()

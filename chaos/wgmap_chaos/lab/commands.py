@@ -17,7 +17,8 @@ from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.locking import locked
 from wgmap_chaos.lab.netem import Counters, Quality, RelayControl
-from wgmap_chaos.lab.topology import Host, NatGroup, Topology
+from wgmap_chaos.lab.settings import etcd_cluster
+from wgmap_chaos.lab.topology import Engine, Host, NatGroup, Topology
 from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 from wgmap_chaos.lab.waiting import Deadline
 
@@ -36,6 +37,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     nats: Sequence[NatGroup] = (),
     *,
     hosts: int = 0,
+    engine: Engine = Engine.EMBEDDED,
 ) -> Inventory:
     """Create a lab and leave it running; undo everything if that fails.
 
@@ -43,7 +45,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     the number of hosts that have not joined. Raises ConfigError for numbers out of bounds,
     ConflictError if the directory has a lab already, and LabError.
     """
-    topology = topologies.plan(directory, servers, agents, nats, hosts)
+    topology = topologies.plan(directory, servers, agents, nats, hosts, engine)
     _require_root()
     topology.paths.directory.mkdir(parents=True, exist_ok=True)
     with locked(topology.paths.directory) as lock, interruption.interruptible():
@@ -169,6 +171,21 @@ def start_agents(directory: Path, names: Sequence[str]) -> Inventory:
         return _update_inventory(topology, old)
 
 
+def start_etcd(directory: Path) -> Inventory:
+    """Start the members of etcd that do not run; all serve on return.
+
+    Raises NotFoundError or LabError.
+    """
+    _require_root()
+    lab = inventory.read(topologies.paths(directory).inventory)
+    etcd = etcd_cluster(planned(directory, lab))
+    if etcd is None:
+        raise NotFoundError("this lab has no etcd: create one with `lab up --engine etcd`")
+    etcd.start()  # without the lock, whose holder may be waiting for etcd
+    with _running(directory) as (topology, old, _):
+        return _update_inventory(topology, old)
+
+
 def _update_inventory(topology: Topology, old: Inventory) -> Inventory:
     updated = discovery.take(topology, {agent.name: agent.control for agent in old.agents})
     inventory.write(topology.paths.inventory, updated)
@@ -189,7 +206,8 @@ def _running(directory: Path) -> Iterator[tuple[Topology, Inventory, int]]:
 def planned(directory: Path, lab: Inventory) -> Topology:
     """Recompute the topology of a lab from its inventory."""
     servers, agents, hosts = map(len, (lab.servers, lab.agents, lab.hosts))
-    return topologies.plan(directory, servers, agents, lab.nats, hosts)
+    engine = Engine.ETCD if lab.etcd else Engine.EMBEDDED
+    return topologies.plan(directory, servers, agents, lab.nats, hosts, engine)
 
 
 def _select(hosts: Iterable[HostT], names: Sequence[str]) -> list[HostT]:

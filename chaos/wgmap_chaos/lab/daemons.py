@@ -10,6 +10,7 @@ from wgmap.errors import UnavailableError
 from wgmap_chaos.lab import environment, interruption, observation, removal, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.founding import INVITE_PATH
+from wgmap_chaos.lab.settings import etcd_cluster
 from wgmap_chaos.lab.topology import Agent, Host, Paths, Server, Topology
 from wgmap_chaos.lab.waiting import POLL_S, Deadline
 from wgmap_cluster.cli.client import Client
@@ -115,11 +116,14 @@ class Daemons:
         self._deadline.expire()
 
     def majority_runs(self) -> bool:
-        """Whether enough servers run for them to have a leader."""
-        running = [
-            observation.server_pids(server.netns, self._paths.state(server.name))["replica"]
-            for server in self._topology.servers
-        ]
+        """Whether enough voters run for a leader: servers, or else members of etcd."""
+        if etcd := etcd_cluster(self._topology):
+            running = [member.pid for member in etcd.members]
+        else:
+            running = [
+                observation.server_pids(server.netns, self._paths.state(server.name))["replica"]
+                for server in self._topology.servers
+            ]
         return sum(pid is not None for pid in running) * 2 > len(running)
 
     def _spawn(self, host: Host, program: str) -> None:

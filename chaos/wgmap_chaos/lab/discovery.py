@@ -7,11 +7,13 @@ from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.inventory import (
     AgentEntry,
     BareHost,
+    EtcdEntry,
     Inventory,
     Pids,
     ServerEntry,
     UnderlayBridge,
 )
+from wgmap_chaos.lab.settings import etcd_cluster
 from wgmap_chaos.lab.topology import Agent, Paths, Server, Topology
 
 
@@ -31,7 +33,19 @@ def take(topology: Topology, controls: Mapping[str, IPv6Address]) -> Inventory:
             )
             for host in topology.bare
         ),
+        etcd=_etcd(topology),
         underlay_bridge=UnderlayBridge(netns=topology.netns, name=topology.bridge),
+    )
+
+
+def _etcd(topology: Topology) -> tuple[EtcdEntry, ...]:
+    cluster = etcd_cluster(topology)
+    if cluster is None or topology.etcd is None:
+        return ()
+    netns = topology.etcd.netns
+    return tuple(
+        EtcdEntry(name=member.name, netns=netns, pid=member.pid, endpoint=member.endpoint)
+        for member in cluster.members
     )
 
 

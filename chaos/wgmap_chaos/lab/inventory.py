@@ -46,7 +46,7 @@ class ServerEntry(HostEntry):
 
     underlay: ipaddress.IPv4Address | ipaddress.IPv6Address
     mesh: ipaddress.IPv6Address
-    mesh_interface: str
+    mesh_interface: str  # never created on etcd
     admin_socket: Path
 
 
@@ -75,6 +75,15 @@ class BareHost(_Entry):
     state_dir: Path
 
 
+class EtcdEntry(_Entry):
+    """A member of etcd."""
+
+    name: str
+    netns: str
+    pid: int | None
+    endpoint: str  # HOST:PORT, for clients
+
+
 class Inventory(_Entry):
     """The whole file."""
 
@@ -82,6 +91,7 @@ class Inventory(_Entry):
     agents: tuple[AgentEntry, ...]
     nats: tuple[NatGroup, ...] = ()
     hosts: tuple[BareHost, ...] = ()
+    etcd: tuple[EtcdEntry, ...] = ()  # empty with the embedded engine
     underlay_bridge: UnderlayBridge
 
     @property

@@ -26,13 +26,16 @@ from wgmap.errors import UnavailableError, WgmapError
 from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import commands, environment, inventory, observation, shell, topology
 from wgmap_chaos.lab.environment import Environments
+from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_chaos.lab.inventory import AgentEntry, Inventory, ServerEntry
 from wgmap_chaos.lab.mover import Mover
 from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.observation import SERVER_ROLES
 from wgmap_chaos.lab.ping import first_reply_ms
-from wgmap_chaos.lab.topology import NatGroup, Paths, Topology
+from wgmap_chaos.lab.settings import etcd_cluster
+from wgmap_chaos.lab.topology import Engine, NatGroup, Paths, Topology
 from wgmap_chaos.lab.waiting import Deadline, until, until_true
 from wgmap_cluster.cli.client import Client, Values
 
@@ -57,6 +60,7 @@ class Lab:
         agents: int = 4,
         hosts: int = 0,
         nats: Sequence[NatGroup] = (),
+        engine: Engine = Engine.EMBEDDED,
         delay_ms: float = 0.0,
         environments: Environments = environment.nothing,
     ) -> None:
@@ -72,6 +76,7 @@ class Lab:
             agents=agents,
             hosts=hosts,
             nats=nats,
+            engine=engine,
             quality=Quality(delay_ms),
             environments=environments,
         )
@@ -117,6 +122,13 @@ class Lab:
         """The lab's topology, which includes NAT routers and both ends of every link."""
         return commands.planned(self.directory, self.file)
 
+    @property
+    def etcd(self) -> EtcdCluster:
+        """A new handle on the lab's etcd; raises LabError with the embedded engine."""
+        if cluster := etcd_cluster(self.plan):
+            return cluster
+        raise LabError("this lab has no etcd")
+
     @cached_property
     def movers(self) -> dict[str, Mover]:
         """For each agent by name, the ``Mover`` that changes its underlay addresses."""
@@ -142,13 +154,13 @@ class Lab:
 
     def netns(self, name: str) -> str:
         """Return the name of a host's namespace."""
-        return next(host.netns for host in self.plan.hosts if host.name == name)
+        return next(node.netns for node in self.plan.nodes if node.name == name)
 
     def addresses(self, name: str) -> tuple[IPAddress, ...]:
         """Return a host's current underlay addresses, IPv4 first, followed by that of its NAT."""
         if name in self.movers:
             return (*self.movers[name].addresses, *self._nat_addresses(name))
-        return (self.server(name).underlay,)
+        return next((node.underlay[0].ip,) for node in self.plan.nodes if node.name == name)
 
     def public_addresses(self, name: str) -> tuple[IPAddress, ...]:
         """Return the source addresses of an agent's packets as other hosts see them."""
@@ -181,6 +193,10 @@ class Lab:
     def start_agents(self, *names: str) -> None:
         """Start the named agents, or all, unless they are running; wait until they answer."""
         commands.start_agents(self.directory, names)
+
+    def start_etcd(self) -> None:
+        """Start the members of etcd that are not running; wait until all serve."""
+        commands.start_etcd(self.directory)
 
     def run(self, netns: str, *argv: str, timeout_s: float = 30.0, check: bool = True) -> str:
         """Run a program in a namespace and return its output."""

@@ -15,6 +15,7 @@ NICE = -15
 def of_lab(lab: Inventory) -> list[int]:
     """Return the processes of a lab."""
     pids = [pid for host in lab.members for pid in (*host.pids.values(), *host.wireguard.values())]
+    pids += [member.pid for member in lab.etcd]
     return [pid for pid in pids if pid is not None]
 
 

@@ -3,11 +3,31 @@
 import tomllib
 from typing import Any
 
+from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY, Agent, Server, Topology
+
+# As etcd's operators must, but soon enough that every run of chaos meets compactions.
+ETCD_FLAGS = ("--auto-compaction-retention=1m",)
+
+
+def etcd_cluster(topology: Topology) -> EtcdCluster | None:
+    """Return the three members of a lab's etcd, running or not; None with the embedded engine."""
+    host = topology.etcd
+    if host is None:
+        return None
+    return EtcdCluster(
+        topology.paths.state(host.name),
+        extra_flags=ETCD_FLAGS,
+        address=str(host.underlay[0].ip),
+        netns=host.netns,
+        logs=topology.paths.logs,
+    )
 
 
 def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
     """Return the configuration of a server."""
+    etcd = etcd_cluster(topology)
+    engine = {"etcd": etcd.settings()} if etcd else {"mesh": {"interface": server.mesh_interface}}
     return {
         "server": {
             "name": server.name,
@@ -16,7 +36,7 @@ def server_settings(topology: Topology, server: Server) -> dict[str, Any]:
             "admin_socket": str(topology.paths.socket(server.name)),
         },
         "control": {"interface": server.control_interface, "prefix": str(CONTROL_PREFIX)},
-        "mesh": {"interface": server.mesh_interface},
+        **engine,
         "overlay": {"prefixes": [str(prefix) for prefix in OVERLAY]},
     }
 

@@ -9,6 +9,7 @@
 
 Agents behind a NAT are plugged into the bridge of a router. On the underlay, the router takes the
 IPv4 address that its first agent would otherwise have. There is no IPv6 behind a NAT.
+With the engine etcd, one more host runs all of etcd's members, and the servers create no mesh.
 
 Every name carries an id derived from the real path of the lab's directory, so a lab's resources
 can be found by name alone, and labs never collide. Interface names are unique on the whole machine,
@@ -39,6 +40,8 @@ from wgmap.errors import ConfigError
 MAX_SERVERS = 9  # .1 to .9
 MAX_AGENTS = 244  # .11 to .254, shared with the bare hosts
 FIRST_AGENT = 11
+ETCD_HOST = "etcd"
+ETCD_LAST_BYTE = 253  # A lab with etcd therefore has room for two agents less.
 UNDERLAY4 = IPv4Network("192.0.2.0/24")
 UNDERLAY6 = IPv6Network("2001:db8:6::/64")
 MESH_PREFIX = IPv6Network("fd77:676d:6d65::/64")
@@ -56,6 +59,13 @@ def lab_id(directory: Path) -> str:
     """Return the id of the lab in ``directory``: six of a-z and 2-7, from its real path."""
     digest = hashlib.sha256(os.fsencode(os.path.realpath(directory))).digest()
     return base64.b32encode(digest).decode().lower()[:_ID_LENGTH]
+
+
+class Engine(StrEnum):
+    """Where the servers keep their replicated log."""
+
+    EMBEDDED = "embedded"
+    ETCD = "etcd"
 
 
 class Nat(StrEnum):
@@ -199,6 +209,12 @@ class Topology:
     nats: tuple[NatGroup, ...]
     routers: tuple[Router, ...]  # outer routers come first
     bare: tuple[Agent, ...]  # hosts that have not joined: no EIDs
+    etcd: Node | None  # the host of etcd's members
+
+    @property
+    def engine(self) -> Engine:
+        """The engine of the servers."""
+        return Engine.ETCD if self.etcd else Engine.EMBEDDED
 
     @property
     def hosts(self) -> tuple[Server | Agent, ...]:
@@ -206,9 +222,9 @@ class Topology:
         return (*self.servers, *self.agents, *self.bare)
 
     @property
-    def nodes(self) -> tuple[Server | Agent | Router, ...]:
+    def nodes(self) -> tuple[Node, ...]:
         """All routers and hosts, each after the router that it is behind."""
-        return (*self.routers, *self.hosts)
+        return (*self.routers, *self.hosts, *([self.etcd] if self.etcd else []))
 
     def behind(self, router: Router | None) -> tuple[Node, ...]:
         """Return the nodes on a router's bridge, or for None those on the underlay's bridge."""
@@ -237,15 +253,21 @@ def paths(directory: Path) -> Paths:
 
 
 def plan(
-    directory: Path, servers: int, agents: int, nats: Sequence[NatGroup] = (), bare: int = 0
+    directory: Path,
+    servers: int,
+    agents: int,
+    nats: Sequence[NatGroup] = (),
+    bare: int = 0,
+    engine: Engine = Engine.EMBEDDED,
 ) -> Topology:
     """Compute the plan of a lab; raises ConfigError for numbers out of bounds or invalid NATs."""
     if not 1 <= servers <= MAX_SERVERS:
         raise ConfigError(f"--servers must be 1 to {MAX_SERVERS}, not {servers}")
-    if not 0 <= agents <= MAX_AGENTS:
-        raise ConfigError(f"--agents must be 0 to {MAX_AGENTS}, not {agents}")
-    if not 0 <= bare <= MAX_AGENTS - agents:
-        raise ConfigError(f"--hosts must be 0 to {MAX_AGENTS - agents}, not {bare}")
+    max_agents = ETCD_LAST_BYTE - FIRST_AGENT if engine is Engine.ETCD else MAX_AGENTS
+    if not 0 <= agents <= max_agents:
+        raise ConfigError(f"--agents must be 0 to {max_agents}, not {agents}")
+    if not 0 <= bare <= max_agents - agents:
+        raise ConfigError(f"--hosts must be 0 to {max_agents - agents}, not {bare}")
     numbers = {f"a{number}": number for number in range(1, agents + 1)}
     for name, count in Counter(name for group in nats for name in group.agents).items():
         if name not in numbers or count > 1:
@@ -275,6 +297,17 @@ def plan(
         ),
         nats=tuple(nats),
         routers=tuple(routers),
+        etcd=_etcd_host(lab) if engine is Engine.ETCD else None,
+    )
+
+
+def _etcd_host(lab: str) -> Node:
+    return Node(
+        name=ETCD_HOST,
+        netns=f"{netns_prefix(lab)}{ETCD_HOST}",
+        port=_port(lab, ETCD_HOST),
+        underlay=_interfaces(ETCD_LAST_BYTE)[:1],
+        router=None,
     )
 
 

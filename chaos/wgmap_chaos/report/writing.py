@@ -43,6 +43,7 @@ def run_table(entries: Iterable[Entry]) -> str:
     """Return the parameters and verdict of each run, as a Markdown table."""
     header = (
         "commit",
+        "engine",
         "seed",
         "servers",
         "agents",
@@ -63,7 +64,7 @@ def _run_row(entry: Entry) -> Sequence[str]:
     failed += [f"broke off: {entry.broke_off}"] if entry.broke_off else []
     sizes = (f"{run.seed}", f"{run.servers}", f"{run.agents}", f"{run.minutes:g}")
     counts = (f"{run.load:.0f}", f"{entry.faults}", f"{entry.calls}")
-    return (run.commit, *sizes, *counts, ", ".join(failed) or "held")
+    return (run.commit, run.engine, *sizes, *counts, ", ".join(failed) or "held")
 
 
 # Tables
@@ -112,7 +113,8 @@ def _violations(results: Sequence[Result]) -> list[str]:
 
 def _title(history: History) -> str:
     run = history.run
-    sizes = f"{run.servers} servers, {run.agents} agents, {run.clients} simulated clients"
+    sizes = f"{run.servers} servers ({run.engine}), {run.agents} agents"
+    sizes += f", {run.clients} simulated clients"
     return f"Chaos: seed {run.seed}, {run.minutes:g} minutes, {sizes}, commit {run.commit}"
 
 

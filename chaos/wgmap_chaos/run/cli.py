@@ -17,6 +17,7 @@ import click
 from wgmap.cli.program import PATH, print_result
 from wgmap.errors import ConfigError, WgmapError
 from wgmap_chaos.checkers.result import Result
+from wgmap_chaos.lab.cli import ENGINES
 from wgmap_chaos.lab.errors import LabError
 
 MAX_SHOWN = 10  # violations of one checker
@@ -32,14 +33,17 @@ class ViolationError(WgmapError):
     "name",
     default="default",
     metavar="NAME",
-    help="default (the whole product), raft (servers only), or the path of a TOML file.",
+    help="default (the whole product), raft or etcd (servers only), or the path of a TOML file.",
 )
 @click.option("--seed", type=int, help="Override the scenario's seed.")
+@click.option("--engine", type=ENGINES, help="Override the servers' engine.")
 @click.option("--servers", type=int, help="Override the number of servers.")
 @click.option("--agents", type=int, help="Override the number of agents.")
 @click.option("--minutes", type=float, help="Override the duration.")
-@click.option("--out", type=PATH, help="Output directory (default: .chaos/SEED-SERVERSxAGENTS).")
-def run(name: str, out: Path | None, **overrides: float | None) -> None:
+@click.option(
+    "--out", type=PATH, help="Output directory (default: .chaos/ENGINE-SEED-SERVERSxAGENTS)."
+)
+def run(name: str, out: Path | None, **overrides: float | str | None) -> None:
     """Run a scenario, check its history, and write a report."""
     from pydantic import ValidationError
 
@@ -57,10 +61,12 @@ def run(name: str, out: Path | None, **overrides: float | None) -> None:
         raise ConfigError(f"--{problem['loc'][-1]}: {problem['msg']}") from error
     if os.geteuid():
         raise LabError("chaos needs root: network namespaces and WireGuard interfaces")
-    out = out or Path(f".chaos/{chosen.run.seed}-{chosen.run.servers}x{chosen.run.agents}")
+    size = f"{chosen.run.servers}x{chosen.run.agents}"
+    out = out or Path(f".chaos/{chosen.run.engine}-{chosen.run.seed}-{size}")
     argv = ["wgmap-chaos", "run", "--scenario", name]
     for key in sorted(overrides):
-        argv += [f"--{key}", f"{settings['run'][key]:.15g}"]
+        value = settings["run"][key]
+        argv += [f"--{key}", f"{value:.15g}" if isinstance(value, float) else str(value)]
     try:
         history = file.read(runner.run(chosen, out, shlex.join(argv)))
     except WgmapError as error:

@@ -58,7 +58,9 @@ def run(scenario: Scenario, out: Path, command: str) -> Path:
 def _fault_types(scenario: Scenario) -> list[FaultType]:
     settings = scenario.run
     nats = sum(group.kind is not Nat.FIREWALL for group in settings.nat)
-    return catalogue.choose(scenario.faults.kinds, settings.servers, settings.agents, nats)
+    return catalogue.choose(
+        scenario.faults.kinds, settings.servers, settings.agents, nats, settings.engine
+    )
 
 
 def _merge_errors(group: ExceptionGroup) -> Exception:
@@ -89,6 +91,7 @@ def _lab(out: Path, scenario: Scenario) -> Iterator[Lab]:
             servers=settings.servers,
             agents=settings.agents,
             nats=settings.nat,
+            engine=settings.engine,
             environments=wallclock.environments(wallclock.build(directory)),
         )
         try:
@@ -156,6 +159,7 @@ class _Run:
             command=command,
             commit=commit(),
             seed=scenario.run.seed,
+            engine=scenario.run.engine,
             servers=scenario.run.servers,
             agents=scenario.run.agents,
             clients=scenario.load.clients,

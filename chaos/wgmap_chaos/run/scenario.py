@@ -11,7 +11,7 @@ from pydantic import BeforeValidator, Field, field_validator, model_validator
 from wgmap import config
 from wgmap.config import Section
 from wgmap_chaos.checkers.all import CHECKERS
-from wgmap_chaos.lab.topology import NatGroup
+from wgmap_chaos.lab.topology import Engine, NatGroup
 
 BUILT_IN = Path(__file__).with_name("scenarios")
 
@@ -27,6 +27,7 @@ class RunSection(Section):
     """The lab, the duration and the checkers."""
 
     seed: int = 1
+    engine: Annotated[Engine, Field(strict=False)] = Engine.EMBEDDED
     minutes: Annotated[float, Field(gt=0, le=24 * 60)] = 5.0
     servers: Annotated[int, Field(ge=1, le=9)] = 3
     agents: Annotated[int, Field(ge=0, le=40)] = 3

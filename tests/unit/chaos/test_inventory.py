@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from wgmap.errors import NotFoundError
-from wgmap_chaos.lab import discovery, inventory
+from wgmap_chaos.lab import commands, discovery, inventory
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import Inventory
-from wgmap_chaos.lab.topology import Nat, NatGroup, plan
+from wgmap_chaos.lab.topology import Engine, Nat, NatGroup, plan
 
 CONTROL = ipaddress.IPv6Address("fd77:676d:6170::abcd")
 
@@ -24,7 +24,7 @@ def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_pat
     path = tmp_path / "lab.json"
     inventory.write(path, planned)
     document = json.loads(path.read_text())
-    assert set(document) == {"servers", "agents", "nats", "hosts", "underlay_bridge"}
+    assert set(document) == {"servers", "agents", "nats", "hosts", "etcd", "underlay_bridge"}
     host = {"name", "netns", "underlay", "state_dir"}
     assert [set(host) for host in document["hosts"]] == [host]
     assert set(document["underlay_bridge"]) == {"netns", "name"}
@@ -75,6 +75,18 @@ def test_what_was_written_is_read_again(planned: Inventory, tmp_path: Path) -> N
     inventory.write(path, planned)
     assert inventory.read(path) == planned
     assert [entry.name for entry in tmp_path.iterdir()] == ["lab.json"]
+
+
+def test_the_members_of_etcd_are_listed_and_tell_the_engine(tmp_path: Path) -> None:
+    lab = plan(tmp_path, 1, 0, engine=Engine.ETCD)
+    listed = discovery.take(lab, {})
+    assert [(member.name, member.pid, member.endpoint) for member in listed.etcd] == [
+        ("etcd1", None, "192.0.2.253:2379"),
+        ("etcd2", None, "192.0.2.253:2381"),
+        ("etcd3", None, "192.0.2.253:2383"),
+    ]
+    assert listed.etcd[0].netns in lab.namespaces
+    assert commands.planned(tmp_path, listed) == lab
 
 
 def test_hosts_are_found_by_name(planned: Inventory) -> None:

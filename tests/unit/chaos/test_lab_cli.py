@@ -10,7 +10,7 @@ import pytest
 
 from wgmap_chaos.lab import commands, discovery, topology
 from wgmap_chaos.lab.netem import Quality
-from wgmap_chaos.lab.topology import Nat, NatGroup
+from wgmap_chaos.lab.topology import Engine, Nat, NatGroup
 from wgmap_chaos.main import main
 
 
@@ -26,6 +26,7 @@ from wgmap_chaos.main import main
         ["lab", "up", "--servers", "many"],
         ["lab", "up", "--nat", "a1"],
         ["lab", "up", "--nat", "a1=cone"],
+        ["lab", "up", "--engine", "consul"],
         ["lab", "down", "a1"],
         ["run", "--scenario", "absent"],
         ["run", "--scenario", "raft", "--agents", "1"],
@@ -52,7 +53,9 @@ def test_up_has_the_defaults_of_the_contract_and_takes_nats(
     monkeypatch.setattr(commands, "up", up)
     assert main(["lab", "up", "--nat", "a1=keep", "--nat", "a2,a3=cgnat"]) == 0
     nats = (NatGroup(Nat.KEEP, ("a1",)), NatGroup(Nat.CGNAT, ("a2", "a3")))
-    up.assert_called_once_with(Path(".lab"), 3, 4, Quality(), nats=nats, hosts=0)
+    up.assert_called_once_with(
+        Path(".lab"), 3, 4, Quality(), nats=nats, hosts=0, engine=Engine.EMBEDDED
+    )
 
 
 def test_set_changes_only_what_is_given(monkeypatch: pytest.MonkeyPatch) -> None:

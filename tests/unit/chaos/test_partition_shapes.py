@@ -7,6 +7,7 @@ import pytest
 
 from wgmap.errors import ConfigError
 from wgmap_chaos.faults import catalogue, shapes
+from wgmap_chaos.lab.topology import Engine
 from wgmap_chaos.run.scenario import FaultsSection
 
 FIVE = ("ms1", "ms2", "ms3", "ms4", "ms5")
@@ -37,13 +38,22 @@ def test_kinds_are_chosen_by_name_and_size() -> None:
     assert [kind.name for kind in catalogue.choose(["kill the leader"], 3, 2)] == [
         "kill the leader"
     ]
-    assert len(catalogue.choose([], 5, 3, 2)) == len(catalogue.KINDS)
     assert "a NAT restarts" not in {kind.name for kind in catalogue.choose([], 3, 3)}
     assert "bridge of servers" not in {kind.name for kind in catalogue.choose([], 3, 3)}
     with pytest.raises(ConfigError, match="no fault named 'nonsense'"):
         catalogue.choose(["nonsense"], 3, 2)
     with pytest.raises(ConfigError, match="none of these faults is possible with 1 servers"):
         catalogue.choose(["kill the leader"], 1, 2)
+
+
+def test_each_engine_has_its_own_faults_and_the_common_ones() -> None:
+    embedded, etcd = (
+        {kind.name for kind in catalogue.choose([], 5, 3, 2, engine)} for engine in Engine
+    )
+    assert embedded | etcd == {kind.name for kind in catalogue.KINDS}
+    assert {"a torn tail", "ring of servers"} <= embedded - etcd
+    assert "kill etcd's leader" in etcd - embedded
+    assert "kill the leader" in embedded & etcd
 
 
 def test_the_same_seed_brings_the_same_faults_and_each_comes_in_turn() -> None:
@@ -53,7 +63,7 @@ def test_the_same_seed_brings_the_same_faults_and_each_comes_in_turn() -> None:
         return [tuple(kind.name for kind in each) for each in found]
 
     assert names(7) == names(7) != names(8)
-    assert {each[0] for each in names(7)} == {kind.name for kind in catalogue.KINDS}
+    assert {each[0] for each in names(7)} == {kind.name for kind in catalogue.choose([], 5, 3, 2)}
     assert any(len(each) == 2 for each in names(7))
 
 

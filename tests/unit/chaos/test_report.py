@@ -121,7 +121,7 @@ def test_tables_of_many_runs_are_made_of_what_is_kept_of_each(
     writing.write(history, checkers.check(history), tmp_path)
     kept = ledger.read([tmp_path / ledger.NAME] * 2)
     table = writing.run_table(kept)
-    assert table.count("| abc | 7 | 3 | 2 | 1 | 0 | 2 | 14 |") == 2
+    assert table.count("| abc | embedded | 7 | 3 | 2 | 1 | 0 | 2 | 14 |") == 2
     assert "staleness: not tested" in table
     assert "| kill | 4 | 0.00 / 0.00 | 2.75 / 4.50 |  |  | never / never |" in writing.gap_table(
         kept
