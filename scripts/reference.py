@@ -206,7 +206,7 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 def api() -> str:
     """Describe the routes of the admin API."""
     config = ServerConfig(server=ServerSection(name="ms1", state_dir=Path()))
-    admin_api = AdminApi(config, Machine(), None, None)  # type: ignore[arg-type]  # no request is served
+    admin_api = AdminApi(config, Machine(), None, None, None)  # type: ignore[arg-type]  # no request is served
     rows = []
     for route in admin_api.routes():
         summary = " ".join((route.function.__doc__ or "").partition("\n")[0].split())

@@ -6,13 +6,14 @@ The docstrings of the sections and their keys become docs/reference/configuratio
 import ipaddress
 import ssl
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, NamedTuple, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, StringConstraints, model_validator
 
 from wgmap.addresses import (
     CONTROL_PREFIX_LENGTH,
     MAX_ENDPOINTS,
+    HostPort,
 )
 from wgmap.config import (
     DocumentedSection,
@@ -30,6 +31,8 @@ from wgmap.errors import ConfigError
 CONTROL_PORT = 51822
 MESH_PORT = 51821
 RAFT_PORT = 4343
+ETCD_PORT = 2379
+NO_MESH = 0  # the mesh port of a server on etcd
 DEFAULT_STATE_DIR = Path("/var/lib/wgmap")
 DEFAULT_OVERLAY = (ipaddress.IPv4Network("10.66.0.0/16"), ipaddress.IPv6Network("fd66::/64"))
 Port = Annotated[int, Field(gt=0, lt=65536)]
@@ -42,7 +45,7 @@ class ServerSection(DocumentedSection):
     name: NameField
     """Name of this server. It can't be changed after `wgmap-server init` or `join`."""
     state_dir: Path
-    """Directory of the Raft log, its snapshots and the private keys."""
+    """Directory of the private keys and, without `[etcd]`, of the log and its snapshots."""
     endpoints: tuple[HostPortField, ...] = Field(default=(), max_length=MAX_ENDPOINTS)
     """Addresses or DNS names at which hosts and the other servers reach this server, in the order
     in which they try them. A port is needed only if it is not `control.port`."""
@@ -83,7 +86,7 @@ class ControlSection(DocumentedSection):
 
 
 class MeshSection(DocumentedSection):
-    """``[mesh]``: the WireGuard interface between servers."""
+    """``[mesh]``: the WireGuard interface between servers. With ``[etcd]`` there is none."""
 
     interface: InterfaceField = "wgm-mesh"
     """Name of the interface."""
@@ -94,6 +97,71 @@ class MeshSection(DocumentedSection):
     peers: dict[NameField, HostPortField] = Field(default={})
     """`NAME = "HOST[:PORT]"`: a further place at which to look for another server, with its
     `mesh.port`. It is needed only when a majority of the servers get new addresses at once."""
+
+
+class EtcdTls(NamedTuple):
+    """The contents of the three PEM files of ``[etcd]``."""
+
+    ca: bytes
+    certificate: bytes
+    key: bytes
+
+
+class EtcdSection(DocumentedSection):
+    """``[etcd]``: keeps the log in an existing etcd cluster, and not on the servers' disks."""
+
+    endpoints: tuple[HostPortField, ...] = Field(min_length=1, max_length=16)
+    """`HOST[:PORT]` of each member of etcd. The default port is 2379."""
+    prefix: Annotated[str, StringConstraints(max_length=200)] = "/wgmap/"
+    """Prefix of all keys, ending in `/`. Each cluster needs its own, and it can't be changed."""
+    ca: Path | None = None
+    """File of the authority that has signed etcd's certificates (PEM)."""
+    certificate: Path | None = None
+    """File of the client certificate (PEM). Its common name is the etcd user."""
+    key: Path | None = None
+    """File of its private key (PEM). The three files are required unless etcd is on loopback."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if not self.prefix.endswith("/"):
+            raise ValueError(f'prefix must end in "/", as in "{self.prefix}/"')
+        files = (self.ca, self.certificate, self.key)
+        if any(files) and not all(files):
+            raise ValueError("ca, certificate and key go together")
+        if not any(files) and not all(map(_is_loopback, self.endpoints)):
+            raise ValueError("set ca, certificate and key, because etcd is on another machine")
+        return self
+
+    @property
+    def members(self) -> tuple[HostPort, ...]:
+        """The endpoints, each with its port."""
+        return tuple(dict.fromkeys(host.with_default_port(ETCD_PORT) for host in self.endpoints))
+
+    def read_tls(self) -> EtcdTls | None:
+        """Read and check the three files, or return None without TLS. Raises ConfigError."""
+        if self.ca is None or self.certificate is None or self.key is None:
+            return None
+        try:
+            tls = EtcdTls(*map(Path.read_bytes, (self.ca, self.certificate, self.key)))
+        except OSError as error:
+            raise ConfigError(f"{error.filename}: {error.strerror}") from error
+        # gRPC would report an invalid file only as a failed connection.
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        try:
+            context.load_verify_locations(self.ca)
+        except OSError as error:
+            raise ConfigError(f"etcd.ca: {self.ca} has no certificate in PEM format") from error
+        try:
+            context.load_cert_chain(self.certificate, self.key, password="")
+        except OSError as error:
+            problem = "are not a certificate and its unencrypted key in PEM format"
+            raise ConfigError(f"{self.certificate} and {self.key} {problem}") from error
+        return tls
+
+
+def _is_loopback(endpoint: HostPort) -> bool:
+    literal = endpoint.literal
+    return literal.address.is_loopback if literal else endpoint.host == "localhost"
 
 
 class OverlaySection(DocumentedSection):
@@ -149,6 +217,12 @@ class ServerConfig(Section):
     server: ServerSection
     control: ControlSection = ControlSection()
     mesh: MeshSection = MeshSection()
+    etcd: EtcdSection | None = None
     overlay: OverlaySection = OverlaySection()
     metrics: MetricsSection = MetricsSection()
     admin: AdminSection = AdminSection()
+
+    @property
+    def mesh_port(self) -> int:
+        """The port in this server's row of the table of servers, which also tells the engine."""
+        return NO_MESH if self.etcd else self.mesh.port

@@ -24,12 +24,14 @@ from wgmap.protocol.joining import Invitation, ServerRequest, Status
 from wgmap_cluster import membership_file, state_dir
 from wgmap_cluster.config import DEFAULT_OVERLAY, DEFAULT_STATE_DIR, ControlSection, ServerConfig
 from wgmap_cluster.endpoints import own_endpoints
+from wgmap_cluster.log.etcd import founding as etcd_founding
+from wgmap_cluster.log.etcd import position as etcd_position
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.log.raft import directory as log_directory
 from wgmap_cluster.membership_file import CLUSTER_ID_BYTES, SavedMembership
 from wgmap_cluster.replica.members import member_of
 from wgmap_cluster.state import commands, servers
-from wgmap_cluster.state.commands import Bootstrap, Origin, RefusedError
+from wgmap_cluster.state.commands import Bootstrap, Origin, Reason, RefusedError
 from wgmap_cluster.state.machine import decide
 from wgmap_cluster.state.rows import Server
 from wgmap_cluster.state.state import State
@@ -68,16 +70,27 @@ def init(
                 f" {config.server.name} --replace`, and otherwise empty {directory} first"
             )
         command = _bootstrap(config)
+    if config.etcd:
+        etcd_founding.require_unused(config.etcd)
     _write_settings(path, settings)
     with _unused(directory):
-        [server] = command.servers
         _save(directory, SavedMembership(command.cluster_id, command.servers))
-        try:  # This comes last, because init can be repeated for as long as there is no log.
-            founder = member_of(server, config.mesh.raft_port)
-            log_directory.found(directory, founder, commands.encode(command))
+    # The log comes last, because init can be repeated for as long as there is none.
+    if config.etcd:
+        etcd_founding.found(config.etcd, command.cluster_id, commands.encode(command))
+    else:
+        _found_embedded_log(config, command)
+    return config
+
+
+def _found_embedded_log(config: ServerConfig, command: Bootstrap) -> None:
+    [server] = command.servers
+    founder = member_of(server, config.mesh.raft_port)
+    with _unused(config.server.state_dir):
+        try:
+            log_directory.found(config.server.state_dir, founder, commands.encode(command))
         except LogError as error:
             raise WgmapError(str(error)) from error
-    return config
 
 
 def _bootstrap(config: ServerConfig) -> Bootstrap:
@@ -90,7 +103,7 @@ def _bootstrap(config: ServerConfig) -> Bootstrap:
         mesh_key=bytes(keys.mesh),
         control_key=bytes(keys.control),
         endpoints=own_endpoints(config),
-        mesh_port=config.mesh.port,
+        mesh_port=config.mesh_port,
         mesh_address=mesh_address,
         control_address=control_address,
     )
@@ -137,20 +150,29 @@ def join(path: Path, invitation: Invitation, endpoints: Sequence[HostPort]) -> S
     with _unused(directory):
         # The keys are saved before they are sent, so that the servers recognise a retry.
         keys = state_dir.make_keys(directory)
+    cluster_in_etcd = etcd_founding.require_cluster(config.etcd) if config.etcd else None
     request = ServerRequest(
         control_key=bytes(keys.control),
         mesh_key=bytes(keys.mesh),
         endpoints=tuple(HostPort(own.host, own.port) for own in own_endpoints(config)),
-        mesh_port=config.mesh.port,
+        mesh_port=config.mesh_port,
     )
     # The temporary interface needs a name of its own, of at most 15 characters.
     answer = asyncio.run(join_client.ask(invitation, f"{config.mesh.interface[:14]}+", request))
     if answer.status is not Status.JOINED:
         fix = f"ask for a new one: wgmap server invite {invitation.server}"
+        if answer.text.startswith(Reason.OTHER_ENGINE):
+            fix = f"give {path} the same [etcd] section as the other servers, if any, and try again"
         raise ConflictError(f"the cluster refuses this invitation ({answer.text}); {fix}")
+    membership = SavedMembership.decode(answer.text)
+    if cluster_in_etcd not in (None, membership.cluster_id):
+        raise ConfigError(
+            f"{path}: [etcd] leads to another cluster than the invitation; correct the section, and"
+            " join again with the same invitation"
+        )
     _write_settings(path, settings)
     with _unused(directory):
-        _save(directory, SavedMembership.decode(answer.text))
+        _save(directory, membership)
     return config
 
 
@@ -223,7 +245,7 @@ def _only_address(version: int) -> str | None:
 def _unused(directory: Path) -> Iterator[None]:
     """Lock a state directory as its owner. Raises ConflictError if a server has used it."""
     with state_dir.as_owner(directory):
-        if log_directory.exists(directory):
+        if log_directory.exists(directory) or etcd_position.exists(directory):
             raise ConflictError(
                 f"this machine is a map server already, with its data in {directory}, so nothing"
                 " was changed; if it was removed or wiped, stop it and empty that directory first"

@@ -130,14 +130,14 @@ def _wait_until_serving(config: "ServerConfig", outcome: str) -> None:
     deadline = now() + START_TIMEOUT_S
     with Progress("wgmap-server") as progress:
         client = Client(config.server.admin_socket, progress)
-        progress.say("waiting until the server has all data and a vote")
+        progress.say("waiting until the server has all data")
         while not _is_serving(client, config.server.name):
             if now() > deadline:
-                raise UnavailableError(
-                    f"{config.server.name} has {outcome}, but does not answer yet; see wgmap"
-                    " status, and check that the servers reach each other on UDP port"
-                    f" {config.mesh.port}"
-                )
+                problem = f"{config.server.name} has {outcome}, but does not answer yet"
+                path = f"the servers reach each other on UDP port {config.mesh.port}"
+                if config.etcd:
+                    path = "the service can read the files of [etcd]"
+                raise UnavailableError(f"{problem}; see wgmap status, and check that {path}")
             time.sleep(POLL_INTERVAL_S)
 
 

@@ -75,6 +75,12 @@ def load(config: ServerConfig) -> tuple[SavedMembership, Server]:
         names = ", ".join(server.name for server in membership.servers)
         problem = f"server.name {config.server.name!r} is none of this cluster's servers ({names})"
         raise ConfigError(f"{problem}; a server cannot be renamed")
+    if bool(own.mesh_port) != bool(config.mesh_port):
+        problem = "has no [etcd] section, but its cluster uses etcd"
+        if config.etcd:
+            problem = "has an [etcd] section, but its cluster uses the embedded log"
+        fix = "undo that; the engine is changed by backup and restore (docs/etcd.md)"
+        raise ConfigError(f"this server's configuration {problem}; {fix}")
     return membership, own
 
 

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from support.builders.raft_cluster import Cluster, ListMachine
+from support.builders.log_cluster import ListMachine
+from support.builders.raft_cluster import Cluster
 from support.processes.raft import ProcessCluster
 from support.waiting import eventually
 from wgmap_cluster.log.interface import CannotApplyError, Outcome

@@ -1,4 +1,4 @@
-"""The public interface of the replicated log, with real servers on loopback."""
+"""What only the embedded log does, with real servers on loopback; see also test_log_contract.py."""
 
 import asyncio
 import contextlib
@@ -9,27 +9,20 @@ from pathlib import Path
 import msgpack
 import pytest
 
+from support.builders.log_cluster import ListMachine
 from support.builders.raft_cluster import (
     Cluster,
-    ListMachine,
     PatientLog,
     found_together,
     free_ports,
     loopback_members,
 )
 from support.waiting import TIMEOUT_S, eventually
-from wgmap_cluster.log.interface import (
-    MAX_COMMAND_BYTES,
-    Cause,
-    LogError,
-    Member,
-    Outcome,
-    Refusal,
-    RefusedError,
-)
+from wgmap_cluster.log.interface import Cause, LogError, Outcome, Refusal
 from wgmap_cluster.log.raft.disk import Disk, OutFile
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.transport import REFUSAL_PREFIX, MeshTransport
+from wgmap_cluster.log.voters import Member, RefusedError
 
 
 @pytest.fixture
@@ -39,125 +32,6 @@ async def three(tmp_path: Path) -> AsyncIterator[Cluster]:
     await cluster.leader()
     yield cluster
     await cluster.stop()
-
-
-async def test_a_single_server_applies_and_keeps_data_over_a_restart(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, 1)
-    await cluster.start()
-    log = await cluster.leader()
-    results = [await log.propose(b"%d" % number) for number in range(20)]
-    assert {result.outcome for result in results} == {Outcome.APPLIED}
-    assert [result.result for result in results] == list(range(1, 21))
-    await cluster.stop()
-
-    await cluster.start()
-    assert cluster.machines["ms1"].commands == [b"%d" % number for number in range(20)]
-    assert (await (await cluster.leader()).propose(b"more")).result == 21
-    await cluster.stop()
-
-
-async def test_three_servers_apply_alike_from_leader_and_follower(three: Cluster) -> None:
-    leader = await three.leader()
-    follower = three.follower()
-    done = await asyncio.gather(
-        *(leader.propose(b"l%d" % number) for number in range(100)),
-        *(follower.propose(b"f%d" % number) for number in range(100)),
-    )
-    assert {proposal.outcome for proposal in done} == {Outcome.APPLIED}
-    await three.settled()
-    first, *others = (machine.commands for machine in three.machines.values())
-    assert len(first) == 200
-    assert all(commands == first for commands in others)
-
-
-async def test_the_result_is_what_apply_returned_on_the_proposing_server(three: Cluster) -> None:
-    await (await three.leader()).propose(b"one")
-    follower = three.follower()
-    proposal = await follower.propose(b"two")
-    assert (proposal.outcome, proposal.result) == (Outcome.APPLIED, 2)
-
-
-async def test_a_read_on_a_follower_sees_what_was_acknowledged_before(three: Cluster) -> None:
-    leader = await three.leader()
-    follower = three.follower()
-    name = next(name for name, log in three.logs.items() if log is follower)
-    for number in range(30):
-        proposal = await leader.propose(b"%d" % number)
-        read = await follower.read_barrier()
-        assert read is not None
-        assert read >= proposal.index
-        assert b"%d" % number in three.machines[name].commands
-
-
-async def test_servers_answer_one_another_outside_the_log(three: Cluster) -> None:
-    first = three.logs["ms1"]
-    second = three.logs["ms2"]
-
-    async def answer(request: bytes) -> bytes:
-        await asyncio.sleep(0)
-        return b"x" * 100_000 if request == b"much" else b"ms2 heard " + request
-
-    assert await first.ask("ms2", b"before") == b"", "nobody there knows anything yet"
-    second.on_asked(answer)
-    assert await first.ask("ms2", b"a") == b"ms2 heard a"
-    asked = [b"%d" % number for number in range(10)]
-    answers = await asyncio.gather(*(first.ask("ms2", request) for request in asked))
-    assert answers == [b"ms2 heard " + request for request in asked]
-    assert await first.ask("ms2", b"much", 0.3) is None, "an answer has a bound"
-    assert await first.ask("ms2", b"x" * 100_000, 0.3) is None, "and a request"
-    await three.stop("ms2")
-    assert await first.ask("ms2", b"b", 0.3) is None
-    assert (await first.propose(b"on it goes")).outcome is Outcome.APPLIED
-
-
-async def test_a_cut_off_server_confirms_nothing(three: Cluster) -> None:
-    leader = await three.leader()
-    name = next(name for name, log in three.logs.items() if log is leader)
-    await three.stop(*(other for other in list(three.logs) if other != name))
-    assert await leader.read_barrier(0.3) is None
-    # On a busy machine the leader may have stepped down by now.
-    leads = leader.status().leader is not None
-    expected = Outcome.UNKNOWN if leads else Outcome.NOT_APPLIED
-    assert (await leader.propose(b"x", 0.3)).outcome is expected
-    await eventually(lambda: leader.status().leader is None)
-    assert (await leader.propose(b"x", 0.1)).outcome is Outcome.NOT_APPLIED
-
-
-async def test_another_server_takes_over_and_nothing_is_lost(three: Cluster) -> None:
-    leader = await three.leader()
-    for number in range(10):
-        assert (await leader.propose(b"%d" % number)).outcome is Outcome.APPLIED
-    name = next(name for name, log in three.logs.items() if log is leader)
-    await three.stop(name)
-    proposal = await three.follower().propose(b"after")
-    assert proposal.outcome is Outcome.APPLIED
-    await three.start(name)
-    await three.settled()
-    wanted = [b"%d" % number for number in range(10)] + [b"after"]
-    assert [machine.commands for machine in three.machines.values()] == [wanted] * 3
-
-
-async def test_an_exception_in_apply_ends_one_proposal_only(three: Cluster) -> None:
-    proposal = await three.follower().propose(b"raise")
-    assert proposal.outcome is Outcome.NOT_APPLIED
-    assert "a bug: ValueError" in proposal.reason
-    assert (await three.follower().propose(b"fine")).result == 1
-
-
-async def test_a_note_reaches_the_other_servers(three: Cluster) -> None:
-    three.logs["ms1"].publish(b"applied 7")
-    others = (three.logs["ms2"], three.logs["ms3"])
-    await eventually(lambda: all(o.status().others["ms1"].note == b"applied 7" for o in others))
-    assert others[0].status().others["ms1"].connected
-
-
-async def test_a_command_has_a_size_limit(three: Cluster) -> None:
-    leader = await three.leader()
-    with pytest.raises(ValueError, match="32769 bytes"):
-        await leader.propose(b"x" * (MAX_COMMAND_BYTES + 1))
-    sizes = (MAX_COMMAND_BYTES, MAX_COMMAND_BYTES - 1, 1, 0)
-    done = [await three.follower().propose(b"x" * size) for size in sizes]
-    assert {proposal.outcome for proposal in done} == {Outcome.APPLIED}
 
 
 @pytest.mark.parametrize("name", ["ms1", "ms3"], ids=["it listens", "it dials"])
@@ -382,18 +256,6 @@ async def test_a_failure_is_reported_once_and_nothing_hangs(tmp_path: Path) -> N
     with pytest.raises(LogError, match="No space left"):
         log.status()
     await log.stop()
-
-
-async def test_callers_are_not_left_waiting_by_a_stop(three: Cluster) -> None:
-    leader = await three.leader()
-    name = next(name for name, log in three.logs.items() if log is leader)
-    await three.stop(*(other for other in list(three.logs) if other != name))
-    read = asyncio.ensure_future(leader.read_barrier(3600.0))
-    proposal = asyncio.ensure_future(leader.propose(b"x", 3600.0))
-    await asyncio.sleep(0)
-    await three.stop(name)
-    assert await asyncio.wait_for(read, TIMEOUT_S) is None
-    assert (await asyncio.wait_for(proposal, TIMEOUT_S)).outcome is not Outcome.APPLIED
 
 
 async def test_ipv6_addresses_work(tmp_path: Path) -> None:

@@ -83,7 +83,9 @@ def make(directory: Path) -> None:
 
 
 def _api(name: str, machine: Machine, log: RaftLog) -> AdminApi:
-    return AdminApi(config(name, 1.0), machine, log, lambda: ServerNote(machine.index, True, None))
+    return AdminApi(
+        config(name, 1.0), machine, log, log, lambda: ServerNote(machine.index, True, None)
+    )
 
 
 @pytest.fixture

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from support.builders.raft_cluster import found_together, loopback_members
 from support.builders.state_machine import bootstrap
 from support.waiting import TIMEOUT_S, eventually
-from wgmap_cluster.log.interface import Cause, Member, Outcome, Refusal
+from wgmap_cluster.log.interface import Cause, Outcome, Refusal
 from wgmap_cluster.log.raft.log import RaftLog
+from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine
 

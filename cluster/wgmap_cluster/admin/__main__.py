@@ -55,7 +55,8 @@ async def _run(config: ServerConfig) -> None:
             tasks.create_task(replica.run())
             tasks.create_task(watchdog.heartbeat())
             tasks.create_task(collector.collect(full_every=FULL_GC_EVERY))
-            api = AdminApi(config, replica.machine, replica, replica.note, replica.counters)
+            voters = None if config.etcd else replica
+            api = AdminApi(config, replica.machine, replica, voters, replica.note, replica.counters)
             if (listen := config.metrics.listen) is not None:
                 tasks.create_task(metrics.serve(listen, replica, api.test_alert, config.control))
             await replica.has_state.wait()

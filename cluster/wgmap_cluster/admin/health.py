@@ -1,7 +1,7 @@
 """Finds the cluster's problems and their fixes, for ``wgmap status``, doctor and the web UI."""
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
@@ -9,7 +9,7 @@ from typing_extensions import TypedDict
 
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
-from wgmap_cluster.log.interface import Cause, Refusal
+from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.log.raft.settings import MIB, Settings
 from wgmap_cluster.stream.proposer import ServerNote
 
@@ -18,7 +18,8 @@ MIN_FREE_BYTES = 4 * Settings().snapshot_bytes
 MAX_CLOCK_SKEW_S = 30  # between wall clocks; far above the age of a ServerNote
 CHECK_INTERVAL_S = 1.0
 SLOW_FSYNC_S = 0.3  # A renewal of the lease may wait for several fsyncs, and then comes too late.
-NO_LEADER = "no leader, so no changes are possible (established tunnels keep working)"
+NO_CHANGES = "no changes are possible (established tunnels keep working)"
+NO_LEADER = f"no leader, so {NO_CHANGES}"
 
 
 class ServerView(TypedDict):
@@ -60,13 +61,8 @@ class ClusterFacts(NamedTuple):
     removed: str | None = None  # this server's name, if it was removed from the cluster
     joining: Collection[str] = ()  # the servers that have no vote yet
     retiring: Collection[str] = ()  # the servers that are being removed
-
-
-class Problem(NamedTuple):
-    """A problem. ``fix`` identifies it over time, because the figures in ``what`` change."""
-
-    what: str
-    fix: str
+    has_votes: bool = True  # False on etcd, where one server is enough
+    log_problems: Sequence[Problem] = ()
 
 
 class HealthMonitor:
@@ -99,14 +95,14 @@ def summarize(cluster: ClusterFacts, problems: list[ProblemView]) -> HealthView:
     count = len(cluster.servers)
     if not problems:
         subject = f"all {count} servers answer" if count > 1 else "the server answers"
-        warning = "; two tolerate no failure" if count == 2 else ""
+        warning = "; two tolerate no failure" if count == 2 and cluster.has_votes else ""
         return {"state": "healthy", "text": f"{subject} authoritatively{warning}", "advice": ""}
     text = problems[0]["what"]
     advice = problems[0]["fix"]
     if cluster.leader is None:
         return {"state": "unavailable", "text": text, "advice": advice}
     if unreachable := _unreachable(cluster):
-        spare = (count - 1) // 2 - len(unreachable)
+        spare = ((count - 1) // 2 if cluster.has_votes else count - 1) - len(unreachable)
         if spare > 0:
             text += f"; cluster tolerates {spare} more {'failures' if spare > 1 else 'failure'}"
         else:
@@ -152,6 +148,10 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
             "stop it and delete its state; to use the machine again, see wgmap server invite",
         )
         return
+    if cluster.leader is None and cluster.log_problems:  # Nothing is known of the other servers.
+        what, fix = cluster.log_problems[0]
+        yield Problem(f"{what}; {NO_CHANGES}", fix)
+        return
     # Refusals come first, because they explain a missing leader. Several servers may report one.
     refusals = cluster.refusals
     yield from dict.fromkeys(_refusal_problem(name, refusals[name]) for name in refusals)
@@ -164,6 +164,7 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     for name in unreachable:
         if name not in refusals and name not in cluster.joining:
             yield Problem(f"{name} is unreachable", f"run wgmap doctor on {name}{alternative}")
+    yield from cluster.log_problems
     notes = {name: note for name, note in cluster.notes.items() if note is not None}
     yield from filter(None, (disk_problem(name, note.free_bytes) for name, note in notes.items()))
     yield from _slow_disk_problems(notes, unreachable)

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from wgmap.daemon.log import Log
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin.health import disk_problem
-from wgmap_cluster.log.interface import LogError, LogStatus, Member, Proposal, RefusedError
+from wgmap_cluster.log.interface import LogError, LogStatus, Proposal
+from wgmap_cluster.log.voters import Member, RefusedError
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.stream.messages import (
@@ -37,7 +38,7 @@ _LOG = Log("admin")
 
 
 class Replica:
-    """Implements ``log.interface.OperatorsLog`` over the replica's socket.
+    """Implements ``OperatorsLog`` and ``OperatorsVoters`` over the replica's socket.
 
     While the replica restarts, the copy keeps its last state, and methods that need the log raise
     UnavailableError.
@@ -110,7 +111,7 @@ class Replica:
         return self._require_status().status
 
     def members(self) -> tuple[Member, ...]:
-        """See OperatorsLog."""
+        """See OperatorsVoters."""
         return self._require_status().members
 
     def note(self) -> ServerNote:
@@ -147,7 +148,7 @@ class Replica:
         return index
 
     async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
-        """See OperatorsLog."""
+        """See OperatorsVoters."""
         leader: str = await self._call("hand_over", target, deadline_s=deadline_s)
         return leader
 

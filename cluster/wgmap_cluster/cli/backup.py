@@ -69,10 +69,10 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
     if summary.head.confirmed:
         return Report(value, text, notice=notice)
     notice += (
-        "\nwgmap: no quorum of servers confirms this backup: it has the changes up to index"
+        "\nwgmap: no quorum confirms this backup: it has the changes up to index"
         f" {summary.head.index}, and lacks any enrolment, change or revocation that has not reached"
         f" {summary.head.server}. If the other servers are lost for good, restore this server's"
-        " state directory, which may have more (docs/recovery.md)"
+        " state directory, which may have more (docs/recovery.md); on etcd, see docs/etcd.md"
     )
     return Report(value, text, ExitCode.UNCONFIRMED, notice)
 

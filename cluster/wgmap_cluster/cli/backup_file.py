@@ -63,7 +63,7 @@ def save(path: Path, chunks: Iterable[bytes], progress: Progress) -> Summary:
             summary = _summarize(read_chunks(temporary))
             if not summary.head.confirmed and path.exists() and path.stat().st_size:
                 raise ConflictError(
-                    f"no quorum of servers confirms this backup, so it may have less than {path},"
+                    f"no quorum confirms this backup, so it may have less than {path},"
                     " which is kept: write to another file"
                 )
             temporary.rename(path)

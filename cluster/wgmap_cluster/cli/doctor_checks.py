@@ -20,7 +20,8 @@ from wgmap.wg import keyfile
 from wgmap_cluster import membership_file
 from wgmap_cluster.admin.http.tokens import TokenFile
 from wgmap_cluster.cli.client import Client
-from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.config import EtcdSection, ServerConfig
+from wgmap_cluster.log import etcd
 from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY
 
 if TYPE_CHECKING:
@@ -108,7 +109,10 @@ def check_server(config_path: Path) -> Iterator[Finding]:
         yield _check_secret_file(CONTROL_KEY, state_dir / CONTROL_KEY, keyfile.load)
         yield _check_interface(control.interface, control.port)
         yield _check_secret_file(MESH_KEY, state_dir / MESH_KEY, keyfile.load)
-        yield _check_interface(config.mesh.interface, config.mesh.port)
+        if config.etcd is None:
+            yield _check_interface(config.mesh.interface, config.mesh.port)
+    if config.etcd is not None:
+        yield _check_etcd_settings(config.etcd)
     yield _check_map_service(control.insecure_listen.port if control.insecure_listen else LISP_PORT)
     if config.admin.certificate is not None:
         yield _check_certificate(config.admin.certificate)
@@ -134,6 +138,14 @@ def _check_secret_file(name: str, path: Path, load_file: Callable[[Path], object
     except ConfigError as error:
         return failed(name, str(error), "correct or create the file, or restore it from a backup")
     return passed(name, str(path))
+
+
+def _check_etcd_settings(settings: EtcdSection) -> Finding:
+    try:
+        etcd.check_usable(settings)
+    except ConfigError as error:
+        return failed("etcd", str(error), "correct it; wgmap-server will not start")
+    return passed("etcd", f"{settings.prefix} at {', '.join(map(str, settings.members))}")
 
 
 def _check_disk_space(path: Path) -> Finding:
@@ -227,6 +239,7 @@ def _check_quorum(status: "StatusView") -> Finding:
     servers = status["servers"]
     if status["leader"] is None or any(server["state"] == "unreachable" for server in servers):
         return failed("quorum", status["health"]["text"], status["health"]["advice"])
-    if len(servers) < 3:
-        return warned("quorum", "the cluster tolerates no failure", "run three servers")
+    needed = 2 if status["engine"] == "etcd" else 3
+    if len(servers) < needed:
+        return warned("quorum", "the cluster tolerates no failure", f"run {needed} servers")
     return passed("quorum", f"all {len(servers)} servers are connected")

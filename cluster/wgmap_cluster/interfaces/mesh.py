@@ -59,14 +59,13 @@ class MeshPlan:
     """Computes the changes that the mesh device needs, without I/O.
 
     Attributes:
-        own_key: This server's public mesh key.
         peers: The desired peers, each with the first of its endpoints that has an address.
         state: The device at the last step.
     """
 
     def __init__(self, own_key: PublicKey, hints: Mapping[str, HostPort] | None = None) -> None:
         """``hints`` is ``[mesh.peers]``: a further candidate for some servers, by their names."""
-        self.own_key = own_key
+        self._own_key = own_key
         self.peers: dict[PublicKey, PeerConfig] = {}
         self.state = DeviceState("", None, 0, {})
         self._hints = hints or {}
@@ -83,10 +82,10 @@ class MeshPlan:
         A table from before this server was added is ignored. A new server replays the log from the
         start, and the keys of that time could cut it off from the leader, which has the rest.
         """
-        if self.peers and all(server.mesh_key != self.own_key for server in servers.values()):
+        if self.peers and all(server.mesh_key != self._own_key for server in servers.values()):
             return
         self._servers = {PublicKey(server.mesh_key): server for server in servers.values()}
-        self._servers.pop(self.own_key, None)
+        self._servers.pop(self._own_key, None)
         self._resolve_all_at = -math.inf
         self._update_peers()
 
@@ -170,7 +169,7 @@ class MeshPlan:
                 changes += self._compare(now, desired, actual, refresh_endpoint=refresh_endpoints)
             else:
                 self._activities[key] = Activity(now)
-                initiates = self.own_key < key and desired.endpoint is not None
+                initiates = self._own_key < key and desired.endpoint is not None
                 changes.append(desired if initiates else PeerConfig(key, None, desired.allowed_ips))
         return changes
 
@@ -223,7 +222,7 @@ class MeshPlan:
         """Return how long a peer may be silent before this server initiates a handshake."""
         if actual.last_handshake is not None:
             return SESSION_TIMEOUT_S
-        if self.own_key < actual.key:
+        if self._own_key < actual.key:
             rounds = activity.resets // max(1, len(self._candidates(actual.key)))
             backoff = 2.0 ** min(rounds, 10)
             return min(HANDSHAKE_TIMEOUT_S * backoff, MAX_HANDSHAKE_TIMEOUT_S)

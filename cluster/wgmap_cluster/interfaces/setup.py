@@ -71,8 +71,8 @@ def relay_key(config: ServerConfig) -> PublicKey | None:
 
 
 def mesh_tunnel(config: ServerConfig) -> TunnelSpec | None:
-    """Return the mesh interface's spec, or None with ``insecure_listen``. Raises ConfigError."""
-    if config.control.insecure_listen:
+    """Return the mesh interface's spec, or None if there is no mesh. Raises ConfigError."""
+    if config.control.insecure_listen or config.etcd:
         return None
     _, own = membership_file.load(config)
     mesh = config.mesh

@@ -1,21 +1,26 @@
 """The interface of the replicated log: all that the rest of a map server may depend on.
 
-A server proposes commands. The log commits them on a quorum of servers, and every server applies
-them to its ``StateMachine`` in the same order. ``raft.log.RaftLog`` implements the interface, and
-docs/replication.md lists the guarantees. Every ``deadline_s`` is a timeout in seconds. Except in
-``ask``, the log adds ``LogStatus.extension_s`` to it, which is 0 unless disks or paths are slow.
+A server proposes commands. The log commits them, and every server applies them to its
+``StateMachine`` in the same order. There are two engines, ``raft.log.RaftLog`` and
+``etcd.log.EtcdLog``, and docs/replication.md lists their guarantees. A *quorum* is a majority of
+the servers on the first, and of etcd's members on the second.
+
+Every ``deadline_s`` is a timeout in seconds. Except in ``ask``, the log adds
+``LogStatus.extension_s`` to it, which is 0 unless disks or paths are slow.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec import Struct
 
 from wgmap.daemon.metrics.histogram import Buckets
 
 MAX_COMMAND_BYTES = 32 * 1024
+MAX_NOTE_BYTES = 1024
+MAX_ASK_BYTES = 64 * 1024  # for a request, and for a reply
 
 
 class Outcome(Enum):
@@ -38,10 +43,6 @@ class CannotApplyError(LogError):
     """A committed command is too new for this server, and must not be skipped. Upgrade it."""
 
 
-class RefusedError(Exception):
-    """A membership change or leadership transfer is not possible now. The message says why."""
-
-
 class Proposal(Struct, frozen=True):
     """The result of proposing a command. ``index`` and ``result`` are set only for APPLIED."""
 
@@ -49,27 +50,6 @@ class Proposal(Struct, frozen=True):
     index: int = 0  # the command's position in the log
     result: object = None  # the return value of StateMachine.apply on this server
     reason: str = ""  # for other outcomes, an explanation for the operator
-
-
-class Role(Enum):
-    """The role of a server in Raft."""
-
-    LEADER = "leader"
-    FOLLOWER = "follower"
-    CANDIDATE = "candidate"
-
-
-@dataclass(frozen=True, slots=True)
-class Member:
-    """A server of the cluster. ``address`` is its mesh address and Raft port: ``[ADDRESS]:PORT``.
-
-    ``store`` is the ID of the disk that the server had when it became a member, or b"" if that is
-    not known. Comparisons ignore it, because callers name a member without knowing it.
-    """
-
-    name: str
-    address: str
-    store: bytes = field(default=b"", compare=False)
 
 
 class Cause(Enum):
@@ -99,16 +79,23 @@ class MemberStatus:
     refusal: Refusal | None = None  # set while one of the two servers refuses the other
 
 
+class Problem(NamedTuple):
+    """A problem. ``fix`` identifies it over time, because the figures in ``what`` change."""
+
+    what: str
+    fix: str
+
+
 @dataclass(frozen=True, slots=True)
 class LogStatus:
     """The current state of the log on this server, cheap enough to poll ten times a second."""
 
-    role: Role
-    leader: str | None
-    term: int
+    leader: str | None  # the server that keeps the clock; None while no changes are possible
+    term: int  # rises whenever the leader changes
     applied: int  # the index of the last applied entry
-    others: dict[str, MemberStatus] = field(default_factory=dict)
-    removed: bool = False  # The leader has told this server that it is no longer a member.
+    others: dict[str, MemberStatus] = field(default_factory=dict)  # all members but this server
+    removed: bool = False  # This server has learned that it is no longer a member.
+    problems: tuple[Problem, ...] = ()  # those that only the engine can name, most urgent first
     fsync_s: float = 0.0  # the median duration of this server's last fsyncs
     extension_s: float = 0.0  # added to deadlines now, because of slow disks or long round trips
 
@@ -133,7 +120,10 @@ class StateMachine(Protocol):
         ...
 
     def restore(self, pieces: Iterator[bytes]) -> None:
-        """Replace the whole state with the pieces that ``snapshot`` produced."""
+        """Replace the whole state with the pieces that ``snapshot`` produced.
+
+        Raises ValueError if this version cannot read them.
+        """
         ...
 
 
@@ -141,7 +131,7 @@ class OperatorsLog(Protocol):
     """The part of the log that operators' requests need. The admin process has a proxy for it."""
 
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
-        """Commit a command and wait until it is applied here. A follower forwards it to the leader.
+        """Commit a command and wait until it is applied here. Any server can propose.
 
         Returns within ``deadline_s``. An APPLIED command is on the disks of a quorum and applied
         on this server. Raises ValueError if the command exceeds MAX_COMMAND_BYTES.
@@ -152,7 +142,7 @@ class OperatorsLog(Protocol):
         """Wait until this server has applied every entry that was committed before the call.
 
         A read of the local state is then linearizable. Returns the applied index, or None if no
-        quorum confirmed the leader in time.
+        quorum answered in time.
         """
         ...
 
@@ -167,47 +157,26 @@ class OperatorsLog(Protocol):
         """
         ...
 
-    def members(self) -> tuple[Member, ...]:
-        """Return the members according to this server's log. Raises LogError if it is stopped."""
-        ...
-
-    async def hand_over(self, target: str | None = None, deadline_s: float = 5.0) -> str:
-        """Transfer leadership to ``target``, or to any suitable server; return the new leader.
-
-        Works on any server, and does nothing if ``target`` is the leader already. Raises
-        RefusedError if leadership has not moved in time.
-        """
-        ...
-
 
 class ReplicatedLog(OperatorsLog, Protocol):
     """The whole interface, for the replica. Use it only on the event loop that started it."""
 
     async def start(self) -> None:
-        """Restore the state from disk and connect to the other servers. Raises LogError."""
+        """Begin to restore the state, and connect. Raises LogError."""
         ...
 
     async def stop(self) -> None:
-        """Sync the files and disconnect. Idempotent."""
-        ...
-
-    async def add_member(self, member: Member, deadline_s: float = 30.0) -> Proposal:
-        """Add a server once it has caught up. It must be running, with an empty state."""
-        ...
-
-    async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
-        """Remove a server. The leader cannot be removed: call ``hand_over`` first."""
+        """Disconnect, and end all calls that wait. Idempotent."""
         ...
 
     def histograms(self) -> dict[str, Buckets]:
-        """Return latency histograms by name (``fsync``); empty while the log is stopped."""
+        """Return latency histograms by name. Each engine has its own."""
         ...
 
     def stats(self) -> dict[str, int]:
         """Return gauges and counters by name; empty while the log is stopped.
 
-        Gauges include ``term``, ``is_leader``, ``commit_index``, ``log_bytes`` and, on the leader,
-        ``follower_lag.NAME``. Counters, such as ``elections_won``, start with the process.
+        Every engine has the gauge ``is_leader``. Counters start with the process.
         admin/metrics.py describes them all.
         """
         ...
@@ -215,10 +184,22 @@ class ReplicatedLog(OperatorsLog, Protocol):
     def publish(self, note: bytes) -> None:
         """Set this server's note (at most 1 KiB), which the others see in their ``status()``.
 
-        The note is not replicated. It is sent without acknowledgement, at least twice a second.
+        The note is not replicated. It is sent without acknowledgement, about twice a second.
         """
         ...
 
     def on_asked(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Set the handler for ``ask``. Requests beyond a few concurrent ones get no reply."""
         ...
+
+
+def check_command(command: bytes) -> None:
+    """Raise ValueError if a command is too large."""
+    if len(command) > MAX_COMMAND_BYTES:
+        raise ValueError(f"a command of {len(command)} bytes; at most {MAX_COMMAND_BYTES}")
+
+
+def check_note(note: bytes) -> None:
+    """Raise ValueError if a note is too large."""
+    if len(note) > MAX_NOTE_BYTES:
+        raise ValueError(f"a note of {len(note)} bytes; at most {MAX_NOTE_BYTES}")

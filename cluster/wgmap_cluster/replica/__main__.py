@@ -20,7 +20,7 @@ from wgmap.net.iproute import Network
 from wgmap.wg import probe
 from wgmap.wg.device import Device
 from wgmap_cluster import membership_file, watchdog
-from wgmap_cluster.config import ServerConfig
+from wgmap_cluster.config import EtcdSection, ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPeers
 from wgmap_cluster.interfaces.setup import (
@@ -30,11 +30,12 @@ from wgmap_cluster.interfaces.setup import (
     open_interface,
     relay_key,
 )
-from wgmap_cluster.log.interface import LogError, TemporaryError
+from wgmap_cluster.log import etcd
+from wgmap_cluster.log.interface import LogError, ReplicatedLog, TemporaryError
 from wgmap_cluster.log.raft import directory as log_directory
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.membership_file import SavedMembership
-from wgmap_cluster.replica.members import keep_file, member_of
+from wgmap_cluster.replica.members import Roster, keep_file, member_of
 from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state.machine import Machine, SnapshotError
 
@@ -77,7 +78,13 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
     directory = config.server.state_dir
     with on_shutdown_signal(task.cancel):
         saved, own = membership_file.load(config)
-        raft = open_log(config, saved, machine, on_fatal)
+        engine: ReplicatedLog
+        if config.etcd:
+            roster = Roster(machine, saved, own)
+            engine = _open_etcd(config.etcd, directory, roster, machine, on_fatal)
+            voters = None
+        else:
+            engine = voters = open_log(config, saved, machine, on_fatal)
         spec = mesh_tunnel(config)
         async with Network() as network:
             control = None
@@ -87,7 +94,7 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
                     opening, machine, directory / ENDPOINTS_FILE, relay_key(config)
                 )
             mesh = await _open_mesh(config, saved, spec, network, machine) if spec else None
-            replica = Replica(config, machine, raft, control, mesh.plan if mesh else None)
+            replica = Replica(config, machine, engine, voters, control, mesh.plan if mesh else None)
             saving = partial(keep_file, machine, directory, saved, own)
             await replica.run(saving, watchdog.heartbeat, *([mesh.run] if mesh else []))
 
@@ -110,6 +117,20 @@ async def _open_mesh(
     mesh = MeshPeers(spec, network, open_device, machine, config.mesh.peers)
     mesh.plan.update({server.name: server for server in saved.servers})
     return mesh
+
+
+def _open_etcd(
+    settings: EtcdSection,
+    directory: Path,
+    roster: Roster,
+    machine: Machine,
+    on_fatal: Callable[[LogError], None],
+) -> ReplicatedLog:
+    """Create the log on etcd without starting it. Raises ConfigError."""
+    etcd.check_usable(settings)
+    from wgmap_cluster.log.etcd.log import EtcdLog  # noqa: PLC0415  # gRPC is optional.
+
+    return EtcdLog(roster, settings, directory, machine, on_fatal=on_fatal)
 
 
 def open_log(

@@ -16,9 +16,9 @@ def endpoints_change(
     if row is None or row.mesh_key != mesh_key:
         return None
     endpoints = own_endpoints(config) or row.endpoints
-    if (endpoints, config.mesh.port) == (row.endpoints, row.mesh_port):
+    if (endpoints, config.mesh_port) == (row.endpoints, row.mesh_port):
         return None
-    return SetEndpoints(row.name, row.mesh_key, endpoints, config.mesh.port, origin)
+    return SetEndpoints(row.name, row.mesh_key, endpoints, config.mesh_port, origin)
 
 
 def observed_changes(

@@ -6,17 +6,20 @@ so a promotion never crosses a removal, and a new leader finishes what its prede
 - A server that joins gets a row first, which gives it the tunnels that it needs to catch up.
 - A retiring server keeps its row until it has lost its vote, because the others must reach it for
   as long as it votes.
+
+On etcd there are no votes, so only the second step is left: the leader deletes the row.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
 from wgmap.addresses import Endpoint
 from wgmap_cluster import membership_file
-from wgmap_cluster.log.interface import Member, Outcome, RefusedError, ReplicatedLog, Role
+from wgmap_cluster.log.interface import Outcome, ReplicatedLog
+from wgmap_cluster.log.voters import Member, RefusedError, Voters, voter_names
 from wgmap_cluster.membership_file import SavedMembership
 from wgmap_cluster.state.commands import Command, RemoveServer
 from wgmap_cluster.state.machine import Machine
@@ -33,13 +36,14 @@ def member_of(server: Server, raft_port: int) -> Member:
     return Member(server.name, str(Endpoint(ip_address(server.mesh_address), raft_port)))
 
 
-class Voters:
+class MemberKeeper:
     """On the leader, gives new servers their vote and removes retiring ones."""
 
     def __init__(
         self,
         machine: Machine,
         log: ReplicatedLog,
+        voters: Voters | None,
         proposer: Proposer,
         propose: Callable[[Command], Awaitable[None]],
         raft_port: int,
@@ -47,6 +51,7 @@ class Voters:
         """``propose`` makes one attempt at a command; a failure is retried in the next round."""
         self._machine = machine
         self._log = log
+        self._voters = voters
         self._proposer = proposer
         self._propose = propose
         self._raft_port = raft_port
@@ -55,27 +60,53 @@ class Voters:
         """Run rounds until cancelled."""
         while True:
             await asyncio.sleep(ROUND_PAUSE_S)
-            if self._log.status().role is not Role.LEADER or not self._pending():
+            if self._log.status().leader != self._proposer.name or not self._pending():
                 continue
             # A new leader's table may be older than its members.
             if await self._log.read_barrier() is not None:
                 await asyncio.gather(*map(self._change, self._pending()))
 
     def _pending(self) -> list[Server]:
-        voters = {member.name for member in self._log.members()}
-        servers = self._machine.state.servers.values()
-        return [server for server in servers if server.retiring or server.name not in voters]
+        servers = self._machine.state.servers
+        members = voter_names(self._voters, servers)
+        return [row for row in servers.values() if row.retiring or row.name not in members]
 
     async def _change(self, server: Server) -> None:
-        if not server.retiring:
-            await self._log.add_member(member_of(server, self._raft_port), ATTEMPT_TIMEOUT_S)
+        voters = self._voters
+        if voters is None:
+            await self._delete_row(server)
+        elif not server.retiring:
+            await voters.add_member(member_of(server, self._raft_port), ATTEMPT_TIMEOUT_S)
         elif server.name == self._proposer.name:
             with suppress(RefusedError):
-                await self._log.hand_over()
+                await voters.hand_over()
         else:
-            removal = await self._log.remove_member(server.name, ATTEMPT_TIMEOUT_S)
+            removal = await voters.remove_member(server.name, ATTEMPT_TIMEOUT_S)
             if removal.outcome is Outcome.APPLIED:
-                await self._propose(RemoveServer(server.name, self._proposer.origin()))
+                await self._delete_row(server)
+
+    async def _delete_row(self, server: Server) -> None:
+        await self._propose(RemoveServer(server.name, self._proposer.origin()))
+
+
+class Roster:
+    """Implements ``log.etcd.log.Roster`` by the table of servers, and by the file before that."""
+
+    def __init__(self, machine: Machine, saved: SavedMembership, own: Server) -> None:
+        self.name = own.name
+        self.cluster_id = saved.cluster_id
+        self._machine = machine
+        self._saved = saved
+        self._own = own
+
+    def names(self) -> Collection[str]:
+        """Return the names of all servers."""
+        return self._machine.state.servers.keys() or [row.name for row in self._saved.servers]
+
+    def is_removed(self) -> bool:
+        """Return whether this server's row is gone, or belongs to a successor."""
+        row = self._machine.state.servers.get(self.name)
+        return row is None or row.mesh_key != self._own.mesh_key
 
 
 async def keep_file(machine: Machine, directory: Path, saved: SavedMembership, own: Server) -> None:

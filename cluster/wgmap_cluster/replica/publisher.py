@@ -24,7 +24,8 @@ from wgmap.daemon.log import Log
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.stream_server import StreamServer
 from wgmap.net import unix
-from wgmap_cluster.log.interface import LogError, Outcome, RefusedError, ReplicatedLog
+from wgmap_cluster.log.interface import LogError, Outcome, ReplicatedLog
+from wgmap_cluster.log.voters import OperatorsVoters, RefusedError
 from wgmap_cluster.state.audit import CLONED, clones
 from wgmap_cluster.state.commands import Join, JoinServer, Note, Refused
 from wgmap_cluster.state.machine import Machine
@@ -34,6 +35,7 @@ from wgmap_cluster.stream.messages import (
     CALLS,
     MAX_BUFFERED_BYTES,
     TO_REPLICA,
+    VOTER_CALLS,
     Attach,
     Barrier,
     BarrierDone,
@@ -274,7 +276,8 @@ class Session:
         """Call a method of the log, and send the result after the changed rows."""
         argument_types, _ = CALLS[request.what]
         try:
-            method = getattr(self._publisher.log, request.what)
+            target = self._publisher.voters if request.what in VOTER_CALLS else self._publisher.log
+            method = getattr(target, request.what)
             arguments = msgspec.convert(request.arguments, argument_types)
             returned = Returned(request.number, await method(*arguments))
         except (RefusedError, LogError) as error:
@@ -316,12 +319,14 @@ class Publisher:
         self,
         machine: Machine,
         log: ReplicatedLog,
+        voters: OperatorsVoters | None,
         proposer: Proposer,
         status: Callable[[], ReplicaStatus],
     ) -> None:
         """``status`` returns the server's current status, for the admin process."""
         self.machine = machine
         self.log = log
+        self.voters = voters
         self.proposer = proposer
         self.status = status
         self.counters: Counter[str] = Counter()

@@ -14,13 +14,15 @@ from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPlan
-from wgmap_cluster.log.interface import Outcome, ReplicatedLog, Role
+from wgmap_cluster.log.interface import Outcome, ReplicatedLog
+from wgmap_cluster.log.voters import Voters
 from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
-from wgmap_cluster.replica.members import Voters
+from wgmap_cluster.replica.members import MemberKeeper
 from wgmap_cluster.replica.publisher import Publisher
 from wgmap_cluster.state.commands import Command, Refused
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state_dir import MESH_KEY, load_key
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.messages import SOCKET_NAME, CountersView, ReplicaStatus
 from wgmap_cluster.stream.proposer import Proposer, ServerNote, UpgradeRequiredError, free_bytes
@@ -48,11 +50,13 @@ class Replica:
         config: ServerConfig,
         machine: Machine,
         log: ReplicatedLog,
+        voters: Voters | None,
         control: ControlPeers | None,
         mesh: MeshPlan | None = None,
     ) -> None:
         """Assemble the replica, without reading or starting anything.
 
+        ``voters`` is None on etcd.
         ``control`` manages the peers of the control interface, if there is such an interface.
         ``mesh`` tells where the other servers are heard, if there is a mesh interface.
         """
@@ -62,10 +66,13 @@ class Replica:
         self.machine = machine
         self.log = log
         self._proposer = Proposer(config.server.name, log)
-        self._voters = Voters(machine, log, self._proposer, self._propose, config.mesh.raft_port)
+        self._voters = voters
+        self._members = MemberKeeper(
+            machine, log, voters, self._proposer, self._propose, config.mesh.raft_port
+        )
         self._lease_until = 0.0  # by this server's own clock
         self._had_lease = False
-        self.publisher = Publisher(machine, log, self._proposer, self.status)
+        self.publisher = Publisher(machine, log, voters, self._proposer, self.status)
         log.on_asked(self.publisher.answer_contacts)
         self._reachable: int | None = None
         self._caught_up = asyncio.Event()
@@ -77,7 +84,7 @@ class Replica:
             applied=status.applied,
             authoritative=now() < self._lease_until,
             reachable_agents=self._reachable,
-            candidate=status.role is Role.CANDIDATE,
+            candidate=self._voters is not None and self._voters.is_candidate(),
             served=self.publisher.served_index(),
             free_bytes=free_bytes(self._config.server.state_dir),
             wall_s=int(datetime.now(UTC).timestamp()),
@@ -97,7 +104,7 @@ class Replica:
         }
         return ReplicaStatus(
             status=self.log.status(),
-            members=self.log.members(),
+            members=self._voters.members() if self._voters else (),
             note=self.note().encode(),
             responding=self.publisher.count_responding(),
             counters=counters,
@@ -112,7 +119,7 @@ class Replica:
             partial(collector.collect, full_every=FULL_GC_EVERY),
             partial(self.publisher.serve, self._config.server.state_dir / SOCKET_NAME),
             self._keep_lease,
-            self._voters.run,
+            self._members.run,
             self._publish_status,
             self._count_reachable,
             self._keep_tunnels,
@@ -188,7 +195,7 @@ class Replica:
         while True:
             await asyncio.sleep(TICK_S)
             status = self.log.status()
-            term = status.term if status.role is Role.LEADER else None
+            term = status.term if status.leader == self._proposer.name else None
             command = clock.tick(now(), term, self.machine.state)
             if command is not None:
                 await self._propose(command)
@@ -196,18 +203,21 @@ class Replica:
     async def _keep_addresses(self) -> None:
         """Propose this server's endpoints from its file, and the addresses that it observes."""
         own_name = self._config.server.name
-        while self._mesh is not None:
+        if self._mesh is None and self._config.etcd is None:
+            return  # This server has no tunnels.
+        own_key = load_key(self._config.server.state_dir, MESH_KEY).public
+        while True:
             await asyncio.sleep(ADDRESSES_INTERVAL_S)
             leader = self.log.status().leader
             if leader is None or now() >= self._lease_until:
                 continue  # The table may be outdated.
             servers = self.machine.state.servers
             origin = self._proposer.origin()
-            if change := endpoints_change(self._config, self._mesh.own_key, servers, origin):
+            if change := endpoints_change(self._config, own_key, servers, origin):
                 hosts = ",".join(endpoint.host for endpoint in change.endpoints)
                 _LOG.info("endpoints changed", addresses=hosts)
                 await self._propose(change)
-            observations = self._mesh.observations(now())
+            observations = self._mesh.observations(now()) if self._mesh else {}
             for moved in observed_changes(own_name, leader, servers, observations):
                 address = ip_address(moved.address) if moved.address else "its endpoints"
                 _LOG.info("server moved", server=moved.name, addresses=address)
@@ -217,8 +227,9 @@ class Replica:
         """On the leader, make the cluster's first key, and replace one that was retired."""
         while True:
             await asyncio.sleep(KEY_CHECK_S)
-            command = due_rotation(self.machine.state, self.log.members())
-            if command is not None and self.log.status().role is Role.LEADER:
+            status = self.log.status()
+            command = due_rotation(self.machine.state, status.others)
+            if command is not None and status.leader == self._proposer.name:
                 _LOG.info(
                     "new cluster key proposed", key=ClusterKey(command.number, command.public)
                 )

@@ -31,9 +31,9 @@ from wgmap_cluster.state.rows import (
     Key,
     Locator,
     Long,
+    MeshPort,
     Name,
     Nonce,
-    Port,
     Row,
     Server,
     ServerEndpoints,
@@ -222,7 +222,7 @@ class JoinServer(Command, frozen=True, tag=8):
     control_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     mesh_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     endpoints: ServerEndpoints
-    mesh_port: Port
+    mesh_port: MeshPort
     origin: Origin
     wall_s: WallTime = 0
 
@@ -243,7 +243,7 @@ class SetEndpoints(Command, frozen=True, tag=30):
     name: Name
     mesh_key: Key
     endpoints: ServerEndpoints
-    mesh_port: Port
+    mesh_port: MeshPort
     origin: Origin
 
 
@@ -481,6 +481,7 @@ class Reason(StrEnum):
     EXPIRED = "the invitation has expired"
     WITHDRAWN = "the invitation was withdrawn"
     INVITATIONS = "too many open invitations"
+    OTHER_ENGINE = "the cluster has another engine"
     RESTORING = "a backup is being restored"
 
 

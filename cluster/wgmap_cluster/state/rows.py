@@ -17,6 +17,7 @@ from wgmap_cluster.state.prefixes import Prefix, Prefixes
 
 Octet = Annotated[int, Meta(ge=0, le=255)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
+MeshPort = Annotated[int, Meta(ge=0, le=65535)]  # 0 in a cluster on etcd, which has no mesh
 Word = Annotated[int, Meta(ge=0, lt=1 << 32)]  # 32 bits
 Long = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Nonce = Annotated[int, Meta(ge=0)]  # 64 bits
@@ -80,7 +81,7 @@ class Server(Base, frozen=True, tag=1):
     mesh_key: Key
     control_key: Key
     endpoints: ServerEndpoints  # as the operator gave them
-    mesh_port: Port
+    mesh_port: MeshPort
     mesh_address: Address
     control_address: Address
     observed: Address = b""  # the source of its mesh packets, if that is none of its endpoints

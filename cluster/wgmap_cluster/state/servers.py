@@ -49,6 +49,9 @@ def join_server(state: State, command: commands.JoinServer) -> Applied:
     require_open(state, invitation, command.wall_s)
     if known:
         raise RefusedError(Reason.NAME_TAKEN, f"{name} is a server already")
+    if any(bool(other.mesh_port) != bool(command.mesh_port) for other in state.servers.values()):
+        engine = "etcd" if command.mesh_port else "the embedded log"
+        raise RefusedError(Reason.OTHER_ENGINE, f"it uses {engine}")
     mesh_address, control_address = addresses(state.cluster.control_prefix, name)
     new = Server(
         name=name,

@@ -18,7 +18,8 @@ from typing_extensions import TypedDict
 
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.net import unix
-from wgmap_cluster.log.interface import LogStatus, Member, Proposal
+from wgmap_cluster.log.interface import LogStatus, Proposal
+from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state.commands import Join, JoinServer, Reason, Register, Renew
 from wgmap_cluster.state.rows import Row
 
@@ -169,14 +170,15 @@ class ReplicaStatus(Message, frozen=True, tag=14):
     """Replica: the server's status, sent to the admin process every 0.1 s."""
 
     status: LogStatus
-    members: tuple[Member, ...]
+    members: tuple[Member, ...]  # the voters; none on etcd
     note: bytes  # this server's encoded ServerNote
     responding: int  # the number of responders that are up to date and have reported recently
     counters: CountersView
 
 
-# The methods of ``log.interface.OperatorsLog`` that the admin process may call, with the types of
-# their arguments and result.
+# The methods of ``OperatorsLog`` and ``OperatorsVoters`` that the admin process may call, with the
+# types of their arguments and result.
+VOTER_CALLS = {"hand_over"}
 CALLS: dict[str, tuple[Any, Any]] = {
     "propose": (tuple[bytes, float], Proposal),
     "read_barrier": (tuple[float], int | None),

@@ -7,7 +7,7 @@ version in its note, and a server without a note counts as outdated.
 
 import asyncio
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from statistics import median_high
@@ -18,7 +18,7 @@ import msgspec
 from wgmap import __version__
 from wgmap.clock import now
 from wgmap.errors import UnavailableError
-from wgmap_cluster.log.interface import Member, MemberStatus, OperatorsLog, Outcome, Proposal
+from wgmap_cluster.log.interface import MemberStatus, OperatorsLog, Outcome, Proposal
 from wgmap_cluster.state.commands import (
     VERSION,
     Command,
@@ -102,9 +102,7 @@ class Proposer:
             command = msgspec.structs.replace(command, wall_s=self._wall_s())
         version = version_of(command)
         if version > 1:
-            require_version_support(
-                version, self.name, self._log.members(), self._log.status().others
-            )
+            require_version_support(version, self._log.status().others)
         return await self._log.propose(encode(command), deadline_s)
 
     def _wall_s(self) -> int:
@@ -131,13 +129,10 @@ class Proposer:
             await asyncio.sleep(RETRY_S)
 
 
-def require_version_support(
-    version: int, own_name: str, members: Iterable[Member], others: Mapping[str, MemberStatus]
-) -> None:
-    """Raise UpgradeRequiredError unless all members support ``version``. This server does."""
+def require_version_support(version: int, others: Mapping[str, MemberStatus]) -> None:
+    """Raise UpgradeRequiredError unless the other members support ``version``. This server does."""
     notes = {name: ServerNote.decode(other.note) for name, other in others.items()}
-    ready = {own_name, *(name for name, note in notes.items() if note and note.reads >= version)}
-    if outdated := sorted({member.name for member in members} - ready):
+    if outdated := sorted(name for name, note in notes.items() if not note or note.reads < version):
         raise UpgradeRequiredError(
             f"not every server supports this command; upgrade {', '.join(outdated)}"
         )

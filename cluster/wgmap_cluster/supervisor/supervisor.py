@@ -29,6 +29,7 @@ from wgmap_cluster.admin.http.tokens import TokenFile
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.firewall import Firewall, render_rules
 from wgmap_cluster.interfaces.setup import TunnelSpec, control_tunnel, mesh_tunnel
+from wgmap_cluster.log import etcd
 from wgmap_cluster.supervisor.children import Child
 from wgmap_cluster.supervisor.sockets import (
     maintain_interface,
@@ -59,12 +60,19 @@ def run(path: Path, replica: str = "wgmap_cluster.replica", *, verbose: bool = F
     ``path`` is the configuration file. ``replica`` is the replica's module, which tests replace.
     """
     config = load(path, ServerConfig)
-    mesh_tunnel(config)  # The replica sets the mesh up, but errors should show before it starts.
+    _check_engine(config)
     control = control_tunnel(config)
     log.setup("wgmap-server", verbose=verbose)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the reload handler is installed
     with state_dir.locked(config.server.state_dir), contextlib.suppress(asyncio.CancelledError):
         asyncio.run(_run(path.resolve(), config, control, replica))
+
+
+def _check_engine(config: ServerConfig) -> None:
+    """Raise the ConfigError that the replica would raise for its mesh or for etcd's files."""
+    mesh_tunnel(config)
+    if config.etcd:
+        etcd.check_usable(config.etcd)
 
 
 async def _run(path: Path, config: ServerConfig, control: TunnelSpec | None, replica: str) -> None:
@@ -210,10 +218,12 @@ def check_reload(path: Path, running: ServerConfig) -> ServerConfig:
         for name in SETTINGS_THAT_NEED_RESTART
         if attrgetter(name)(new) != attrgetter(name)(running)
     ]
+    if (new.etcd and new.etcd.prefix) != (running.etcd and running.etcd.prefix):
+        changed.append("etcd.prefix")
     if changed:
         raise ConfigError(f"{path}: {', '.join(changed)}: changed; restart the server to apply it")
     # Raise now any error that the children would hit after their restart.
-    mesh_tunnel(new)
+    _check_engine(new)
     control_tunnel(new)
     if new.admin.tokens is not None:
         new.admin.tls()

@@ -17,7 +17,7 @@ from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.cli.main import main
 from wgmap_cluster.config import ServerConfig, ServerSection
-from wgmap_cluster.log.interface import Member, Role
+from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state.commands import Command, encode
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state_dir import make_keys
@@ -42,8 +42,7 @@ class Cluster:
 
     def note(self) -> ServerNote:
         served = self.log.index if self.answers else None
-        candidate = self.log.role is Role.CANDIDATE
-        return ServerNote(self.log.index, self.fresh, self.agents, candidate, served)
+        return ServerNote(self.log.index, self.fresh, self.agents, self.log.candidate, served)
 
     async def apply(self, command: Command) -> None:
         await self.log.propose(encode(command))
@@ -77,7 +76,7 @@ async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -
         make_keys(state_dir)
     responders = Responders()
     log.neighbours["ms1"] = responders.contacts
-    api = AdminApi(config("ms1", STALENESS_S, state_dir), machine, log, note)
+    api = AdminApi(config("ms1", STALENESS_S, state_dir), machine, log, log, note)
     cluster = Cluster(machine, log, api, socket, responders=responders)
     for number in range(2, servers + 1):
         log.followers.add(f"ms{number}")

@@ -1,43 +1,20 @@
 """A cluster of real Raft logs on loopback, all in the test's process."""
 
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 
-import msgpack
-
+from support.builders.log_cluster import ListMachine, LogCluster
 from support.waiting import TIMEOUT_S, eventually
-from wgmap_cluster.log.interface import LogError, Member, Proposal, Role
+from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.log.raft.directory import FIRST_CONFIGURATION, SNAPSHOT_NAME, WAL_NAME
 from wgmap_cluster.log.raft.disk import Disk
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.membership import pack_members
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.wal import WriteAheadLog
-
-
-class ListMachine:
-    """A state machine that stores every command; ``apply`` returns their number."""
-
-    def __init__(self) -> None:
-        self.commands: list[bytes] = []
-        self.indices: list[int] = []
-
-    def apply(self, index: int, command: bytes) -> object:
-        if command == b"raise":
-            raise ValueError(command)
-        self.commands.append(command)
-        self.indices.append(index)
-        return len(self.commands)
-
-    def snapshot(self) -> Iterable[bytes]:
-        rows = list(zip(self.indices, self.commands, strict=True))
-        return (msgpack.packb(rows[start : start + 50]) for start in range(0, len(rows), 50))
-
-    def restore(self, pieces: Iterator[bytes]) -> None:
-        rows = [row for piece in pieces for row in msgpack.unpackb(piece)]
-        self.indices = [index for index, _ in rows]
-        self.commands = [command for _, command in rows]
+from wgmap_cluster.log.voters import Member
 
 
 def free_ports(count: int) -> list[int]:
@@ -83,21 +60,14 @@ class PatientLog(RaftLog):
         return await super().ask(name, request, deadline_s)
 
 
-class Cluster:
-    """Servers on loopback; ``machines`` and ``logs`` by name."""
+class Cluster(LogCluster[RaftLog]):
+    """Servers on loopback."""
 
     def __init__(self, base: Path, count: int, settings: Settings | None = None) -> None:
-        self.base = base
+        super().__init__(base, count)
         self.settings = settings
         self.members = loopback_members(count)
         self._founders = {member.name for member in self.members}  # until their first start
-        self.logs: dict[str, RaftLog] = {}
-        self.machines: dict[str, ListMachine] = {}
-        self.failures: dict[str, LogError] = {}
-
-    async def start(self, *names: str) -> None:
-        for name in names or [member.name for member in self.members]:
-            await self._start(name)
 
     async def _start(self, name: str) -> None:
         state_dir = self.base / name
@@ -117,24 +87,6 @@ class Cluster:
         await log.start()
         self.logs[name] = log
 
-    async def stop(self, *names: str) -> None:
-        for name in names or list(self.logs):
-            await self.logs.pop(name).stop()
-
-    async def leader(self) -> RaftLog:
-        """Wait for a leader that all running servers follow."""
-
-        def names() -> set[str | None]:
-            return {log.status().leader for log in self.logs.values()}
-
-        await eventually(lambda: len(names()) == 1 and None not in names())
-        (name,) = names()
-        return self.logs[name or ""]
-
-    def follower(self) -> RaftLog:
-        """Return some follower."""
-        return next(log for log in self.logs.values() if log.status().role is Role.FOLLOWER)
-
     async def settled(self) -> None:
         """Wait until all running servers have applied the whole log."""
 
@@ -145,3 +97,19 @@ class Cluster:
             return max(log.stats()["last_index"] for log in self.logs.values())
 
         await eventually(lambda: applied() == {last()})
+
+    async def lose_quorum(self, keep: str) -> None:
+        await self.stop(*(name for name in list(self.logs) if name != keep))
+
+    async def regain_quorum(self) -> None:
+        await self.start(*(name for name in self.names if name not in self.logs))
+
+    async def compact(self) -> None:
+        for log in self.logs.values():
+            written = log.stats().get("snapshots_written", 0)
+            log.take_snapshot()
+            await eventually(partial(_has_written, log, written))
+
+
+def _has_written(log: RaftLog, before: int) -> bool:
+    return log.stats().get("snapshots_written", 0) > before

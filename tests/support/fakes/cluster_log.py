@@ -3,14 +3,7 @@
 from dataclasses import replace
 
 from support.fakes.log import MemoryLog
-from wgmap_cluster.log.interface import (
-    LogStatus,
-    MemberStatus,
-    Outcome,
-    Proposal,
-    Role,
-    StateMachine,
-)
+from wgmap_cluster.log.interface import LogStatus, MemberStatus, Outcome, Proposal, StateMachine
 from wgmap_cluster.stream.proposer import ServerNote
 
 
@@ -23,7 +16,7 @@ class ClusterLog(MemoryLog):
     def __init__(self, machine: StateMachine) -> None:
         super().__init__(machine)
         self.loses_answers = False
-        self.role = Role.LEADER
+        self.candidate = False
         self.leader: str | None = "ms1"
         self.others: dict[str, MemberStatus] = {}
         self.followers: set[str] = set()
@@ -43,8 +36,8 @@ class ClusterLog(MemoryLog):
         return proposal
 
     def status(self) -> LogStatus:
-        """Return the role, leader and members that the test has set."""
-        return LogStatus(self.role, self.leader, 3, self.index, self.others)
+        """Return the leader and members that the test has set."""
+        return LogStatus(self.leader, 3, self.index, self.others)
 
     def hear(
         self,

@@ -7,13 +7,12 @@ from wgmap.daemon.metrics.histogram import Buckets
 from wgmap_cluster.log.interface import (
     MAX_COMMAND_BYTES,
     LogStatus,
-    Member,
+    MemberStatus,
     Outcome,
     Proposal,
-    RefusedError,
-    Role,
     StateMachine,
 )
+from wgmap_cluster.log.voters import Member, RefusedError
 
 
 class MemoryLog:
@@ -75,8 +74,15 @@ class MemoryLog:
 
     def status(self) -> LogStatus:
         index = len(self.commands)
-        role = Role.LEADER if self.quorum else Role.CANDIDATE
-        return LogStatus(role, self.leads if self.quorum else None, 1, index)
+        others = {
+            name: MemberStatus(name, connected=False, note=b"")
+            for name in self.servers
+            if name != "ms1"
+        }
+        return LogStatus(self.leads if self.quorum else None, 1, index, others)
+
+    def is_candidate(self) -> bool:
+        return not self.quorum
 
     def histograms(self) -> dict[str, Buckets]:
         return {}

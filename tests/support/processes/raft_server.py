@@ -11,10 +11,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from support.builders.raft_cluster import ListMachine, found_together
-from wgmap_cluster.log.interface import LogError, Member
+from support.builders.log_cluster import ListMachine
+from support.builders.raft_cluster import found_together
+from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.voters import Member
 
 
 def end(error: LogError) -> None:

@@ -10,13 +10,14 @@ import msgpack
 
 from support.builders.raft_cluster import found_together
 from support.sim.disk import SimDisk
-from wgmap_cluster.log.interface import Member, Proposal, StateMachine
+from wgmap_cluster.log.interface import Proposal, StateMachine
 from wgmap_cluster.log.raft import library
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.messages import Message, decode, encode
 from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transport import Transport
+from wgmap_cluster.log.voters import Member
 
 
 class RecordingMachine:

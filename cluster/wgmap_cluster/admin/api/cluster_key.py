@@ -25,7 +25,7 @@ async def current_key(machine: Machine, log: OperatorsLog, execute: Execute) -> 
         require_complete(machine.state)
         if key := usable_key(machine.state):
             return ClusterKey(key.number, key.public)
-        if command := due_rotation(machine.state, log.members()):
+        if command := due_rotation(machine.state, log.status().others):
             with suppress(ChangedError):
                 await execute(command)
         if command is None or attempt:

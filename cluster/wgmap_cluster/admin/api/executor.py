@@ -61,9 +61,9 @@ class Executor:
                 refusal.position = refused.position
                 raise refusal
             case Outcome.NOT_APPLIED, _:
-                raise UnavailableError(f"not done: no quorum of servers took it{cause}; try again")
+                raise UnavailableError(f"not done: no quorum took it{cause}; try again")
             case Outcome.UNKNOWN, _:
-                text = f"no quorum of servers confirmed it in time{cause}: it may yet take effect"
+                text = f"no quorum confirmed it in time{cause}: it may yet take effect"
                 raise UnavailableError(f"{text}; try again")
             case _:
                 raise TypeError(f"an operator's command has the result {proposal.result!r:.80}")

@@ -412,7 +412,7 @@ class Peers:
     async def _find_current(self, name: str) -> Peer:
         """Return a peer with every change that any server has acknowledged so far."""
         if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
-            raise UnavailableError("not done: no quorum of servers answered; try again")
+            raise UnavailableError("not done: no quorum answered; try again")
         require_complete(self._machine.state)
         return self._find(name)
 

@@ -20,6 +20,7 @@ from wgmap_cluster.admin.api.status import Status
 from wgmap_cluster.admin.http import openapi
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.log.voters import OperatorsVoters
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.stream.messages import CountersView, no_counters
 from wgmap_cluster.stream.proposer import ServerNote
@@ -33,20 +34,24 @@ class AdminApi:
         config: ServerConfig,
         machine: Machine,
         log: OperatorsLog,
+        voters: OperatorsVoters | None,
         note: Callable[[], ServerNote],
         counters: Callable[[], CountersView] = no_counters,
     ) -> None:
-        """``note`` returns the status that this server publishes, ``counters`` its counters."""
+        """``note`` returns the status that this server publishes, ``counters`` its counters.
+
+        ``voters`` is None on etcd.
+        """
         self.name = config.server.name
         staleness_s = config.server.staleness_s
         execute = Executor(self.name, log).execute
-        self.status = Status(self.name, machine, log, note, counters)
+        self.status = Status(self.name, machine, log, voters, note, counters)
         self.peers = Peers(machine, log, execute)
         self.revocations = Revocations(machine, execute, self.status.collect_notes, staleness_s)
         self.mappings = Mappings(machine, log, staleness_s)
         self.instances = Instances(machine, execute)
         self.invitations = Invitations(machine, log, execute)
-        self.servers = Servers(self.name, machine, log, execute, self.invitations)
+        self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)
         self.audit_trail = AuditTrail(machine)
         self.contacts = Contacts(self.name, machine, log)

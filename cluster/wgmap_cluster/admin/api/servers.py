@@ -18,7 +18,8 @@ from wgmap_cluster.admin.api.invitations import Invitations, InvitedView, ValidF
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.endpoints import given_endpoints
-from wgmap_cluster.log.interface import LogStatus, OperatorsLog, RefusedError
+from wgmap_cluster.log.interface import LogStatus, OperatorsLog
+from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
 from wgmap_cluster.state.commands import Origin, RetireServer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Server
@@ -27,8 +28,8 @@ from wgmap_cluster.stream.watch import follow
 REMOVE_TIMEOUT_S = 20.0
 BARRIER_TIMEOUT_S = 2.0
 NO_QUORUM = (
-    "not done: no quorum of servers answers; start the others, or if a majority is lost for good,"
-    " see docs/recovery.md"
+    "not done: no quorum answers; see wgmap status, or if a majority is lost for good,"
+    " docs/recovery.md"
 )
 
 
@@ -51,7 +52,7 @@ class MemberView(TypedDict):
 
     name: str
     leader: bool
-    member: bool  # whether it votes
+    member: bool  # whether it votes; on etcd, always true
     retiring: bool  # whether it is being removed
     connected: bool  # to the server that answers the request
     endpoint: str | None
@@ -85,12 +86,14 @@ class Servers:
         server_name: str,
         machine: Machine,
         log: OperatorsLog,
+        voters: OperatorsVoters | None,
         execute: Execute,
         invitations: Invitations,
     ) -> None:
         self._name = server_name
         self._machine = machine
         self._log = log
+        self._voters = voters
         self._execute = execute
         self._invitations = invitations
 
@@ -105,7 +108,7 @@ class Servers:
 
     def list_servers(self) -> ServerSetView:
         """List the servers, and name the leader."""
-        voters = self._voters()
+        voters = self._voter_names()
         status = self._log.status()
         names = sorted({*self._machine.state.servers, *voters})
         return {
@@ -145,7 +148,8 @@ class Servers:
             raise NotFoundError(f"no server named {name!r}")
         if name == self._name:
             raise ConflictError(f"{name} cannot remove itself: ask another server")
-        self._require_quorum_without(name)
+        if self._voters is not None:
+            self._require_quorum_without(name)
         await self._execute(RetireServer(name, origin))
         try:
             async with asyncio.timeout(REMOVE_TIMEOUT_S + self._log.status().extension_s):
@@ -162,12 +166,14 @@ class Servers:
 
     async def _catch_up(self) -> None:
         if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
-            raise UnavailableError(NO_QUORUM)
+            causes = (f"not done: {what}; {fix}" for what, fix in self._log.status().problems)
+            raise UnavailableError(next(causes, NO_QUORUM))
 
     def _require_quorum_without(self, name: str) -> None:
         rows = self._machine.state.servers
         status = self._log.status()
-        remaining = self._voters() - {name} - {row.name for row in rows.values() if row.retiring}
+        retiring = {row.name for row in rows.values() if row.retiring}
+        remaining = self._voter_names() - {name} - retiring
         silent = sorted(other for other in remaining if not self._is_connected(other, status))
         if 2 * len(silent) >= len(remaining):
             raise ConflictError(
@@ -180,18 +186,23 @@ class Servers:
         return name == self._name or (other is not None and other.connected and not other.refusal)
 
     async def transfer_leader(self, body: NewLeader) -> LeaderView:
-        """Transfer the leadership to another server."""
-        if body.target is not None and body.target not in self._voters():
+        """Transfer the leadership to another server. On etcd the status is 409."""
+        if self._voters is None:
+            raise ConflictError(
+                "on etcd the living server with the first name leads, and any server can be stopped"
+                " without a transfer"
+            )
+        if body.target is not None and body.target not in self._voter_names():
             raise NotFoundError(f"no server named {body.target!r}")
         previous_leader = self._log.status().leader
         try:
-            leader = await self._log.hand_over(body.target)
+            leader = await self._voters.hand_over(body.target)
         except RefusedError as error:
             raise UnavailableError(f"leadership was not handed over: {error}") from error
         return {"leader": leader, "previous_leader": previous_leader}
 
-    def _voters(self) -> set[str]:
-        return {member.name for member in self._log.members()}
+    def _voter_names(self) -> set[str]:
+        return voter_names(self._voters, self._machine.state.servers)
 
     def _view(self, name: str, status: LogStatus, *, votes: bool) -> MemberView:
         row = self._machine.state.servers.get(name)

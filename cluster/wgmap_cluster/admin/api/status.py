@@ -16,6 +16,7 @@ from wgmap_cluster.admin.health import (
 )
 from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
+from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine, digest
 from wgmap_cluster.stream.messages import CountersView
@@ -28,7 +29,8 @@ class StatusView(TypedDict):
     health: HealthView
     problems: list[ProblemView]  # the most urgent first
     leader: str | None
-    term: int
+    engine: str  # embedded | etcd
+    term: int | None  # Raft's; null on etcd
     cluster_id: str | None
     servers: list[ServerView]
     peers: int
@@ -53,6 +55,7 @@ class Status:
         server_name: str,
         machine: Machine,
         log: OperatorsLog,
+        voters: OperatorsVoters | None,
         note: Callable[[], ServerNote],
         counters: Callable[[], CountersView],
     ) -> None:
@@ -60,6 +63,7 @@ class Status:
         self._name = server_name
         self._machine = machine
         self._log = log
+        self._voters = voters
         self._note = note
         self._counters = counters
         self._digest_lock = asyncio.Lock()
@@ -84,7 +88,8 @@ class Status:
             "health": summarize(facts, problems),
             "problems": problems,
             "leader": log_status.leader,
-            "term": log_status.term,
+            "engine": "embedded" if self._voters else "etcd",
+            "term": log_status.term if self._voters else None,
             "cluster_id": state.cluster.id.hex() or None,
             "servers": facts.servers,
             "peers": counts.peers,
@@ -127,7 +132,7 @@ class Status:
             name: other.refusal for name, other in log_status.others.items() if other.refusal
         }
         removed = self._name if log_status.removed else None
-        voters = {member.name for member in self._log.members()}
+        voters = voter_names(self._voters, state.servers)
         retiring = [name for name, row in state.servers.items() if row.retiring]
         joining = [name for name in state.servers if name not in voters and name not in retiring]
         return ClusterFacts(
@@ -140,6 +145,8 @@ class Status:
             removed=removed,
             joining=joining,
             retiring=retiring,
+            has_votes=self._voters is not None,
+            log_problems=log_status.problems,
         )
 
     def _server_view(self, name: str, note: ServerNote | None, log_status: LogStatus) -> ServerView:

@@ -14,7 +14,7 @@ export function show(status) {
   if (!status) return parts;
   const id = status.cluster_id ? status.cluster_id.slice(0, 12) : "–";
   parts.push(
-    make("p", { class: "soft" }, `Cluster ${id}, term ${status.term}, ${title}.`),
+    make("p", { class: "soft" }, `Cluster ${id}, ${status.term === null ? "on etcd" : `term ${status.term}`}, ${title}.`),
     ...status.problems.map(({ what, fix }) => make("p", {}, `${what}: ${fix}.`)),
     figures([
       ["peers", status.peers],

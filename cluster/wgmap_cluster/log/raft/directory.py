@@ -9,11 +9,12 @@ import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from wgmap_cluster.log.interface import CannotApplyError, LogError, Member, StateMachine
+from wgmap_cluster.log.interface import CannotApplyError, LogError, StateMachine
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, Membership, pack_members
 from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
 from wgmap_cluster.log.raft.wal import OWN_DISK, LogImage, WriteAheadLog
+from wgmap_cluster.log.voters import Member
 
 WAL_NAME = "raft.wal"
 SNAPSHOT_NAME = "raft.snapshot"

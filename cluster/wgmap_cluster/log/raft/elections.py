@@ -8,8 +8,7 @@ election in order to transfer leadership (3.10).
 
 from collections.abc import Callable
 
-from wgmap_cluster.log.interface import Role
-from wgmap_cluster.log.raft.library import RaftCore, now
+from wgmap_cluster.log.raft.library import RaftCore, Role, now
 from wgmap_cluster.log.raft.messages import (
     AppendReply,
     PreVote,

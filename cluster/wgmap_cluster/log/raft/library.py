@@ -13,6 +13,7 @@ import _socket
 import socket
 from collections import Counter
 from collections.abc import Callable
+from enum import Enum
 from operator import attrgetter
 from random import Random
 from typing import Any, NoReturn
@@ -27,7 +28,6 @@ from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
 from wgmap import clock
-from wgmap_cluster.log.interface import Role
 from wgmap_cluster.log.raft.messages import Message, RequestVote
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.timeouts import Timeouts
@@ -55,6 +55,16 @@ _PRIVATE_METHODS = (
     "doApplyCommand",
     "onLeaderChanged",
 )
+
+
+class Role(Enum):
+    """The role of a server in Raft."""
+
+    LEADER = "leader"
+    FOLLOWER = "follower"
+    CANDIDATE = "candidate"
+
+
 _ROLES = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)  # indexed by the library's state number
 _FOLLOWER_STATE = _ROLES.index(Role.FOLLOWER)
 

@@ -1,4 +1,4 @@
-"""``RaftLog``: the implementation of ``ReplicatedLog``, which runs a RaftNode on an asyncio loop.
+"""``RaftLog``: ``ReplicatedLog`` and ``Voters``, by a RaftNode on an asyncio loop.
 
 Everything except writing snapshots runs on the loop's thread, including fdatasync. This is
 deliberate: a server whose disk blocks falls silent, and the others elect a new leader.
@@ -14,19 +14,19 @@ from typing import TypeVar
 from wgmap.daemon.log import Log
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap_cluster.log.interface import (
-    MAX_COMMAND_BYTES,
+    MAX_ASK_BYTES,
     Cause,
     LogError,
     LogStatus,
-    Member,
     Outcome,
     Proposal,
-    RefusedError,
     StateMachine,
     TemporaryError,
+    check_command,
+    check_note,
 )
 from wgmap_cluster.log.raft.disk import Disk, sibling
-from wgmap_cluster.log.raft.library import now
+from wgmap_cluster.log.raft.library import Role, now
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, TRANSFER_REQUEST, MembershipChange
 from wgmap_cluster.log.raft.messages import Answer, Ask
 from wgmap_cluster.log.raft.node import RaftNode
@@ -38,16 +38,15 @@ from wgmap_cluster.log.raft.transport import (
     parse_address,
 )
 from wgmap_cluster.log.raft.wal import DISK_ID_BYTES
+from wgmap_cluster.log.voters import Member, RefusedError
 
 _LOG = Log("raft")
 
-MAX_NOTE_BYTES = 1024
 # This empty file marks a removed server, which no other server would tell again after a restart.
 REMOVED_NAME = "removed"
 _TRANSPORT_CHECK_S = 0.25
 _MAX_OUTGOING_ASKS = 64  # this server's requests that wait for a reply
 _MAX_INCOMING_ASKS = 16  # other servers' requests that are being handled
-_MAX_ASK_BYTES = 64 * 1024  # for a request, and for a reply
 _CHANGE_ATTEMPT_S = 1.5  # timeout of one attempt at a membership change
 _CHANGE_RETRY_S = 0.05
 _TRANSFER_ATTEMPT_S = 0.5  # timeout of a transfer request, and of the election after it
@@ -270,9 +269,7 @@ class RaftLog:
     # The methods of ReplicatedLog.
     async def propose(self, command: bytes, deadline_s: float = 1.5) -> Proposal:
         """Commit a command and wait until it is applied here. Raises ValueError if too large."""
-        if len(command) > MAX_COMMAND_BYTES:
-            msg = f"a command of {len(command)} bytes; at most {MAX_COMMAND_BYTES}"
-            raise ValueError(msg)
+        check_command(command)
         return await self._propose(COMMAND_ENTRY + command, deadline_s)
 
     async def _propose(self, command: bytes, deadline_s: float) -> Proposal:
@@ -310,7 +307,6 @@ class RaftLog:
         is_removed = self._removed_at is not None
         leader = node.leader if has_leader and not is_removed else None
         return LogStatus(
-            node.role,
             leader,
             node.term,
             node.last_applied,
@@ -329,10 +325,8 @@ class RaftLog:
         return {} if self._node is None else self._node.stats()
 
     def publish(self, note: bytes) -> None:
-        """Set this server's note. Raises ValueError if it exceeds MAX_NOTE_BYTES."""
-        if len(note) > MAX_NOTE_BYTES:
-            msg = f"a note of {len(note)} bytes; at most {MAX_NOTE_BYTES}"
-            raise ValueError(msg)
+        """Set this server's note. Raises ValueError if it is too large."""
+        check_note(note)
         if self._node is not None:
             self._node.others.publish(note)
 
@@ -341,7 +335,7 @@ class RaftLog:
         if name == self._name:
             return await self._ask_handler(request)
         is_over_limit = (
-            len(self._outgoing_asks) >= _MAX_OUTGOING_ASKS or len(request) > _MAX_ASK_BYTES
+            len(self._outgoing_asks) >= _MAX_OUTGOING_ASKS or len(request) > MAX_ASK_BYTES
         )
         if self._node is None or is_over_limit:
             return None
@@ -375,7 +369,7 @@ class RaftLog:
 
     async def _handle_ask(self, name: str, message: Ask) -> None:
         data = await self._ask_handler(message.data)
-        if self._node is not None and len(data) <= _MAX_ASK_BYTES:
+        if self._node is not None and len(data) <= MAX_ASK_BYTES:
             self._node.send(name, Answer(message.id, data))
             self._schedule_tick()
 
@@ -383,6 +377,11 @@ class RaftLog:
         if self._node is None:
             raise self.failure or LogError("the log does not run")
         return self._node
+
+    # The methods of Voters.
+    def is_candidate(self) -> bool:
+        """Return whether this server is trying to become the leader."""
+        return self._running_node().role is Role.CANDIDATE
 
     def members(self) -> tuple[Member, ...]:
         """Return the latest configuration in this server's log. Raises LogError if stopped."""

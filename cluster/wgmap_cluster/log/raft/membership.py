@@ -13,11 +13,12 @@ from dataclasses import replace
 import msgspec
 
 from wgmap.daemon.log import Log
-from wgmap_cluster.log.interface import Member, MemberStatus, RefusedError
+from wgmap_cluster.log.interface import MemberStatus
 from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.messages import Note
 from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import OWN_DISK, Entry
+from wgmap_cluster.log.voters import Member, RefusedError
 
 _LOG = Log("raft")
 

@@ -11,7 +11,6 @@ Their timeouts come from ``timeouts``.
 """
 
 import math
-import traceback
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -19,14 +18,8 @@ from typing import TypeAlias
 
 from wgmap.daemon.log import Log
 from wgmap.daemon.metrics.histogram import FINE_S, Histogram
-from wgmap_cluster.log.interface import (
-    CannotApplyError,
-    Member,
-    Outcome,
-    Proposal,
-    RefusedError,
-    StateMachine,
-)
+from wgmap_cluster.log.applying import apply_command
+from wgmap_cluster.log.interface import Outcome, Proposal, StateMachine
 from wgmap_cluster.log.raft import messages
 from wgmap_cluster.log.raft.directory import (
     FIRST_CONFIGURATION,
@@ -53,6 +46,7 @@ from wgmap_cluster.log.raft.snapshot import Background, SnapshotMeta, SnapshotSt
 from wgmap_cluster.log.raft.transfer import Bridge, LeadershipTransfer
 from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import Entry, WriteAheadLog
+from wgmap_cluster.log.voters import Member, RefusedError
 
 _LOG = Log("raft")
 
@@ -358,18 +352,7 @@ class RaftNode(RaftCore):
         command, index, _ = entry
         if command[:1] != COMMAND_ENTRY:
             return Proposal(Outcome.APPLIED, index)
-        try:
-            return Proposal(Outcome.APPLIED, index, self._machine.apply(index, command[1:]))
-        except (MemoryError, CannotApplyError):
-            raise  # Other servers may apply this entry, so skipping it would make them diverge.
-        except Exception as error:  # noqa: BLE001  # The traceback is logged.
-            _LOG.error(
-                "applying an entry failed; this is a bug",
-                index=index,
-                reason=repr(error),
-                detail=traceback.format_exc(limit=-1),
-            )
-            return Proposal(Outcome.NOT_APPLIED, reason=f"a bug: {type(error).__name__}")
+        return apply_command(self._machine, index, command[1:])
 
     # Snapshots and log compaction (Raft paper, 7).
     def compact(self) -> None:

@@ -12,11 +12,12 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from wgmap_cluster.log.interface import Outcome, Proposal, RefusedError
+from wgmap_cluster.log.interface import Outcome, Proposal
 from wgmap_cluster.log.raft.elections import Elections
 from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.messages import Propose, Proposed
+from wgmap_cluster.log.voters import RefusedError
 
 Callback = Callable[[Proposal], None]
 NO_QUORUM = "the leader has no quorum"

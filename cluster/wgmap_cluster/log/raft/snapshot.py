@@ -22,8 +22,9 @@ from typing import BinaryIO, TypeAlias
 
 import msgspec
 
-from wgmap_cluster.log.interface import LogError, Member, TemporaryError
+from wgmap_cluster.log.interface import LogError, TemporaryError
 from wgmap_cluster.log.raft.disk import CorruptError, Disk, OutFile, sibling
+from wgmap_cluster.log.voters import Member
 
 _MAGIC = b"wgmapsn1"
 _FRAME_HEADER = struct.Struct("<II")

@@ -3,12 +3,13 @@
 from collections.abc import Callable
 
 from wgmap.daemon.log import Log
-from wgmap_cluster.log.interface import Proposal, RefusedError
+from wgmap_cluster.log.interface import Proposal
 from wgmap_cluster.log.raft.elections import Elections
 from wgmap_cluster.log.raft.library import RaftCore, now
 from wgmap_cluster.log.raft.membership import TRANSFER_REQUEST
 from wgmap_cluster.log.raft.messages import TimeoutNow
 from wgmap_cluster.log.raft.proposals import Proposals
+from wgmap_cluster.log.voters import RefusedError
 
 _LOG = Log("raft")
 

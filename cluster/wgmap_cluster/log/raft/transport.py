@@ -35,10 +35,11 @@ from wgmap.addresses import Endpoint
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.net.socket_filter import bind_to_interface
-from wgmap_cluster.log.interface import Cause, LogError, Member, Refusal, TemporaryError
+from wgmap_cluster.log.interface import Cause, LogError, Refusal, TemporaryError
 from wgmap_cluster.log.raft.library import now
 from wgmap_cluster.log.raft.messages import MAX_FRAME_BYTES
 from wgmap_cluster.log.raft.settings import Settings
+from wgmap_cluster.log.voters import Member
 
 _LOG = Log("raft")
 

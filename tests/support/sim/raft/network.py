@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
-from wgmap_cluster.log.interface import Member
+from wgmap_cluster.log.voters import Member
 
 SILENCE_S = 1.5
 Pair = tuple[str, str]

@@ -13,7 +13,7 @@ from support.builders.raft_cluster import found_together
 from support.sim.disk import PowerLossError, SimDisk
 from support.sim.raft.checks import Checks, ViolationError
 from support.sim.raft.network import Network
-from wgmap_cluster.log.interface import LogError, Member, Outcome, Proposal, RefusedError
+from wgmap_cluster.log.interface import LogError, Outcome, Proposal
 from wgmap_cluster.log.raft import library, messages
 from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY, MembershipChange
@@ -22,6 +22,7 @@ from wgmap_cluster.log.raft.node import RaftNode
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transport import Transport
 from wgmap_cluster.log.raft.wal import LogImage
+from wgmap_cluster.log.voters import Member, RefusedError
 
 SETTINGS = Settings(
     snapshot_entries=30,

@@ -16,7 +16,7 @@ from wgmap.errors import ConfigError, ConflictError, NotFoundError, UnavailableE
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.peers import Enrolment
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.log.interface import LogStatus, Proposal, Role
+from wgmap_cluster.log.interface import LogStatus, Proposal
 from wgmap_cluster.state.commands import Origin, RestoreBegin, RestoreRows
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Mapping, Revocation, pack
@@ -263,7 +263,7 @@ async def test_status_of_all_servers(cluster: Cluster) -> None:
 
 
 async def test_status_without_a_leader(cluster: Cluster) -> None:
-    cluster.log.role = Role.CANDIDATE
+    cluster.log.candidate = True
     cluster.log.leader = None
     cluster.fresh = False
     cluster.agents = None
@@ -282,7 +282,9 @@ async def test_status_without_a_leader(cluster: Cluster) -> None:
 def test_status_before_the_bootstrap(tmp_path: Path) -> None:
     machine = Machine()
     log = ClusterLog(machine)
-    api = AdminApi(config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None))
+    api = AdminApi(
+        config("ms1", STALENESS_S), machine, log, log, lambda: ServerNote(0, False, None)
+    )
 
     status = api.status.show_status()
     assert status["cluster_id"] is None
@@ -292,7 +294,9 @@ def test_status_before_the_bootstrap(tmp_path: Path) -> None:
 async def test_enrolment_before_the_bootstrap(tmp_path: Path) -> None:
     machine = Machine()
     log = ClusterLog(machine)
-    api = AdminApi(config("ms1", STALENESS_S), machine, log, lambda: ServerNote(0, False, None))
+    api = AdminApi(
+        config("ms1", STALENESS_S), machine, log, log, lambda: ServerNote(0, False, None)
+    )
 
     with pytest.raises(UnavailableError, match="has not received"):
         await api.peers.add_peer(A1, ORIGIN)

@@ -8,7 +8,7 @@ import pytest
 from wgmap.daemon.metrics.histogram import Histogram
 from wgmap_cluster.admin.api.history import MAX_SAMPLES, History
 from wgmap_cluster.admin.replica import Replica
-from wgmap_cluster.log.interface import LogStatus, Role
+from wgmap_cluster.log.interface import LogStatus
 from wgmap_cluster.stream.messages import CountersView, ReplicaStatus, no_counters
 
 
@@ -67,7 +67,7 @@ def test_a_responder_is_not_counted_again_with_each_replica() -> None:
     reports = [[{"lookup.received": 1000}], [], [{}], [{"lookup.received": 1010}]]
     for reported in reports:
         counters = no_counters() | {"responders": reported}
-        replica._on_message(ReplicaStatus(LogStatus(Role.LEADER, None, 1, 1), (), b"", 1, counters))
+        replica._on_message(ReplicaStatus(LogStatus(None, 1, 1), (), b"", 1, counters))
         history.take_sample()
         replica.last_status = None  # its connection ended
         history.take_sample()

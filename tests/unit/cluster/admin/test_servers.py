@@ -9,7 +9,7 @@ import pytest
 from support.builders.admin_cluster import Cluster, serving, wgmap
 from support.builders.state_machine import invite_server, join_server, server
 from wgmap.protocol import joining
-from wgmap_cluster.replica.members import Voters
+from wgmap_cluster.replica.members import MemberKeeper
 from wgmap_cluster.stream.key_rotation import due_rotation
 from wgmap_cluster.stream.proposer import Proposer
 
@@ -18,7 +18,7 @@ from wgmap_cluster.stream.proposer import Proposer
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     async with serving(tmp_path / "admin.sock") as cluster:
         log = cluster.log
-        voters = Voters(cluster.machine, log, Proposer("ms1", log), cluster.apply, 4343)
+        voters = MemberKeeper(cluster.machine, log, log, Proposer("ms1", log), cluster.apply, 4343)
         leading = asyncio.create_task(voters.run())
         yield cluster
         leading.cancel()

@@ -15,7 +15,8 @@ from support.fakes.log import MemoryLog
 from support.fakes.responder import Client
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
-from wgmap_cluster.log.interface import LogStatus, Member, Role
+from wgmap_cluster.log.interface import LogStatus
+from wgmap_cluster.log.voters import Member
 from wgmap_cluster.replica import publisher
 from wgmap_cluster.replica.publisher import RESPONDER_TABLES, Publisher
 from wgmap_cluster.state import audit, commands
@@ -48,7 +49,7 @@ class Bench:
         self.log = MemoryLog(self.machine)
         proposer = Proposer("ms1", self.log)
         self.publisher = Publisher(
-            self.machine, self.log, proposer, lambda: pytest.fail("nobody asks for it")
+            self.machine, self.log, self.log, proposer, lambda: pytest.fail("nobody asks for it")
         )
 
     async def do(self, command: Command) -> None:
@@ -196,7 +197,7 @@ async def test_a_responder_ahead_of_a_restarted_replica_waits_for_it(
 async def test_an_admin_process_ahead_of_a_restarted_replica_is_shown_how_the_server_is(
     bench: Bench,
 ) -> None:
-    status = ReplicaStatus(LogStatus(Role.FOLLOWER, None, 1, 1), (), b"", 1, no_counters())
+    status = ReplicaStatus(LogStatus(None, 1, 1), (), b"", 1, no_counters())
     bench.publisher.status = lambda: status
     link = await connect(bench.path)
     index = bench.machine.index + 1

@@ -35,7 +35,8 @@ from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.replica import Replica as Remote
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.control import ControlPeers
-from wgmap_cluster.log.interface import LogError, Member, Outcome, Proposal, RefusedError
+from wgmap_cluster.log.interface import LogError, Outcome, Proposal
+from wgmap_cluster.log.voters import Member, RefusedError
 from wgmap_cluster.membership_file import SavedMembership
 from wgmap_cluster.replica import replica as module
 from wgmap_cluster.replica.members import keep_file
@@ -66,7 +67,7 @@ class Whole:
         self.log = MemoryLog(self.machine)
         self.device = MemoryDevice()
         tunnels = ControlPeers(self.device.open, self.machine, directory / "control-endpoints")
-        self.replica = Replica(self.config, self.machine, self.log, tunnels)
+        self.replica = Replica(self.config, self.machine, self.log, self.log, tunnels)
 
     def before(self, *earlier: commands.Command) -> None:
         """Put these commands into the log before the replica starts."""
@@ -155,7 +156,7 @@ async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> 
 
 def admin_api(whole: Whole) -> AdminApi:
     replica = whole.replica
-    return AdminApi(config("ms1", 1.0), replica.machine, replica.log, replica.note)
+    return AdminApi(config("ms1", 1.0), replica.machine, replica.log, None, replica.note)
 
 
 async def test_a_revocation_takes_the_control_tunnel(whole: Whole) -> None:

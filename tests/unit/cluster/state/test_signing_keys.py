@@ -5,7 +5,7 @@ import pytest
 from support.builders.state_machine import CONTROL, ORIGIN, Driver, prefix
 from wgmap.protocol.cluster_key import ClusterKey, Link
 from wgmap_cluster.admin import backup
-from wgmap_cluster.log.interface import Member
+from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state.commands import (
     Reason,
     RemoveServer,
@@ -53,7 +53,7 @@ def driver() -> Driver:
 
 def test_the_key_is_replaced_once_a_removed_server_has_left_the_log(driver: Driver) -> None:
     state = driver.machine.state
-    members = [Member(name, "") for name in state.servers]
+    members = list(state.servers)
     assert due_rotation(state, members) is None
     remove(driver, "ms3")
     assert usable_key(state) is None

@@ -9,7 +9,8 @@ import pytest
 from support.builders.state_machine import ORIGIN, bootstrap
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin import backup
-from wgmap_cluster.log.interface import CannotApplyError, Member, MemberStatus
+from wgmap_cluster.log.interface import CannotApplyError, MemberStatus
+from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state import commands, rows
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine, SnapshotError
@@ -142,9 +143,8 @@ def _status(name: str, reads: int | None) -> MemberStatus:
 
 @pytest.mark.parametrize("reads", [1, None])
 def test_a_new_command_waits_for_the_last_server(reads: int | None) -> None:
-    members = [Member(name, "[fd00::1]:1") for name in ("ms1", "ms2", "ms3")]
     others = {"ms2": _status("ms2", 2), "ms3": _status("ms3", reads)}
     with pytest.raises(UnavailableError, match="upgrade ms3"):
-        require_version_support(2, "ms1", members, others)
-    require_version_support(2, "ms1", members, {**others, "ms3": _status("ms3", 2)})
-    require_version_support(2, "ms1", members[:2], others)
+        require_version_support(2, others)
+    require_version_support(2, {**others, "ms3": _status("ms3", 2)})
+    require_version_support(2, {"ms2": others["ms2"]})

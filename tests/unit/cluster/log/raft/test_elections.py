@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.sim.raft_stepper import Rig
-from wgmap_cluster.log.interface import Outcome, RefusedError
+from wgmap_cluster.log.interface import Outcome
 from wgmap_cluster.log.raft.messages import (
     AppendEntries,
     PreVote,
@@ -14,6 +14,7 @@ from wgmap_cluster.log.raft.messages import (
     VoteReply,
 )
 from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
+from wgmap_cluster.log.voters import RefusedError
 
 
 def test_servers_elect_one_leader_by_themselves() -> None:

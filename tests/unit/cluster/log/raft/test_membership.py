@@ -4,10 +4,11 @@ import pytest
 
 from support.sim.disk import SimDisk
 from support.sim.raft_stepper import Rig, RigTransport
-from wgmap_cluster.log.interface import Member, Outcome, Proposal
+from wgmap_cluster.log.interface import Outcome, Proposal
 from wgmap_cluster.log.raft.membership import Membership, MembershipChange
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.transfer import BRIDGE_TIMEOUT_S
+from wgmap_cluster.log.voters import Member
 
 D = Member("d", "10.0.0.4:4343")
 

@@ -10,12 +10,13 @@ import pytest
 
 from support.sim.disk import PowerLossError, SimDisk
 from support.sim.raft_stepper import Rig
-from wgmap_cluster.log.interface import LogError, Member, Outcome
+from wgmap_cluster.log.interface import LogError, Outcome
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
 from wgmap_cluster.log.raft.messages import InstallSnapshot
 from wgmap_cluster.log.raft.settings import Settings
 from wgmap_cluster.log.raft.snapshot import SnapshotMeta, SnapshotStore, read_meta
+from wgmap_cluster.log.voters import Member
 
 PATH = Path("raft.snapshot")
 SMALL = Settings(snapshot_entries=20, retain_entries=2, chunk_bytes=64, install_timeout_s=2.0)

@@ -10,7 +10,8 @@ from typing import NoReturn
 import msgpack
 import pytest
 
-from support.builders.raft_cluster import Cluster, ListMachine, loopback_members
+from support.builders.log_cluster import ListMachine
+from support.builders.raft_cluster import Cluster, loopback_members
 from support.waiting import eventually
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.log.raft.messages import Note, encode

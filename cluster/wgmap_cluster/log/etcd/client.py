@@ -1,0 +1,213 @@
+"""A client for two calls of etcd's gRPC API, ``Txn`` and ``Watch``, with failover between members.
+
+Of ``aetcd`` only the generated stubs are used, because its client has neither TLS nor failover.
+"""
+
+import asyncio
+import os
+import secrets
+from collections import deque
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing, contextmanager
+from typing import TypeAlias
+
+import grpc
+from aetcd import rpc
+
+from wgmap.addresses import HostPort
+from wgmap.clock import now
+from wgmap.daemon.metrics.histogram import FINE_S, Histogram
+from wgmap.errors import ConfigError
+from wgmap_cluster.config import EtcdSection
+
+# The timeout of a call grows while calls time out, so that a slow or distant etcd still works.
+MIN_TIMEOUT_S = 0.5
+MAX_TIMEOUT_S = 8.0
+TIMEOUT_GROWTH = 1.5
+TIMEOUT_DECAY = 0.95
+TIMEOUT_MARGIN = 3  # times the duration of the last call
+RETRY_S = 0.05  # the pause after a failed call
+OUTAGE_RETRY_S = 0.25  # the same, once every member has failed twice in a row
+Status: TypeAlias = grpc.StatusCode
+Batches: TypeAlias = AsyncGenerator[Sequence[rpc.Event], None]
+
+# With these errors a working member refuses the request, and every other member would too.
+_REFUSALS = {
+    Status.FAILED_PRECONDITION,
+    Status.INVALID_ARGUMENT,
+    Status.OUT_OF_RANGE,
+    Status.PERMISSION_DENIED,
+    Status.RESOURCE_EXHAUSTED,
+    Status.UNAUTHENTICATED,
+}
+# With this, a member without a leader fails calls at once, and ends its watches.
+_REQUIRE_LEADER = (("hasleader", "true"),)
+_CHANNEL_OPTIONS = (
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.enable_http_proxy", 0),
+    # Otherwise a new channel would share the broken connection of an old one, and its backoff.
+    ("grpc.use_local_subchannel_pool", 1),
+)
+# gRPC reads these variables when it opens its first channel.
+_ENVIRONMENT = {
+    "GRPC_DNS_RESOLVER": "native",  # Names mean the same as for other programs.
+    "GRPC_ENABLE_FORK_SUPPORT": "0",
+    "GRPC_VERBOSITY": "NONE",  # It would log every failed handshake.
+}
+_MAX_DETAIL_CHARACTERS = 200
+
+
+class EtcdError(Exception):
+    """A call has failed. A write may have taken effect nevertheless, even if it was refused."""
+
+    def __init__(self, endpoint: HostPort, status: Status, detail: str) -> None:
+        # gRPC puts its own boilerplate before the cause.
+        self.detail = detail.rpartition("last error: ")[2][:_MAX_DETAIL_CHARACTERS]
+        self.endpoint = endpoint
+        self.status = status
+        super().__init__(f"etcd at {endpoint}: {self.detail}")
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether etcd works and has refused the request, so that another member would not help."""
+        return self.status in _REFUSALS
+
+
+class Connection:
+    """A gRPC channel to one member. It connects at the first call."""
+
+    def __init__(self, settings: EtcdSection, endpoint: HostPort) -> None:
+        """Read the certificates, so that renewed ones need no restart. Raises EtcdError."""
+        self.endpoint = endpoint
+        for variable, value in _ENVIRONMENT.items():
+            os.environ.setdefault(variable, value)
+        try:
+            tls = settings.read_tls()
+        except ConfigError as error:
+            raise EtcdError(endpoint, Status.UNAUTHENTICATED, str(error)) from error
+        target = f"dns:///{endpoint}"
+        if tls is None:
+            self._channel = grpc.aio.insecure_channel(target, _CHANNEL_OPTIONS)
+        else:
+            credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.certificate)
+            self._channel = grpc.aio.secure_channel(target, credentials, _CHANNEL_OPTIONS)
+        self._transact = rpc.KVStub(self._channel).Txn
+
+    async def transact(self, request: rpc.TxnRequest, timeout_s: float) -> rpc.TxnResponse:
+        """Run a linearizable transaction. Raises EtcdError."""
+        with self._errors():
+            return await self._transact(request, timeout=timeout_s, metadata=_REQUIRE_LEADER)
+
+    async def watch(self, request: rpc.WatchCreateRequest) -> Batches:
+        """Yield batches of events until etcd ends the watch. Raises EtcdError.
+
+        etcd ends a watch that has fallen behind a compaction. It never splits a revision's events.
+        """
+        with self._errors():
+            stream = rpc.WatchStub(self._channel).Watch(metadata=_REQUIRE_LEADER)
+            try:
+                await stream.write(rpc.WatchRequest(create_request=request))
+                while (response := await stream.read()) is not grpc.aio.EOF:
+                    if response.canceled:
+                        return
+                    yield response.events
+            finally:
+                stream.cancel()
+
+    async def close(self) -> None:
+        """Disconnect. Calls that are under way raise EtcdError."""
+        await self._channel.close()
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except grpc.aio.AioRpcError as error:
+            raise EtcdError(self.endpoint, error.code(), error.details() or "") from error
+        except (grpc.aio.BaseError, asyncio.InvalidStateError, asyncio.CancelledError) as error:
+            # For a closed channel gRPC raises CancelledError, although nobody cancelled the task.
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise asyncio.CancelledError from error
+            raise EtcdError(self.endpoint, Status.CANCELLED, "the connection ended") from error
+
+
+class Client:
+    """Talks to one member at a time, and moves all calls to the next one when a call fails.
+
+    A failed call pauses before it raises EtcdError, so callers can retry at once.
+    """
+
+    def __init__(self, settings: EtcdSection) -> None:
+        self.failovers = 0
+        self.durations = Histogram(FINE_S)
+        self._settings = settings
+        self._endpoints = deque(settings.members)
+        self._endpoints.rotate(secrets.randbelow(len(self._endpoints)))  # to spread the servers
+        self._connection: Connection | None = None
+        self._timeout_s = MIN_TIMEOUT_S
+        self._failures = 0  # since the last successful call
+        self._last_error: EtcdError | None = None
+        self._last_error_at = 0.0
+
+    def recent_error(self) -> EtcdError | None:
+        """Return the last error, unless it is so old that it explains nothing."""
+        return self._last_error if now() - self._last_error_at < 2 * MAX_TIMEOUT_S else None
+
+    async def transact(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
+        """Run a transaction once. Raises EtcdError."""
+        connection = None
+        began = now()
+        try:
+            connection = self._connect()
+            response = await connection.transact(request, self._timeout_s)
+        except EtcdError as error:
+            await self._on_error(connection, error)
+            raise
+        duration_s = now() - began
+        self.durations.observe(duration_s)
+        self._failures = 0
+        self._set_timeout(max(TIMEOUT_DECAY * self._timeout_s, TIMEOUT_MARGIN * duration_s))
+        return response
+
+    async def watch(self, request: rpc.WatchCreateRequest) -> Batches:
+        """Like ``Connection.watch``. A failover ends the watch with EtcdError."""
+        connection = None
+        try:
+            connection = self._connect()
+            async with aclosing(connection.watch(request)) as batches:
+                async for events in batches:
+                    yield events
+        except EtcdError as error:
+            await self._on_error(connection, error)
+            raise
+
+    async def close(self) -> None:
+        """Disconnect. A later call connects again."""
+        connection = self._connection
+        self._connection = None
+        if connection is not None:
+            await connection.close()
+
+    def _connect(self) -> Connection:
+        if self._connection is None:
+            self._connection = Connection(self._settings, self._endpoints[0])
+        return self._connection
+
+    async def _on_error(self, connection: Connection | None, error: EtcdError) -> None:
+        if connection is not None and connection is not self._connection:
+            return  # Another call has failed over, and the next member is still to be tried.
+        self._last_error = error
+        self._last_error_at = now()
+        self._failures += 1
+        if error.status is Status.DEADLINE_EXCEEDED:
+            self._set_timeout(TIMEOUT_GROWTH * self._timeout_s)
+        if not error.is_refusal:
+            self.failovers += 1
+            self._endpoints.rotate(-1)
+            await self.close()
+        is_outage = self._failures > 2 * len(self._endpoints)
+        await asyncio.sleep(OUTAGE_RETRY_S if is_outage else RETRY_S)
+
+    def _set_timeout(self, timeout_s: float) -> None:
+        self._timeout_s = min(max(MIN_TIMEOUT_S, timeout_s), MAX_TIMEOUT_S)

@@ -1,0 +1,108 @@
+"""Notes and requests between servers. They travel through etcd, but are no part of the log."""
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import NamedTuple, TypeAlias
+
+from wgmap.clock import now
+from wgmap_cluster.log.etcd import keys
+from wgmap_cluster.log.etcd.client import Client, EtcdError
+from wgmap_cluster.log.etcd.follower import Follower, StoppedError
+from wgmap_cluster.log.etcd.keys import Keys
+from wgmap_cluster.log.interface import MAX_ASK_BYTES, MemberStatus
+
+NOTE_INTERVAL_S = 0.5
+ALIVE_S = 3.0  # A server lives if its note came within this time.
+MAX_OUTGOING_ASKS = 64
+MAX_INCOMING_ASKS = 16
+_ID_BYTES = 8  # A request and its reply begin with the same random ID.
+Answer: TypeAlias = Callable[[bytes], Awaitable[bytes]]
+
+
+class _Heard(NamedTuple):
+    at: float
+    note: bytes
+
+
+async def _empty_reply(_request: bytes) -> bytes:
+    return b""
+
+
+class Exchange:
+    """Writes this server's notes, requests and replies, and receives those of the others."""
+
+    def __init__(self, name: str, client: Client, layout: Keys, follower: Follower) -> None:
+        self.note = b""
+        self.answer: Answer = _empty_reply
+        self._name = name
+        self._client = client
+        self._keys = layout
+        self._follower = follower
+        self._heard: dict[str, _Heard] = {}
+        self._outgoing: dict[bytes, asyncio.Future[bytes]] = {}
+        self._incoming: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue(MAX_INCOMING_ASKS)
+
+    async def run(self) -> None:
+        """Publish the note and answer requests, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(MAX_INCOMING_ASKS):
+                tasks.create_task(self._answer_requests())
+            while True:
+                with suppress(EtcdError):
+                    await self._send(f"{keys.NOTE}/{self._name}", self.note)
+                    await asyncio.sleep(NOTE_INTERVAL_S)
+
+    def status_of(self, name: str) -> MemberStatus:
+        """Return what etcd has delivered of a server, which may be this one."""
+        heard = self._heard.get(name)
+        if heard is None:
+            return MemberStatus(name, connected=False, note=b"")
+        return MemberStatus(name, connected=now() - heard.at < ALIVE_S, note=heard.note)
+
+    async def ask(self, name: str, request: bytes, deadline_s: float) -> bytes | None:
+        """Send a request to a server. Return None on timeout, or beyond a limit."""
+        if name == self._name:
+            return await self.answer(request)
+        is_over_limit = len(self._outgoing) >= MAX_OUTGOING_ASKS or len(request) > MAX_ASK_BYTES
+        if is_over_limit:
+            return None
+        request_id = secrets.token_bytes(_ID_BYTES)
+        reply = self._outgoing[request_id] = asyncio.get_running_loop().create_future()
+        try:
+            async with asyncio.timeout(deadline_s):
+                await self._send(f"{keys.ASK}/{name}/{self._name}", request_id + request)
+                return await reply
+        except (TimeoutError, EtcdError, StoppedError):
+            return None
+        finally:
+            del self._outgoing[request_id]
+
+    def on_message(self, key: str, value: bytes) -> None:
+        """Handle a write that the watch has delivered."""
+        match key.split("/"):
+            case [keys.NOTE, sender]:
+                self._heard[sender] = _Heard(now(), value)
+            case [keys.ASK, self._name, sender] if not self._incoming.full():
+                self._incoming.put_nowait((sender, value))
+            case [keys.REPLY, self._name, _]:
+                reply = self._outgoing.get(value[:_ID_BYTES])
+                if reply is not None and not reply.done():
+                    reply.set_result(value[_ID_BYTES:])
+            case _:
+                pass
+
+    async def _answer_requests(self) -> None:
+        while True:
+            sender, value = await self._incoming.get()
+            reply = await self.answer(value[_ID_BYTES:])
+            if len(reply) <= MAX_ASK_BYTES:
+                with suppress(EtcdError):
+                    key = f"{keys.REPLY}/{sender}/{self._name}"
+                    await self._send(key, value[:_ID_BYTES] + reply)
+
+    async def _send(self, key: str, value: bytes) -> None:
+        # A removed server is never current, so it does not speak for a successor of the same name.
+        await self._follower.wait_until_current()
+        await self._client.transact(self._keys.put(key, value))

@@ -1,0 +1,44 @@
+"""A position in the log, and the file in which a server remembers the furthest that it has seen.
+
+The file lets a restarted server notice that etcd has lost entries.
+"""
+
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from wgmap_cluster import state_dir
+
+NAME = "etcd-position.json"
+
+
+class Position(Struct, frozen=True):
+    """The point after an entry. The defaults describe the start of the log."""
+
+    entries: int = 0  # the number of entries up to here
+    commands: int = 0  # the number of commands in them, which is the last command's index
+    key: str = ""  # of the last entry
+    revision: int = 0  # etcd's revision of the last entry
+
+
+def exists(directory: Path) -> bool:
+    """Return whether a server on etcd has used this state directory."""
+    return (directory / NAME).exists()
+
+
+def load(directory: Path) -> Position:
+    """Return the saved position, or the start of the log if the file is missing or damaged."""
+    try:
+        return msgspec.json.decode((directory / NAME).read_bytes(), type=Position)
+    except (OSError, ValueError):
+        return Position()
+
+
+def save(directory: Path, position: Position) -> bool:
+    """Replace the file, and return False after an error, which is logged.
+
+    It is not synced: no acknowledgement depends on it, and the other servers are witnesses too.
+    """
+    text = msgspec.json.encode(position).decode()
+    return state_dir.write(directory / NAME, text + "\n", durable=False)

@@ -1,0 +1,391 @@
+"""The log on etcd under etcd's failures, each caused for real; see also test_log_contract.py."""
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aetcd import rpc
+
+from support.builders.etcd_cluster import CLUSTER_ID, Cluster
+from support.waiting import eventually
+from wgmap_chaos.lab.errors import LabError
+from wgmap_chaos.lab.etcd.cluster import EtcdCluster
+from wgmap_cluster.log.etcd import diagnosis, keys
+from wgmap_cluster.log.etcd.client import Client, Connection, EtcdError, Status
+from wgmap_cluster.log.etcd.follower import Follower
+from wgmap_cluster.log.etcd.keys import Keys
+from wgmap_cluster.log.etcd.position import Position
+from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, Outcome
+
+LOST = "etcd was restored, emptied or edited"
+
+
+@pytest.fixture(scope="module")
+def shared_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with EtcdCluster.on_loopback(tmp_path_factory.mktemp("etcd"), members=1) as etcd:
+        yield etcd
+
+
+@pytest.fixture(scope="module")
+def three_members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with EtcdCluster.on_loopback(tmp_path_factory.mktemp("etcd")) as etcd:
+        yield etcd
+
+
+@asynccontextmanager
+async def running(base: Path, etcd: EtcdCluster) -> AsyncIterator[Cluster]:
+    cluster = Cluster(base, 2, etcd)
+    await cluster.found()
+    await cluster.start()
+    try:
+        await cluster.leader()
+        yield cluster
+        assert not cluster.failures
+    finally:
+        await cluster.stop()
+
+
+@pytest.fixture
+async def two(tmp_path: Path, shared_etcd: EtcdCluster) -> AsyncIterator[Cluster]:
+    async with running(tmp_path, shared_etcd) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def two_on_three(
+    tmp_path: Path, three_members: EtcdCluster, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Cluster]:
+    monkeypatch.setattr(diagnosis, "PROBE_INTERVAL_S", 0.2)
+    await asyncio.to_thread(three_members.start)
+    async with running(tmp_path, three_members) as cluster:
+        yield cluster
+
+
+@asynccontextmanager
+async def writing(cluster: Cluster) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+    """Let all servers write during the block, and check the outcomes against the log afterwards.
+
+    The block gets a function that waits until every server has had further writes acknowledged.
+    """
+    outcomes: dict[bytes, Outcome] = {}
+    acknowledged = dict.fromkeys(cluster.logs, 0)
+
+    async def write(name: str) -> None:
+        for number in itertools.count():
+            command = f"{name} {number}".encode()
+            outcomes[command] = Outcome.UNKNOWN
+            outcomes[command] = (await cluster.logs[name].propose(command, 1.5)).outcome
+            acknowledged[name] += outcomes[command] is Outcome.APPLIED
+            await asyncio.sleep(0.01)
+
+    async def progress() -> None:
+        before = dict(acknowledged)
+        await eventually(lambda: all(acknowledged[name] > before[name] + 3 for name in before))
+
+    async with asyncio.TaskGroup() as tasks:
+        writers = [tasks.create_task(write(name)) for name in cluster.logs]
+        await progress()
+        yield progress
+        await progress()
+        for writer in writers:
+            writer.cancel()
+    # A server writes one entry at a time, so after these no earlier write is under way.
+    for name in cluster.logs:
+        await cluster.commit(name, b"end")
+    await cluster.settled()
+    first, *others = (machine.commands for machine in cluster.machines.values())
+    assert all(commands == first for commands in others)
+    for command, outcome in outcomes.items():
+        allowed = {Outcome.APPLIED: {1}, Outcome.NOT_APPLIED: {0}, Outcome.UNKNOWN: {0, 1}}
+        assert first.count(command) in allowed[outcome], (command, outcome)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["kill", "freeze"])
+async def test_writes_go_on_without_etcds_leader(two_on_three: Cluster, how: str) -> None:
+    cluster = two_on_three
+    member = await asyncio.to_thread(cluster.etcd.leader)
+    async with writing(cluster) as progress:
+        getattr(member, how)()
+        try:
+            await progress()
+            await eventually(lambda: f"etcd at {member.endpoint}, or" in cluster.problems("ms1"))
+        finally:
+            member.thaw()
+        await asyncio.to_thread(cluster.etcd.start)
+    await eventually(lambda: not cluster.problems("ms1"))
+
+
+@pytest.mark.slow
+async def test_all_of_etcd_is_killed_and_returns(two_on_three: Cluster) -> None:
+    cluster = two_on_three
+    async with writing(cluster):
+        cluster.etcd.stop()
+        await eventually(lambda: "start a majority of etcd's members" in cluster.problems("ms2"))
+        assert cluster.logs["ms2"].status().leader is None
+        assert await cluster.logs["ms2"].read_barrier(0.2) is None
+        await asyncio.to_thread(cluster.etcd.start)
+    await eventually(lambda: not cluster.problems("ms2"))
+
+
+async def test_a_write_whose_answer_is_lost_is_applied_once(
+    two: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transact = Connection.transact
+    attempts = []
+
+    async def lose_first_answer(connection: Connection, request: Any, timeout_s: float) -> Any:
+        is_the_entry = b"precious" in request.SerializeToString()
+        if is_the_entry and not attempts:
+            # Without its watch, the server cannot learn the outcome before it repeats the write.
+            monkeypatch.setattr(Follower, "_on_events", ignore_events)
+        response = await transact(connection, request, timeout_s)
+        if is_the_entry:
+            attempts.append(response.succeeded)
+            if len(attempts) == 1:
+                raise EtcdError(connection.endpoint, Status.ABORTED, "the answer is lost")
+            monkeypatch.undo()
+        return response
+
+    async def ignore_events(*_: object) -> None:
+        pass
+
+    async def no_listing(*_: object) -> None:
+        await eventually(lambda: len(attempts) == 2)
+        raise EtcdError(two.settings.members[0], Status.UNAVAILABLE, "not yet")
+
+    monkeypatch.setattr(Connection, "transact", lose_first_answer)
+    monkeypatch.setattr(Follower, "_list", no_listing)
+    await two.commit("ms1", b"precious")
+    await two.settled()
+    assert attempts == [True, False]
+    assert [machine.commands for machine in two.machines.values()] == [[b"precious"]] * 2
+
+
+async def test_a_delayed_write_is_refused_once_its_first_copy_is_deleted(
+    two: Cluster,
+) -> None:
+    layout = Keys(two.prefix, CLUSTER_ID)
+    request = layout.append(keys.new_entry_key(0), [b"once"], Position())
+    client = Client(two.settings)
+    try:
+        assert (await client.transact(request)).succeeded
+        await two.compact()
+        assert not await two.ctl("get", "--prefix", f"{two.prefix}log/")
+        assert not (await client.transact(request)).succeeded
+    finally:
+        await client.close()
+    await two.settled()
+    assert two.machines["ms2"].commands == [b"once"]
+
+
+@pytest.mark.parametrize("dropped", ["head", "log/", ""], ids=["head", "entry", "both"])
+async def test_an_event_that_the_watch_drops_is_noticed(
+    two: Cluster, monkeypatch: pytest.MonkeyPatch, dropped: str
+) -> None:
+    on_events = Follower._on_events
+    victim = two.machines["ms2"]
+
+    async def drop(follower: Follower, events: Sequence[rpc.Event]) -> None:
+        if follower._machine is victim:
+            prefix = (two.prefix + dropped).encode()
+            events = [e for e in events if b"/note/" in e.kv.key or not e.kv.key.startswith(prefix)]
+        await on_events(follower, events)
+
+    monkeypatch.setattr(Follower, "_on_events", drop)
+    await two.commit("ms1", b"one")
+    assert await two.logs["ms2"].read_barrier() == 1
+    assert victim.commands == [b"one"]
+
+
+@pytest.mark.parametrize("with_snapshots", [False, True], ids=["entries", "snapshot"])
+async def test_a_watch_that_falls_behind_a_compaction_lists_again(
+    two: Cluster, monkeypatch: pytest.MonkeyPatch, with_snapshots: bool
+) -> None:
+    await two.commit("ms2", b"before")
+    late = two.logs.pop("ms2")
+    follower = late._follower
+    watch = follower._client.watch
+    is_compacted = asyncio.Event()
+
+    async def delayed_watch(request: rpc.WatchCreateRequest) -> Any:
+        await is_compacted.wait()
+        async for events in watch(request):
+            yield events
+
+    monkeypatch.setattr("wgmap_cluster.log.etcd.follower.SILENCE_S", 60.0)
+    monkeypatch.setattr(follower._client, "watch", delayed_watch)
+    listings = late.stats()["etcd_listings"]
+    follower.list_again()
+    await eventually(lambda: late.stats()["etcd_listings"] > listings and follower.is_current)
+    await two.commit("ms1", b"meanwhile")
+    if with_snapshots:
+        await two.compact()
+    await two.commit("ms1", b"last")
+    await asyncio.to_thread(two.etcd.compact)
+    two.logs["ms2"] = late
+    is_compacted.set()
+    await eventually(lambda: two.machines["ms2"].commands == [b"before", b"meanwhile", b"last"])
+    assert late.stats()["snapshots_installed"] == with_snapshots
+
+
+async def test_of_two_snapshot_writers_one_wins_and_nothing_is_left_over(two: Cluster) -> None:
+    await asyncio.gather(*(two.commit("ms1", b"%d" % number) for number in range(600)))
+    await two.settled()
+    results = await asyncio.gather(*(log.take_snapshot() for log in two.logs.values()))
+    assert sorted(results) == [False, True]
+    pieces = (await two.ctl("get", "--prefix", "--keys-only", f"{two.prefix}snapshots/")).split()
+    assert len(pieces) == 600 // 50
+    await two.stop("ms2")
+    await two.start("ms2")
+    await two.settled()
+    assert two.logs["ms2"].stats()["snapshots_installed"] == 1
+    assert two.machines["ms2"].commands == two.machines["ms1"].commands
+
+
+async def test_the_leader_takes_a_snapshot_when_the_log_has_grown(two: Cluster) -> None:
+    two.logs["ms1"]._snapshot_bytes = 1000
+    await two.commit("ms2", b"x" * 1000)
+    await eventually(lambda: two.logs["ms2"].stats()["snapshot_bytes"] > 1000)
+    assert two.logs["ms2"].stats()["log_bytes"] == 0
+
+
+async def test_a_removed_server_applies_and_writes_nothing_more(two: Cluster) -> None:
+    two.names.remove("ms2")
+    await two.commit("ms1", b"the removal", b"a secret")
+    removed = two.logs["ms2"]
+    await eventually(lambda: removed.status().removed)
+    assert b"a secret" not in two.machines["ms2"].commands
+    assert await removed.read_barrier(0.1) is None
+    assert (await removed.propose(b"x")).outcome is Outcome.NOT_APPLIED
+
+
+async def require_frozen(cluster: Cluster, name: str, commands: list[bytes]) -> None:
+    await eventually(lambda: LOST in cluster.problems(name))
+    log = cluster.logs[name]
+    assert await log.read_barrier(0.1) is None
+    assert (await log.propose(b"refused")).outcome is Outcome.NOT_APPLIED
+    assert log.status().leader is None
+    assert cluster.machines[name].commands == commands
+
+
+async def test_servers_keep_their_state_when_the_prefix_is_deleted_or_reused(two: Cluster) -> None:
+    await two.commit("ms1", b"kept")
+    await two.settled()
+    await two.ctl("del", "--prefix", two.prefix)
+    await two.logs["ms1"].read_barrier(0.5)
+    await require_frozen(two, "ms1", [b"kept"])
+    assert not await two.ctl("get", "--prefix", two.prefix), "nothing is written"
+    await two.found(b"another-cluster!")
+    await eventually(lambda: "another cluster" in two.problems("ms2"))
+    await require_frozen(two, "ms2", [b"kept"])
+
+
+@pytest.mark.slow
+async def test_servers_keep_their_state_when_etcd_is_emptied(two: Cluster) -> None:
+    await two.commit("ms1", b"kept")
+    await two.settled()
+    await asyncio.to_thread(two.etcd.empty)
+    for name in two.logs:
+        await require_frozen(two, name, [b"kept"])
+
+
+@pytest.mark.slow
+async def test_a_restored_etcd_stops_all_servers_until_the_right_data_is_back(
+    two: Cluster, tmp_path: Path
+) -> None:
+    await two.commit("ms2", b"old")
+    await two.stop("ms2")  # It never sees what is lost.
+    await asyncio.to_thread(two.etcd.save_snapshot, tmp_path / "old")
+    await two.commit("ms1", b"new")
+    await asyncio.to_thread(two.etcd.save_snapshot, tmp_path / "new")
+
+    await asyncio.to_thread(two.etcd.restore_snapshot, tmp_path / "old")
+    await require_frozen(two, "ms1", [b"old", b"new"])
+    await eventually(lambda: two.ctl("get", f"{two.prefix}lost"))
+    await two.start("ms2")
+    await require_frozen(two, "ms2", [b"old"])
+
+    await asyncio.to_thread(two.etcd.restore_snapshot, tmp_path / "new")
+    await two.settled()
+    await two.commit("ms2", b"on it goes")
+    assert two.machines["ms2"].commands == [b"old", b"new", b"on it goes"]
+
+
+@pytest.mark.slow
+async def test_a_restarted_server_notices_a_loss_that_new_entries_have_hidden(
+    two: Cluster, tmp_path: Path
+) -> None:
+    await two.stop("ms2")
+    await asyncio.to_thread(two.etcd.save_snapshot, tmp_path / "old")
+    await two.commit("ms1", b"lost")
+    await two.stop("ms1")
+    await asyncio.to_thread(two.etcd.restore_snapshot, tmp_path / "old")
+    await two.start("ms2")
+    await two.commit("ms2", b"one", b"two")
+    await two.start("ms1")
+    await eventually(lambda: "lacks entry 2" in two.problems("ms1"))
+    await require_frozen(two, "ms2", [b"one", b"two"])
+
+
+@pytest.mark.slow
+async def test_a_full_quota_stops_writes_but_not_reads(tmp_path: Path) -> None:
+    flags = [f"--quota-backend-bytes={2 * 1024 * 1024}"]
+    with EtcdCluster.on_loopback(tmp_path / "etcd", 1, flags) as etcd:
+        async with running(tmp_path, etcd) as two, writing(two):
+            while await _has_room(etcd):
+                pass
+            await eventually(lambda: "etcd's quota is full" in two.problems("ms1"))
+            assert await two.logs["ms1"].read_barrier() is not None
+            assert "space exceeded" in (await two.logs["ms1"].propose(b"full", 0.5)).reason
+            # The advice of that problem:
+            await two.ctl("del", "filler")
+            await asyncio.to_thread(etcd.compact)
+            await two.ctl("defrag")
+            await two.ctl("alarm", "disarm")
+
+
+async def _has_room(etcd: EtcdCluster) -> bool:
+    try:
+        await asyncio.to_thread(etcd.ctl, "put", "filler", text="x" * 8 * MAX_COMMAND_BYTES)
+    except LabError as error:
+        assert "space exceeded" in str(error)  # noqa: PT017  # It ends a loop.
+        return False
+    return True
+
+
+@pytest.mark.slow
+async def test_an_expired_certificate_is_named_and_a_new_one_needs_no_restart(
+    two: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(diagnosis, "PROBE_INTERVAL_S", 0.2)
+    try:
+        two.etcd.issue_certificate(datetime.now(UTC) + timedelta(days=2))
+        await eventually(lambda: "the certificate for etcd expires on" in two.problems("ms1"))
+        await two.commit("ms1", b"before")
+        two.etcd.issue_certificate(datetime.now(UTC) - timedelta(minutes=1))
+        two.etcd.stop()  # An open connection outlives its certificate.
+        await asyncio.to_thread(two.etcd.start)
+        await eventually(lambda: two.logs["ms1"].status().leader is None)
+        await eventually(lambda: "the certificate for etcd has expired" in two.problems("ms1"))
+        assert await two.logs["ms1"].read_barrier(0.5) is None
+    finally:
+        two.etcd.issue_certificate()
+    await two.commit("ms1", b"after")
+    await eventually(lambda: not two.problems("ms1"))
+
+
+async def test_a_user_without_rights_is_told_so(tmp_path: Path, shared_etcd: EtcdCluster) -> None:
+    cluster = Cluster(tmp_path, 1, shared_etcd)
+    cluster.settings = cluster.settings.model_copy(update={"prefix": "/other/"})
+    await cluster.start()
+    try:
+        await eventually(lambda: "permission denied" in cluster.problems("ms1"))
+        assert "the right to read and write below /other/" in cluster.problems("ms1")
+    finally:
+        await cluster.stop()

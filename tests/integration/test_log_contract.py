@@ -1,0 +1,191 @@
+"""The contract of ``log.interface``. Every test runs on both engines, each with its real parts."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import pytest
+
+from support.builders import etcd_cluster, raft_cluster
+from support.builders.log_cluster import LogCluster
+from support.waiting import TIMEOUT_S, eventually
+from wgmap_chaos.lab.etcd.cluster import EtcdCluster
+from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, CannotApplyError, Outcome
+
+Servers: TypeAlias = LogCluster[Any]
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with EtcdCluster.on_loopback(tmp_path_factory.mktemp("etcd"), members=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(params=["embedded", "etcd"])
+async def three(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Servers]:
+    cluster: Servers
+    if request.param == "etcd":
+        cluster = etcd_cluster.Cluster(tmp_path, 3, request.getfixturevalue("etcd"))
+        await cluster.found()
+    else:
+        cluster = raft_cluster.Cluster(tmp_path, 3)
+    await cluster.start()
+    await cluster.leader()
+    yield cluster
+    await cluster.stop()
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True], ids=["entries", "snapshot"])
+async def test_data_survives_a_restart_of_all_servers(three: Servers, from_snapshot: bool) -> None:
+    commands = [b"%d" % number for number in range(60)]
+    log = await three.leader()
+    results = [await log.propose(command) for command in commands]
+    assert [result.result for result in results] == list(range(1, 61))
+    if from_snapshot:
+        await three.compact()
+    await three.stop()
+
+    await three.start()
+    proposal = await (await three.leader()).propose(b"more")
+    await three.settled()
+    for machine in three.machines.values():
+        assert machine.commands == [*commands, b"more"]
+        assert machine.indices == [*(result.index for result in results), proposal.index]
+
+
+async def test_three_servers_apply_alike_from_leader_and_follower(three: Servers) -> None:
+    leader = await three.leader()
+    follower = three.follower()
+    done = await asyncio.gather(
+        *(leader.propose(b"l%d" % number) for number in range(100)),
+        *(follower.propose(b"f%d" % number) for number in range(100)),
+    )
+    assert {proposal.outcome for proposal in done} == {Outcome.APPLIED}
+    await three.settled()
+    first, *others = (machine.commands for machine in three.machines.values())
+    assert len(first) == 200
+    assert all(commands == first for commands in others)
+
+
+async def test_the_result_is_what_apply_returned_on_the_proposing_server(three: Servers) -> None:
+    await (await three.leader()).propose(b"one")
+    follower = three.follower()
+    proposal = await follower.propose(b"two")
+    assert (proposal.outcome, proposal.result) == (Outcome.APPLIED, 2)
+
+
+async def test_a_read_on_a_follower_sees_what_was_acknowledged_before(three: Servers) -> None:
+    leader = await three.leader()
+    follower = three.follower()
+    name = three.name_of(follower)
+    for number in range(30):
+        proposal = await leader.propose(b"%d" % number)
+        read = await follower.read_barrier()
+        assert read is not None
+        assert read >= proposal.index
+        assert b"%d" % number in three.machines[name].commands
+
+
+async def test_servers_answer_one_another_outside_the_log(three: Servers) -> None:
+    first = three.logs["ms1"]
+    second = three.logs["ms2"]
+
+    async def answer(request: bytes) -> bytes:
+        await asyncio.sleep(0)
+        return b"x" * 100_000 if request == b"much" else b"ms2 heard " + request
+
+    assert await first.ask("ms2", b"before") == b"", "nobody there knows anything yet"
+    second.on_asked(answer)
+    assert await first.ask("ms2", b"a") == b"ms2 heard a"
+    asked = [b"%d" % number for number in range(10)]
+    answers = await asyncio.gather(*(first.ask("ms2", request) for request in asked))
+    assert answers == [b"ms2 heard " + request for request in asked]
+    assert await first.ask("ms2", b"much", 0.3) is None, "an answer has a bound"
+    assert await first.ask("ms2", b"x" * 100_000, 0.3) is None, "and a request"
+    await three.stop("ms2")
+    assert await first.ask("ms2", b"b", 0.3) is None
+    assert (await first.propose(b"on it goes")).outcome is Outcome.APPLIED
+
+
+async def test_another_server_takes_over_and_nothing_is_lost(three: Servers) -> None:
+    leader = await three.leader()
+    for number in range(10):
+        assert (await leader.propose(b"%d" % number)).outcome is Outcome.APPLIED
+    name = three.name_of(leader)
+    await three.stop(name)
+    proposal = await (await three.leader()).propose(b"after")
+    assert proposal.outcome is Outcome.APPLIED
+    await three.start(name)
+    await three.settled()
+    wanted = [b"%d" % number for number in range(10)] + [b"after"]
+    assert [machine.commands for machine in three.machines.values()] == [wanted] * 3
+
+
+async def test_an_exception_in_apply_ends_one_proposal_only(three: Servers) -> None:
+    proposal = await three.follower().propose(b"raise")
+    assert proposal.outcome is Outcome.NOT_APPLIED
+    assert "a bug: ValueError" in proposal.reason
+    assert (await three.follower().propose(b"fine")).result == 1
+
+
+async def test_a_note_reaches_the_other_servers(three: Servers) -> None:
+    three.logs["ms1"].publish(b"applied 7")
+    others = (three.logs["ms2"], three.logs["ms3"])
+    await eventually(lambda: all(o.status().others["ms1"].note == b"applied 7" for o in others))
+    assert others[0].status().others["ms1"].connected
+
+
+async def test_a_command_has_a_size_limit(three: Servers) -> None:
+    leader = await three.leader()
+    with pytest.raises(ValueError, match="32769 bytes"):
+        await leader.propose(b"x" * (MAX_COMMAND_BYTES + 1))
+    sizes = (MAX_COMMAND_BYTES, MAX_COMMAND_BYTES - 1, 1, 0)
+    done = [await three.follower().propose(b"x" * size) for size in sizes]
+    assert {proposal.outcome for proposal in done} == {Outcome.APPLIED}
+
+
+async def test_without_a_quorum_nothing_is_confirmed(three: Servers) -> None:
+    leader = await three.leader()
+    name = three.name_of(leader)
+    await three.lose_quorum(keep=name)
+    try:
+        assert await leader.read_barrier(0.3) is None
+        assert (await leader.propose(b"perhaps", 0.3)).outcome is not Outcome.APPLIED
+        await eventually(lambda: leader.status().leader is None)
+        assert (await leader.propose(b"never", 0.1)).outcome is Outcome.NOT_APPLIED
+    finally:
+        await three.regain_quorum()
+    assert (await (await three.leader()).propose(b"again")).outcome is Outcome.APPLIED
+    await three.settled()
+    assert three.machines[name].commands in ([b"again"], [b"perhaps", b"again"])
+
+
+async def test_callers_are_not_left_waiting_by_a_stop(three: Servers) -> None:
+    leader = await three.leader()
+    name = three.name_of(leader)
+    await three.lose_quorum(keep=name)
+    try:
+        read = asyncio.ensure_future(leader.read_barrier(3600.0))
+        proposal = asyncio.ensure_future(leader.propose(b"x", 3600.0))
+        await asyncio.sleep(0)
+        await three.stop(name)
+        assert await asyncio.wait_for(read, TIMEOUT_S) is None
+        assert (await asyncio.wait_for(proposal, TIMEOUT_S)).outcome is not Outcome.APPLIED
+    finally:
+        await three.regain_quorum()
+
+
+async def test_a_server_stops_at_a_command_that_is_too_new(
+    three: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_index: int, _command: bytes) -> None:
+        raise CannotApplyError("too new")
+
+    leader = await three.leader()
+    old = three.name_of(three.follower())
+    monkeypatch.setattr(three.machines[old], "apply", refuse)
+    assert (await leader.propose(b"new")).outcome is Outcome.APPLIED
+    await eventually(lambda: old in three.failures)
+    assert isinstance(three.failures[old], CannotApplyError)
+    assert (await three.logs[old].propose(b"x")).outcome is Outcome.NOT_APPLIED
