@@ -137,7 +137,7 @@ async def test_a_write_whose_answer_is_lost_is_applied_once(
     two: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transact = Connection.transact
-    attempts = []
+    attempts: list[bool] = []
 
     async def lose_first_answer(connection: Connection, request: Any, timeout_s: float) -> Any:
         is_the_entry = b"precious" in request.SerializeToString()

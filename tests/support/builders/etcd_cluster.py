@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from support.builders.log_cluster import ListMachine, LogCluster
-from support.waiting import TIMEOUT_S
+from support.waiting import TIMEOUT_S, eventually
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
 from wgmap_cluster.config import EtcdSection
 from wgmap_cluster.log.etcd import keys, oneshot

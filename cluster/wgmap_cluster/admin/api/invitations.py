@@ -90,10 +90,11 @@ class Invitations:
     async def _create(self, body: Invitation, origin: Origin, server: str = "") -> InvitedView:
         cluster_key = await current_key(self._machine, self._log, self._execute)
         state = self._machine.state
-        voters = {member.name for member in self._log.members()}
+        others = self._log.status().others
         servers = _RANDOM.sample(list(state.servers.values()), len(state.servers))
-        # A server without a vote may never have been started.
-        servers.sort(key=lambda row: row.retiring or row.name not in voters)
+        # A server that is not connected may never have been started.
+        connected = {origin.server, *(name for name, other in others.items() if other.connected)}
+        servers.sort(key=lambda row: row.retiring or row.name not in connected)
         chosen = servers[: joining.MAX_SERVERS]
         secret = secrets.token_bytes(16)
         expires_at = int(time.clock_gettime(time.CLOCK_REALTIME)) + body.valid_s

@@ -69,7 +69,8 @@ class Exchange:
         if is_over_limit:
             return None
         request_id = secrets.token_bytes(_ID_BYTES)
-        reply = self._outgoing[request_id] = asyncio.get_running_loop().create_future()
+        reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._outgoing[request_id] = reply
         try:
             async with asyncio.timeout(deadline_s):
                 await self._send(f"{keys.ASK}/{name}/{self._name}", request_id + request)

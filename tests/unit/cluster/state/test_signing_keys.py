@@ -5,7 +5,6 @@ import pytest
 from support.builders.state_machine import CONTROL, ORIGIN, Driver, prefix
 from wgmap.protocol.cluster_key import ClusterKey, Link
 from wgmap_cluster.admin import backup
-from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state.commands import (
     Reason,
     RemoveServer,

@@ -10,7 +10,6 @@ from support.builders.state_machine import ORIGIN, bootstrap
 from wgmap.errors import UnavailableError
 from wgmap_cluster.admin import backup
 from wgmap_cluster.log.interface import CannotApplyError, MemberStatus
-from wgmap_cluster.log.voters import Member
 from wgmap_cluster.state import commands, rows
 from wgmap_cluster.state.commands import encode
 from wgmap_cluster.state.machine import Machine, SnapshotError
