@@ -9,7 +9,8 @@ import threading
 import tomllib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 
 import tomli_w
 
@@ -234,6 +235,54 @@ def cloned(lab: Lab) -> Iterator[None]:
     finally:
         with stopped(lab, "a1", "a2"):
             a2.config.write_text(own)
+
+
+@contextmanager
+def etcd_killed(lab: Lab, count: int) -> Iterator[None]:
+    """Kill this many members of etcd."""
+    for member in lab.etcd.members[:count]:
+        member.kill()
+    try:
+        yield
+    finally:
+        lab.start_etcd()
+
+
+@contextmanager
+def etcd_far_away(lab: Lab) -> Iterator[None]:
+    """Delay the packets of ms3 to etcd."""
+    lab.divert("ms3", topology.ETCD_HOST, 200)
+    try:
+        yield
+    finally:
+        lab.divert("ms3", topology.ETCD_HOST, 0)
+
+
+@contextmanager
+def old_certificate(lab: Lab) -> Iterator[None]:
+    """Give the servers a certificate that expires in a week, and then renew it."""
+    lab.etcd.issue_certificate(datetime.now(UTC) + timedelta(days=7))
+    try:
+        yield
+    finally:
+        lab.etcd.issue_certificate()
+
+
+@contextmanager
+def etcd_emptied(lab: Lab) -> Iterator[None]:
+    """Delete etcd's data. Only a new cluster mends that, so this fault stays."""
+    lab.etcd.empty()
+    yield
+
+
+# By the alert that each raises, in the order in which one lab can suffer them.
+ETCD_FAULTS: dict[str, Callable[[Lab], AbstractContextManager[None]]] = {
+    "WgmapEtcdMemberSilent": lambda lab: etcd_killed(lab, 1),
+    "WgmapEtcdNotWritable": lambda lab: etcd_killed(lab, 3),
+    "WgmapEtcdSlow": etcd_far_away,
+    "WgmapEtcdCertificateExpiring": old_certificate,
+    "WgmapEtcdHistoryLost": etcd_emptied,
+}
 
 
 @contextmanager

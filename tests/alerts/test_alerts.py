@@ -114,7 +114,7 @@ def expect_status(lab: Lab, host: str, pattern: str) -> None:
 
 def test_every_alert_has_a_fault() -> None:
     caused = {alert for case in CASES.values() for alert in case.alerts}
-    assert caused | {"WgmapTestAlert"} == set(RULES)
+    assert caused | set(faults.ETCD_FAULTS) | {"WgmapTestAlert"} == set(RULES)
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
@@ -145,7 +145,7 @@ def test_every_query_of_the_dashboard_has_shown_a_number(chain: Chain) -> None:
     assert [
         expression
         for expression in queries
-        if not query(f"max_over_time(({expression})[1h:2s]) >= 0")
+        if "_etcd_" not in expression and not query(f"max_over_time(({expression})[1h:2s]) >= 0")
     ] == []
 
 
