@@ -24,7 +24,7 @@ def test_looking_at_empty_machines_changes_nothing(fleet: Fleet) -> None:
 
 
 def test_a_deployment_leaves_agents_that_are_registered(fleet: Fleet) -> None:
-    fleet.play("deploy")
+    assert "fatal:" not in fleet.play("deploy").output
     fleet.settle()
     peers = fleet.peers()
     assert sorted(peers) == sorted(AGENTS)

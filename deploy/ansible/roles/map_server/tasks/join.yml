@@ -26,7 +26,8 @@
         - name: Create an invitation for the server
           ansible.builtin.command:
             argv: ["{{ common_bin }}/wgmap", server, invite, "{{ map_server_name }}"]
-          delegate_to: "{{ map_server_contact.host }}"
+          # Ansible evaluates this also when it skips the task, and a member has no contact.
+          delegate_to: "{{ map_server_contact.host | default(inventory_hostname) }}"
           register: map_server_invitation
           changed_when: true
           no_log: true
