@@ -63,7 +63,9 @@ def config(name: str, staleness_s: float, state_dir: Path | None = None) -> Serv
     return ServerConfig(server=ServerSection(name=name, state_dir=folder, staleness_s=staleness_s))
 
 
-async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -> Cluster:
+async def found(
+    socket: Path, servers: int = 3, state_dir: Path | None = None, *, has_votes: bool = True
+) -> Cluster:
     """Create a cluster whose other servers follow ms1. No socket is open yet."""
     machine = Machine()
     log = ClusterLog(machine)
@@ -76,7 +78,8 @@ async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -
         make_keys(state_dir)
     responders = Responders()
     log.neighbours["ms1"] = responders.contacts
-    api = AdminApi(config("ms1", STALENESS_S, state_dir), machine, log, log, note)
+    voters = log if has_votes else None
+    api = AdminApi(config("ms1", STALENESS_S, state_dir), machine, log, voters, note)
     cluster = Cluster(machine, log, api, socket, responders=responders)
     for number in range(2, servers + 1):
         log.followers.add(f"ms{number}")
@@ -87,10 +90,10 @@ async def found(socket: Path, servers: int = 3, state_dir: Path | None = None) -
 
 @asynccontextmanager
 async def serving(
-    socket: Path, servers: int = 3, state_dir: Path | None = None
+    socket: Path, servers: int = 3, state_dir: Path | None = None, *, has_votes: bool = True
 ) -> AsyncIterator[Cluster]:
     """Serve a cluster's operations on ``socket``."""
-    cluster = await found(socket, servers, state_dir)
+    cluster = await found(socket, servers, state_dir, has_votes=has_votes)
     server = AdminServer(cluster.api, socket)
     await server.start()
     try:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from wgmap_cluster.admin.health import ClusterFacts, HealthMonitor, ServerView, summarize
-from wgmap_cluster.log.interface import Cause, Refusal
+from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.stream.proposer import ServerNote
 
 HEALTHY = ServerNote(90, True, 4, free_bytes=1 << 30, wall_s=5000)
@@ -45,6 +45,29 @@ def cluster(state: str = "follower", **of_ms5: Any) -> ClusterFacts:
 )
 def test_the_summary_names_the_problem(seen: ClusterFacts, text: str) -> None:
     assert text in summarize(seen, HealthMonitor(cluster).find_problems(seen))["text"]
+
+
+@pytest.mark.parametrize(
+    ("seen", "state", "text"),
+    [
+        (cluster()._replace(servers=cluster().servers[:2]), "healthy", "answer authoritatively"),
+        (cluster("unreachable"), "degraded", "cluster tolerates 3 more failures"),
+        (cluster()._replace(log_problems=[Problem("one is silent", "")]), "degraded", "is silent"),
+    ],
+)
+def test_on_etcd_servers_need_no_majority(seen: ClusterFacts, state: str, text: str) -> None:
+    seen = seen._replace(has_votes=False)
+    summary = summarize(seen, HealthMonitor(cluster).find_problems(seen))
+    assert summary["state"] == state
+    assert summary["text"].endswith(text)
+
+
+def test_without_etcd_no_server_is_blamed() -> None:
+    cause = Problem("etcd does not answer", "start it")
+    seen = cluster("unreachable")._replace(leader=None, has_votes=False, log_problems=[cause])
+    [problem] = HealthMonitor(cluster).find_problems(seen)
+    assert problem["what"].startswith("etcd does not answer; no changes are possible")
+    assert problem["fix"] == "start it"
 
 
 def test_the_last_note_of_a_lost_server_counts_for_its_disk_but_not_its_clock() -> None:

@@ -88,3 +88,19 @@ async def test_an_invitation_lists_voters_rather_than_servers_that_never_ran(
             await cluster.apply(join_server(server(number)))
         invitation = joining.read((await wgmap(cluster, "invite")).out)
     assert {listed.key for listed in invitation.servers} == voters
+
+
+async def test_on_etcd_one_server_removes_the_others_and_transfers_nothing(tmp_path: Path) -> None:
+    async with serving(tmp_path / "admin.sock", has_votes=False) as cluster:
+        log = cluster.log
+        keeper = MemberKeeper(cluster.machine, log, None, Proposer("ms1", log), cluster.apply, 0)
+        leading = asyncio.create_task(keeper.run())
+        log.lose("ms2")
+        log.lose("ms3")
+        removed = await wgmap(cluster, "server", "remove", "ms3")
+        refused = await wgmap(cluster, "server", "transfer-leader")
+        leading.cancel()
+    assert removed.code == 0
+    assert list(cluster.machine.state.servers) == ["ms1", "ms2"]
+    assert refused.code == 1
+    assert "any server can be stopped" in refused.err

@@ -35,6 +35,12 @@ def test_an_invitation_admits_one_server_once(driver: Driver) -> None:
     assert driver.refused(join_server(server(5), "ms4")) is Reason.USED
 
 
+def test_a_server_of_the_other_engine_is_refused_and_keeps_its_invitation(driver: Driver) -> None:
+    on_etcd = replace(server(4), mesh_port=0)
+    assert driver.refused(join_server(on_etcd)) is Reason.OTHER_ENGINE
+    assert driver.done(join_server(server(4))).count
+
+
 def test_a_removed_server_does_not_return_with_its_old_invitation(driver: Driver) -> None:
     driver.done(join_server(server(4)))
     driver.done(RetireServer("ms4", ORIGIN))
