@@ -20,6 +20,7 @@ from typing import TypeVar
 import psutil
 
 from support.diagnostics import agent_state, observed
+from support.waiting import TIME_SCALE
 from wgmap_chaos.lab import founding, observation, removal, topology
 from wgmap_chaos.lab.inventory import AgentEntry, HostEntry, ServerEntry
 from wgmap_chaos.lab.lab import Lab as Lab  # noqa: PLC0414  # re-exported with its fixture
@@ -29,7 +30,7 @@ from wgmap_chaos.lab.topology import Topology
 from wgmap_chaos.lab.underlay import Underlay
 
 T = TypeVar("T")
-COMMAND_S = 120.0
+COMMAND_S = 120.0 * TIME_SCALE
 
 
 def execute(
