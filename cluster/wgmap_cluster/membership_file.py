@@ -29,11 +29,13 @@ class SavedMembership(Struct, frozen=True):
 
     cluster_id: Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUSTER_ID_BYTES)]
     servers: tuple[Server, ...]
+    index: int = 0  # in the log, at which these were the servers
 
     @classmethod
-    def of(cls, state: State) -> Self:
-        """Return the membership according to the replicated state."""
-        return cls(state.cluster.id, tuple(state.servers[name] for name in sorted(state.servers)))
+    def of(cls, state: State, index: int) -> Self:
+        """Return the membership according to the replicated state at ``index``."""
+        servers = tuple(state.servers[name] for name in sorted(state.servers))
+        return cls(state.cluster.id, servers, index)
 
     @classmethod
     def decode(cls, text: str | bytes) -> Self:

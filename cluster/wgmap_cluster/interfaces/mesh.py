@@ -70,20 +70,22 @@ class MeshPlan:
         self.state = DeviceState("", None, 0, {})
         self._hints = hints or {}
         self._servers: dict[PublicKey, Server] = {}  # the others
+        self._index = 0  # of that table in the log
         self._resolved: dict[str, Addresses] = {}
         self._names_to_resolve = set[str]()
         self._resolve_all_at = -math.inf
         self._activities: dict[PublicKey, Activity] = {}
         self._sightings: dict[PublicKey, Sighting] = {}
 
-    def update(self, servers: Mapping[str, Server]) -> None:
-        """Set the desired peers from the table of servers.
+    def update(self, servers: Mapping[str, Server], index: int = 0) -> None:
+        """Set the desired peers from the table of servers as of ``index`` in the log.
 
-        A table from before this server was added is ignored. A new server replays the log from the
-        start, and the keys of that time could cut it off from the leader, which has the rest.
+        An older table than the last is ignored. A new server replays the log from the start, and
+        the keys of that time could cut it off from the leader, which has the rest.
         """
-        if self.peers and all(server.mesh_key != self._own_key for server in servers.values()):
+        if index < self._index:
             return
+        self._index = index
         self._servers = {PublicKey(server.mesh_key): server for server in servers.values()}
         self._servers.pop(self._own_key, None)
         self._resolve_all_at = -math.inf
@@ -121,6 +123,15 @@ class MeshPlan:
                 has_moved = is_alike and source not in given
                 observations[server.name] = source.packed if has_moved else b""
         return observations
+
+    def linked(self) -> set[str]:
+        """Return the names of the servers with which this one has a WireGuard session."""
+        peers = self.state.peers
+        return {
+            server.name
+            for key, server in self._servers.items()
+            if key in peers and peers[key].last_handshake
+        }
 
     def _update_peers(self) -> None:
         self.peers = {}
@@ -267,7 +278,7 @@ class MeshPeers:
     async def _follow_servers(self) -> None:
         async for _ in follow(self._machine, Server):
             if servers := self._machine.state.servers:
-                self.plan.update(servers)
+                self.plan.update(servers, self._machine.index)
                 self._sync_now.set()
 
     async def _synchronize(self, device: Device) -> None:

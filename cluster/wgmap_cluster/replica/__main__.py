@@ -35,8 +35,9 @@ from wgmap_cluster.log.interface import LogError, ReplicatedLog, TemporaryError
 from wgmap_cluster.log.raft import directory as log_directory
 from wgmap_cluster.log.raft.log import RaftLog
 from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.replica import newcomers, removal
 from wgmap_cluster.replica.members import Roster, keep_file, member_of
-from wgmap_cluster.replica.replica import Replica
+from wgmap_cluster.replica.replica import Part, Replica
 from wgmap_cluster.state.machine import Machine, SnapshotError
 
 # This file in the state directory keeps the agents' last endpoints across a reboot.
@@ -96,7 +97,14 @@ async def _run(config: ServerConfig, errors: list[Exception]) -> None:
             mesh = await _open_mesh(config, saved, spec, network, machine) if spec else None
             replica = Replica(config, machine, engine, voters, control, mesh.plan if mesh else None)
             saving = partial(keep_file, machine, directory, saved, own)
-            await replica.run(saving, watchdog.heartbeat, *([mesh.run] if mesh else []))
+            parts: list[Part] = [saving, watchdog.heartbeat]
+            if mesh and voters:
+                parts.append(mesh.run)
+                parts.append(
+                    partial(newcomers.bridge, own.name, voters, engine.status, replica.note)
+                )
+                parts.append(partial(removal.watch, machine, own, engine.status, voters.on_removed))
+            await replica.run(*parts)
 
 
 async def _open_mesh(
@@ -115,7 +123,7 @@ async def _open_mesh(
     device = await open_device()
     await device.close()
     mesh = MeshPeers(spec, network, open_device, machine, config.mesh.peers)
-    mesh.plan.update({server.name: server for server in saved.servers})
+    mesh.plan.update({server.name: server for server in saved.servers}, saved.index)
     return mesh
 
 

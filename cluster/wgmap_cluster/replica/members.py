@@ -112,12 +112,12 @@ class Roster:
 async def keep_file(machine: Machine, directory: Path, saved: SavedMembership, own: Server) -> None:
     """Save the table of servers whenever it changes, until cancelled.
 
-    A table without this server is not saved: either the log is being replayed from before it
-    joined, or it was removed. A table that a restart replays may be older than the file, which is
-    harmless, because the log has the rest.
+    An older table than the file's is not saved, because the log is only being replayed. Nor is a
+    table without this server, which must still start after its removal, to say so.
     """
     async for _ in follow(machine, Server):
-        current = SavedMembership.of(machine.state)
+        current = SavedMembership.of(machine.state, machine.index)
         is_listed = any(server.mesh_key == own.mesh_key for server in current.servers)
-        if is_listed and current != saved and membership_file.save(directory, current):
+        is_newer = current.index > saved.index and current.servers != saved.servers
+        if is_listed and is_newer and membership_file.save(directory, current):
             saved = current

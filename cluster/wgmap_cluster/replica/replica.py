@@ -19,6 +19,7 @@ from wgmap_cluster.log.voters import Voters
 from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.members import MemberKeeper
+from wgmap_cluster.replica.newcomers import newcomers
 from wgmap_cluster.replica.publisher import Publisher
 from wgmap_cluster.state.commands import Command, Refused
 from wgmap_cluster.state.machine import Machine
@@ -89,6 +90,7 @@ class Replica:
             free_bytes=free_bytes(self._config.server.state_dir),
             wall_s=int(datetime.now(UTC).timestamp()),
             fsync_s=round(status.fsync_s, 1),
+            newcomers=newcomers(self._mesh.linked(), self._voters) if self._mesh else (),
         )
 
     def status(self) -> ReplicaStatus:

@@ -115,7 +115,7 @@ class Joining:
         except commands.RefusedError as error:
             return Answer(Status.REFUSED, str(error))
         if isinstance(command, JoinServer):
-            return Answer(Status.JOINED, SavedMembership.of(state).encode())
+            return Answer(Status.JOINED, SavedMembership.of(state, state.index).encode())
         peer = state.peers[state.keys[command.control_key]]
         return Answer(Status.JOINED, agent_config.render_identity(peer, state))
 

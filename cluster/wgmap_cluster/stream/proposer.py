@@ -58,6 +58,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     free_bytes: int | None = None  # on the file system of its state directory
     wall_s: int | None = None  # its Unix time, for invitations and to warn of clock skew
     fsync_s: float | None = None  # LogStatus.fsync_s, rounded so that notes seldom change
+    newcomers: tuple[str, ...] = ()  # servers without a vote to which it has a tunnel
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""

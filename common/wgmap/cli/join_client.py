@@ -8,12 +8,11 @@ have been replaced, so the cluster is searched for at their endpoints (``wgmap.p
 """
 
 import asyncio
-import os
 import random
 import socket
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from ipaddress import ip_interface
 from itertools import chain, cycle
@@ -38,7 +37,8 @@ from wgmap.protocol.joining import (
     encode,
     read,
 )
-from wgmap.protocol.search import QUERY_BYTES, RESEND_S, ForkError, Search
+from wgmap.protocol.search import ForkError
+from wgmap.protocol.search_client import find_cluster
 from wgmap.wg import probe
 from wgmap.wg.device import DeviceConfig, PeerConfig
 from wgmap.wg.keys import PublicKey
@@ -136,40 +136,11 @@ async def _with_current_servers(
     """
     if invitation.cluster_key is None:
         return None
-    search = Search(now(), invitation.cluster_key, endpoints, os.urandom)
-    await _run_search(search)
     try:
-        found = search.result()
+        found = await find_cluster(invitation.cluster_key, endpoints)
     except ForkError as error:
         raise UnavailableError(f"{error}. Ask for a new invitation") from error
     return None if found is None else replace(invitation, servers=found.servers)
-
-
-async def _run_search(search: Search) -> None:
-    """Send a search's queries and pass it the answers, until it is over."""
-    loop = asyncio.get_running_loop()
-    sockets: dict[int, socket.socket] = {}  # by IP version
-
-    def send(queries: Iterable[tuple[Endpoint, bytes]]) -> None:
-        for endpoint, query in queries:
-            if udp := sockets.get(endpoint.address.version):
-                with suppress(OSError):  # The host has no route to this endpoint.
-                    udp.sendto(query, (str(endpoint.address), endpoint.port))
-
-    def on_readable(udp: socket.socket) -> None:
-        with suppress(OSError):
-            send(search.on_answer(now(), udp.recv(QUERY_BYTES)))
-
-    with ExitStack() as stack:
-        for version, family in ((4, socket.AF_INET), (6, socket.AF_INET6)):
-            with suppress(OSError):  # The host has no IPv6.
-                udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-                sockets[version] = stack.enter_context(udp)
-                loop.add_reader(udp, on_readable, udp)
-                stack.callback(loop.remove_reader, udp)
-        while now() < search.ends_at:
-            send(search.queries())
-            await asyncio.sleep(min(RESEND_S, search.ends_at - now()))
 
 
 def _server_peers(invitation: Invitation, resolved: Resolved, attempt: int) -> Iterator[PeerConfig]:

@@ -50,7 +50,7 @@ def test_init_writes_the_configuration_and_a_log_that_holds_the_cluster(state: P
     endpoints = [(endpoint.host, endpoint.port) for endpoint in own.endpoints]
     assert endpoints == [("ms1.example.net", 51822), ("192.0.2.1", 443)]
     assert own.control_key == bytes(keys.control), "existing keys are kept"
-    assert membership_file.find(state) == SavedMembership.of(machine.state)
+    assert membership_file.find(state) == SavedMembership.of(machine.state, 0)
 
 
 @pytest.mark.parametrize(

@@ -248,7 +248,7 @@ class RaftLog:
         return True
 
     def on_removed(self) -> None:
-        """Record the leader's notice that this server was removed, durably."""
+        """Record durably that this server was removed. A later lease takes that back."""
         self._set_removed()
         path = self._state_dir / REMOVED_NAME
         temporary = sibling(path, ".new")

@@ -94,7 +94,9 @@ async def test_the_higher_key_waits_without_an_endpoint_and_then_initiates_as_we
 
 async def test_a_new_server_keeps_its_tunnels_while_it_replays_old_tables() -> None:
     side = await established(LOW)
-    side.plan.update({"high": server(PublicKey(bytes([5]) * 32), "192.0.2.9")})
+    side.plan.update(SERVERS, index=100)
+    # It has kept its keys from an earlier life, so the old table lists it.
+    side.plan.update({**SERVERS, "high": server(PublicKey(bytes([5]) * 32), "192.0.2.9")}, index=9)
     assert await side.step(2) == []
 
 

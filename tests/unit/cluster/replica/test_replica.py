@@ -142,6 +142,18 @@ async def test_the_membership_file_follows_tables_that_list_this_server(tmp_path
     keeping.cancel()
 
 
+async def test_a_server_that_kept_its_keys_saves_no_table_of_its_former_life(
+    tmp_path: Path,
+) -> None:
+    machine = Machine()
+    saved = SavedMembership(CLUSTER_ID, (server(3), server(4)), index=100)
+    machine.apply(1, commands.encode(bootstrap(3)))
+    keeping = asyncio.create_task(keep_file(machine, tmp_path, saved, server(3)))
+    await asyncio.sleep(0)
+    assert membership_file.find(tmp_path) is None
+    keeping.cancel()
+
+
 async def test_tunnels_stay_as_they_are_until_it_has_caught_up(whole: Whole) -> None:
     left_over = DeviceConfig(peers=(PeerConfig(UNKNOWN_KEY, allowed_ips=()),))
     await whole.device.configure(left_over)

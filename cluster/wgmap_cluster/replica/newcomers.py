@@ -1,0 +1,52 @@
+"""Moves the leadership to a server that a joining server knows.
+
+A joining server has tunnels only to the servers of the time when it joined, and learns of later
+ones from the leader. If the leader is one of those, it would wait for ever. The same holds if the
+path between the two is broken. For voters, the log has its own rule (``log.raft.transfer.Bridge``).
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from wgmap.daemon.log import Log
+from wgmap_cluster.log.interface import LogStatus
+from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
+from wgmap_cluster.stream.proposer import ServerNote
+
+CHECK_INTERVAL_S = 3.0  # Two checks must agree, so the leader has this long for its own handshake.
+MAX_NAMES = 4  # in a note, whose size is limited
+_LOG = Log("replica")
+
+
+def newcomers(linked: set[str], voters: OperatorsVoters | None) -> tuple[str, ...]:
+    """Return ``ServerNote.newcomers``, given the servers to which this one has a tunnel."""
+    return tuple(sorted(linked - voter_names(voters, linked))[:MAX_NAMES])
+
+
+async def bridge(
+    name: str,
+    voters: OperatorsVoters,
+    status: Callable[[], LogStatus],
+    own_note: Callable[[], ServerNote],
+) -> None:
+    """Hand over while this server leads and only others reach a newcomer. Never returns."""
+    previous = None
+    while True:
+        await asyncio.sleep(CHECK_INTERVAL_S)
+        # A leader that reaches any newcomer stays, so two newcomers cannot pull it back and forth.
+        is_in_the_way = status().leader == name and not own_note().newcomers
+        target = _follower_with_newcomers(status()) if is_in_the_way else None
+        if target is not None and target == previous:
+            _LOG.warning(f"handing over to {target}, which reaches a joining server")
+            with suppress(RefusedError):
+                await voters.hand_over(target)
+        previous = target
+
+
+def _follower_with_newcomers(status: LogStatus) -> str | None:
+    for name, other in status.others.items():
+        note = ServerNote.decode(other.note)
+        if other.connected and note is not None and note.authoritative and note.newcomers:
+            return name
+    return None
