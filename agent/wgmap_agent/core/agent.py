@@ -448,7 +448,7 @@ class Agent:
         """Look up a peer that has a tunnel. The contact begins at once; the reply confirms it."""
         nonce = self._nonces.issue(now, purpose)
         prefix = next(iter(tunnel.mapping.prefixes))
-        is_sent = self._lookups.start(now, prefix, nonce, ask_all=tunnel.handshake.attempts > 0)
+        is_sent = self._lookups.start(now, prefix, nonce, ask_many=tunnel.handshake.attempts > 0)
         if purpose is Purpose.REVALIDATE:
             if endpoints := tunnel.path.take_probes():
                 self._peers.probe_with(now, tunnel, nonce, endpoints)

@@ -1,8 +1,14 @@
 """Hedged lookups of mappings at the map servers (ADR 9).
 
-A lookup goes to the preferred server first, and to the others after two round trips without a
-reply. So a server that has just died costs milliseconds. After that, all servers are asked again
-with exponential backoff. The first of these ends the lookup, with a ``LookupFinished`` event:
+A lookup goes to the preferred server first, and to one more after two round trips without a reply.
+So a server that has just died costs milliseconds. Repeats follow with exponential backoff, each to
+three servers. Only the fourth goes to all that are left, in case most of a large cluster has died.
+
+Copies help against a dead server, and harm an overloaded one. If even the first reply to a lookup
+was slow, the servers count as *overloaded* until a lookup is answered quickly again. Meanwhile each
+timeout is at least twice as long as that reply took, and causes a single request.
+
+The first of these ends the lookup, with a ``LookupFinished`` event:
 
 - An authoritative reply arrives.
 - Only non-authoritative replies have arrived, and the other servers had time to send a better one.
@@ -10,6 +16,7 @@ with exponential backoff. The first of these ends the lookup, with a ``LookupFin
 - ``Settings.lookup_timeout_s`` has passed.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
@@ -27,6 +34,10 @@ from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import Mapping, Refusal
 
 MAX_HEDGE_DELAY_S = 0.5  # The estimate of a round trip may be far too high.
+REPEAT_SERVERS = 3  # that get one repeat: all of a usual cluster
+REPEAT_TO_ALL = 4  # the number of the repeat that goes to all servers that were not asked yet
+# For a second opinion: after a non-authoritative reply, or if the peer may not have been notified.
+MAX_CONSULTED_SERVERS = 5
 MAX_BACKOFF_FACTOR = 20  # the longest interval between retries, in ``Settings.lookup_retry_s``
 KNOWN_PEER_DELAY_S = 1.5  # Then a known peer is used, although a server may still answer.
 MAX_NEGATIVE_ENTRIES = 4096
@@ -40,8 +51,10 @@ class Lookup:
     nonce: int
     started_at: float
     request: bytes
-    retries: int = 0
+    repeats: int = 0  # The hedge is not one of them.
+    requests: Counter[Server] = field(default_factory=Counter)  # how often each server was asked
     asked_at: dict[Server, float] = field(default_factory=dict)  # the first request to each server
+    last_asked_at: dict[Server, float] = field(default_factory=dict)
     replied: set[Server] = field(default_factory=set)
     records: tuple[Record, ...] = ()  # of the best reply so far
     server: Server | None = None  # the sender of ``records``, which has subscribed us to the peer
@@ -114,16 +127,17 @@ class Lookups:
         # Any local program can cause CONTACT lookups, for example by a scan, so they are paced.
         self._contact_limit = LeakyBucket(context.settings.lookups_per_s)
         self._negative_cache = BoundedDict[IPAddress, Refusal](MAX_NEGATIVE_ENTRIES)
+        self._overload_delay_s = 0.0  # of the last lookup's first reply; 0 unless that was slow
 
     def __len__(self) -> int:
         return len(self._by_prefix)
 
-    def start(self, now: float, prefix: IPNetwork, nonce: int, *, ask_all: bool = False) -> bool:
+    def start(self, now: float, prefix: IPNetwork, nonce: int, *, ask_many: bool = False) -> bool:
         """Start a lookup, and return whether it was started.
 
         It is refused if a limit is reached, or if the prefix has a pending lookup whose purpose is
-        at least as urgent. A less urgent one is replaced. ``ask_all`` sends to all servers at once:
-        use it after a failed contact, because the last server may be unable to notify the peer.
+        at least as urgent. A less urgent one is replaced. ``ask_many`` asks several servers at
+        once: use it after a failed contact, because one server may be unable to notify the peer.
         """
         pending = self._by_prefix.get(prefix)
         if pending is not None:
@@ -134,7 +148,10 @@ class Lookups:
             self._counters["lookup_limit_reached"] += 1
             return False
         servers = self._servers.order(now)
-        self._add(now, prefix, nonce, servers if ask_all else servers[:1])
+        others = servers[1:] if ask_many and not self._overload_delay_s else []
+        if len(others) >= MAX_CONSULTED_SERVERS:  # Each attempt tries other ones.
+            others = self._context.rng.sample(others, MAX_CONSULTED_SERVERS - 1)
+        self._add(now, prefix, nonce, [servers[0], *others])
         return True
 
     def start_refresh(self, now: float, prefix: IPNetwork, server: Server) -> bool:
@@ -165,6 +182,9 @@ class Lookups:
         if lookup is None or not reply.records:
             self._counters["reply_unsolicited"] += 1
             return
+        # A revalidation waits for the other servers, so its delay says nothing about this one.
+        if not lookup.replied and purpose_of(lookup.nonce) is not Purpose.REVALIDATE:
+            self._detect_overload(now - lookup.last_asked_at.get(server, now))
         delay_s = now - lookup.asked_at.get(server, now)
         if is_authoritative(reply, delay_s, self._settings):
             lookup.records = reply.records
@@ -173,20 +193,35 @@ class Lookups:
         else:
             self._on_unconfirmed_reply(now, lookup, server, reply.records)
 
+    def _detect_overload(self, delay_s: float) -> None:
+        """Judge the delay of a lookup's first reply.
+
+        It counts from the last request to that server, so that a lost packet is no overload.
+        """
+        usual_s = self._settings.hedge_rtts * self._servers.shortest_rtt()
+        if all(server.rtt is None for server in self._servers.all):
+            usual_s = MAX_HEDGE_DELAY_S  # The request may have waited for a handshake.
+        is_slow = delay_s > usual_s + self._settings.lookup_retry_s / 2
+        self._overload_delay_s = delay_s if is_slow else 0.0
+
     def _on_unconfirmed_reply(
         self, now: float, lookup: Lookup, server: Server, records: tuple[Record, ...]
     ) -> None:
-        """Keep a non-authoritative reply as a fallback, and ask the other servers."""
+        """Keep a non-authoritative reply as a fallback, and ask other servers."""
         lookup.replied.add(server)
         is_positive = any(record.locators for record in records)
         if is_positive or not lookup.records:
             lookup.records = tuple(replace(record, authoritative=False) for record in records)
             lookup.server = server
         responsive = self._servers.responsive(now)
-        if lookup.replied.issuperset(responsive):
+        max_servers = 2 if self._overload_delay_s else MAX_CONSULTED_SERVERS
+        room = max(0, max_servers - len(lookup.asked_at))
+        self._send(
+            now, lookup, [other for other in responsive if not lookup.requests[other]][:room]
+        )
+        if lookup.replied.issuperset(other for other in responsive if lookup.requests[other]):
             self._finish(now, lookup)
             return
-        self._send(now, lookup, [other for other in responsive if other not in lookup.asked_at])
         self._timers.call_at(now + self._settings.lookup_retry_s, self._on_timeout, lookup)
 
     def _on_timeout(self, now: float, lookup: Lookup) -> None:
@@ -211,18 +246,38 @@ class Lookups:
         return self._known_peers.longest_match(now, lookup.prefix.network_address)
 
     def _retry(self, now: float, lookup: Lookup) -> None:
-        """Ask the servers that have not been asked yet, or else all of them again."""
-        lookup.retries += 1
-        all_servers = self._servers.order(now)
-        servers = [server for server in all_servers if server not in lookup.asked_at]
-        # A retry can wait for its next turn and a first packet cannot, so retries get only half
-        # of the burst.
-        if not servers and self._admit(now, lookup.nonce, self._settings.max_lookups // 2):
-            servers = all_servers
-        if servers:
-            self._counters["lookup_hedged" if lookup.retries == 1 else "lookup_retried"] += 1
-        self._send(now, lookup, servers)
+        """Hedge the lookup or, if that was done, repeat it."""
+        servers = self._servers.order(now)
+        if self._may_hedge(lookup):
+            self._counters["lookup_hedged"] += 1
+            self._send(
+                now, lookup, [server for server in servers if not lookup.requests[server]][:1]
+            )
+        else:
+            lookup.repeats += 1
+            # A repeat can wait for its next turn and a first packet cannot, so repeats get only
+            # half of the burst. The first one is free: it may be the first to find a live server.
+            burst = self._settings.max_lookups // 2
+            if lookup.repeats == 1 or self._admit(now, lookup.nonce, burst):
+                self._counters["lookup_retried"] += 1
+                self._send(now, lookup, self._choose_for_repeat(lookup, servers))
         self._set_timeout(now, lookup)
+
+    def _may_hedge(self, lookup: Lookup) -> bool:
+        return len(lookup.asked_at) == 1 and len(self._servers.all) > 1
+
+    def _choose_for_repeat(self, lookup: Lookup, servers: list[Server]) -> list[Server]:
+        """Return the recipients of a repeat. ``servers`` has all, the preferred one first."""
+        in_turn = sorted(servers, key=lambda server: (server.unresponsive, lookup.requests[server]))
+        if self._overload_delay_s:
+            return in_turn[:1]
+        chosen = in_turn[:REPEAT_SERVERS]
+        unasked = [server for server in in_turn if not lookup.requests[server]]
+        if lookup.repeats == 1 and chosen[0] in unasked:
+            return unasked[:REPEAT_SERVERS]  # The others may still answer.
+        if lookup.repeats == REPEAT_TO_ALL:
+            return list(dict.fromkeys((*chosen, *unasked)))
+        return chosen
 
     def _is_full(self) -> bool:
         return len(self._by_prefix) >= self._settings.max_lookups
@@ -235,8 +290,8 @@ class Lookups:
         lookup = Lookup(prefix, nonce, now, self._encoder.encode(prefix, nonce))
         self._by_prefix[prefix] = lookup
         self._by_nonce[nonce] = lookup
-        if servers[0].rtt is None:  # The first lookup measures the round trip to every server.
-            servers = self._servers.order(now)
+        if servers[0].rtt is None and not self._overload_delay_s:
+            servers = self._servers.order(now)  # The first lookup measures all round trips.
         self._send(now, lookup, servers)
         self._set_timeout(now, lookup)
 
@@ -247,21 +302,25 @@ class Lookups:
 
     def _send(self, now: float, lookup: Lookup, servers: Iterable[Server]) -> None:
         for server in servers:
+            lookup.requests[server] += 1
             lookup.asked_at.setdefault(server, now)
+            lookup.last_asked_at[server] = now
             self._servers.ask(now, server, lookup.request, lookup.nonce)
 
     def _set_timeout(self, now: float, lookup: Lookup) -> None:
-        """Wait for the hedging delay, or back off if all servers have been asked."""
+        """Wait for the hedging delay, or back off if the lookup was hedged already."""
         settings = self._settings
         first_server = next(iter(lookup.asked_at))
         delay_s = settings.hedge_rtts * (first_server.rtt or 0.0)
         if purpose_of(lookup.nonce) is Purpose.REVALIDATE:
             delay_s *= 2  # The server consults the leader before it answers.
         delay_s = min(max(delay_s, settings.hedge_min_s), MAX_HEDGE_DELAY_S)
-        if len(lookup.asked_at) >= len(self._servers.all):
+        # A server drops a request that has waited for the staleness limit.
+        delay_s = max(delay_s, min(2 * self._overload_delay_s, settings.staleness_s))
+        if not self._may_hedge(lookup):
             initial_s = max(delay_s, settings.lookup_retry_s)
             max_s = MAX_BACKOFF_FACTOR * settings.lookup_retry_s
-            delay_s = backoff(initial_s, max_s, lookup.retries, self._context.rng)
+            delay_s = backoff(initial_s, max_s, lookup.repeats, self._context.rng)
         self._timers.call_at(now + delay_s, self._on_timeout, lookup)
 
     def _finish(self, now: float, lookup: Lookup) -> None:

@@ -232,8 +232,7 @@ class Servers:
 
     def order(self, now: float) -> list[Server]:
         """Return all servers, the preferred one first."""
-        shortest_rtt = min((server.rtt for server in self.all if server.rtt), default=0.0)
-        far_s = 2 * shortest_rtt + FAR_MARGIN_S
+        far_s = 2 * self.shortest_rtt() + FAR_MARGIN_S
 
         def rank(server: Server) -> tuple[float, ...]:
             rtt = server.rtt or 0.0
@@ -241,6 +240,10 @@ class Servers:
             return server.unresponsive, server.rtt is None, is_late, rtt > far_s, server.tiebreak
 
         return sorted(self.all, key=rank)
+
+    def shortest_rtt(self) -> float:
+        """Return the shortest round trip to any server in seconds, or 0 if none was measured."""
+        return min((server.rtt for server in self.all if server.rtt), default=0.0)
 
     def responsive(self, now: float) -> list[Server]:
         """Return the servers that are not unresponsive, the preferred one first."""

@@ -27,9 +27,9 @@ class Settings:
     prefix_cost: int = 5  # in addition, for each of the peer's prefixes: two set changes
 
     # Lookups.
-    hedge_rtts: float = 2.0  # After so many round trips, the other servers are asked too.
+    hedge_rtts: float = 2.0  # After so many round trips, a second server is asked too.
     hedge_min_s: float = 0.004  # above the 99th percentile of a server's own latency
-    lookup_retry_s: float = 0.1  # until the first retry at all servers; then with backoff
+    lookup_retry_s: float = 0.1  # from then until the first repeat; then with backoff
     lookup_timeout_s: float = 10.0  # (config) Then the senders get an ICMP error.
     staleness_s: float = 1.0  # An older answer or notification says nothing about the present.
     negative_ttl_s: float = 3.0  # short, because an unknown destination may register soon

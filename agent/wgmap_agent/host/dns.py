@@ -28,8 +28,9 @@ from wgmap_agent.config import AgentConfig
 from wgmap_agent.core.schedule import BoundedDict
 
 LISTEN = IPv4Address("127.0.0.66")  # where the host's programs ask
-HEDGE_S = 0.05  # until the next server is asked as well, doubled when all have been asked
-ROUNDS = 4  # of queries to all servers; after that the client gets SERVFAIL
+HEDGE_S = 0.05  # until the next server is asked as well, doubled in each round
+ROUNDS = 4  # after that the client gets SERVFAIL
+SERVERS_PER_ROUND = 3  # In a larger cluster, each round asks the next ones.
 MAX_CACHED = 4096  # cached answers, which are used only while no server answers
 BUFFER_BYTES = 1 << 16
 
@@ -101,9 +102,11 @@ class Forwarder:
         query = dns.message.make_query(name, kind, id=next(self._query_ids) & 0xFFFF)
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._pending[query.id] = answer
+        servers = list(self._servers())
+        in_turn = itertools.cycle(servers)
         try:
             for attempt in range(ROUNDS):
-                for server in self._servers():
+                for server in itertools.islice(in_turn, min(len(servers), SERVERS_PER_ROUND)):
                     self._upstream.send(query.to_wire(), (str(server), DNS_PORT))
                     completed, _ = await asyncio.wait((answer,), timeout=HEDGE_S * 2**attempt)
                     if completed:

@@ -179,6 +179,7 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
         yield Problem(f"{peer} is cloned; {detail}", fix)
     current_notes = {name: note for name, note in notes.items() if name not in unreachable}
     yield from _clock_problems(current_notes)
+    yield from _subscription_problems(current_notes)
     versions = {server["version"] for server in cluster.servers if server["version"]}
     if len(versions) > 1:
         yield Problem("the servers run different versions", "finish the upgrade")
@@ -221,6 +222,15 @@ def _slow_disk_problems(
             yield Problem(
                 f"{name} has a slow disk (an fsync takes {note.fsync_s:.1f} s)",
                 f"move other load off the disk of {name}, or give it a faster disk",
+            )
+
+
+def _subscription_problems(notes: Mapping[str, ServerNote]) -> Iterator[Problem]:
+    for name, note in notes.items():
+        if note.evicts_subscriptions:
+            yield Problem(
+                f"{name} has no room for all subscriptions, so agents learn late of some changes",
+                f"add servers to share the load of {name}, or revoke peers that scan the overlay",
             )
 
 

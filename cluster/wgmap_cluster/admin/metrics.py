@@ -89,6 +89,12 @@ RESPONDER = (
     MetricSpec("lookup.traced", "Traced Map-Requests, answered with a report."),
     MetricSpec("shed.", "Datagrams dropped: more came than could be served.", "class"),
     MetricSpec("subscriptions.evicted", "Subscriptions that made room for newer ones."),
+    MetricSpec("subscriptions.refused", "Subscriptions of agents that have too many."),
+    MetricSpec(
+        "subscriptions.full",
+        "1 if a subscription was evicted in the last 10 minutes.",
+        is_gauge=True,
+    ),
     MetricSpec("index", "Last index of the log that the tables hold in full.", is_gauge=True),
     MetricSpec("notifications_pending", "Notifications not yet acknowledged.", is_gauge=True),
     MetricSpec(

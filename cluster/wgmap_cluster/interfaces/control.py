@@ -11,6 +11,9 @@ which means removing it and adding it again with its last endpoint:
 
 For the last reason, the tunnels of an invitation are reset after each use as well: the next host
 has a different clock.
+
+Work on all peers runs in a thread, so that the replica's loop goes on. It avoids operations on
+whole sets and dictionaries, because those hold the interpreter's lock until they end.
 """
 
 import asyncio
@@ -39,6 +42,9 @@ RESET_PAUSE_S = 0.05  # after each such request, which makes 1,000 resets a seco
 RESET_KEEPALIVE_S = 25
 JOIN_GRACE_S = 2.0  # from a join to the reset of its invitation; the host has its answer by then
 FULL_SYNC_INTERVAL_S = 60.0  # between two comparisons of all peers on the device with the tables
+# A large fleet is compared less often: the pause is a multiple of the processor time that it took.
+FULL_SYNC_PAUSE_FACTOR = 60
+MAX_FULL_SYNC_INTERVAL_S = 600.0
 CHECK_INTERVAL_S = 1.0  # between two checks of whether the interface was recreated
 MAX_ENDPOINTS_FILE_BYTES = 64 << 20
 
@@ -58,7 +64,8 @@ class ControlPlan:
         self._allowed_ips: dict[PublicKey, tuple[IPNetwork, ...]] = {}  # of all desired peers
         self._invitation_keys: set[PublicKey] = set()
         self._joined_at: dict[str, float] = {}  # by invitation ID
-        self._dirty: set[PublicKey] = set()
+        self._dirty: set[PublicKey] = set()  # of desired peers
+        self._removed: set[PublicKey] = set()  # the dirty keys of all others
         self._resets: dict[PublicKey, Endpoint | None] = {}  # None starts no handshake
         self._activities: dict[PublicKey, Activity] = {}
 
@@ -81,20 +88,20 @@ class ControlPlan:
             self._keys_by_row[row.key] = tuple(tunnels)
             self._allowed_ips |= tunnels
             self._dirty.update(tunnels)
+            self._removed.difference_update(tunnels)
 
     def remove(self, row_key: int | str) -> None:
         """Apply the deletion of a row, given its peer number or invitation ID."""
         for key in self._keys_by_row.pop(row_key, ()):
             del self._allowed_ips[key]
             self._invitation_keys.discard(key)
-            self._dirty.add(key)
+            self._dirty.discard(key)
+            self._removed.add(key)
 
     def replace(self, rows: Iterable[Peer | Invitation]) -> None:
         """Replace all rows by those of a snapshot."""
-        self._dirty.update(self._allowed_ips)
-        self._keys_by_row = {}
-        self._allowed_ips = {}
-        self._invitation_keys = set()
+        for row_key in list(self._keys_by_row):
+            self.remove(row_key)
         for row in rows:
             self.put(row)
 
@@ -103,8 +110,9 @@ class ControlPlan:
 
         A peer that the device has lost is reset to its ``saved`` endpoint, if there is one.
         """
-        self._dirty = state.peers.keys() - self._allowed_ips.keys()
+        self._removed = {key for key in state.peers if key not in self._allowed_ips}
         for key, allowed_ips in self._allowed_ips.items():
+            self._dirty.discard(key)
             peer = state.peers.get(key)
             if peer is None and key in saved:
                 self._resets[key] = saved[key]
@@ -124,7 +132,7 @@ class ControlPlan:
             if key in self._invitation_keys:
                 self._resets[key] = None
                 continue
-            activity = previous.get(key) or Activity(now)
+            activity = previous.pop(key, None) or Activity(now)
             self._activities[key] = activity
             activity.update(now, peer)
             if activity.reset_if_silent(now, SESSION_TIMEOUT_S * 2**activity.resets):
@@ -143,14 +151,11 @@ class ControlPlan:
         If applying them fails, ``compare`` finds them again. Removals come first, because the
         device may be full.
         """
-        removed = self._dirty.difference(self._allowed_ips)
-        keys = list(islice(removed or self._dirty, MAX_BATCH_PEERS))
-        self._dirty.difference_update(keys)
+        if self._removed:
+            return tuple(PeerConfig(key, remove=True) for key in _pop_batch(self._removed))
         return tuple(
             PeerConfig(key, allowed_ips=self._allowed_ips[key], keepalive_s=0)
-            if key in self._allowed_ips
-            else PeerConfig(key, remove=True)
-            for key in keys
+            for key in _pop_batch(self._dirty)
         )
 
     def pop_resets(self) -> tuple[PeerConfig, ...]:
@@ -170,15 +175,23 @@ class ControlPlan:
 
         Soon after a reboot the device knows few endpoints, and ``saved`` supplies the rest.
         """
-        current = {key: peer.endpoint for key, peer in state.peers.items() if peer.endpoint}
-        enrolled = self._allowed_ips.keys() - self._invitation_keys
-        return {key: endpoint for key, endpoint in {**saved, **current}.items() if key in enrolled}
+        endpoints = {}
+        for key in self._allowed_ips:
+            peer = state.peers.get(key)
+            endpoint = peer.endpoint if peer and peer.endpoint else saved.get(key)
+            if endpoint and key not in self._invitation_keys:
+                endpoints[key] = endpoint
+        return endpoints
 
     def count_reachable(self, dump: Dump, unix_time: float) -> int:
         """Count the enrolled peers with a handshake in the last 180 s. Raises DeviceError."""
         # This runs in a thread while the plan may change, so the keys are copied in one operation.
-        enrolled = self._allowed_ips.keys() - self._invitation_keys
+        enrolled = (key for key in list(self._allowed_ips) if key not in self._invitation_keys)
         return sum(unix_time - dump.handshake_s(key) < SESSION_TIMEOUT_S for key in enrolled)
+
+
+def _pop_batch(keys: set[PublicKey]) -> list[PublicKey]:
+    return [keys.pop() for _ in range(min(len(keys), MAX_BATCH_PEERS))]
 
 
 def _are_equal(left: tuple[IPNetwork, ...], right: tuple[IPNetwork, ...]) -> bool:
@@ -206,6 +219,7 @@ class ControlPeers:
         self._saved_endpoints = load_endpoints(endpoints_file)
         self._device: Device | None = None  # the most recently opened one
         self._plan = ControlPlan(relay)
+        self._plan_lock = asyncio.Lock()  # A thread may be at work on the plan.
         self._tables_changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -227,48 +241,66 @@ class ControlPeers:
 
     async def _follow_tables(self) -> None:
         async for change in follow(self._machine, Peer, Invitation):
-            if change is None:  # The tables must be read in full.
-                state = self._machine.state
-                self._plan.replace([*state.peers.values(), *state.invitations.values()])
-            for row in change.rows if change else ():
-                if isinstance(row, Peer | Invitation):
-                    self._plan.put(row, clock.now())
-                else:  # the tombstone of an invitation: the rows of peers are never deleted
-                    self._plan.remove(row.key)
+            async with self._plan_lock:
+                if change is None:  # The tables must be read in full.
+                    state = self._machine.state
+                    rows: list[Peer | Invitation] = [
+                        *state.peers.values(),
+                        *state.invitations.values(),
+                    ]
+                    await asyncio.to_thread(self._plan.replace, rows)
+                for row in change.rows if change else ():
+                    if isinstance(row, Peer | Invitation):
+                        self._plan.put(row, clock.now())
+                    else:  # the tombstone of an invitation: the rows of peers are never deleted
+                        self._plan.remove(row.key)
             self._tables_changed.set()
 
     async def _synchronize(self, device: Device) -> None:
         """Do a full sync, and then apply changes of the tables until the next one is due."""
         self._device = device
-        next_sync_at = clock.now() + FULL_SYNC_INTERVAL_S
+        started_at = clock.now()
+        processor_s = time.process_time()
         index = interface_index(device.name)
-        state = await device.read()
-        await asyncio.sleep(0)  # With 100,000 peers each step is slow, so others run in between.
-        self._plan.compare(state, self._saved_endpoints)
-        await asyncio.sleep(0)
-        self._plan.reset_silent(clock.now(), state)
-        await asyncio.to_thread(self._save_endpoints, state)
-        while clock.now() < next_sync_at and interface_index(device.name) == index:
+        await self._compare(device)
+        pause_s = FULL_SYNC_PAUSE_FACTOR * (time.process_time() - processor_s)
+        next_sync_at = started_at + min(
+            max(FULL_SYNC_INTERVAL_S, pause_s), MAX_FULL_SYNC_INTERVAL_S
+        )
+        while True:
             self._tables_changed.clear()
-            self._plan.reset_used_invitations(clock.now())
             await self._apply_plan(device)
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_INTERVAL_S):
                     await self._tables_changed.wait()
+            if clock.now() >= next_sync_at or interface_index(device.name) != index:
+                return
+
+    async def _compare(self, device: Device) -> None:
+        state = await device.read()
+        async with self._plan_lock:
+            await asyncio.to_thread(self._plan.compare, state, self._saved_endpoints)
+            await asyncio.to_thread(self._plan.reset_silent, clock.now(), state)
+            await asyncio.to_thread(self._save_endpoints, state)
 
     async def _apply_plan(self, device: Device) -> None:
         """Apply all changes and resets. Changes, such as revocations, never wait for resets."""
         while True:
-            while changes := self._plan.pop_changes():
-                await device.configure(DeviceConfig(peers=changes))
-            if not (resets := self._plan.pop_resets()):
+            async with self._plan_lock:
+                self._plan.reset_used_invitations(clock.now())
+                changes = self._plan.pop_changes()
+                resets = () if changes else self._plan.pop_resets()
+            if not changes and not resets:
                 return
-            await device.configure(DeviceConfig(peers=resets))
-            await asyncio.sleep(RESET_PAUSE_S)
+            await device.configure(DeviceConfig(peers=changes or resets))
+            # The kernel answers at once, so without a pause nothing else would run until the end.
+            await asyncio.sleep(RESET_PAUSE_S if resets else 0)
 
     def _save_endpoints(self, state: DeviceState) -> None:
-        endpoints = self._plan.endpoints(state, self._saved_endpoints)
-        if endpoints != self._saved_endpoints:
+        saved = self._saved_endpoints
+        endpoints = self._plan.endpoints(state, saved)
+        has_news = any(saved.get(key) != endpoint for key, endpoint in endpoints.items())
+        if has_news or len(endpoints) != len(saved):
             text = "".join(f"{key} {endpoint}\n" for key, endpoint in endpoints.items())
             if state_dir.write(self._endpoints_file, text):
                 self._saved_endpoints = endpoints

@@ -21,7 +21,7 @@ from wgmap_cluster.state.state import State
 TICK_S = 5.0
 # A longer gap between ticks counts as a suspension. The shortest grace period is far longer: 180 s.
 MAX_TICK_GAP_S = 3 * TICK_S
-MAX_CHECKED = 10_000  # registrations per tick, a few milliseconds; later ticks check the rest
+MAX_CHECKED = 10_000  # peers per tick, a few milliseconds; later ticks check the rest
 MAX_EXPIRED = 100  # peers in one Expire command
 
 
@@ -52,7 +52,7 @@ class LeaderClock:
         """Yield the peers whose grace period is over. A peer recurs until its expiry is applied."""
         peers = list(islice(self._unchecked, MAX_CHECKED))
         if not peers:
-            self._unchecked = iter(list(state.registrations))
+            self._unchecked = state.peer_numbers()
             peers = list(islice(self._unchecked, MAX_CHECKED))
         for peer in peers:
             last = state.registrations.get(peer)

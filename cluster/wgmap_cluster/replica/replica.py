@@ -32,8 +32,9 @@ PUBLISH_S = 0.1
 ADDRESSES_INTERVAL_S = 1.0
 KEY_CHECK_S = 0.2
 RENEWALS = 8  # per lease duration
-# A full collection runs once an hour: operators' requests leave more garbage than datagrams do.
+# A full collection is considered every hour, because operators' requests leave garbage.
 FULL_GC_EVERY = 360
+GC_MAX_NEW_OBJECTS = 10_000  # Reading the device makes several for each peer.
 # Counting the reachable agents dumps the device, which takes longer with more peers. So the pause
 # between two counts is a multiple of the last count's duration, within these bounds.
 COUNT_PAUSE_FACTOR = 60
@@ -91,6 +92,10 @@ class Replica:
             wall_s=int(datetime.now(UTC).timestamp()),
             fsync_s=round(status.fsync_s, 1),
             newcomers=newcomers(self._mesh.linked(), self._voters) if self._mesh else (),
+            evicts_subscriptions=any(
+                responder.counters.get("subscriptions.full")
+                for responder in self.publisher.responders
+            ),
         )
 
     def status(self) -> ReplicaStatus:
@@ -118,7 +123,7 @@ class Replica:
         Raises LogError if the log cannot start, and an ExceptionGroup if a task fails.
         """
         parts: list[Part] = [
-            partial(collector.collect, full_every=FULL_GC_EVERY),
+            partial(collector.collect, full_every=FULL_GC_EVERY, max_new=GC_MAX_NEW_OBJECTS),
             partial(self.publisher.serve, self._config.server.state_dir / SOCKET_NAME),
             self._keep_lease,
             self._members.run,

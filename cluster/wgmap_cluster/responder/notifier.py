@@ -13,6 +13,8 @@ thousands of agents are notified. ``outbox`` encodes and retransmits the message
 
 A revocation goes to the revoked peer's subscribers before anything else, because they may have a
 tunnel to it. A broadcast to the other agents of the instance follows; one broadcast runs at a time.
+It is paced, and takes turns with the changes, so that a large fleet costs no more in each second
+than a small one, and delays nobody's move.
 """
 
 import random
@@ -40,6 +42,14 @@ from wgmap_cluster.stream.messages import Contact, ContactsReply, PeerQuery
 # paced at 2,000 a second. 100,000 agents take 50 s.
 ANNOUNCE_BATCH = 20
 ANNOUNCE_INTERVAL_S = 0.01
+# Agents per second, and burst. Beyond half a million agents, the rest learn of a revocation sooner
+# from the sync token of their next renewal.
+BROADCAST_RATE = (2000.0, 10_000)
+BROADCAST_PAUSE_S = 0.01  # when the burst is used up
+MIN_SUBSCRIPTIONS = 1 << 20  # the room in the table
+SUBSCRIPTIONS_PER_PEER = 16  # if that is more: 20 peers and the list, at two of three servers
+MAX_SUBSCRIPTIONS_PER_AGENT = 1 << 17
+EVICTION_MEMORY_S = 600.0  # so long after an eviction, the server's status shows a problem
 MAX_SMRS = 8  # Solicit-Map-Requests to a plain LISP client for one change
 MAX_CONTACTS = 500  # in one answer to an operator
 SWEEP_STEPS = 64  # subscriptions that are checked for expiry in one tick
@@ -85,10 +95,10 @@ class Notifier:
         self._per_turn = settings.notifications_per_turn
         self.outboxes = Outboxes(follower, rng, counters, budget)
         self._subscriptions = Subscriptions(
-            max_per_subject=1 << 17, max_total=1 << 20, max_per_agent=1 << 17
+            MIN_SUBSCRIPTIONS, max_per_agent=MAX_SUBSCRIPTIONS_PER_AGENT
         )
         # Subscriptions to EIDs that had no mapping. Their subjects come from _eid_number().
-        self._negative_subscriptions = Subscriptions(max_per_subject=64, max_total=4096)
+        self._negative_subscriptions = Subscriptions(max_total=4096, max_per_subject=64)
         self._negative_limit = RateLimiter(1.0, 64)
         self._pending_changes: dict[int, PendingChange] = {}  # by subject
         # The changes that are being published, by subject, each with its remaining subscribers.
@@ -96,6 +106,9 @@ class Notifier:
         # Subscribers of revoked peers, each with the number after which its revocations start.
         self._revocation_queue = deque[tuple[int, int]]()
         self._broadcasts = deque[Broadcast]()  # the running one, and at most one that waits
+        self._broadcast_limit = RateLimiter(*BROADCAST_RATE)
+        self._broadcast_resumes_at = 0.0
+        self._is_turn_of_broadcast = True
         self._unannounced = deque[int]()  # agents that may not know of this responder's start
         self._next_announcement_at = 0.0
 
@@ -206,7 +219,7 @@ class Notifier:
         return {agent for eid in eids for agent in subscriptions.subscribers(eid, now)}
 
     def _publish(self, now: float, max_agents: int) -> list[Action]:
-        """Notify at most ``max_agents`` agents: of revocations first, and then of changes."""
+        """Notify at most ``max_agents`` agents: the subscribers of revoked peers first."""
         ready = [
             subject for subject, change in self._pending_changes.items() if change.not_before <= now
         ]
@@ -218,18 +231,25 @@ class Notifier:
             if self._revocation_queue:
                 agent, since = self._revocation_queue.popleft()
                 actions += self._send_revocations(agent, since, now)
-            elif self._broadcasts:
+            elif self._is_broadcast_due(now) and (
+                self._is_turn_of_broadcast or not self._publishing
+            ):
+                self._is_turn_of_broadcast = False
                 actions += self._step_broadcast(self._broadcasts[0], now)
             elif self._publishing:
+                self._is_turn_of_broadcast = True
                 actions += self._step_change(now)
             else:
                 break
         return actions
 
+    def _is_broadcast_due(self, now: float) -> bool:
+        return bool(self._broadcasts) and now >= self._broadcast_resumes_at
+
     def _step_broadcast(self, broadcast: Broadcast, now: float) -> list[Action]:
         """Notify the next agent of a broadcast, if the revocations concern it."""
         if broadcast.remaining is None:
-            broadcast.remaining = iter(list(self._tables.peer_mappings))
+            broadcast.remaining = self._tables.peer_numbers()
         agent = next(broadcast.remaining, None)
         if agent is None:
             self._broadcasts.popleft()
@@ -237,6 +257,11 @@ class Notifier:
         peer = self._tables.peers.get(agent)
         if peer is None or peer.instance not in broadcast.instances or agent in broadcast.notified:
             return []
+        if agent not in self._tables.peer_mappings:  # It is not registered.
+            return []
+        self._broadcast_limit.charge(None, now, 1)
+        if self._broadcast_limit.debt_s(None, now):
+            self._broadcast_resumes_at = now + BROADCAST_PAUSE_S
         return self._send_revocations(agent, broadcast.since, now)
 
     def _step_change(self, now: float) -> list[Action]:
@@ -321,6 +346,8 @@ class Notifier:
     def tick(self, now: float) -> list[Action]:
         """Retransmit, expire subscriptions, and send the next few queued notifications."""
         actions = self.outboxes.tick(now, self._per_turn)
+        room = SUBSCRIPTIONS_PER_PEER * len(self._tables.peers)
+        self._subscriptions.max_total = max(MIN_SUBSCRIPTIONS, room)
         self._subscriptions.sweep(now, SWEEP_STEPS)
         self._negative_subscriptions.sweep(now, SWEEP_STEPS)
         if self._unannounced and now >= self._next_announcement_at:
@@ -332,9 +359,11 @@ class Notifier:
 
     def next_due(self, now: float) -> float:
         """Return the time at which ``tick`` has work to do, or infinity."""
-        if self._revocation_queue or self._broadcasts or self._publishing:
+        if self._revocation_queue or self._is_broadcast_due(now) or self._publishing:
             return now
         times = [change.not_before for change in self._pending_changes.values()]
+        if self._broadcasts:
+            times.append(self._broadcast_resumes_at)
         if self._unannounced:
             times.append(self._next_announcement_at)
         return min([self.outboxes.next_due(), *times])
@@ -376,12 +405,14 @@ class Notifier:
                 if agent == peer:
                     yield subject, agent
 
-    def gauges(self) -> dict[str, int]:
+    def gauges(self, now: float) -> dict[str, int]:
         """Return the sizes of the notifier's tables, for the metrics."""
         return {
             "notifications_pending": len(self.outboxes),
             "subscriptions": len(self._subscriptions),
             "subscriptions.evicted": self._subscriptions.evicted,
+            "subscriptions.full": int(now < self._subscriptions.evicted_at + EVICTION_MEMORY_S),
+            "subscriptions.refused": self._subscriptions.refused,
         }
 
 

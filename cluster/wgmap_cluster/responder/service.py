@@ -276,7 +276,7 @@ class Service:
             "registration.waiting": len(self._registrations),
             "table.peers": len(tables.peers),
             "table.mappings": len(tables.mappings),
-            **self._notifier.gauges(),
+            **self._notifier.gauges(now),
         }
         histograms = {
             "lookup": self.lookup_latency.snapshot(),

@@ -3,7 +3,7 @@
 Subscriptions are soft state. They expire with the TTL of the agent's cached mapping, and are lost
 when the responder restarts.
 
-The table may hold a million of them, so it saves memory in two ways. Most subjects have a single
+The table may hold millions of them, so it saves memory in two ways. Most subjects have a single
 subscriber, which is stored without a dictionary. Timestamps that are close share one float object.
 """
 
@@ -38,13 +38,20 @@ class Subscriptions:
     """The subscribers of each subject, in bounded memory.
 
     Beyond ``max_per_subject`` or ``max_total``, the oldest subscription is evicted. An agent with
-    ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody else's. All
-    three cases are counted in ``evicted``.
+    ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody else's.
+
+    Attributes:
+        max_total: The room in the table. It may be changed.
+        evicted: The number of evictions.
+        evicted_at: The time of the last one.
+        refused: The number of subscriptions beyond ``max_per_agent``.
     """
 
-    def __init__(self, max_per_subject: int, max_total: int, max_per_agent: float = inf) -> None:
+    def __init__(
+        self, max_total: int, max_per_subject: float = inf, max_per_agent: float = inf
+    ) -> None:
         self._max_per_subject = max_per_subject
-        self._max_total = max_total
+        self.max_total = max_total
         self._max_per_agent = max_per_agent
         self._by_subject: dict[int, Subscription | _ByAgent] = {}
         self._count = 0
@@ -55,6 +62,8 @@ class Subscriptions:
         self._shared_start = 0.0
         self._shared_expiry = 0.0
         self.evicted = 0
+        self.evicted_at = -inf
+        self.refused = 0
 
     def __len__(self) -> int:
         return self._count
@@ -68,14 +77,16 @@ class Subscriptions:
                 return
             self._remove(existing)
         elif self._count_by_agent[agent] >= self._max_per_agent:
-            self.evicted += 1
+            self.refused += 1
             return
         elif isinstance(entry, dict) and len(entry) >= self._max_per_subject:
             self._remove(next(iter(entry.values())))
             self.evicted += 1
-        elif self._count >= self._max_total:
+            self.evicted_at = now
+        elif self._count >= self.max_total:
             self._remove_oldest()
             self.evicted += 1
+            self.evicted_at = now
         if not self._shared_start <= now < self._shared_start + TIMESTAMP_PRECISION_S:
             self._shared_start = now
         if not expires_at <= self._shared_expiry < expires_at + EXPIRY_SLACK_S:

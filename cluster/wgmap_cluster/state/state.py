@@ -238,6 +238,10 @@ class State:
 
     # Queries.
 
+    def peer_numbers(self) -> Iterator[int]:
+        """Iterate over the numbers of all peers, without a copy. Peers may be added meanwhile."""
+        return iter(self._numbers)
+
     def peer(self, name: str) -> Peer | None:
         """Return the peer of a name, revoked or not."""
         number = self.names.get(name)

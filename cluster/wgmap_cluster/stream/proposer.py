@@ -59,6 +59,7 @@ class ServerNote(msgspec.Struct, frozen=True, array_like=True):
     wall_s: int | None = None  # its Unix time, for invitations and to warn of clock skew
     fsync_s: float | None = None  # LogStatus.fsync_s, rounded so that notes seldom change
     newcomers: tuple[str, ...] = ()  # servers without a vote to which it has a tunnel
+    evicts_subscriptions: bool = False  # whether its responder has lately had no room for them
 
     def encode(self) -> bytes:
         """Encode the note as msgpack."""

@@ -8,6 +8,7 @@ one every minute or two. Here only new objects are examined, and the survivors a
 import asyncio
 import ctypes
 import gc
+import sys
 from itertools import count
 from typing import NoReturn
 
@@ -15,6 +16,8 @@ from wgmap.clock import now
 
 INTERVAL_S = 10.0
 POLL_INTERVAL_S = 0.05  # between two checks of the number of new objects
+# A full collection needs this much growth since the last one. The interpreter has the same rule.
+FULL_GROWTH = 1.25
 M_MMAP_THRESHOLD = -3  # of mallopt(3)
 LARGE_BYTES = 1 << 20  # larger blocks are returned to the system when they are freed
 
@@ -27,19 +30,20 @@ async def collect(
     New objects are collected every ``every_s`` seconds, and also as soon as there are more than
     ``max_new``: each takes a microsecond, and filling a table creates all of them in one second.
 
-    Every ``full_every``-th interval (0: never) ends with a full collection and its long pause. Only
-    that frees cycles that died after they were frozen.
+    Only a full collection, with its long pause, frees cycles that died after they were frozen. It
+    is considered after every ``full_every``-th interval (0: never), and takes place if the number
+    of objects has grown by FULL_GROWTH. So a process whose size is steady never pauses.
     """
     gc.collect()
     gc.freeze()
     gc.disable()
+    baseline: int | None = None  # It is taken late, because the process first fills its tables.
     try:
         for interval in count(1):
             await _wait(every_s, max_new)
-            if full_every and interval % full_every == 0:
-                gc.unfreeze()
-                gc.collect()
             _collect_new()
+            if full_every and interval % full_every == 0:
+                baseline = _collect_all_if_grown(baseline)
     finally:
         gc.enable()
     raise AssertionError("count() never ends")
@@ -71,6 +75,19 @@ async def _wait(every_s: float, max_new: int | None) -> None:
         await asyncio.sleep(min(remaining_s, POLL_INTERVAL_S))
         if gc.get_count()[0] > max_new:
             _collect_new()
+
+
+def _collect_all_if_grown(baseline: int | None) -> int:
+    """Collect everything if there are far more objects than ``baseline``; return the next one."""
+    blocks = sys.getallocatedblocks()
+    if baseline is None:
+        return blocks
+    if blocks < FULL_GROWTH * baseline:
+        return min(baseline, blocks)
+    gc.unfreeze()
+    gc.collect()
+    gc.freeze()
+    return sys.getallocatedblocks()
 
 
 def _collect_new() -> None:

@@ -97,6 +97,8 @@ class Channel:
                     messages.append(message)
                     if message.code is not None:
                         return messages
+                if len(messages) > MAX_INLINE_MESSAGES:
+                    await asyncio.sleep(0)  # The kernel's next part is always ready at once.
         raise OSError(errno.EMSGSIZE, "the reply has too many messages")
 
 

@@ -130,6 +130,8 @@ class Connection:
             reply += data
             if len(reply) > uapi.MAX_ANSWER_BYTES:
                 raise OSError(errno.EMSGSIZE, os.strerror(errno.EMSGSIZE))
+            if len(reply) > NEXT_RECEIVE_BYTES:
+                await asyncio.sleep(0)  # The next part may always be ready at once.
         return bytes(reply)
 
     def close(self) -> None:

@@ -304,14 +304,16 @@ def test_the_destination_has_rebooted_with_a_new_key(delay: float) -> None:
 @each_delay
 @pytest.mark.parametrize("dead_servers", [1, 2])
 def test_dead_servers_delay_only_one_lookup(delay: float, dead_servers: int) -> None:
-    """Whichever servers have just died, the others are asked after one hedging delay."""
+    """Whichever servers have just died, a second is asked by the hedge, and a third soon after."""
     for seed in range(8):
         lab = start_lab(delay, seed=seed, agents=3)
         for number in range(dead_servers):
             lab.servers[(seed + number) % 3].die()
         alice, bob, carol = lab.hosts
         expected_s = lab.first_contact_s
-        assert lab.time_ping(alice, bob) <= expected_s + lab.hedge_s + ROUNDING_S, lab.trace()
+        repeat_s = 1.1 * max(lab.hedge_s, lab.settings.lookup_retry_s)  # with its jitter
+        wait_s = lab.hedge_s + (dead_servers - 1) * repeat_s
+        assert lab.time_ping(alice, bob) <= expected_s + wait_s + ROUNDING_S, lab.trace()
         lab.run(1)
         assert lab.time_ping(alice, carol) == pytest.approx(expected_s, abs=ROUNDING_S)
 

@@ -191,7 +191,7 @@ class Lab(BaseLab[MapServer]):
 
     @property
     def hedge_s(self) -> float:
-        """The time after which an agent also asks the other servers."""
+        """The time after which an agent also asks a second server."""
         round_trip_s = 2 * self.network.delay_s
         return max(self.settings.hedge_min_s, self.settings.hedge_rtts * round_trip_s)
 

@@ -76,7 +76,7 @@ def test_all_servers_are_asked_until_one_is_measured_and_then_only_the_preferred
     assert asked_servers(control) == [best]
 
 
-def test_the_other_servers_are_asked_after_two_round_trips_and_the_slow_one_is_skipped() -> None:
+def test_a_second_server_is_asked_after_two_round_trips_and_the_slow_one_is_skipped() -> None:
     control = Control()
     best = control.measured(RTT)
     control.lookups.start(1.0, TARGET, NONCE)
@@ -85,7 +85,8 @@ def test_the_other_servers_are_asked_after_two_round_trips_and_the_slow_one_is_s
     assert asked_servers(control) == []
     control.on_timer(1.0 + 2 * RTT)
     others = asked_servers(control)
-    assert sorted([best, *others]) == ["ms1", "ms2", "ms3"]
+    assert len(others) == 1
+    assert others != [best]
     answer = control.receive(1.12, others[0], MapReply(NONCE, (record(),)))
     assert answer is not None
     assert [mapping.key for mapping in answer.update.mappings] == [LOW_KEY]
@@ -93,6 +94,34 @@ def test_the_other_servers_are_asked_after_two_round_trips_and_the_slow_one_is_s
     assert answer.lookup.server is control.server(others[0])
     control.lookups.start(1.2, TARGET, NONCE + 1)
     assert asked_servers(control) == control.order(1.2)[:1] != [best]
+
+
+def test_the_first_repeat_goes_to_the_remaining_server_and_the_second_to_all() -> None:
+    control = Control()
+    control.measured(RTT)
+    control.lookups.start(1.0, TARGET, NONCE)
+    control.run(1.0, 1.25)
+    assert sorted(asked_servers(control)) == ["ms1", "ms2", "ms3"]
+    control.run(1.25, 1.45)
+    assert sorted(asked_servers(control)) == ["ms1", "ms2", "ms3"]
+
+
+def test_after_a_slow_reply_timeouts_are_long_and_ask_one_server_until_a_reply_is_quick() -> None:
+    control = Control()
+    best = control.measured(RTT)
+    control.lookups.start(1.0, TARGET, NONCE)
+    assert control.receive(1.3, best, MapReply(NONCE, (record(),))) is not None
+    control.requests()
+    control.lookups.start(2.0, TARGET, NONCE + 1, ask_many=True)
+    control.run(2.0, 2.55)
+    assert len(asked_servers(control)) == 1
+    control.run(2.55, 5.0)
+    assert len(asked_servers(control)) == 3  # after 0.6, 1.2 and 2.4 s
+    control.lookups.cancel(TARGET)
+    control.lookups.start(5.0, TARGET, NONCE + 2)
+    control.receive(5.0 + RTT, asked_servers(control)[0], MapReply(NONCE + 2, (record(),)))
+    control.lookups.start(6.0, TARGET, NONCE + 3, ask_many=True)
+    assert len(asked_servers(control)) == 3
 
 
 def test_only_a_more_urgent_purpose_replaces_a_pending_lookup() -> None:
@@ -109,7 +138,7 @@ def test_only_a_more_urgent_purpose_replaces_a_pending_lookup() -> None:
 def test_after_a_failed_handshake_every_server_is_asked() -> None:
     control = Control()
     control.measured()
-    control.lookups.start(1.0, TARGET, NONCE, ask_all=True)
+    control.lookups.start(1.0, TARGET, NONCE, ask_many=True)
     assert sorted(asked_servers(control)) == ["ms1", "ms2", "ms3"]
 
 

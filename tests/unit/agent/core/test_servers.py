@@ -114,7 +114,7 @@ def test_a_server_that_owes_an_answer_is_asked_last_and_is_unresponsive_after_a_
     assert control.order(1.09)[-1] == best
     assert control.order(1.09)[0] != best
     assert not control.server(best).unresponsive
-    control.run(1.0, 2.2)
+    control.run(1.0, 2.4)
     assert control.server(best).unresponsive
     assert control.counters["server_unreachable"] == 3  # the others were asked after it
     assert control.servers.is_alone

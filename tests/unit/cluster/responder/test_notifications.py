@@ -29,7 +29,7 @@ from wgmap.addresses import prefix_from_bytes
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, MapRequest
 from wgmap.lisp.messages import Action as MapReplyAction
-from wgmap_cluster.responder import outbox
+from wgmap_cluster.responder import notifier, outbox
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.outbox import (
     CHANGE_ATTEMPTS,
@@ -525,6 +525,57 @@ def test_subscribers_get_a_second_revocation_while_the_first_goes_to_all_agents(
         assert {*chain.from_iterable(map(revoked_ids, told(actions, name)))} == {2, 3}
 
 
+def crowded(count: int) -> Network:
+    """Return a network of THREE and further agents, in which a1 has looked up a3."""
+    crowd = range(300, 300 + count)
+    network = Network(*THREE, *(row for n in crowd for row in (enrolled(f"a{n}"), _host(n))))
+    network.acknowledge(network.ask("a1", "10.66.3.1/32"))
+    return network
+
+
+def test_a_move_does_not_wait_while_a_revocation_goes_to_all_agents() -> None:
+    network = crowded(200)
+    revoked(network, "a2")
+    (push,) = told(network.change(mapped("a3", "10.66.3.1/32", version=2)), "a1")
+    assert push.records[0].version == 2
+
+
+def test_a_revocation_goes_to_a_large_fleet_at_a_fixed_rate(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(notifier, "BROADCAST_RATE", (100.0, 50))
+    network = crowded(298)
+    reached = {address for address, _ in notifies(revoked(network, "a2"))}
+    counts = []
+    for _ in range(3):
+        reached |= {address for address, _ in notifies(network.tick(1.0))}
+        counts.append(len(reached))
+    assert counts == pytest.approx([150, 250, 300], abs=3)
+
+
+def test_the_room_for_subscriptions_grows_with_the_fleet_and_an_eviction_is_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(notifier, "MIN_SUBSCRIPTIONS", 4)
+    monkeypatch.setattr(notifier, "MAX_SUBSCRIPTIONS_PER_AGENT", 40)
+    network = Network(*THREE)
+    network.tick(1)
+
+    def subscribe(name: str, count: int) -> None:
+        for subject in range(100, 100 + count):
+            network.service._notifier.on_lookup(enrolled(name), subject, 60, 0, network.now)
+
+    def report(after_s: float = 1.0) -> list[int]:
+        *_, note = (each for each in network.tick(after_s) if isinstance(each, ResponderNote))
+        return [note.counters[f"subscriptions{name}"] for name in ("", ".refused", ".full")]
+
+    subscribe("a1", 45)
+    assert report() == [40, 5, 0], "one agent alone causes no problem"
+    subscribe("a2", 10)
+    assert report() == [3 * notifier.SUBSCRIPTIONS_PER_PEER, 5, 1]
+    assert report(notifier.EVICTION_MEMORY_S)[-1] == 0
+
+
 def test_a_peer_that_changes_all_the_time_does_not_delay_its_revocation() -> None:
     network = settled()
     for number in range(2, 100):
@@ -544,10 +595,10 @@ def test_a_plain_client_is_asked_to_look_a_revoked_peer_up_again() -> None:
 def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
     network = Network(*THREE)
     agent = enrolled("a1")
-    for number in range(100, 100_100):
+    for number in range(100, 140_100):
         asking = structs.replace(agent, number=number)
         network.service._notifier.on_lookup(asking, 2, 60, 0, network.now)
-    assert network.service._notifier.gauges()["subscriptions.evicted"] == 0
+    assert network.service._notifier.gauges(network.now)["subscriptions.evicted"] == 0
 
 
 def test_many_revocations_while_many_agents_are_off_hinder_no_contact() -> None:

@@ -2,9 +2,12 @@
 
 import asyncio
 import gc
+import sys
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+
+import pytest
 
 from support.waiting import eventually
 from wgmap.daemon import collector
@@ -46,14 +49,24 @@ async def test_a_cycle_that_is_new_is_collected() -> None:
         await eventually(lambda: gone() is None)
 
 
-async def test_a_cycle_that_lived_is_collected_when_all_is_looked_at() -> None:
-    async with collecting(full_every=20):
-        kept = cycle()
-        before = gc.get_freeze_count()
-        await eventually(lambda: gc.get_freeze_count() > before)
+async def test_a_cycle_that_lived_is_collected_only_when_the_process_has_grown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    blocks = 1000
+    checks: list[int] = []
+
+    def count_blocks() -> int:
+        checks.append(blocks)
+        return blocks
+
+    monkeypatch.setattr(sys, "getallocatedblocks", count_blocks)
+    kept = cycle()
+    async with collecting(full_every=2):
         gone = weakref.ref(kept)
         del kept
+        await eventually(lambda: len(checks) > 3)
         assert gone() is not None
+        blocks = 1300
         await eventually(lambda: gone() is None)
 
 
