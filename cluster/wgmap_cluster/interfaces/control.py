@@ -239,16 +239,18 @@ class ControlPeers:
             return await asyncio.to_thread(self._plan.count_reachable, dump, unix_time)
         return None
 
+    async def read_tables(self) -> None:
+        """Replace the plan's rows by those in the tables."""
+        async with self._plan_lock:
+            state = self._machine.state
+            rows: list[Peer | Invitation] = [*state.peers.values(), *state.invitations.values()]
+            await asyncio.to_thread(self._plan.replace, rows)
+
     async def _follow_tables(self) -> None:
         async for change in follow(self._machine, Peer, Invitation):
+            if change is None:
+                await self.read_tables()
             async with self._plan_lock:
-                if change is None:  # The tables must be read in full.
-                    state = self._machine.state
-                    rows: list[Peer | Invitation] = [
-                        *state.peers.values(),
-                        *state.invitations.values(),
-                    ]
-                    await asyncio.to_thread(self._plan.replace, rows)
                 for row in change.rows if change else ():
                     if isinstance(row, Peer | Invitation):
                         self._plan.put(row, clock.now())
@@ -258,32 +260,33 @@ class ControlPeers:
 
     async def _synchronize(self, device: Device) -> None:
         """Do a full sync, and then apply changes of the tables until the next one is due."""
-        self._device = device
         started_at = clock.now()
         processor_s = time.process_time()
         index = interface_index(device.name)
-        await self._compare(device)
+        await self.compare(device)
         pause_s = FULL_SYNC_PAUSE_FACTOR * (time.process_time() - processor_s)
         next_sync_at = started_at + min(
             max(FULL_SYNC_INTERVAL_S, pause_s), MAX_FULL_SYNC_INTERVAL_S
         )
         while True:
             self._tables_changed.clear()
-            await self._apply_plan(device)
+            await self.apply_plan(device)
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_INTERVAL_S):
                     await self._tables_changed.wait()
             if clock.now() >= next_sync_at or interface_index(device.name) != index:
                 return
 
-    async def _compare(self, device: Device) -> None:
+    async def compare(self, device: Device) -> None:
+        """Read all peers of the device, plan the repairs, and save the endpoints."""
+        self._device = device
         state = await device.read()
         async with self._plan_lock:
             await asyncio.to_thread(self._plan.compare, state, self._saved_endpoints)
             await asyncio.to_thread(self._plan.reset_silent, clock.now(), state)
             await asyncio.to_thread(self._save_endpoints, state)
 
-    async def _apply_plan(self, device: Device) -> None:
+    async def apply_plan(self, device: Device) -> None:
         """Apply all changes and resets. Changes, such as revocations, never wait for resets."""
         while True:
             async with self._plan_lock:

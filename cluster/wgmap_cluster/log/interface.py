@@ -119,9 +119,10 @@ class StateMachine(Protocol):
         """
         ...
 
-    def restore(self, pieces: Iterator[bytes]) -> None:
-        """Replace the whole state with the pieces that ``snapshot`` produced.
+    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
+        """Read the pieces that ``snapshot`` produced, in any thread, without changing the state.
 
+        Returns a function for the event loop, which replaces the whole state with them at once.
         Raises ValueError if this version cannot read them.
         """
         ...

@@ -175,9 +175,13 @@ class Session:
         self._sent_index = self._index
         self._has_full_copy = False
         self._link.send(Frame(self._index, begins=True))
-        pieces = self._machine.state.walk(TABLES if self.is_admin else RESPONDER_TABLES, FRAME_ROWS)
+        state = self._machine.state
+        pieces = state.walk(TABLES if self.is_admin else RESPONDER_TABLES, FRAME_ROWS)
         while not self._has_full_copy:
             if not await self._send_changes():
+                return
+            if self._machine.state is not state:  # A snapshot has replaced it, and it is freed.
+                self._index = -1
                 return
             # Read the piece only now: its rows may have changed during the wait for room.
             rows = next(pieces, ())

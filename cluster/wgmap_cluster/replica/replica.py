@@ -8,7 +8,6 @@ from ipaddress import ip_address
 from typing import Any, TypeAlias
 
 from wgmap.clock import now
-from wgmap.daemon import collector
 from wgmap.daemon.log import Log
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap_cluster.config import ServerConfig
@@ -16,6 +15,7 @@ from wgmap_cluster.interfaces.control import ControlPeers
 from wgmap_cluster.interfaces.mesh import MeshPlan
 from wgmap_cluster.log.interface import Outcome, ReplicatedLog
 from wgmap_cluster.log.voters import Voters
+from wgmap_cluster.replica import memory
 from wgmap_cluster.replica.addresses import endpoints_change, observed_changes
 from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.members import MemberKeeper
@@ -32,9 +32,6 @@ PUBLISH_S = 0.1
 ADDRESSES_INTERVAL_S = 1.0
 KEY_CHECK_S = 0.2
 RENEWALS = 8  # per lease duration
-# A full collection is considered every hour, because operators' requests leave garbage.
-FULL_GC_EVERY = 360
-GC_MAX_NEW_OBJECTS = 10_000  # Reading the device makes several for each peer.
 # Counting the reachable agents dumps the device, which takes longer with more peers. So the pause
 # between two counts is a multiple of the last count's duration, within these bounds.
 COUNT_PAUSE_FACTOR = 60
@@ -123,7 +120,8 @@ class Replica:
         Raises LogError if the log cannot start, and an ExceptionGroup if a task fails.
         """
         parts: list[Part] = [
-            partial(collector.collect, full_every=FULL_GC_EVERY, max_new=GC_MAX_NEW_OBJECTS),
+            memory.collect,
+            partial(memory.free_replaced_states, self.machine),
             partial(self.publisher.serve, self._config.server.state_dir / SOCKET_NAME),
             self._keep_lease,
             self._members.run,

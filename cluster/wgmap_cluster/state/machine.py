@@ -1,6 +1,7 @@
 """The state machine that the replicated log drives, its snapshots, and its recent changes."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from hashlib import sha256
 from itertools import chain
 
@@ -177,8 +178,11 @@ class Machine:
         """Return a shallow copy of the rows of each table."""
         return [list(table.values()) for table in self.state.tables]
 
-    def restore(self, pieces: Iterator[bytes]) -> None:
-        """Replace the whole state by a snapshot; raises SnapshotError and then changes nothing."""
+    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
+        """Read a snapshot in any thread, and return the function that makes it the state.
+
+        Raises SnapshotError.
+        """
         state = State()
         try:
             snapshot_format, index, version = _HEADER.decode(next(pieces, b""))
@@ -193,6 +197,14 @@ class Machine:
             raise SnapshotError(str(error)) from error
         except msgspec.DecodeError as error:
             raise SnapshotError(f"not a snapshot: {error}") from error
+        return partial(self._install, state, index)
+
+    def restore(self, pieces: Iterator[bytes]) -> None:
+        """Replace the whole state by a snapshot; raises SnapshotError and then changes nothing."""
+        install = self.load(pieces)
+        install()
+
+    def _install(self, state: State, index: int) -> None:
         self.state = state
         self.changes.restart(index)
 

@@ -155,6 +155,18 @@ class State:
         elif kind is VersionFloor and (old is None) != (new is None):
             self._floor_lengths.count(key, 1 if new else -1)
 
+    def free_peers(self) -> None:
+        """Empty the large tables and indexes of a state that is no longer used, entry by entry.
+
+        Dropping them at once would hold the interpreter's lock for too long in a large fleet.
+        """
+        tables = (self.peers, self.registrations, self.mappings, self.peer_mappings)
+        indexes = (self.names, self.keys, self.addresses, self.data_keys, *self._owners.values())
+        large: tuple[dict[Any, Any], ...] = (*tables, *indexes)
+        for dictionary in large:
+            while dictionary:
+                dictionary.popitem()
+
     def _intern_values(self, row: Mapping) -> None:
         """Save memory by sharing equal values with the peer's other rows; decoding copies them."""
         if (peer := self.peers.get(row.peer)) is not None:

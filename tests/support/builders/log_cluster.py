@@ -1,7 +1,7 @@
 """What the tests of the log's contract need of an engine: servers in the test's process."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -31,10 +31,14 @@ class ListMachine:
         rows = list(zip(self.indices, self.commands, strict=True))
         return (msgpack.packb(rows[start : start + 50]) for start in range(0, len(rows), 50))
 
-    def restore(self, pieces: Iterator[bytes]) -> None:
+    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
         rows = [row for piece in pieces for row in msgpack.unpackb(piece)]
-        self.indices = [index for index, _ in rows]
-        self.commands = [command for _, command in rows]
+
+        def install() -> None:
+            self.indices = [index for index, _ in rows]
+            self.commands = [command for _, command in rows]
+
+        return install
 
 
 class LogCluster(ABC, Generic[Engine]):

@@ -12,6 +12,7 @@ from support.builders.raft_cluster import found_together
 from support.sim.disk import SimDisk
 from wgmap_cluster.log.interface import Proposal, StateMachine
 from wgmap_cluster.log.raft import library
+from wgmap_cluster.log.raft.disk import CorruptError
 from wgmap_cluster.log.raft.membership import COMMAND_ENTRY
 from wgmap_cluster.log.raft.messages import Message, decode, encode
 from wgmap_cluster.log.raft.node import RaftNode
@@ -35,8 +36,13 @@ class RecordingMachine:
     def snapshot(self) -> Iterable[bytes]:
         return [msgpack.packb(row) for row in self.rows]
 
-    def restore(self, pieces: Iterator[bytes]) -> None:
-        self.rows = [tuple(msgpack.unpackb(piece)) for piece in pieces]
+    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
+        rows = [tuple(msgpack.unpackb(piece)) for piece in pieces]
+
+        def install() -> None:
+            self.rows = rows
+
+        return install
 
     @property
     def commands(self) -> list[bytes]:
@@ -69,8 +75,12 @@ class RigTransport(Transport):
 def at_once(work: Callable[[], None]) -> Future[None]:
     """Run background work at once."""
     ended: Future[None] = Future()
-    work()
-    ended.set_result(None)
+    try:
+        work()
+    except CorruptError as error:
+        ended.set_exception(error)
+    else:
+        ended.set_result(None)
     return ended
 
 

@@ -171,9 +171,10 @@ class Follower:
         if needs_snapshot and snapshot.position.entries > self.position.entries:
             pieces = await snapshots.read(self._client, self._keys, summary)
             try:
-                self._machine.restore(iter(pieces))
+                install = await asyncio.to_thread(self._machine.load, iter(pieces))
             except ValueError as error:
                 raise LogError(f"the snapshot in etcd: {error}") from error
+            install()
             self.position = snapshot.position
             self.counters["snapshots_installed"] += 1
         entries = []

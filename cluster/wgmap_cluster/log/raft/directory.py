@@ -148,7 +148,7 @@ def replay(state_dir: Path, machine: StateMachine) -> int:
     commit index reaches the disk later still. The others were requested, and were never answered
     with success.
 
-    Raises LogError if the files are missing or damaged, and the errors of ``machine.restore``.
+    Raises LogError if the files are missing or damaged, and the errors of ``machine.load``.
     """
     disk = Disk()
     report = check_state(state_dir, disk)
@@ -162,7 +162,8 @@ def replay(state_dir: Path, machine: StateMachine) -> int:
     entries = wal.entries
     snapshots = SnapshotStore(disk, state_dir / SNAPSHOT_NAME)
     if (meta := snapshots.meta) is not None:
-        machine.restore(snapshots.pieces())
+        install = machine.load(snapshots.pieces())
+        install()
         # As in align_with_snapshot, a log without the snapshot's last entry is obsolete.
         is_aligned = any((index, term) == (meta.index, meta.term) for _, index, term in entries)
         entries = entries[meta.index - wal.first + 1 :] if is_aligned else []

@@ -107,7 +107,8 @@ class RaftNode(RaftCore):
         self._allows_former_members = False
         self.last_applied = wal.first if self.snapshots.meta is None else self.snapshots.meta.index
         if self.snapshots.meta is not None:
-            machine.restore(self.snapshots.pieces())
+            install = machine.load(self.snapshots.pieces())
+            install()
             self.advance_commit(self.last_applied)
         elif wal.first < FIRST_CONFIGURATION <= wal.last:
             self.advance_commit(FIRST_CONFIGURATION)  # It is equal on all servers.
@@ -408,21 +409,28 @@ class RaftNode(RaftCore):
         return self.wal.first
 
     def _on_install_snapshot(self, name: str, message: messages.InstallSnapshot) -> None:
-        """Store a chunk of the leader's snapshot, and install the snapshot after the last chunk."""
+        """Store a chunk of the leader's snapshot, and load the snapshot after the last chunk.
+
+        A thread loads it. Meanwhile the leader sends empty chunks as its heartbeats, and the first
+        one after the end installs the snapshot, unless that has become obsolete.
+        """
         if not self.as_follower.on_install_snapshot(name, message, self.snapshots):
             return
         try:
-            meta = self.snapshots.install()
+            loaded = self.snapshots.install(self._machine)
         except CorruptError as error:
             _LOG.error(f"{name} sent a damaged snapshot", reason=error)
             self.as_follower.send_snapshot_reply(name, message, 0, done=False)
             return
+        if loaded is None:
+            return
+        meta = loaded.meta
         if meta.index <= self.last_applied:
             raise AssertionError(f"snapshot {meta.index} is older than {self.last_applied}")
         align_with_snapshot(self.wal, meta)
         self.last_applied = meta.index
         self.advance_commit(meta.index)
-        self._machine.restore(self.snapshots.pieces())
+        loaded.replace_state()
         self.membership.replace_base(meta.members, meta.index)
         self._update_members()
         self.proposals.on_snapshot_installed(meta.index)

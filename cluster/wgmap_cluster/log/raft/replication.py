@@ -297,6 +297,8 @@ class Leader:
         if offset > transfer.acknowledged:
             transfer.acknowledged = offset
             transfer.last_progress = now()
+        elif offset == transfer.total:
+            transfer.last_progress = now()  # The follower is loading it.
         elif offset < transfer.acknowledged == transfer.total:
             self._snapshots.damage = f"{name} received it completely and rejected it"
             self._end_transfer(name)

@@ -1,7 +1,8 @@
 """The snapshot file: its format, and writing, sending and receiving it (Raft paper, 7).
 
 A thread writes the file, and a rename puts it in place. A file from the disk or from the leader is
-verified completely before it is used. A corrupt file is an error, which PySyncObj ignores (P8).
+verified completely before it is used; a thread loads the leader's. A corrupt file is an error,
+which PySyncObj ignores (P8).
 
     file:  "wgmapsn1", then frames
     frame: length u32 | CRC-32 of the data of all frames so far u32 | data
@@ -17,12 +18,13 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
 import msgspec
 
-from wgmap_cluster.log.interface import LogError, TemporaryError
+from wgmap_cluster.log.interface import LogError, StateMachine, TemporaryError
 from wgmap_cluster.log.raft.disk import CorruptError, Disk, OutFile, sibling
 from wgmap_cluster.log.voters import Member
 
@@ -132,13 +134,21 @@ def in_thread(work: Callable[[], None]) -> Future[None]:
     def run() -> None:
         try:
             work()
-        except BaseException as error:  # noqa: BLE001  # SnapshotStore.poll raises it.
+        except BaseException as error:  # noqa: BLE001  # SnapshotStore raises it.
             future.set_exception(error)
         else:
             future.set_result(None)
 
     threading.Thread(target=run, name="snapshot", daemon=True).start()
     return future
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedSnapshot:
+    """A received snapshot, and the function that replaces the machine's state by it."""
+
+    meta: SnapshotMeta
+    replace_state: Callable[[], None]
 
 
 @dataclass(slots=True)
@@ -149,6 +159,8 @@ class _Incoming:
     file_id: tuple[int, int]
     total: int
     offset: int = 0
+    loading: Future[None] | None = None  # From its start, this job owns ``file``.
+    loaded: LoadedSnapshot | None = None
 
 
 class SnapshotStore:
@@ -247,28 +259,47 @@ class SnapshotStore:
             self._incoming = incoming
         if incoming is None or incoming.file_id != file_id:
             return 0
-        if incoming.offset == offset:
+        if incoming.offset == offset and incoming.loading is None:
             incoming.file.write(data)
             incoming.offset += len(data)
         return incoming.offset
 
-    def install(self) -> SnapshotMeta:
-        """Verify the received file and durably make it the current snapshot. Raises LogError."""
+    def install(self, machine: StateMachine) -> LoadedSnapshot | None:
+        """Verify and load the received file in the background; return None until that is done.
+
+        The file then durably becomes the current snapshot. Raises LogError, and the errors of
+        ``machine.load``.
+        """
         incoming = self._incoming
         if incoming is None or incoming.offset != incoming.total:
             raise AssertionError("the snapshot is not complete")
-        path = sibling(self.path, ".in")
-        incoming.file.sync()
+        if incoming.loading is None:
+            incoming.loading = self._background(partial(self._load, incoming, machine))
+        if not incoming.loading.done():
+            return None
         self.drop_incoming()
-        meta = read_meta(self._disk, path)
-        if meta is None:
+        incoming.loading.result()
+        assert incoming.loaded is not None, "the job has succeeded"
+        self._disk.replace(sibling(self.path, ".in"), self.path)
+        self.meta = incoming.loaded.meta
+        return incoming.loaded
+
+    def _load(self, incoming: _Incoming, machine: StateMachine) -> None:
+        path = sibling(self.path, ".in")
+        try:
+            incoming.file.sync()
+        finally:
+            incoming.file.close()
+        file = self._disk.open(path)
+        if file is None:
             raise CorruptError(path, 0, "the received snapshot is gone")
-        self._disk.replace(path, self.path)
-        self.meta = meta
-        return meta
+        with file:
+            reader = SnapshotReader(path, file)
+            incoming.loaded = LoadedSnapshot(reader.meta, machine.load(reader.pieces()))
 
     def drop_incoming(self) -> None:
         """Stop receiving the current transfer, if any, and close its file."""
         if self._incoming is not None:
-            self._incoming.file.close()
+            if self._incoming.loading is None:
+                self._incoming.file.close()
             self._incoming = None

@@ -54,13 +54,18 @@ class Machine:
         rows = list(self.rows)
         return (msgpack.packb(rows[start : start + 7]) for start in range(0, len(rows), 7))
 
-    def restore(self, pieces: Iterator[bytes]) -> None:
-        self.rows = [tuple(row) for piece in pieces for row in msgpack.unpackb(piece)]
-        self._checks.on_restore(self._name, self.rows)
+    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
+        rows = [tuple(row) for piece in pieces for row in msgpack.unpackb(piece)]
+
+        def install() -> None:
+            self.rows = rows
+            self._checks.on_restore(self._name, rows)
+
+        return install
 
 
 class _Job(Future[None]):
-    """A snapshot that takes a while and is written at its end."""
+    """A job that takes a while, and writes or loads its snapshot at its end."""
 
     def __init__(self, world: "World", work: Callable[[], None]) -> None:
         super().__init__()

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from support.sim.disk import PowerLossError, SimDisk
-from support.sim.raft_stepper import Rig
+from support.sim.raft_stepper import RecordingMachine, Rig
 from wgmap_cluster.log.interface import LogError, Outcome
 from wgmap_cluster.log.raft.directory import SNAPSHOT_NAME
 from wgmap_cluster.log.raft.disk import CorruptError, Disk
@@ -45,6 +45,14 @@ class Background:
         return self.jobs[-1]
 
 
+class PieceMachine(RecordingMachine):
+    """Accepts any pieces as a snapshot."""
+
+    def load(self, pieces: Iterator[bytes]) -> Callable[[], None]:
+        self.pieces = list(pieces)
+        return super().load(iter(()))
+
+
 class Unreadable(BytesIO):
     def read(self, _size: int | None = -1, /) -> bytes:
         raise LogError("raft.snapshot: cannot read: Input/output error")
@@ -52,6 +60,19 @@ class Unreadable(BytesIO):
 
 def meta(index: int, term: int = 1) -> SnapshotMeta:
     return SnapshotMeta(index, term, (Member("ms1", "[fd00::1]:4343"),))
+
+
+def install(store: SnapshotStore) -> SnapshotMeta:
+    """Install the snapshot that a store has received, and check that a job has loaded it."""
+    background = Background()
+    store._background = background
+    machine = PieceMachine()
+    assert store.install(machine) is None
+    background.jobs[0].finish()
+    loaded = store.install(machine)
+    assert loaded is not None
+    assert machine.pieces == list(store.pieces())
+    return loaded.meta
 
 
 def saved(disk: SimDisk, index: int = 10) -> SnapshotStore:
@@ -122,7 +143,7 @@ def test_one_that_was_overtaken_is_dropped() -> None:
     store.save(meta(20), PIECES)
     whole = other.read(PATH) or b""
     assert store.receive(OURS, len(whole), 0, whole) == len(whole)
-    assert store.install() == meta(50)
+    assert install(store) == meta(50)
     background.jobs[0].finish()
     assert not store.poll()
     assert store.meta == read_meta(disk, PATH) == meta(50)
@@ -140,7 +161,7 @@ def test_pieces_come_in_order_or_not_at_all() -> None:
     assert store.receive(OURS, len(whole), 0, whole[:300]) == 300  # a repetition
     assert store.receive((3, 40), len(whole), 300, whole[300:400]) == 0  # of another snapshot
     assert store.receive(OURS, len(whole), 300, whole[300:]) == len(whole)
-    assert store.install() == meta(50)
+    assert install(store) == meta(50)
     assert list(store.pieces()) == PIECES
 
 
@@ -162,7 +183,7 @@ def test_the_files_of_two_leaders_are_never_mixed() -> None:
     assert store.receive((4, 50), len(second), 300, second[300:600]) == 0
     assert store.receive((4, 50), len(second), 0, second[:300]) == 300
     assert store.receive((4, 50), len(second), 300, second[300:]) == len(second)
-    assert store.install() == meta(50)
+    assert install(store) == meta(50)
     assert list(store.pieces()) == [piece[:50] for piece in PIECES]
 
 
@@ -208,6 +229,25 @@ def test_a_server_that_dies_while_it_is_sent_one_holds_the_log_for_a_while_only(
     rig.crash("b")
     rig.run(1.0)
     assert rig.machines["b"].commands == rig.machines["a"].commands
+
+
+def test_a_follower_answers_while_it_loads_one_for_longer_than_the_timeout() -> None:
+    rig = Rig(settings=SMALL)
+    leader = rig.elect("a")
+    term = leader.term
+    rig.isolate("c")
+    write_many(rig, 60, "ab")
+    background = Background()
+    rig.nodes["c"].snapshots._background = background
+    rig.connect("a", "c")
+    rig.isolate("b")  # The leader now needs c's replies to stay in office.
+    rig.run(2 * SMALL.install_timeout_s, "ac")
+    assert (leader.is_leader, leader.term) == (True, term)
+    assert rig.machines["c"].commands == []
+    (job,) = background.jobs
+    job.finish()
+    rig.run(0.3, "ac")
+    assert rig.machines["c"].commands == rig.machines["a"].commands
 
 
 def test_a_crash_at_any_step_of_an_install_leaves_a_server_that_continues() -> None:

@@ -1,0 +1,22 @@
+"""A state that a snapshot has replaced is freed, and the new one is left alone."""
+
+import asyncio
+
+from support.builders.state_machine import Driver, enrol
+from support.waiting import eventually
+from wgmap_cluster.replica.memory import free_replaced_states
+
+
+async def test_only_the_replaced_state_is_freed() -> None:
+    driver = Driver()
+    driver.done(enrol("a1", 1, "10.66.1.0/24"))
+    machine = driver.machine
+    replaced = machine.state
+    task = asyncio.create_task(free_replaced_states(machine))
+    install = await asyncio.to_thread(machine.load, iter(machine.snapshot()))
+    assert machine.state is replaced, "loading changes nothing"
+    assert replaced.peers
+    install()
+    await eventually(lambda: not replaced.peers and not replaced.names)
+    assert machine.state.peer("a1") is not None
+    task.cancel()
