@@ -160,9 +160,9 @@ class State:
 
         Dropping them at once would hold the interpreter's lock for too long in a large fleet.
         """
-        tables = (self.peers, self.registrations, self.mappings, self.peer_mappings)
-        indexes = (self.names, self.keys, self.addresses, self.data_keys, *self._owners.values())
-        large: tuple[dict[Any, Any], ...] = (*tables, *indexes)
+        large: list[dict[Any, Any]] = [self.peers, self.registrations, self.mappings]
+        large += [self.names, self.keys, self.addresses, self.data_keys, self.peer_mappings]
+        large += self._owners.values()
         for dictionary in large:
             while dictionary:
                 dictionary.popitem()

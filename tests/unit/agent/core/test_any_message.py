@@ -100,7 +100,7 @@ class Walk:
                 why = rng.choice((0, CONTACT, DOUBT))
                 nonce = why + rng.getrandbits(60)
                 control.lookups.start(
-                    self.now, rng.choice(PREFIXES), nonce, ask_all=rng.random() < 0.2
+                    self.now, rng.choice(PREFIXES), nonce, ask_many=rng.random() < 0.2
                 )
             case 1:
                 control.traces.start(self.now, UNDERLAY[0], CONTACT + rng.getrandbits(60))
