@@ -275,7 +275,9 @@ async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> No
 async def test_of_a_log_that_ends_the_admin_process_hears_why(
     whole: Whole, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def full(*_: object) -> NoReturn:
+    async def full(command: bytes, *_: object) -> NoReturn:
+        if command != b"x":  # A proposal of the replica itself would end it too early.
+            await asyncio.Event().wait()
         raise LogError("raft.wal: cannot write: No space left on device")
 
     whole.before(bootstrap(1))
