@@ -150,7 +150,8 @@ def test_a_machine_has_both_packages_and_keeps_one_without_the_other(fleet: Flee
     fleet.settle()
 
     fleet.on("a3", f"dpkg --purge {AGENT}")
-    fleet.on("a3", "wgmap status --check")
+    # The cluster is not "healthy", because it reports the earlier clone for a quarter of an hour.
+    assert [entry["authoritative"] for entry in fleet.status("a3")["servers"]] == [True, True]
     assert "skuid" in fleet.on("a3", "nft list table inet wgmap-server")
     install(fleet, "a3", AGENT)
     invitation = fleet.on("a3", "wgmap invite a3 --replace")

@@ -37,7 +37,7 @@
             common_service: wgmap-server
           when: map_server_status is failed
 
-        - name: Record that the change is in use
+        - name: Record that the change is in use  # noqa: var-naming[no-role-prefix]
           ansible.builtin.set_fact:
             common_outdated: false
           when: map_server_status is failed
