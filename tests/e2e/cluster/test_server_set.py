@@ -5,6 +5,7 @@ The tests run in order on one lab.
 
 import json
 import os
+import shutil
 import signal
 import threading
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from support.netns import Namespace
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
 from wgmap_agent.cli import doctor
-from wgmap_chaos.lab import observation, removal, shell, topology
+from wgmap_chaos.lab import founding, observation, removal, shell, topology
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.state_dir import make_keys
@@ -176,6 +177,31 @@ def test_a_server_without_its_log_is_named_on_both_sides_and_replaced(four: Lab)
     end(wiped)
     add_anew(four, wiped, "--replace", inviter=first)
     wait_until(lambda: together(four, list(four.file.servers)), "all four")
+
+
+def test_a_server_that_was_off_at_its_removal_finds_out(four: Lab) -> None:
+    first, *_, fourth = four.file.servers
+    end(fourth)
+    four.wgmap("server", "remove", fourth.name, server=first)
+    start(four, fourth)
+    wait_until(lambda: "was removed" in four.status(fourth)["health"]["text"], "it says so", 60)
+    end(fourth)
+
+
+def test_a_server_that_starts_late_gets_its_vote_under_a_leader_that_it_does_not_know(
+    four: Lab,
+) -> None:
+    first, _, third, fourth = four.file.servers
+    shutil.rmtree(fourth.state_dir)
+    invitation = four.wgmap("server", "invite", fourth.name, server=first)
+    founding.join(fourth.netns, fourth.config, invitation)
+    four.wgmap("server", "remove", third.name, server=first)
+    end(third)
+    add_anew(four, third, inviter=first)
+    wait_until(lambda: shown(four, first)[third.name]["member"], "the later one votes")
+    four.wgmap("server", "transfer-leader", third.name, server=first)
+    start(four, fourth)
+    wait_until(lambda: together(four, list(four.file.servers)), "all four", 60)
 
 
 def test_leadership_goes_to_the_server_that_an_operator_names(four: Lab) -> None:
