@@ -160,7 +160,8 @@ class Lab:
         """Return a host's current underlay addresses, IPv4 first, followed by that of its NAT."""
         if name in self.movers:
             return (*self.movers[name].addresses, *self._nat_addresses(name))
-        return next((node.underlay[0].ip,) for node in self.plan.nodes if node.name == name)
+        node = next(node for node in self.plan.nodes if node.name == name)
+        return tuple(interface.ip for interface in node.underlay)
 
     def public_addresses(self, name: str) -> tuple[IPAddress, ...]:
         """Return the source addresses of an agent's packets as other hosts see them."""
