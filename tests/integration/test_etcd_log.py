@@ -203,6 +203,24 @@ async def test_an_event_that_the_watch_drops_is_noticed(
     assert victim.commands == [b"one"]
 
 
+async def test_a_watch_that_is_too_slow_is_replaced_by_a_listing(
+    two: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    on_events = Follower._on_events
+    victim = two.machines["ms2"]
+
+    async def lag(follower: Follower, events: Sequence[rpc.Event]) -> None:
+        if follower._machine is victim:
+            await asyncio.Event().wait()
+        await on_events(follower, events)
+
+    assert await two.logs["ms2"].read_barrier(10.0) == 0
+    monkeypatch.setattr(Follower, "_on_events", lag)
+    await two.commit("ms1", b"one")
+    await eventually(two.logs["ms2"].read_barrier)
+    assert victim.commands == [b"one"]
+
+
 @pytest.mark.parametrize("with_snapshots", [False, True], ids=["entries", "snapshot"])
 async def test_a_watch_that_falls_behind_a_compaction_lists_again(
     two: Cluster, monkeypatch: pytest.MonkeyPatch, with_snapshots: bool

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from aetcd import rpc
 
+from wgmap.clock import now
 from wgmap.daemon.log import Log
 from wgmap_cluster.log.applying import apply_command
 from wgmap_cluster.log.etcd import keys, snapshots
@@ -24,6 +25,7 @@ from wgmap_cluster.log.etcd.position import Position
 from wgmap_cluster.log.interface import LogError, Proposal, StateMachine
 
 SILENCE_S = 2.0  # A working watch delivers at least this server's own note twice a second.
+MAX_LAG_S = 1.0  # of the watch, behind an entry that a read barrier has seen
 LOSS_RECHECK_S = 1.0
 ENTRY_OVERHEAD_BYTES = 200  # what etcd stores for an entry beside its value
 _LOG = Log("etcd")
@@ -65,6 +67,8 @@ class Follower:
         self._machine = machine
         self._listener = listener
         self._revision = 0  # All events up to this revision of etcd have been handled.
+        self._awaited_revision = 0  # The watch's lag is measured against this one.
+        self._awaited_since = 0.0
         self._progress = asyncio.Event()
         self._is_stopped = False
         self._watching: asyncio.Task[None] | None = None
@@ -123,10 +127,24 @@ class Follower:
             except HistoryError:
                 self.list_again()
                 continue
+            self._limit_lag(summary.last_entry_revision)
             await self.wait_until_current(summary.last_entry_revision)
             if self.position.entries >= summary.entries:
                 return self.position.commands
             self.list_again()  # The watch has dropped the last entry.
+
+    def _limit_lag(self, latest_revision: int) -> None:
+        """List again if the watch is too slow.
+
+        A watch takes several turns of the event loop for each write, notes included, so that of an
+        overloaded server may never catch up. A listing skips the notes, and needs one call.
+        """
+        if self._revision < self._awaited_revision:
+            if now() - self._awaited_since < MAX_LAG_S:
+                return
+            self.list_again()
+        self._awaited_revision = latest_revision
+        self._awaited_since = now()
 
     # Listing.
 
