@@ -27,6 +27,8 @@ NAMES = (
     "throughput",
     "agent_scale",
     "server_scale",
+    "growth",
+    "engines",
 )
 
 

@@ -145,6 +145,66 @@ def _hostile() -> str:
     return results.table(head, rows)
 
 
+def _growth() -> str:
+    results = _Results("growth")
+    comparisons = (
+        (
+            "a second revocation reaches a subscriber",
+            "revocation/{:,} peers",
+            "second revocation",
+            1000,
+            100_000,
+        ),
+        (
+            "longest stop of the replica's loop",
+            "replica/all/{:,} peers",
+            "longest stop",
+            10_000,
+            100_000,
+        ),
+        (
+            "work of a responder for an agent and an hour",
+            "servers/{} servers",
+            "work of a responder",
+            3,
+            6,
+        ),
+    )
+    rows = []
+    for title, case, metric, small, large in comparisons:
+        before, after = (results.median(case.format(size), metric) for size in (small, large))
+        sizes = f"{small:,} and {case.rpartition('/')[2].format(large)}"
+        rows.append((title, sizes, f"{before:.3g} ms", f"{after:.3g} ms", f"{after / before:.2f}"))
+    return results.table(("cost", "with", "first", "second", "ratio"), rows)
+
+
+def _engines() -> str:
+    results = _Results("engines")
+    embedded, etcd = (
+        1e6 / results.median(f"registrations/{engine}", "time per registration")
+        for engine in ("embedded", "etcd")
+    )
+    timeout, pause = (
+        results.median(f"election/{case}", "pause in registrations")
+        for case in ("election timeout", "leader killed")
+    )
+    rows = (
+        (
+            "committed registrations, 64 in flight",
+            f"{etcd:,.0f} a second",
+            f"embedded: {embedded:,.0f}",
+            f"{etcd / embedded:.2f}",
+        ),
+        (
+            "pause of writes when etcd's leader is killed",
+            f"{pause:,.0f} ms",
+            f"election timeout: {timeout:,.0f} ms",
+            f"{pause / timeout:.2f}",
+        ),
+    )
+    return results.table(("measure", "on etcd", "compared with", "ratio"), rows)
+
+
 def _throughput(prefix: str) -> str:
     results = _Results("throughput", prefix)
     rows = ((case, f"{results.median(case, 'throughput'):.0f} Mbit/s") for case in results.cases)
@@ -186,6 +246,8 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "lookups": _lookups,
     "protocols": _protocols,
     "hostile": _hostile,
+    "growth": _growth,
+    "engines": _engines,
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
     "sizing": _sizing,
