@@ -27,6 +27,7 @@ from wgmap_cluster.log.interface import LogError, Proposal, StateMachine
 SILENCE_S = 2.0  # A working watch delivers at least this server's own note twice a second.
 MAX_LAG_S = 1.0  # of the watch, behind an entry that a read barrier has seen
 LOSS_RECHECK_S = 1.0
+SLICE_S = 0.01  # of work between two turns of the event loop
 ENTRY_OVERHEAD_BYTES = 200  # what etcd stores for an entry beside its value
 _LOG = Log("etcd")
 
@@ -69,6 +70,7 @@ class Follower:
         self._revision = 0  # All events up to this revision of etcd have been handled.
         self._awaited_revision = 0  # The watch's lag is measured against this one.
         self._awaited_since = 0.0
+        self._slice_ends_at = 0.0
         self._progress = asyncio.Event()
         self._is_stopped = False
         self._watching: asyncio.Task[None] | None = None
@@ -205,7 +207,7 @@ class Follower:
         self._set_snapshot(snapshot, summary.generation)
         for entry in sorted(entries, key=attrgetter("mod_revision")):
             self._apply(entry)
-            await asyncio.sleep(0)
+            await self._share_loop()
         self._revision = summary.revision
 
     async def _on_loss(self, loss: str) -> None:
@@ -257,7 +259,13 @@ class Follower:
             if self.removed:
                 return
             self._report_progress()
+            await self._share_loop()
+
+    async def _share_loop(self) -> None:
+        """Let other tasks run now and then. A turn after every entry would starve this task."""
+        if now() > self._slice_ends_at:
             await asyncio.sleep(0)
+            self._slice_ends_at = now() + SLICE_S
 
     def _report_progress(self) -> None:
         self._progress.set()
