@@ -14,6 +14,7 @@ from statistics import median
 from typing import NamedTuple
 
 from bench.samples import group, read_published
+from wgmap_agent.core.registration import MAX_RETRY_S
 
 SMALL_RUN = 1_000  # agents
 LARGE_RUN = 10_000
@@ -58,3 +59,13 @@ def estimate(agents: int) -> Needs:
         memory_gb=sum(extrapolate(f"{process} memory") for process in PROCESSES) / 1000,
         outgoing_mbit_per_s=extrapolate("outgoing traffic"),
     )
+
+
+def return_s(agents: int, rate: float) -> float:
+    """Return the time within which agents that return at once are all registered.
+
+    ``rate`` is the number of agents per second that the server starts from an orderly queue. In a
+    crowd it may spend as long again on messages that are repeated or come too late. The last agent
+    may have just begun its longest pause.
+    """
+    return 2 * agents / rate + 1.1 * MAX_RETRY_S

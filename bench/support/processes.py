@@ -1,10 +1,16 @@
 """Child processes that last as long as a ``with`` block."""
 
+import asyncio
 import multiprocessing
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from multiprocessing.connection import Connection
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Target = TypeVar("Target")
 
 
 @contextmanager
@@ -33,6 +39,47 @@ def forked(function: Callable[..., None], *arguments: object) -> Iterator[int]:
     finally:
         process.kill()
         process.join()
+
+
+class Remote(Generic[Target]):
+    """The handle on an object in another process, whose event loop keeps running."""
+
+    def __init__(self, pid: int, pipe: Connection) -> None:
+        self.pid = pid
+        self._pipe = pipe
+
+    def call(
+        self,
+        function: Callable[Concatenate[Target, P], Awaitable[T]],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T:
+        """Run a coroutine function on the object, in its process, and return the result.
+
+        Raises EOFError if the process has ended; it prints its own traceback.
+        """
+        self._pipe.send((function, args, kwargs))
+        result: T = self._pipe.recv()
+        return result
+
+
+@contextmanager
+def remote(create: Callable[[], Target]) -> Iterator[Remote[Target]]:
+    """Create an object on the event loop of a child process, and kill that afterwards."""
+    own_end, child_end = multiprocessing.Pipe()
+
+    async def serve() -> None:
+        target = create()
+        while True:
+            function, args, kwargs = await asyncio.to_thread(child_end.recv)
+            child_end.send(await function(target, *args, **kwargs))
+
+    def run_loop() -> None:
+        asyncio.run(serve())
+
+    with own_end, forked(run_loop) as pid:
+        child_end.close()
+        yield Remote(pid, own_end)
 
 
 def wait_for_line(process: subprocess.Popen[str], text: str) -> None:

@@ -1,6 +1,7 @@
 """Processor time and memory of the processes that a benchmark watches."""
 
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 
 import psutil
 
@@ -35,6 +36,16 @@ class Meter:
         """Return the current resident memory of a group."""
         return sum(process.memory_info().rss for process in self.groups[name]) / 1e6
 
+    def peak_memory_mb(self, name: str) -> float:
+        """Return the sum of the largest resident memory that each process has ever had."""
+        return sum(map(_peak_bytes, self.groups[name])) / 1e6
+
     def _total_cpu_s(self, name: str) -> float:
         times = (process.cpu_times() for process in self.groups[name])
         return sum(time.user + time.system for time in times)
+
+
+def _peak_bytes(process: psutil.Process) -> int:
+    status = Path(f"/proc/{process.pid}/status").read_text()
+    kibibytes = status.partition("VmHWM:")[2].split()[0]  # proc_pid_status(5)
+    return 1024 * int(kibibytes)

@@ -18,6 +18,7 @@ REGISTERED        a server has acknowledged the current nonce  sends a renewal, 
 ================  ===========================================  ================================
 """
 
+import random
 from dataclasses import replace
 from enum import Enum, auto
 
@@ -213,8 +214,7 @@ class Registration:
         self._servers.send(server, self._encode(proofs[server]), since)
         wait_s = max(HEDGE_S, HEDGE_RTTS * (server.rtt or 0.0))
         if self._tried:
-            retries = len(self._tried) - 1
-            wait_s = max(wait_s, backoff(FIRST_RETRY_S, MAX_RETRY_S, retries, self._context.rng))
+            wait_s = max(wait_s, retry_wait_s(len(self._tried) - 1, self._context.rng))
         self._tried.append(server)
         self._timers.call_at(now + wait_s, self.send)
 
@@ -326,6 +326,11 @@ class Registration:
         if self._was_acknowledged and nonce > self._saved.nonce:
             self.on_clone_found(now)  # Another host has continued from our nonce.
         self._use_nonce(now, nonce + 1, wait_s)
+
+
+def retry_wait_s(retries: int, rng: random.Random) -> float:
+    """Return the wait after a repeated Map-Register. ``retries`` counts the earlier repeats."""
+    return backoff(FIRST_RETRY_S, MAX_RETRY_S, retries, rng)
 
 
 def _endpoint_of(locator: Locator) -> Endpoint:

@@ -15,6 +15,7 @@ A list with an earlier key is ignored, and so are configured servers that are no
 a removed server must not get this host back (ADR 20).
 """
 
+import random
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from ipaddress import IPv6Address
@@ -449,8 +450,7 @@ class Servers:
         """Start a new handshake with a silent server, and repeat that with backoff."""
         server.resets += 1
         self._counters["handshake_resets_control"] += 1
-        silence_s = now - server.unanswered_since  # Each wait is as long as all before it.
-        wait_s = min(max(RESET_S, silence_s), SELDOM_S) * self._context.rng.uniform(0.9, 1.1)
+        wait_s = reset_wait_s(now - server.unanswered_since, self._context.rng)
         self._timers.call_at(now + wait_s, self._reset_tunnel, server)
         self._context.effects.resolve.update(dns_names(server.info.endpoints))
         if len(server.candidates) > 1:
@@ -598,6 +598,11 @@ class Servers:
         for server in self.all:
             relay = relay_prefix(server.info.control_key, self._identity.instance)
             self._attachment.relays.add(relay.network_address.packed[:8])
+
+
+def reset_wait_s(silence_s: float, rng: random.Random) -> float:
+    """Return the wait between two resets of a control tunnel. It is as long as all before it."""
+    return min(max(RESET_S, silence_s), SELDOM_S) * rng.uniform(0.9, 1.1)
 
 
 def _read_cluster_key(record: Record, control_prefix: IPNetwork) -> ClusterKey | None:

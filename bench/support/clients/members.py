@@ -29,7 +29,7 @@ class Member:
     def underlay(self) -> tuple[IPv4Address, IPv4Address]:
         """The first address on the underlay, and the address after a move."""
         first = UNDERLAY[self.number + 1]
-        return first, first + OVERLAY.num_addresses
+        return first, first + UNDERLAY.num_addresses // 2
 
     @cached_property
     def control_key(self) -> PrivateKey:

@@ -1,9 +1,8 @@
 """WireGuard's handshake and transport in Python, for both sides.
 
 With this, one process holds thousands of tunnels to real devices, each with its own key and without
-an interface. Source: "WireGuard: Next Generation Kernel Network Tunnel", sections 5.4.1 to 5.4.6.
-It is for tests only: it protects no secrets, ignores cookie replies, and answers replayed
-initiations.
+an interface. Source: "WireGuard: Next Generation Kernel Network Tunnel", sections 5.4.1 to 5.4.7.
+It is for tests only: it protects no secrets, and answers replayed initiations.
 """
 
 import hashlib
@@ -15,12 +14,14 @@ from dataclasses import dataclass, field
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 INITIATION = 1
 RESPONSE = 2
+COOKIE_REPLY = 3
 TRANSPORT = 4
 INITIATION_BYTES = 148
 RESPONSE_BYTES = 92
@@ -28,6 +29,9 @@ _CONSTRUCTION = hashlib.blake2s(b"Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s").digest
 _IDENTIFIER = b"WireGuard v1 zx2c4 Jason@zx2c4.com"
 _TAI64 = 1 << 62  # the TAI64 label of second 0
 _TRANSPORT = struct.Struct("<B3xIQ")
+_MAC_BYTES = 16
+_CHACHA_CONSTANT = b"expand 32-byte k"
+_CHACHA_WORDS = struct.Struct("<8I")
 
 
 class NoiseError(Exception):
@@ -153,10 +157,22 @@ class Handshake:
         ephemeral = self._ephemeral.public_key().public_bytes_raw()
         self._state = _State(self.peer, ephemeral)
         shared = _exchange(self._ephemeral, self.peer)
-        static = self._state.seal(shared, bytes(self.own.public))
-        timestamp = self._state.seal(_exchange(self._static, self.peer), _tai64n(self.at))
-        head = struct.pack("<B3xI", INITIATION, self.index) + ephemeral + static + timestamp
-        self.message = head + _mac(self.peer, head) + bytes(16)
+        self._keys = ephemeral + self._state.seal(shared, bytes(self.own.public))
+        self._timestamp_cipher = self._state.key(_exchange(self._static, self.peer))
+        self._hash_of_keys = self._state.hash
+        self.repeat(self.at, self.index)
+
+    def repeat(self, at: float, index: int) -> None:
+        """Replace the message by a later one.
+
+        It keeps the ephemeral key, so it is nearly free for us, and as costly as any for the peer.
+        """
+        self.at = at
+        self.index = index
+        timestamp = self._timestamp_cipher.encrypt(bytes(12), _tai64n(at), self._hash_of_keys)
+        self._state.hash = _hash(self._hash_of_keys, timestamp)
+        head = struct.pack("<B3xI", INITIATION, index) + self._keys + timestamp
+        self.message = head + _mac(self.peer, head) + bytes(_MAC_BYTES)
 
     def finish(self, response: bytes) -> Session:
         """Read the response; raises NoiseError."""
@@ -206,6 +222,38 @@ def answer(own: PrivateKey, initiation: bytes, index: int) -> Answered:
     receiving, sending = state.ends()
     response = head + _mac(initiator, head) + bytes(16)
     return Answered(initiator, response, Session(index, peer_index, sending, receiving))
+
+
+def read_cookie(peer: PublicKey, sent: bytes, reply: bytes) -> bytes:
+    """Return the cookie in a busy peer's reply to the handshake message ``sent``.
+
+    Raises NoiseError.
+    """
+    nonce = reply[8:32]
+    mac1 = sent[-2 * _MAC_BYTES : -_MAC_BYTES]
+    cipher = ChaCha20Poly1305(_hchacha20(_hash(b"cookie--", peer), nonce[:16]))
+    try:
+        return cipher.decrypt(bytes(4) + nonce[16:], reply[32:], mac1)
+    except InvalidTag as error:
+        raise NoiseError("not genuine") from error
+
+
+def with_cookie(message: bytes, cookie: bytes) -> bytes:
+    """Return a handshake message with the second MAC, without which a busy peer refuses it."""
+    head = message[:-_MAC_BYTES]
+    return head + hashlib.blake2s(head, digest_size=_MAC_BYTES, key=cookie).digest()
+
+
+def _hchacha20(key: bytes, nonce: bytes) -> bytes:
+    """Return the subkey of XChaCha20 (draft-irtf-cfrg-xchacha, 2.2), which OpenSSL lacks.
+
+    It is the first and the last row of a ChaCha20 block, before the block's input is added.
+    """
+    block = Cipher(algorithms.ChaCha20(key, nonce), None).encryptor().update(bytes(64))
+    sums = _CHACHA_WORDS.unpack(block[:16] + block[48:])
+    inputs = _CHACHA_WORDS.unpack(_CHACHA_CONSTANT + nonce)
+    words = ((total - word) % 2**32 for total, word in zip(sums, inputs, strict=True))
+    return _CHACHA_WORDS.pack(*words)
 
 
 def _tai64n(at: float) -> bytes:

@@ -1,0 +1,169 @@
+"""A crowd: up to 100,000 simulated agents of one server, each of which follows an agent's timers.
+
+They run in one process on the server's machine. If that process falls behind, the server gets less
+than real agents would send, so each result says how late the timers were.
+"""
+
+import asyncio
+import gc
+import socket
+from collections.abc import Callable
+from typing import NamedTuple
+
+from bench.samples import LOST
+from bench.support.clients.members import PORT, Member
+from bench.support.clients.shared_socket import SharedSocket
+from bench.support.crowd.agent import SimulatedAgent
+from bench.support.crowd.tunnel import Context
+from wgmap.clock import now
+from wgmap.lisp.messages import LISP_PORT
+from wgmap_chaos.lab.namespace import socket_in
+from wgmap_chaos.workloads.tunnel import ServerEndpoint
+
+TICK_S = 0.005
+MAX_TIMERS_PER_TURN = 256  # Then the socket is read.
+HEADER_BYTES = 20 + 8  # IPv4 and UDP
+JOIN_WINDOW = 64  # agents that start at a time, in a queue
+BOOT_SPREAD_S = 1.0  # of agents that start "at once"
+TIMEOUT_S = 600.0
+
+
+class Return(NamedTuple):
+    """The course of a return after an outage."""
+
+    times_s: list[float]  # from its start to each agent's registration, in order; LOST for none
+    counters: dict[str, int]  # of the messages that all agents sent and received
+    max_lag_s: float  # of the crowd's timers
+
+
+class Crowd:
+    """The agents, their timers and their socket. Create it on a running loop."""
+
+    def __init__(
+        self, sock: socket.socket, endpoint: tuple[str, int], server: ServerEndpoint | None
+    ) -> None:
+        gc.disable()  # A collection would stop all agents for seconds.
+        self._context = Context()
+        self._endpoint = endpoint
+        self._server = server
+        self._socket = SharedSocket(sock, PORT if server else LISP_PORT, self._on_datagram)
+        self._agents: list[SimulatedAgent] = []
+        self._by_address: dict[bytes, SimulatedAgent] = {}
+        self._started = 0  # the number of agents that run
+        self._awaited: dict[SimulatedAgent, asyncio.Future[float]] = {}
+        self._received_bytes = 0
+        self._max_lag_s = 0.0
+        self._task = asyncio.create_task(self._run_timers())
+
+    @classmethod
+    def with_tunnels(cls, netns: str, server: ServerEndpoint) -> "Crowd":
+        """Return a crowd in a namespace to which the members' underlay addresses are local."""
+        return cls(socket_in(netns, socket.AF_INET), server.endpoint, server)
+
+    @classmethod
+    def without_tunnels(cls, endpoint: tuple[str, int]) -> "Crowd":
+        """Return a crowd for ``insecure_listen``. All control addresses must be local."""
+        sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        return cls(sock, endpoint, None)
+
+    async def create(self, size: int) -> list[dict[str, object]]:
+        """Create agents until there are ``size``, and return the new ones' enrolments."""
+        enrolments = []
+        for number in range(len(self._agents), size):
+            member = Member(number)
+            agent = SimulatedAgent(self._context, member, self._server, self._send, self._on_done)
+            self._agents.append(agent)
+            for address in member.underlay if self._server else (member.control_address,):
+                self._by_address[address.packed] = agent
+            enrolments.append(agent.enrolment)
+            if number % JOIN_WINDOW == 0:
+                await asyncio.sleep(0)
+        return enrolments
+
+    async def start_in_queue(self) -> float:
+        """Start the new agents without overloading the server, and return their rate per second.
+
+        Raises TimeoutError.
+        """
+        new_agents = self._agents[self._started :]
+        self._started = len(self._agents)
+        queue = iter(new_agents)
+
+        async def work() -> None:
+            for agent in queue:
+                await self._expect(agent, agent.boot, 0.0)
+                agent.spread_timers(now())
+
+        started_at = now()
+        async with asyncio.timeout(TIMEOUT_S):
+            await asyncio.gather(*(work() for _ in range(JOIN_WINDOW)))
+        return len(new_agents) / (now() - started_at)
+
+    async def move_in_turn(self, seconds: float) -> list[float]:
+        """Move one agent after another, and return the times until they are registered, in ms.
+
+        Raises TimeoutError.
+        """
+        latencies = []
+        ends_at = now() + seconds
+        async with asyncio.timeout(TIMEOUT_S):
+            while (moved_at := now()) < ends_at:
+                agent = self._context.rng.choice(self._agents)
+                latencies.append(1e3 * (await self._expect(agent, agent.move, 0.0) - moved_at))
+        return latencies
+
+    async def count_received_bytes(self, seconds: float) -> int:
+        """Wait, and return the bytes that arrived meanwhile, including IP and UDP headers."""
+        before = self._received_bytes
+        await asyncio.sleep(seconds)
+        return self._received_bytes - before
+
+    async def boot_all(self) -> None:
+        """Let all agents start anew within a second, as after a power cut."""
+        for agent in self._agents:
+            self._expect(agent, agent.boot, self._context.rng.uniform(0, BOOT_SPREAD_S))
+
+    async def skip_outage(self) -> None:
+        """Put all agents into the state that they have after a long time without the server."""
+        for agent in self._agents:
+            self._expect(agent, agent.skip_outage, 0.0)
+
+    async def watch_return(self, timeout_s: float) -> Return:
+        """Wait until all agents are registered, after ``boot_all`` or ``skip_outage``."""
+        started_at = now()
+        self._context.counters.clear()
+        self._max_lag_s = 0.0
+        done, missing = await asyncio.wait(self._awaited.values(), timeout=timeout_s)
+        times_s = sorted(future.result() - started_at for future in done) + [LOST] * len(missing)
+        return Return(times_s, dict(self._context.counters), self._max_lag_s)
+
+    def _expect(
+        self, agent: SimulatedAgent, action: Callable[[float], None], delay_s: float
+    ) -> asyncio.Future[float]:
+        """Run an agent's method, and return a future of the time of its next registration."""
+        future = asyncio.get_running_loop().create_future()
+        self._awaited[agent] = future
+        if delay_s:
+            self._context.timers.call_at(now() + delay_s, action)
+        else:
+            action(now())
+        return future
+
+    def _on_done(self, agent: SimulatedAgent) -> None:
+        if future := self._awaited.pop(agent, None):
+            future.set_result(now())
+
+    def _send(self, source: bytes, datagram: bytes) -> None:
+        self._socket.send(source, datagram, self._endpoint)
+
+    def _on_datagram(self, destination: bytes, data: bytes, _source: tuple[str, int]) -> None:
+        self._received_bytes += len(data) + HEADER_BYTES
+        if agent := self._by_address.get(destination):
+            agent.on_datagram(now(), data)
+
+    async def _run_timers(self) -> None:
+        timers = self._context.timers
+        while True:
+            self._max_lag_s = max(self._max_lag_s, now() - timers.deadline())
+            is_behind = all(timers.run_next(now()) for _ in range(MAX_TIMERS_PER_TURN))
+            await asyncio.sleep(0 if is_behind else TICK_S)
