@@ -81,6 +81,11 @@ class Answers:
         self._tables = tables
         self._relay = relay
         self._cache: OrderedDict[int, PeerRecords] = OrderedDict()
+        self._server_cache: dict[tuple[int, bool], list[bytes]] = {}  # see ``server_records``
+
+    def invalidate_servers(self) -> None:
+        """Drop the cached records of the map servers, after a change of one or of the key."""
+        self._server_cache.clear()
 
     def invalidate(self, peer: int) -> None:
         """Drop a peer's cached records, after a change of its name, mappings or their holes."""
@@ -189,6 +194,12 @@ class Answers:
         While that key is retired the list is not authoritative. An agent thus never learns that a
         server is gone without also learning a key that this server does not know.
         """
+        key = instance, with_keys
+        if key not in self._server_cache:
+            self._server_cache[key] = self._encode_servers(instance, with_keys=with_keys)
+        return self._server_cache[key]
+
+    def _encode_servers(self, instance: int, *, with_keys: bool) -> list[bytes]:
         tables = self._tables
         servers = tables.servers.values()
         records = [_encode_server(instance, server, with_key=with_keys) for server in servers]

@@ -172,6 +172,8 @@ class Follower:
         tables.index = frame.index
         for peer in effects.changed:
             self.answers.invalidate(peer)
+        if SERVER_SET in effects.changed:
+            self.answers.invalidate_servers()
         if frame.ends:  # the last frame of a snapshot
             self.tables = tables
             self.answers = Answers(tables, self._relay)

@@ -56,6 +56,10 @@ _SIZE_BY_HOST_HEADER = {
     for flags in (0, _NOTIFY_BIT)
     for afi, size in _SIZE_BY_AFI.items()
 }
+_HOST_LENGTH_BY_SIZE = {size: bytes((8 * size,)) for size in _SIZE_BY_AFI.values()}
+# Those four bytes for a /64. With the control prefix, each agent asks whether a server is alive.
+_SUBNET_HEADERS = {bytes((flags, 64, 0, 2)) for flags in (0, _NOTIFY_BIT)}
+_SUBNET_HOST_BITS = bytes(8)
 # The start of an Instance ID LCAF (RFC 8060, section 4.1). Its length and the instance follow.
 _INSTANCE_LCAF_START = AFI_LCAF.to_bytes(2) + bytes((0, 0, TYPE_INSTANCE_ID, 0))
 _INSTANCE_LCAF_BYTES = 12  # up to the AFI of the address inside
@@ -80,8 +84,8 @@ class Request(Struct, frozen=True):
 def parse_fastpath(data: bytes, source: Source, instance: int = 0) -> Request | None:
     """Parse a typical Map-Request without the general codec. Returns None for any other shape.
 
-    Agents ask for one host in their own instance, and set no flags except I and s. For that shape
-    the result equals that of ``parse_request``. The fields are::
+    Agents ask for one host or the control prefix, in their own instance, and set no flags except I
+    and s. For that shape the result equals that of ``parse_request``. The fields are::
 
         header (4)  nonce (8)  source EID (AFI, address)  ITR-RLOC (AFI, address)
         flags (1)  mask length (1)  EID (AFI, address)  sync token (24, with the I bit)
@@ -99,12 +103,15 @@ def parse_fastpath(data: bytes, source: Source, instance: int = 0) -> Request | 
     offset += 6 + rloc_size  # Skip the ITR-RLOC and the record's header, up to the EID's address.
     if instance:
         data = _strip_instance(data, offset - 2, instance)
-    eid_size = _SIZE_BY_HOST_HEADER.get(data[offset - 4 : offset])
+    record_header = data[offset - 4 : offset]
+    eid_size = _SIZE_BY_HOST_HEADER.get(record_header)
+    if record_header in _SUBNET_HEADERS and data[offset + 8 : offset + 16] == _SUBNET_HOST_BITS:
+        eid_size = 16
     token_size, is_refresh = header
     if eid_size is None or len(data) != offset + eid_size + token_size:
         return None
     end = offset + eid_size
-    prefix = data[offset - 3 : offset - 2] + data[offset:end]  # the mask length and the address
+    prefix = _HOST_LENGTH_BY_SIZE[eid_size] + data[offset:end]
     return Request(data[4:12], ((instance, prefix),), is_refresh, data[end:], source)
 
 

@@ -12,6 +12,7 @@ from wgmap.lisp.sync_token import SyncToken
 from wgmap_cluster.responder.lookups import parse_fastpath, parse_request
 
 addresses = st.ip_addresses()
+subnets = st.integers(0, 2**64 - 1).map(lambda bits: ipaddress.IPv6Network((bits << 64, 64)))
 requests = st.builds(
     lambda nonce, source, rloc, eid, subscribe, token, refresh: MapRequest(
         nonce,
@@ -24,7 +25,7 @@ requests = st.builds(
     st.integers(0, 2**64 - 1),
     st.none() | addresses,
     addresses,
-    addresses,
+    addresses | subnets,
     st.booleans(),
     st.none() | st.binary(min_size=24, max_size=24),
     st.booleans(),
@@ -71,6 +72,6 @@ def test_what_is_read_without_the_codec_is_always_a_good_request(
     read = decode(cut)
     assert isinstance(read, MapRequest)
     (record,) = read.records
-    assert record.eid.prefix.prefixlen == record.eid.prefix.max_prefixlen
+    assert record.eid.prefix.prefixlen in {record.eid.prefix.max_prefixlen, 64}
     assert not read.authoritative
     assert read.map_reply_record is None
