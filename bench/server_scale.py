@@ -1,8 +1,8 @@
-"""One real map server with 50,000 control tunnels, or 100,000 peers without tunnels.
+"""One real map server with tens of thousands of control tunnels, or 100,000 peers without any.
 
-The agents are simulated (``support.crowd``), and share the machine with the server. They start in a
-queue, whose rate is all that ``sizing.return_s`` knows of the machine. Then they return all at once
-from two outages: one of all hosts, and one of the server.
+The agents are simulated (``support.crowd``), and share the machine with the server. They come all
+at once twice: when they all start, and when the server returns from a long outage. In between, some
+start from an orderly queue, whose rate is all that ``sizing.return_s`` knows of the machine.
 """
 
 import asyncio
@@ -11,14 +11,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TypeAlias
 
 import psutil
 import tomli_w
 
 from bench import sizing
 from bench.runner import Benchmark, Run
-from bench.samples import Sample, Target, quantile
+from bench.samples import LOST, Sample, Target, quantile
 from bench.support.clients import create_host
 from bench.support.crowd import Crowd, Return
 from bench.support.processes import Remote, remote, spawned
@@ -26,141 +26,145 @@ from bench.support.usage import Meter
 from wgmap.errors import UnavailableError
 from wgmap_chaos.faults.servers import power_off, process_killed
 from wgmap_chaos.lab import shell
+from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.observation import SERVER_ROLES
 from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY
 from wgmap_chaos.lab.waiting import Deadline
 from wgmap_chaos.workloads import client_host, nat_paths
-from wgmap_chaos.workloads.flow import Flow, FlowRecord
+from wgmap_chaos.workloads.flow import Flow
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.replica.__main__ import ENDPOINTS_FILE
 
-SMALL = 1_000  # tunnels
-MEDIUM = 30_000
-LARGE = 50_000  # wireguard-go holds 65,536 peers
+SMALL = 1_000  # tunnels, for comparison
+LARGE = 30_000
+LARGEST = 50_000  # wireguard-go holds 65,536 peers
 PEERS = 100_000  # without tunnels
-HOSTS_RETURN = "all hosts boot"
-SERVER_RETURNS = "the server boots"
-PATIENCE = 1.5  # A return is watched for this multiple of the model's time.
+QUEUED = 2_000  # agents from which the orderly rate is measured
+HOSTS_START = "all hosts start"
+SERVER_RETURNS = "the server returns"
+RETURN_TIMEOUT_S = 420.0
+FLOW_RATE = 20.0  # packets per second between the real agents
 IMPORT_BATCH = 250  # peers; they fit into one entry of the log
 UNPROTECTED = ("::1", 14342)
 
 
-class Fleet(NamedTuple):
-    """A crowd that runs, its size, and the rate per second at which it started in a queue."""
-
-    crowd: Remote[Crowd]
-    size: int
-    rate: float
-
-    @property
-    def model_s(self) -> float:
-        """The time within which all its agents must be registered again."""
-        return sizing.return_s(self.size, self.rate)
-
-    def watch_return(self) -> Return:
-        """Wait until its agents are registered again, or far beyond the model's time."""
-        return self.crowd.call(Crowd.watch_return, PATIENCE * self.model_s)
+Pids: TypeAlias = Mapping[str, int | None]  # of a server's processes, by role
 
 
-def grow(crowd: Remote[Crowd], admin_socket: Path, size: int) -> Fleet:
-    """Enrol agents until there are ``size``, and start them in a queue. Raises WgmapError."""
+def enrol(crowd: Remote[Crowd], admin_socket: Path, size: int) -> None:
+    """Create and enrol agents until there are ``size``. Raises WgmapError."""
     peers = crowd.call(Crowd.create, size)
     client = Client(admin_socket)
     for start in range(0, len(peers), IMPORT_BATCH):
         client.change("POST", "/v1/imports", {"peers": peers[start : start + IMPORT_BATCH]})
-    return Fleet(crowd, size, crowd.call(Crowd.start_in_queue))
 
 
-def measure_idle(fleet: Fleet, pids: Mapping[str, int | None], seconds: float) -> Iterator[Sample]:
+def start_hosts(crowd: Remote[Crowd]) -> Return:
+    """Start all agents at once, and wait until they are registered."""
+    crowd.call(Crowd.boot_all)
+    return crowd.call(Crowd.watch_return, RETURN_TIMEOUT_S)
+
+
+def measure_idle(crowd: Remote[Crowd], size: int, pids: Pids, seconds: float) -> Iterator[Sample]:
     """Measure the cost of agents that only renew, ask whether the server lives, and rekey."""
-    case = f"idle/{fleet.size:,} agents"
+    case = f"idle/{size:,} agents"
+    crowd.call(Crowd.spread_timers)
     meter = Meter({name: [pid] for name, pid in pids.items()})
-    received_bytes = fleet.crowd.call(Crowd.count_received_bytes, seconds)
+    received_bytes = crowd.call(Crowd.count_received_bytes, seconds)
     for name in pids:
         yield Sample(case, f"{name} load", meter.cpu_percent(name), "% of a core")
         yield Sample(case, f"{name} memory", meter.memory_mb(name), "MB")
     yield Sample(case, "outgoing traffic", 8 * received_bytes / seconds / 1e6, "Mbit/s")
 
 
-def measure_moves(fleet: Fleet, seconds: float) -> Iterator[Sample]:
+def measure_moves(crowd: Remote[Crowd], size: int, seconds: float) -> Iterator[Sample]:
     """Measure the time from a change of address, through the probe, to the acknowledgement."""
-    case = f"move/{fleet.size:,} agents"
-    latencies = fleet.crowd.call(Crowd.move_in_turn, seconds)
+    case = f"move/{size:,} agents"
+    latencies = crowd.call(Crowd.move_in_turn, seconds)
     yield Sample(case, "median latency", quantile(latencies, 0.5), "ms")
     yield Sample(case, "99th percentile", quantile(latencies, 0.99), "ms")
 
 
-def describe_return(
-    outage: str, fleet: Fleet, course: Return, pids: Mapping[str, int | None]
-) -> Iterator[Sample]:
-    """Yield the model's time, and then what was measured. ``pids`` are the server's, afterwards."""
-    yield Sample(f"{outage}/model", "all registered", fleet.model_s, "s")
-    case = f"{outage}/measured"
-    yield Sample(case, "agents", fleet.size, "agents")
+def measure_model(run: Run, crowd: Remote[Crowd], size: int) -> Iterator[Sample]:
+    """Measure the orderly rate in the running fleet, and yield the model's time for all."""
+    rate = crowd.call(Crowd.boot_in_queue, run.size(QUEUED, short=size))
+    yield Sample("queue", "rate", rate, "per second")
+    yield Sample("model", "all registered", sizing.return_s(size, rate), "s")
+
+
+def describe_return(case: str, course: Return, pids: Pids) -> Iterator[Sample]:
+    """Yield the samples of a return. Raises LabError if it did not end."""
+    size = len(course.times_s)
     yield Sample(case, "all registered", course.times_s[-1], "s")
     yield Sample(case, "99 % registered", quantile(course.times_s, 0.99), "s")
     yield Sample(case, "half registered", quantile(course.times_s, 0.5), "s")
     for name, count in sorted(course.counters.items()):
-        yield Sample(case, name, count / fleet.size, "for each agent")
+        yield Sample(case, name, count / size, "for each agent")
     yield Sample(case, "lag of the agents' timers", course.max_lag_s, "s")
     meter = Meter({name: [pid] for name, pid in pids.items()})
     for name in pids:
         yield Sample(case, f"{name} peak memory", meter.peak_memory_mb(name), "MB")
+    if missing := course.times_s.count(LOST):
+        raise LabError(f"{case}: {missing} of {size} agents are still not registered")
 
 
 # ------------------------------------------------------------------------------------ with tunnels
 
 
-def measure_tunnels(run: Run) -> Iterator[Sample]:
-    """Grow a fleet in steps, and let it return from both outages beside two real agents."""
-    small, medium, large = run.size((SMALL, MEDIUM, LARGE), short=(10, 20, 30))
+def measure_tunnels(size: int, run: Run) -> Iterator[Sample]:
+    """Measure a small fleet and then a large one, beside two real agents with a direct tunnel."""
+    small, size = run.size((SMALL, size), short=(10, 30))
     move_s = run.size(5.0, short=0.3)
     with run.lab(servers=1, agents=2) as lab:
         [server] = lab.file.servers
         create = partial(Crowd.with_tunnels, create_host(lab), client_host.server_endpoint(server))
         with remote(create) as crowd:
             run.prioritize(pids=[crowd.pid])
-            fleet = grow(crowd, server.admin_socket, small)
-            yield from measure_idle(fleet, _lab_pids(lab), run.size(20.0, short=0.3))
-            yield from measure_moves(fleet, move_s)
-            fleet = grow(crowd, server.admin_socket, medium)
-            yield from measure_moves(fleet, move_s)
-            fleet = grow(crowd, server.admin_socket, large)
-            yield Sample(f"queue/{large:,} agents", "rate", fleet.rate, "per second")
-            yield from measure_idle(fleet, _lab_pids(lab), run.size(60.0, short=0.3))
-
-            def boot_hosts() -> Return:
-                crowd.call(Crowd.boot_all)
-                return fleet.watch_return()
-
-            def boot_server() -> Return:
-                asyncio.run(power_off(lab, server.name))
-                crowd.call(Crowd.skip_outage)
-                with ThreadPoolExecutor() as pool:
-                    course = pool.submit(fleet.watch_return)
-                    lab.start_servers()
-                    run.prioritize(lab)
-                    return course.result()
-
-            for outage, action in ((HOSTS_RETURN, boot_hosts), (SERVER_RETURNS, boot_server)):
-                if action is boot_server:
-                    asyncio.run(_save_endpoints(lab, fleet.size))
-                course, flow = asyncio.run(_beside_a_flow(lab, action))
-                yield from describe_return(outage, fleet, course, _lab_pids(lab))
-                yield Sample(f"{outage}/allowed", "lost in a tunnel", 0, "packets")
-                yield Sample(f"{outage}/measured", "lost in a tunnel", len(flow.lost), "packets")
-                yield Sample(f"{outage}/measured", "sent in a tunnel", len(flow.sent), "packets")
+            enrol(crowd, server.admin_socket, small)
+            crowd.call(Crowd.boot_in_queue, small)
+            yield from measure_idle(crowd, small, _lab_pids(lab), run.size(15.0, short=0.3))
+            yield from measure_moves(crowd, small, move_s)
+            enrol(crowd, server.admin_socket, size)
+            yield Sample("allowed", "lost in a tunnel", 0, "packets")
+            yield from _beside_a_flow(lab, HOSTS_START, partial(start_hosts, crowd))
+            yield from measure_idle(crowd, size, _lab_pids(lab), run.size(30.0, short=0.3))
+            yield from measure_moves(crowd, size, move_s)
+            yield from measure_model(run, crowd, size)
+            asyncio.run(_save_endpoints(lab, size))
+            yield from _beside_a_flow(lab, SERVER_RETURNS, partial(_reboot, run, lab, crowd))
 
 
-async def _beside_a_flow(lab: Lab, action: Callable[[], Return]) -> tuple[Return, FlowRecord]:
-    """Run a function while the lab's two agents exchange packets through a direct tunnel."""
+def _beside_a_flow(lab: Lab, case: str, action: Callable[[], Return]) -> Iterator[Sample]:
+    """Measure a return while the lab's two agents exchange packets through a direct tunnel."""
     sender, receiver = lab.file.agents
-    await asyncio.to_thread(lab.ping, sender, receiver)
-    await nat_paths.wait_for_path(sender, receiver, "direct")
-    async with Flow(sender.netns, receiver.netns, receiver.eids[0], linger_s=5.0) as flow:
-        course = await asyncio.to_thread(action)
-    return course, flow.record
+    lab.ping(sender, receiver)
+    flow = Flow(sender.netns, receiver.netns, receiver.eids[0], rate=FLOW_RATE, linger_s=5.0)
+
+    async def run_both() -> Return:
+        await nat_paths.wait_for_path(sender, receiver, "direct")
+        async with flow:
+            return await asyncio.to_thread(action)
+
+    course = asyncio.run(run_both())
+    yield Sample(case, "sent in a tunnel", len(flow.record.sent), "packets")
+    yield Sample(case, "lost in a tunnel", len(flow.record.lost), "packets")
+    yield from describe_return(case, course, _lab_pids(lab))
+
+
+def _reboot(run: Run, lab: Lab, crowd: Remote[Crowd]) -> Return:
+    """Switch the server off and on. The time counts from the start of its first process."""
+    [name] = lab.server_names
+    asyncio.run(power_off(lab, name))
+    crowd.call(Crowd.skip_outage)
+    with ThreadPoolExecutor() as pool:
+        course = pool.submit(crowd.call, Crowd.watch_return, RETURN_TIMEOUT_S)
+        start = pool.submit(lab.start_servers)
+        # The supervisor's children inherit its priority.
+        run.prioritize(pids=Deadline(30.0).wait(partial(lab.pids, name), lambda: f"{name} runs"))
+        start.result()
+        run.prioritize(lab)
+        return course.result()
 
 
 async def _save_endpoints(lab: Lab, count: int) -> None:
@@ -196,16 +200,15 @@ def measure_peers(run: Run) -> Iterator[Sample]:
             with server.running() as supervisor:
                 server.wait_until_ready()
                 run.prioritize(pids=[crowd.pid, *_child_pids(supervisor).values()])
-                fleet = grow(crowd, server.admin_socket, size)
-                yield Sample(f"queue/{size:,} agents", "rate", fleet.rate, "per second")
-                yield from measure_idle(fleet, _child_pids(supervisor), run.size(10.0, short=0.3))
-                crowd.call(Crowd.boot_all)
-                course = fleet.watch_return()
-                yield from describe_return(HOSTS_RETURN, fleet, course, _child_pids(supervisor))
+                enrol(crowd, server.admin_socket, size)
+                pids = _child_pids(supervisor)
+                yield from describe_return(HOSTS_START, start_hosts(crowd), pids)
+                yield from measure_idle(crowd, size, pids, run.size(10.0, short=0.3))
+                yield from measure_model(run, crowd, size)
             crowd.call(Crowd.skip_outage)
             with server.running() as supervisor:
-                course = fleet.watch_return()
-                yield from describe_return(SERVER_RETURNS, fleet, course, _child_pids(supervisor))
+                course = crowd.call(Crowd.watch_return, RETURN_TIMEOUT_S)
+                yield from describe_return(SERVER_RETURNS, course, _child_pids(supervisor))
 
 
 class UnprotectedServer:
@@ -260,24 +263,18 @@ def _child_pids(supervisor: int) -> dict[str, int]:
     return {"supervisor": supervisor, **children}
 
 
-BENCHMARK = Benchmark(
-    "One server with 50,000 tunnels, or 100,000 peers",
-    cases={"tunnels": measure_tunnels, "peers": measure_peers},
-    targets=[
-        Target(
-            f"tunnels/move/{MEDIUM:,} agents",
-            f"tunnels/move/{SMALL:,} agents",
-            "median latency",
-            1.5,
-        ),
-        *(
-            Target(f"{case}/{outage}/measured", f"{case}/{outage}/model", "all registered", 1)
-            for case in ("tunnels", "peers")
-            for outage in (HOSTS_RETURN, SERVER_RETURNS)
-        ),
-        *(
-            Target(f"tunnels/{outage}/measured", f"tunnels/{outage}/allowed", "lost in a tunnel", 1)
-            for outage in (HOSTS_RETURN, SERVER_RETURNS)
-        ),
-    ],
-)
+def _targets() -> Iterator[Target]:
+    for case in (SERVER_RETURNS, HOSTS_START):
+        for fleet in CASES:
+            yield Target(f"{fleet}/{case}", f"{fleet}/model", "all registered", 1)
+            yield Target(f"{fleet}/{case}", f"{fleet}/allowed", "lost in a tunnel", 1)
+    moves = f"{LARGE:,} tunnels/move"
+    yield Target(f"{moves}/{LARGE:,} agents", f"{moves}/{SMALL:,} agents", "median latency", 1.5)
+
+
+CASES: dict[str, Callable[[Run], Iterator[Sample]]] = {
+    f"{LARGE:,} tunnels": partial(measure_tunnels, LARGE),
+    f"{LARGEST:,} tunnels": partial(measure_tunnels, LARGEST),
+    f"{PEERS:,} peers": measure_peers,
+}
+BENCHMARK = Benchmark("One server with a large fleet that comes at once", CASES, list(_targets()))

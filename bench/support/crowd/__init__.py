@@ -23,7 +23,7 @@ from wgmap_chaos.workloads.tunnel import ServerEndpoint
 TICK_S = 0.005
 MAX_TIMERS_PER_TURN = 256  # Then the socket is read.
 HEADER_BYTES = 20 + 8  # IPv4 and UDP
-JOIN_WINDOW = 64  # agents that start at a time, in a queue
+QUEUE_WINDOW = 16  # agents that start at a time; with more, they would repeat their messages
 BOOT_SPREAD_S = 1.0  # of agents that start "at once"
 TIMEOUT_S = 600.0
 
@@ -49,7 +49,6 @@ class Crowd:
         self._socket = SharedSocket(sock, PORT if server else LISP_PORT, self._on_datagram)
         self._agents: list[SimulatedAgent] = []
         self._by_address: dict[bytes, SimulatedAgent] = {}
-        self._started = 0  # the number of agents that run
         self._awaited: dict[SimulatedAgent, asyncio.Future[float]] = {}
         self._received_bytes = 0
         self._max_lag_s = 0.0
@@ -76,28 +75,29 @@ class Crowd:
             for address in member.underlay if self._server else (member.control_address,):
                 self._by_address[address.packed] = agent
             enrolments.append(agent.enrolment)
-            if number % JOIN_WINDOW == 0:
-                await asyncio.sleep(0)
+            await asyncio.sleep(0)
         return enrolments
 
-    async def start_in_queue(self) -> float:
-        """Start the new agents without overloading the server, and return their rate per second.
+    async def boot_in_queue(self, count: int) -> float:
+        """Start ``count`` agents anew without overloading the server; return their rate per second.
 
         Raises TimeoutError.
         """
-        new_agents = self._agents[self._started :]
-        self._started = len(self._agents)
-        queue = iter(new_agents)
+        queue = iter(self._agents[:count])
 
         async def work() -> None:
             for agent in queue:
                 await self._expect(agent, agent.boot, 0.0)
-                agent.spread_timers(now())
 
         started_at = now()
         async with asyncio.timeout(TIMEOUT_S):
-            await asyncio.gather(*(work() for _ in range(JOIN_WINDOW)))
-        return len(new_agents) / (now() - started_at)
+            await asyncio.gather(*(work() for _ in range(QUEUE_WINDOW)))
+        return count / (now() - started_at)
+
+    async def spread_timers(self) -> None:
+        """Bring all agents' periodic messages to random phases, as after hours of running."""
+        for agent in self._agents:
+            agent.spread_timers(now())
 
     async def move_in_turn(self, seconds: float) -> list[float]:
         """Move one agent after another, and return the times until they are registered, in ms.

@@ -6,21 +6,16 @@ follows; change them together.
 """
 
 from collections.abc import Callable
-from ipaddress import IPv6Address, IPv6Network
+from ipaddress import IPv6Network
 from typing import Protocol
 
-from bench.support.clients.members import PORT, Member
+from bench.support.clients.members import Member
+from bench.support.crowd.messages import map_register, request_for_servers
 from bench.support.crowd.tunnel import REKEY_AFTER_S, Context, ControlTunnel
 from wgmap.addresses import host_prefix
 from wgmap.lisp import codec
 from wgmap.lisp.messages import (
     LISP_PORT,
-    Eid,
-    Locator,
-    MapRegister,
-    MapRequest,
-    Record,
-    RequestRecord,
 )
 from wgmap.lisp.sync_token import (
     NOTHING_HELD,
@@ -31,19 +26,16 @@ from wgmap.lisp.sync_token import (
     marked,
 )
 from wgmap.protocol.nat_probe import Proof
-from wgmap.wg.keys import PublicKey
 from wgmap_agent.core import discovery, lookups, registration, servers, subscriptions
 from wgmap_agent.core.nonces import SEQUENCE_BITS
 from wgmap_agent.core.schedule import MAX_DOUBLINGS, NEVER, backoff
 from wgmap_agent.core.settings import Settings
-from wgmap_chaos.lab.topology import CONTROL_PREFIX
 from wgmap_chaos.workloads import inner
-from wgmap_chaos.workloads.lisp import NONCE, TTL_MINUTES, Probe, as_authentication, message_type
+from wgmap_chaos.workloads.lisp import NONCE, Probe, message_type
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 EIDS = IPv6Network("fd66::1:0:0/96")  # A lab's IPv4 overlay is too small for a crowd.
 SETTINGS = Settings()
-BLANK_TOKEN = SyncToken(UNKNOWN, 0).xtr()
 
 
 class Transmit(Protocol):
@@ -88,7 +80,7 @@ class SimulatedAgent:
                 self._on_session,
             )
         self._idle_s = self._rng.uniform(servers.MIN_IDLE_S, servers.MAX_IDLE_S)
-        self._request = self._encode_request()
+        self._eid = EIDS[member.number]
         self._probe = Probe(member.control_address)
         self._nonce = 0
         self._forget()
@@ -111,16 +103,11 @@ class SimulatedAgent:
         self._is_awaited = False  # whether ``on_registered`` is still to be called
 
     @property
-    def eid(self) -> IPv6Address:
-        """The address in the overlay."""
-        return EIDS[self.member.number]
-
-    @property
     def enrolment(self) -> dict[str, object]:
         """The peer for ``POST /v1/imports``."""
         peer: dict[str, object] = {
             "name": f"c{self.member.number}",
-            "prefixes": [str(host_prefix(self.eid))],
+            "prefixes": [str(host_prefix(self._eid))],
             "control_key": str(self.member.control_key.public),
         }
         if self._server is None:  # Such a server answers no probes.
@@ -214,8 +201,7 @@ class SimulatedAgent:
             self._timers.call_at(now + SETTINGS.staleness_s, self._on_silence)
             reset_s = servers.RESET_S if self._was_heard else servers.FIRST_CONTACT_RESET_S
             self._timers.call_at(now + reset_s, self._reset_tunnel)
-        request = self._request
-        self._send(now, request[: NONCE.start] + nonce.to_bytes(8) + request[NONCE.stop :])
+        self._send(now, request_for_servers(self.member.control_address, self._eid, nonce))
 
     def _ping(self, now: float) -> None:
         self._ask(now, self._rng.getrandbits(SEQUENCE_BITS))
@@ -296,12 +282,6 @@ class SimulatedAgent:
             self._late_replies += 1
         self._timers.call_at(now + wait_s, self._refresh)
 
-    def _encode_request(self) -> bytes:
-        record = RequestRecord(Eid(CONTROL_PREFIX))
-        rlocs = (self.member.control_address,)
-        source = Eid(host_prefix(self.eid))
-        return codec.encode(MapRequest(0, rlocs, (record,), source, xtr=BLANK_TOKEN))
-
     # ---------------------------------------------------------------------------- discovery.py
 
     def _discover(self, now: float) -> None:
@@ -334,7 +314,7 @@ class SimulatedAgent:
         self._timers.cancel(self._change)
         self._nonce += 1
         self._tries = 0
-        self._registration = self._encode_registration(self._proof)
+        self._registration = map_register(self._eid, self._address, self._nonce, self._proof)
         self._register(now)
 
     def _register(self, now: float) -> None:
@@ -351,14 +331,6 @@ class SimulatedAgent:
         self._timers.call_at(now + wait_s, self._register)
         if self._is_awaited and (self._proof or self._server is None):
             self._is_awaited = False
-            if self._proof:
-                self._registration = self._encode_registration(None)  # A renewal has no proof.
+            # A renewal has no proof.
+            self._registration = map_register(self._eid, self._address, self._nonce, None)
             self._on_registered(self)
-
-    def _encode_registration(self, proof: Proof | None) -> bytes:
-        # No peer uses the data key, so any bytes that no other agent has will do.
-        key = PublicKey(self.member.control_address.packed * 2)
-        locator = Locator(self._address, PORT, key, local=True)
-        record = Record(Eid(host_prefix(self.eid)), (locator,), TTL_MINUTES)
-        authentication = as_authentication([proof] if proof else [])
-        return codec.encode(MapRegister(self._nonce, (record,), authentication, xtr=BLANK_TOKEN))

@@ -73,6 +73,7 @@ class ValidRegistration(Struct, frozen=True):
     """A Map-Register that has passed all checks, and the command that was built from it."""
 
     peer: Peer
+    datagram: bytes
     message: MapRegister
     command: Register
     dropped_locators: int  # They violated the RLOC rule.
@@ -256,6 +257,11 @@ class Registrations:
         if cached := self._renewal_cache.get(state, peer, data):
             yield from self._answer_renewal(peer, source, cached, Effect.UNCHANGED, now)
             return
+        # The slower commits are, the more agents repeat themselves, so a repeat must be cheap.
+        in_flight = self._in_flight.get(peer.number)
+        if in_flight and in_flight.datagram == data and in_flight.source == source:
+            self._counters["registration.coalesced"] += 1
+            return
         message = _parse_and_authenticate(peer, data)
         proven = self._proven_endpoints(peer, message, now)
         allowed = peer.spec.allowed_endpoints
@@ -263,7 +269,7 @@ class Registrations:
         if peer.control_key or self._cookies is None:
             allowed += (host(peer.control_address),)
         command, dropped = _build_command(state, peer, message, proven, allowed)
-        valid = ValidRegistration(peer, message, command, dropped, source, now)
+        valid = ValidRegistration(peer, data, message, command, dropped, source, now)
         is_cloned = message.xtr is not None and SyncToken.of(message.xtr).since == CLONED
         if is_cloned and self._clone_limit.allows(peer.number, now):
             endpoints = (locator.address for offer in command.offers for locator in offer.locators)
