@@ -37,8 +37,8 @@ from wgmap_cluster.cli.client import Client
 from wgmap_cluster.replica.__main__ import ENDPOINTS_FILE
 
 SMALL = 1_000  # tunnels, for comparison
-LARGE = 30_000
-LARGEST = 50_000  # wireguard-go holds 65,536 peers
+LARGE = 30_000  # that come at once; one process cannot play more on time
+LARGEST = 50_000  # that start in a queue, and are idle; wireguard-go holds 65,536 peers
 PEERS = 100_000  # without tunnels
 QUEUED = 2_000  # agents from which the orderly rate is measured
 HOSTS_START = "all hosts start"
@@ -88,7 +88,7 @@ def measure_moves(crowd: Remote[Crowd], size: int, seconds: float) -> Iterator[S
 
 def measure_model(run: Run, crowd: Remote[Crowd], size: int) -> Iterator[Sample]:
     """Measure the orderly rate in the running fleet, and yield the model's time for all."""
-    rate = crowd.call(Crowd.boot_in_queue, run.size(QUEUED, short=size))
+    rate = crowd.call(Crowd.boot_in_queue, 0, run.size(QUEUED, short=size))
     yield Sample("queue", "rate", rate, "per second")
     yield Sample("model", "all registered", sizing.return_s(size, rate), "s")
 
@@ -112,9 +112,9 @@ def describe_return(case: str, course: Return, pids: Pids) -> Iterator[Sample]:
 # ------------------------------------------------------------------------------------ with tunnels
 
 
-def measure_tunnels(size: int, run: Run) -> Iterator[Sample]:
+def measure_tunnels(run: Run) -> Iterator[Sample]:
     """Measure a small fleet and then a large one, beside two real agents with a direct tunnel."""
-    small, size = run.size((SMALL, size), short=(10, 30))
+    small, size, largest = run.size((SMALL, LARGE, LARGEST), short=(10, 30, 40))
     move_s = run.size(5.0, short=0.3)
     with run.lab(servers=1, agents=2) as lab:
         [server] = lab.file.servers
@@ -122,7 +122,7 @@ def measure_tunnels(size: int, run: Run) -> Iterator[Sample]:
         with remote(create) as crowd:
             run.prioritize(pids=[crowd.pid])
             enrol(crowd, server.admin_socket, small)
-            crowd.call(Crowd.boot_in_queue, small)
+            crowd.call(Crowd.boot_in_queue, 0, small)
             yield from measure_idle(crowd, small, _lab_pids(lab), run.size(15.0, short=0.3))
             yield from measure_moves(crowd, small, move_s)
             enrol(crowd, server.admin_socket, size)
@@ -133,6 +133,9 @@ def measure_tunnels(size: int, run: Run) -> Iterator[Sample]:
             yield from measure_model(run, crowd, size)
             asyncio.run(_save_endpoints(lab, size))
             yield from _beside_a_flow(lab, SERVER_RETURNS, partial(_reboot, run, lab, crowd))
+            enrol(crowd, server.admin_socket, largest)
+            crowd.call(Crowd.boot_in_queue, size, largest)
+            yield from measure_idle(crowd, largest, _lab_pids(lab), run.size(20.0, short=0.3))
 
 
 def _beside_a_flow(lab: Lab, case: str, action: Callable[[], Return]) -> Iterator[Sample]:
@@ -264,17 +267,16 @@ def _child_pids(supervisor: int) -> dict[str, int]:
 
 
 def _targets() -> Iterator[Target]:
-    for case in (SERVER_RETURNS, HOSTS_START):
-        for fleet in CASES:
-            yield Target(f"{fleet}/{case}", f"{fleet}/model", "all registered", 1)
-            yield Target(f"{fleet}/{case}", f"{fleet}/allowed", "lost in a tunnel", 1)
-    moves = f"{LARGE:,} tunnels/move"
+    for case in (HOSTS_START, SERVER_RETURNS):
+        yield Target(f"tunnels/{case}", "tunnels/model", "all registered", 1)
+        yield Target(f"tunnels/{case}", "tunnels/allowed", "lost in a tunnel", 1)
+        yield Target(f"peers/{case}", "peers/model", "all registered", 1)
+    moves = "tunnels/move"
     yield Target(f"{moves}/{LARGE:,} agents", f"{moves}/{SMALL:,} agents", "median latency", 1.5)
 
 
-CASES: dict[str, Callable[[Run], Iterator[Sample]]] = {
-    f"{LARGE:,} tunnels": partial(measure_tunnels, LARGE),
-    f"{LARGEST:,} tunnels": partial(measure_tunnels, LARGEST),
-    f"{PEERS:,} peers": measure_peers,
-}
-BENCHMARK = Benchmark("One server with a large fleet that comes at once", CASES, list(_targets()))
+BENCHMARK = Benchmark(
+    "One server with 50,000 tunnels, or 100,000 peers",
+    cases={"tunnels": measure_tunnels, "peers": measure_peers},
+    targets=list(_targets()),
+)

@@ -31,7 +31,7 @@ class SharedSocket:
             sock.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
         sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
         sock.bind(("", port))
-        asyncio.get_running_loop().add_reader(sock, self._on_readable)
+        asyncio.get_running_loop().add_reader(sock, self.read_batch)
 
     def send(self, source: bytes, data: bytes, destination: tuple[str, int]) -> None:
         """Send a datagram from a packed address. An error is the same as a loss on the network."""
@@ -42,11 +42,13 @@ class SharedSocket:
         with suppress(OSError):
             self._socket.sendmsg([data], [packet_info], 0, destination)
 
-    def _on_readable(self) -> None:
+    def read_batch(self) -> bool:
+        """Handle some of the datagrams that have arrived, and return whether that was all."""
         for _ in range(MAX_BATCH):
             try:
                 data, [(_, _, packet_info)], _, source = self._socket.recvmsg(2048, 64)
             except BlockingIOError:
-                return
+                return True
             destination = packet_info[8:12] if self._is_ipv4 else packet_info[:16]
             self._on_datagram(destination, data, source[:2])
+        return False

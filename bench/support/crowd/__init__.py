@@ -21,7 +21,7 @@ from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.workloads.tunnel import ServerEndpoint
 
 TICK_S = 0.005
-MAX_TIMERS_PER_TURN = 256  # Then the socket is read.
+MAX_TIMERS_PER_TURN = 64  # Then the socket is read.
 HEADER_BYTES = 20 + 8  # IPv4 and UDP
 QUEUE_WINDOW = 16  # agents that start at a time; with more, they would repeat their messages
 BOOT_SPREAD_S = 1.0  # of agents that start "at once"
@@ -78,12 +78,12 @@ class Crowd:
             await asyncio.sleep(0)
         return enrolments
 
-    async def boot_in_queue(self, count: int) -> float:
-        """Start ``count`` agents anew without overloading the server; return their rate per second.
+    async def boot_in_queue(self, start: int, stop: int) -> float:
+        """Start a slice of the agents without overloading the server; return their rate per second.
 
         Raises TimeoutError.
         """
-        queue = iter(self._agents[:count])
+        queue = iter(self._agents[start:stop])
 
         async def work() -> None:
             for agent in queue:
@@ -92,7 +92,7 @@ class Crowd:
         started_at = now()
         async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*(work() for _ in range(QUEUE_WINDOW)))
-        return count / (now() - started_at)
+        return (stop - start) / (now() - started_at)
 
     async def spread_timers(self) -> None:
         """Bring all agents' periodic messages to random phases, as after hours of running."""
@@ -165,5 +165,9 @@ class Crowd:
         timers = self._context.timers
         while True:
             self._max_lag_s = max(self._max_lag_s, now() - timers.deadline())
-            is_behind = all(timers.run_next(now()) for _ in range(MAX_TIMERS_PER_TURN))
+            # Real hosts answer at once, however many there are. If answers waited here for timers,
+            # the crowd would collapse by itself, and so tell nothing about the server.
+            is_behind = not self._socket.read_batch() or all(
+                timers.run_next(now()) for _ in range(MAX_TIMERS_PER_TURN)
+            )
             await asyncio.sleep(0 if is_behind else TICK_S)

@@ -58,6 +58,7 @@ class ControlTunnel:
         self._handshake_message = b""  # the last one that was sent
         self._handshake_sent_at = -NEVER
         self._cookie = b""
+        self._cookie_reply: tuple[bytes, bytes] | None = None  # unread, after the message it is for
         self._cookie_until = -NEVER
         self._previous: Session | None = None
         self._current: Session | None = None
@@ -132,17 +133,24 @@ class ControlTunnel:
     def _send_handshake(self, now: float, message: bytes) -> None:
         self._handshake_message = message
         self._handshake_sent_at = now
-        has_cookie = now < self._cookie_until
-        self._transmit(noise.with_cookie(message, self._cookie) if has_cookie else message)
+        if now < self._cookie_until:
+            if self._cookie_reply is not None:  # Most are never read, because a reset comes first.
+                with suppress(NoiseError):
+                    self._cookie = noise.read_cookie(self._handshake.peer, *self._cookie_reply)
+                self._cookie_reply = None
+            message = noise.with_cookie(message, self._cookie)
+        self._transmit(message)
 
     def _on_cookie_reply(self, now: float, reply: bytes) -> None:
         """Keep the cookie for the next handshake message. WireGuard sends none earlier for it."""
         self._context.counters["cookie replies"] += 1
-        self._cookie = noise.read_cookie(self._handshake.peer, self._handshake_message, reply)
-        self._cookie_until = now + COOKIE_LIFETIME_S
+        if reply[4:8] == self._handshake_message[4:8]:  # the index of the message's sender
+            self._cookie_reply = self._handshake_message, reply
+            self._cookie_until = now + COOKIE_LIFETIME_S
 
     def _on_initiation(self, now: float, initiation: bytes) -> None:
-        answered = noise.answer(self._handshake.own, initiation, self._context.rng.getrandbits(32))
+        self._context.counters["initiations by the server"] += 1
+        answered = self._handshake.answer(initiation, self._context.rng.getrandbits(32))
         self._is_initiating = False  # A peer has one handshake, so this one has replaced ours.
         self._next = answered.session
         self._send_handshake(now, answered.response)

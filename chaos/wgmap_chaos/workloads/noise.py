@@ -138,6 +138,21 @@ class _State:
         return ChaCha20Poly1305(outbound), ChaCha20Poly1305(inbound)
 
 
+class _KeyPair:
+    """A private key that remembers the secrets that it shares with the other side's static key."""
+
+    def __init__(self, private: X25519PrivateKey) -> None:
+        self.private = private
+        self.public = private.public_key().public_bytes_raw()
+        self._shared: dict[PublicKey, bytes] = {}
+
+    def shared_with(self, static: PublicKey) -> bytes:
+        """Return the result of the exchange with a static key."""
+        if static not in self._shared:
+            self._shared[static] = _exchange(self.private, static)
+        return self._shared[static]
+
+
 @dataclass
 class Handshake:
     """An initiation, and the state needed to process its response.
@@ -152,13 +167,12 @@ class Handshake:
 
     def __post_init__(self) -> None:
         """Make the message."""
-        self._static = X25519PrivateKey.from_private_bytes(self.own.reveal())
-        self._ephemeral = X25519PrivateKey.generate()
-        ephemeral = self._ephemeral.public_key().public_bytes_raw()
-        self._state = _State(self.peer, ephemeral)
-        shared = _exchange(self._ephemeral, self.peer)
-        self._keys = ephemeral + self._state.seal(shared, bytes(self.own.public))
-        self._timestamp_cipher = self._state.key(_exchange(self._static, self.peer))
+        self._static = _KeyPair(X25519PrivateKey.from_private_bytes(self.own.reveal()))
+        self._ephemeral = _KeyPair(X25519PrivateKey.generate())
+        self._state = _State(self.peer, self._ephemeral.public)
+        static = self._state.seal(self._ephemeral.shared_with(self.peer), self._static.public)
+        self._keys = self._ephemeral.public + static
+        self._timestamp_cipher = self._state.key(self._static.shared_with(self.peer))
         self._hash_of_keys = self._state.hash
         self.repeat(self.at, self.index)
 
@@ -184,13 +198,17 @@ class Handshake:
         ephemeral = response[12:44]
         empty = response[44:60]
         state = copy(self._state)  # a valid response may still follow an invalid one
-        shared = (_exchange(private, ephemeral) for private in (self._ephemeral, self._static))
+        shared = (_exchange(pair.private, ephemeral) for pair in (self._ephemeral, self._static))
         try:
             state.responded(ephemeral, *shared).decrypt(bytes(12), empty, state.hash)
         except InvalidTag as error:
             raise NoiseError("not genuine") from error
         sending, receiving = state.ends()
         return Session(self.index, peer_index, sending, receiving)
+
+    def answer(self, initiation: bytes, index: int) -> "Answered":
+        """Do the same as ``answer`` in a third of the time, by using our ephemeral key again."""
+        return _answer(self._static, self._ephemeral, initiation, index)
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,21 +222,23 @@ class Answered:
 
 def answer(own: PrivateKey, initiation: bytes, index: int) -> Answered:
     """Answer an initiation as the other side; ``index``: ours. Raises NoiseError."""
+    static = _KeyPair(X25519PrivateKey.from_private_bytes(own.reveal()))
+    return _answer(static, _KeyPair(X25519PrivateKey.generate()), initiation, index)
+
+
+def _answer(own: _KeyPair, ephemeral: _KeyPair, initiation: bytes, index: int) -> Answered:
     if len(initiation) != INITIATION_BYTES or initiation[0] != INITIATION:
         raise NoiseError("no initiation")
     (peer_index,) = struct.unpack_from("<I", initiation, 4)
     peer_ephemeral = initiation[8:40]
     static = initiation[40:88]
     timestamp = initiation[88:116]
-    private = X25519PrivateKey.from_private_bytes(own.reveal())
-    state = _State(own.public, peer_ephemeral)
-    initiator = PublicKey(state.open(_exchange(private, peer_ephemeral), static))
-    state.open(_exchange(private, initiator), timestamp)
-    own_ephemeral = X25519PrivateKey.generate()
-    ephemeral = own_ephemeral.public_key().public_bytes_raw()
-    shared = (_exchange(own_ephemeral, public) for public in (peer_ephemeral, initiator))
-    empty = state.responded(ephemeral, *shared).encrypt(bytes(12), b"", state.hash)
-    head = struct.pack("<B3xII", RESPONSE, index, peer_index) + ephemeral + empty
+    state = _State(PublicKey(own.public), peer_ephemeral)
+    initiator = PublicKey(state.open(_exchange(own.private, peer_ephemeral), static))
+    state.open(own.shared_with(initiator), timestamp)
+    shared = (_exchange(ephemeral.private, peer_ephemeral), ephemeral.shared_with(initiator))
+    empty = state.responded(ephemeral.public, *shared).encrypt(bytes(12), b"", state.hash)
+    head = struct.pack("<B3xII", RESPONSE, index, peer_index) + ephemeral.public + empty
     receiving, sending = state.ends()
     response = head + _mac(initiator, head) + bytes(16)
     return Answered(initiator, response, Session(index, peer_index, sending, receiving))

@@ -26,7 +26,6 @@ from itertools import chain, islice
 from wgmap.addresses import host_prefix, prefix_from_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
-from wgmap.lisp.sync_token import NOTHING_HELD
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
@@ -353,8 +352,9 @@ class Notifier:
         if self._unannounced and now >= self._next_announcement_at:
             self._next_announcement_at = now + ANNOUNCE_INTERVAL_S
             for _ in range(min(ANNOUNCE_BATCH, len(self._unannounced))):
-                # With NOTHING_HELD, the message has the sync token and no records.
-                actions += self._send_revocations(self._unannounced.popleft(), NOTHING_HELD, now)
+                peer = self._tables.peers.get(self._unannounced.popleft())
+                if peer is not None and not peer.revoked and self._tables.supports_keys(peer):
+                    actions += self.outboxes.announce(peer.number, now)
         return actions + self._publish(now, max(self._per_turn - len(actions), 1))
 
     def next_due(self, now: float) -> float:

@@ -44,6 +44,10 @@ LOOKUP_ATTEMPTS = 8  # about 6 s, after which the initiator has asked again
 CHANGE_ATTEMPTS = 20  # about 42 s
 FIRST_RETRY_S = 0.05
 MAX_RETRY_S = 3.0  # RFC 9301, section 5.7
+# After an outage most agents have no session yet, and WireGuard would hold every copy of an
+# announcement for each of them. So its intervals double from a second on, for a minute in all.
+ANNOUNCEMENT_ATTEMPTS = 7
+ANNOUNCEMENT_RETRY_S = 1.0
 STALE_LOOKUP_S = 1.0  # Retries at longer intervals no longer ask for a new WireGuard session.
 TRACE_TIMEOUT_S = 1.0  # The next attempt after this time reports a trace as unacknowledged.
 
@@ -105,6 +109,7 @@ class Notification:
     nonce: int
     lookup_at: float | None = None  # since when an initiator has waited; None without a lookup
     is_change: bool = False  # False if a lookup is the only cause
+    is_announcement: bool = False  # The only cause is this responder's start.
     withdrawn: Mapping | None = None  # the last mapping that the subject lost
     since: int = NOTHING_HELD  # for REVOCATIONS: the last one that the agent knows
     expected_ack: int = 0  # the hash of the latest attempt's nonce and records
@@ -291,6 +296,7 @@ class Outboxes:
         if may_wait and not notification.attempts_left and len(outbox.in_flight) > MAX_IN_FLIGHT:
             outbox.parked[subject] = outbox.in_flight.pop(subject)
             return []
+        notification.is_announcement = False
         notification.attempts_left = CHANGE_ATTEMPTS
         notification.retry_interval_s = FIRST_RETRY_S
         if notification.lookup_at is not None:
@@ -300,6 +306,18 @@ class Outboxes:
             notification.retry_interval_s = MAX_RETRY_S
         counter = "notification.catch_up" if subject == REVOCATIONS else "notification.sent"
         self._counters[counter] += 1
+        return self._transmit(notification, now)
+
+    def announce(self, agent: int, now: float) -> list[Action]:
+        """Send an agent our sync token without records, unless a token is on its way already."""
+        outbox = self._outboxes.get(agent)
+        if outbox and (REVOCATIONS in outbox.in_flight or REVOCATIONS in outbox.parked):
+            return []
+        notification = self.get_or_add(agent, REVOCATIONS)
+        notification.is_announcement = True
+        notification.attempts_left = ANNOUNCEMENT_ATTEMPTS
+        notification.retry_interval_s = ANNOUNCEMENT_RETRY_S
+        self._counters["notification.catch_up"] += 1
         return self._transmit(notification, now)
 
     def discard(self, agent: int) -> int:
@@ -326,7 +344,7 @@ class Outboxes:
             for notification in list(islice(outbox.parked.values(), room)):
                 actions += self.send(notification, now)
         since = self._encoder.catch_up_start(agent, token, now)
-        if since is not None and not self._is_in_flight(agent.number, REVOCATIONS):
+        if since is not None and not self._is_catching_up(agent.number):
             notification = self.get_or_add(agent.number, REVOCATIONS)
             notification.since = since
             notification.is_change = True
@@ -373,6 +391,12 @@ class Outboxes:
         outbox = self._outboxes.get(agent)
         return outbox is not None and subject in outbox.in_flight
 
+    def _is_catching_up(self, agent: int) -> bool:
+        """Return whether revocations are in flight. They must not wait for an announcement."""
+        outbox = self._outboxes.get(agent)
+        notification = outbox.in_flight.get(REVOCATIONS) if outbox else None
+        return notification is not None and not notification.is_announcement
+
     def delivery_state(self, agent: int, subject: int, sent_at: float) -> str:
         """Return "pending", "timed_out" or "acknowledged", for ``Contact.state``."""
         if self._is_in_flight(agent, subject):
@@ -415,7 +439,8 @@ class Outboxes:
         last_attempt_at = notification.retry_at - notification.retry_interval_s
         last_heard_at = self._outboxes[notification.agent].last_heard_at
         notification.agent_is_active = last_heard_at > last_attempt_at
-        notification.retry_interval_s = min(2 * notification.retry_interval_s, MAX_RETRY_S)
+        max_s = inf if notification.is_announcement else MAX_RETRY_S
+        notification.retry_interval_s = min(2 * notification.retry_interval_s, max_s)
         self._counters["notification.retried"] += 1
         actions = self._transmit(notification, now)
         if notification.trace and notification.trace.received_at + TRACE_TIMEOUT_S <= now:
