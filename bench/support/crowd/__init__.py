@@ -23,7 +23,7 @@ from wgmap_chaos.workloads.tunnel import ServerEndpoint
 TICK_S = 0.005
 MAX_TIMERS_PER_TURN = 64  # Then the socket is read.
 HEADER_BYTES = 20 + 8  # IPv4 and UDP
-QUEUE_WINDOW = 16  # agents that start at a time; with more, they would repeat their messages
+QUEUE_WINDOW = 32  # agents that start at a time; with more, they would repeat their messages
 BOOT_SPREAD_S = 1.0  # of agents that start "at once"
 TIMEOUT_S = 600.0
 
