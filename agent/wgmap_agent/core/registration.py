@@ -329,8 +329,13 @@ class Registration:
 
 
 def retry_wait_s(retries: int, rng: random.Random) -> float:
-    """Return the wait after a repeated Map-Register. ``retries`` counts the earlier repeats."""
-    return backoff(FIRST_RETRY_S, MAX_RETRY_S, retries, rng)
+    """Return the wait after a repeated Map-Register. ``retries`` counts the earlier repeats.
+
+    The jitter is wide. Hosts that start together would otherwise come in waves, between which the
+    servers are idle.
+    """
+    wait_s = backoff(FIRST_RETRY_S, MAX_RETRY_S, retries, rng)
+    return wait_s * rng.uniform(0.5, 1.0) if retries else wait_s
 
 
 def _endpoint_of(locator: Locator) -> Endpoint:

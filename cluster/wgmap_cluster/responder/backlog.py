@@ -94,6 +94,8 @@ class Backlog:
         self._acks = FairQueue(capacity)
         self._turn = 0
         self._is_turn_of_acks = False
+        self._last_queue = self._lookups
+        self._keeps_turn = False  # The last queue's datagram was shed, which is not a turn.
 
     @property
     def size(self) -> int:
@@ -119,23 +121,30 @@ class Backlog:
     def drain(self) -> Iterator[QueuedDatagram]:
         """Remove and yield datagrams in the order of service. The caller may stop at any point."""
         while self.size:
-            self._turn = (self._turn + 1) % RESERVED_TURN
-            others = self._deferred.size + self._acks.size
-            if self._lookups.size and (self._turn or not others):
-                yield self._lookups.pop()
-                continue
-            self._is_turn_of_acks = not self._is_turn_of_acks
-            is_ack = self._acks.size and (self._is_turn_of_acks or not self._deferred.size)
-            yield (self._acks if is_ack else self._deferred).pop()
+            if not (self._keeps_turn and self._last_queue.size):
+                self._last_queue = self._next_queue()
+            self._keeps_turn = False
+            yield self._last_queue.pop()
+
+    def _next_queue(self) -> FairQueue:
+        self._turn = (self._turn + 1) % RESERVED_TURN
+        others = self._deferred.size + self._acks.size
+        if self._lookups.size and (self._turn or not others):
+            return self._lookups
+        self._is_turn_of_acks = not self._is_turn_of_acks
+        is_ack = self._acks.size and (self._is_turn_of_acks or not self._deferred.size)
+        return self._acks if is_ack else self._deferred
 
     def shed_if_late(self, datagram: QueuedDatagram, now: float) -> bool:
         """Return True, and count the datagram, if it has waited too long to be worth serving.
 
-        A requeued datagram is never shed here, because it has a deadline of its own.
+        A requeued datagram is never shed here, because it has a deadline of its own. The class of
+        a shed one keeps its turn: a full queue would otherwise spend all its turns on late ones.
         """
         is_late = datagram.deadline is None and now - datagram.received_at > MAX_WAIT_S
         if is_late:
             self._counters["shed.late"] += 1
+            self._keeps_turn = True
         return is_late
 
 

@@ -44,8 +44,9 @@ LOOKUP_ATTEMPTS = 8  # about 6 s, after which the initiator has asked again
 CHANGE_ATTEMPTS = 20  # about 42 s
 FIRST_RETRY_S = 0.05
 MAX_RETRY_S = 3.0  # RFC 9301, section 5.7
-# After an outage most agents have no session yet, and WireGuard would hold every copy of an
-# announcement for each of them. So its intervals double from a second on, for a minute in all.
+# An announcement is a sync token without records, which a whole fleet gets at once after an outage.
+# Acknowledgements are slow then, and WireGuard holds each copy for an agent without a session. So
+# its intervals double from a second on, for a minute in all.
 ANNOUNCEMENT_ATTEMPTS = 7
 ANNOUNCEMENT_RETRY_S = 1.0
 STALE_LOOKUP_S = 1.0  # Retries at longer intervals no longer ask for a new WireGuard session.
@@ -109,7 +110,7 @@ class Notification:
     nonce: int
     lookup_at: float | None = None  # since when an initiator has waited; None without a lookup
     is_change: bool = False  # False if a lookup is the only cause
-    is_announcement: bool = False  # The only cause is this responder's start.
+    is_announcement: bool = False  # It has only our sync token.
     withdrawn: Mapping | None = None  # the last mapping that the subject lost
     since: int = NOTHING_HELD  # for REVOCATIONS: the last one that the agent knows
     expected_ack: int = 0  # the hash of the latest attempt's nonce and records
@@ -154,6 +155,10 @@ class NotifyEncoder:
         if not self._follower.tables.supports_keys(agent):
             return None
         return SyncToken.decode(token).number
+
+    def has_revocations_after(self, number: int) -> bool:
+        """Return whether a message to an agent that knows this revocation would have news."""
+        return number < self._last_revocation()
 
     def encode(self, notification: Notification, now: float) -> Send | None:
         """Return the Map-Notify, or None if its recipient or its content no longer exists."""
@@ -308,12 +313,16 @@ class Outboxes:
         self._counters[counter] += 1
         return self._transmit(notification, now)
 
-    def announce(self, agent: int, now: float) -> list[Action]:
-        """Send an agent our sync token without records, unless a token is on its way already."""
+    def announce(self, agent: int, now: float, since: int = NOTHING_HELD) -> list[Action]:
+        """Send an agent our sync token alone, unless a token is on its way already."""
         outbox = self._outboxes.get(agent)
-        if outbox and (REVOCATIONS in outbox.in_flight or REVOCATIONS in outbox.parked):
-            return []
+        pending = outbox and (outbox.in_flight.get(REVOCATIONS) or outbox.parked.get(REVOCATIONS))
+        if pending:
+            sent_s_ago = now - (pending.retry_at - pending.retry_interval_s)
+            if not pending.is_announcement or sent_s_ago < ANNOUNCEMENT_RETRY_S:
+                return []
         notification = self.get_or_add(agent, REVOCATIONS)
+        notification.since = since
         notification.is_announcement = True
         notification.attempts_left = ANNOUNCEMENT_ATTEMPTS
         notification.retry_interval_s = ANNOUNCEMENT_RETRY_S
@@ -344,7 +353,9 @@ class Outboxes:
             for notification in list(islice(outbox.parked.values(), room)):
                 actions += self.send(notification, now)
         since = self._encoder.catch_up_start(agent, token, now)
-        if since is not None and not self._is_catching_up(agent.number):
+        if since is not None and not self._encoder.has_revocations_after(since):
+            actions += self.announce(agent.number, now, since)
+        elif since is not None and not self._is_catching_up(agent.number):
             notification = self.get_or_add(agent.number, REVOCATIONS)
             notification.since = since
             notification.is_change = True
