@@ -1,13 +1,14 @@
 """The model behind the sizing table in docs/requirements.md. It measures nothing itself.
 
-Every agent has a control tunnel to every server, so an idle agent costs each server the same,
-however many servers there are. Those costs are extended along a straight line through the
-published runs of ``server_scale`` with 1,000 and 10,000 agents. First contacts are spread over the
-servers, and cost as much as in ``agent_scale``. A changed endpoint costs every replica as much as
-in ``registrations``.
+Every agent has a control tunnel to every server, so an idle agent costs each server about the same,
+however many servers there are. Those costs are extended along a straight line through the smallest
+and the largest fleet with tunnels in the published run of ``server_scale``. First contacts are
+shared out among the servers, and cost as much as in ``agent_scale``. A changed endpoint costs every
+replica as much as in ``registrations``.
 
-The line probably overestimates processor time for larger fleets, because a busy process is woken
-less often per message.
+The one server of that run also got all renewals and registrations, which a cluster shares out. The
+line probably overestimates processor time for larger fleets for another reason too: a busy process
+is woken less often per message. It knows nothing of the kernel's WireGuard.
 """
 
 from statistics import median
@@ -17,47 +18,59 @@ from bench.samples import group, read_published
 from wgmap_agent.core.registration import MAX_RETRY_S
 
 SMALL_RUN = 1_000  # agents
-LARGE_RUN = 10_000
-SERVERS = 3
-PROCESSES = ("responder", "replica", "wireguard-go")
+LARGE_RUN = 50_000
+PROCESSES = ("supervisor", "replica", "responder", "admin", "wireguard-go")
+REPLICAS_MEASURED = 3  # in ``registrations``
 
 # The assumed behaviour of an average agent. It makes 20 first contacts an hour, and renews 20
 # mappings an hour, each for half the cost of a first contact.
 CONTACTS_PER_HOUR = 20 + 20 / 2
 MOVES_PER_DAY = 2
+HEADROOM = 2  # for subscriptions, which idle agents lack, and for a crowd after an outage
+MIN_CORES = 2
+MIN_MEMORY_GB = 2
 
 
 class Needs(NamedTuple):
-    """The resources that each server of a cluster uses."""
+    """The resources that each server of a cluster uses, and the time for all agents to return."""
 
     cores: float
     memory_gb: float
     outgoing_mbit_per_s: float
+    return_s: float
+
+    @property
+    def machine(self) -> tuple[int, int]:
+        """The cores and gigabytes to buy."""
+        cores = _round_up(HEADROOM * self.cores, MIN_CORES)
+        return cores, _round_up(HEADROOM * self.memory_gb, MIN_MEMORY_GB)
 
 
-def estimate(agents: int) -> Needs:
-    """Return the needs of each of three servers with this many agents."""
-    idle = group(read_published("server_scale"))
+def estimate(agents: int, servers: int) -> Needs:
+    """Return the needs of each of these servers with this many agents."""
+    scale = group(read_published("server_scale"))
     contacts = group(read_published("agent_scale"))
     commits = group(read_published("registrations"))
 
     def extrapolate(metric: str) -> float:
-        small = median(idle[f"idle/{SMALL_RUN:,} agents", metric])
-        large = median(idle[f"idle/{LARGE_RUN:,} agents", metric])
+        small = median(scale[f"tunnels/idle/{SMALL_RUN:,} agents", metric])
+        large = median(scale[f"tunnels/idle/{LARGE_RUN:,} agents", metric])
         return large + (large - small) / (LARGE_RUN - SMALL_RUN) * (agents - LARGE_RUN)
 
     contact_us = sum(
         median(contacts["tunnels/first contacts/up to 5,000", f"{process} time"])
         for process in ("responder", "server's wireguard-go")
     )
-    commit_us = median(commits["committed/64 in flight/leader", "time of all replicas"]) / SERVERS
-    contacts_per_s = agents * CONTACTS_PER_HOUR / 3600 / SERVERS
+    replicas_us = median(commits["committed/64 in flight/leader", "time of all replicas"])
+    commit_us = replicas_us / REPLICAS_MEASURED
+    contacts_per_s = agents * CONTACTS_PER_HOUR / 3600 / servers
     moves_per_s = agents * MOVES_PER_DAY / 86_400
     idle_cores = sum(extrapolate(f"{process} load") for process in PROCESSES) / 100
     return Needs(
         cores=idle_cores + (contacts_per_s * contact_us + moves_per_s * commit_us) / 1e6,
         memory_gb=sum(extrapolate(f"{process} memory") for process in PROCESSES) / 1000,
         outgoing_mbit_per_s=extrapolate("outgoing traffic"),
+        return_s=return_s(agents, median(scale["tunnels/queue", "rate"])),
     )
 
 
@@ -69,3 +82,11 @@ def return_s(agents: int, rate: float) -> float:
     may have just begun its longest pause.
     """
     return 2 * agents / rate + 1.1 * MAX_RETRY_S
+
+
+def _round_up(value: float, minimum: int) -> int:
+    """Double ``minimum`` until it is at least ``value``."""
+    size = minimum
+    while size < value:
+        size *= 2
+    return size

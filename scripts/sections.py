@@ -213,10 +213,53 @@ def _throughput(prefix: str) -> str:
 
 def _sizing() -> str:
     rows = []
-    for agents in (10_000, 100_000):
-        cores, memory, traffic = sizing.estimate(agents)
-        rows.append((f"{agents:,}", f"{cores:.1f}", f"{memory:.1f} GB", f"{traffic:.0f} Mbit/s"))
-    return table(("agents", "busy cores", "memory", "outgoing traffic"), rows)
+    for agents, servers in ((1000, 3), (10_000, 3), (50_000, 3), (100_000, 3), (1_000_000, 6)):
+        needs = sizing.estimate(agents, servers)
+        cores, memory_gb = needs.machine
+        basis = "interpolated" if agents < sizing.LARGE_RUN else "**extrapolated**"
+        rows.append(
+            (
+                f"{agents:,}",
+                f"{servers}, with {cores} cores and {memory_gb} GB each",
+                f"{needs.cores:.1f}",
+                f"{needs.memory_gb:.1f} GB",
+                f"{needs.outgoing_mbit_per_s:.1f} Mbit/s",
+                f"{math.ceil(needs.return_s / 60)} min",
+                "measured" if agents in (sizing.SMALL_RUN, sizing.LARGE_RUN) else basis,
+            )
+        )
+    head = ("agents", "servers to buy", "busy cores", "memory", "outgoing", "all return in")
+    return table((*head, "idle cost is"), rows)
+
+
+def _returns() -> str:
+    results = _Results("server_scale")
+    rows = []
+    for fleet, title in (("tunnels", "30,000 tunnels"), ("peers", "100,000 without tunnels")):
+        model_s = results.median(f"{fleet}/model", "all registered")
+        for outage in ("all hosts start", "the server returns"):
+            median_of = partial(results.median, f"{fleet}/{outage}")
+            lost = "not measured"
+            if fleet == "tunnels":
+                lost = (
+                    f"{median_of('lost in a tunnel'):.0f} of {median_of('sent in a tunnel'):,.0f}"
+                )
+            metrics = ("half registered", "all registered", "lag of the agents' timers")
+            half, everybody, lag = (f"{median_of(metric):.0f} s" for metric in metrics)
+            rows.append((title, outage, half, everybody, f"{model_s:.0f} s", lost, lag))
+    head = ("agents", "event", "half", "all", "model", "lost in a direct tunnel", "lag")
+    return results.table(head, rows)
+
+
+def _moves_at_size() -> str:
+    results = _Results("server_scale", "tunnels/move/")
+    baseline = results.median(results.cases[0], "median latency")
+    rows = []
+    for case in results.cases:
+        latency = results.median(case, "median latency")
+        slowest = results.median(case, "99th percentile")
+        rows.append((case, f"{latency:.1f} ms", f"{latency / baseline:.2f}", f"{slowest:.0f} ms"))
+    return results.table(("a move among", "median", "ratio", "99 %"), rows)
 
 
 def _ports() -> str:
@@ -251,6 +294,8 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
     "sizing": _sizing,
+    "returns": _returns,
+    "moves-at-size": _moves_at_size,
     "ports": _ports,
     "decisions": _decisions,
 }

@@ -85,6 +85,17 @@ def test_a_flood_of_lookups_leaves_a_share_to_the_others() -> None:
     assert served == {LOOKUP: 20 * (RESERVED_TURN - 1), REGISTER: 20}
 
 
+def test_that_share_is_not_spent_on_shedding_late_ones() -> None:
+    queue, counters = backlog(capacity=1000)
+    for received_at in (*100 * [0.0], 5.0):
+        queue.add(REGISTER, A1, received_at)
+    for _ in range(100):
+        queue.add(LOOKUP, A2, 5.0)
+    served = [queued.data for queued in queue.drain() if not queue.shed_if_late(queued, 5.0)]
+    assert served.index(REGISTER) < RESERVED_TURN
+    assert counters == {"shed.late": 100}
+
+
 def test_the_acknowledgements_of_many_subscribers_delay_no_lookup_and_no_registration() -> None:
     queue, counters = backlog(capacity=1000)
     ack = encode(MapNotifyAck(1, ()))

@@ -227,6 +227,22 @@ def test_a_new_responder_tells_every_agent_its_incarnation_some_at_a_time() -> N
     assert told == list(map(control, names))
 
 
+def test_a_token_alone_is_repeated_slowly_whatever_the_agent_sends() -> None:
+    network = Network(*ROWS)
+    burst = [network.send("a1", lookup(SyncToken(UNKNOWN, NOTHING_HELD))) for _ in range(5)]
+    assert [len(catch_up(actions)) for actions in burst] == [1, 0, 0, 0, 0]
+    repeated_at = [second for second in range(1, 200) if catch_up(network.tick(1.001))]
+    assert repeated_at == [1, 3, 7, 15, 31, 63]
+
+
+def test_missed_revocations_do_not_wait_for_an_announcement() -> None:
+    network = Network(*ROWS, gone(1))
+    network.service.announce()
+    assert catch_up(network.tick(0.01))
+    (notify,) = catch_up(network.send("a1", lookup(SyncToken(UNKNOWN, 0))))
+    assert revoked_ids(notify) == {1}
+
+
 def test_the_sync_token_is_the_end_of_every_message() -> None:
     token = SyncToken(bytes(range(16)), 9, 4)
     unmarked = SyncToken(UNKNOWN, 0)

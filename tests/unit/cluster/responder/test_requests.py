@@ -329,6 +329,8 @@ def test_the_control_prefix_is_answered_with_the_servers() -> None:
     locator = reply.records[0].locators[0]
     assert (str(locator.address), locator.port) == ("192.0.2.1", 51822)
     assert locator.key == key("control ms1")
+    network.change(server("ms3"))
+    assert len(only_reply(network.ask("a1", "fd77:676d:6170::/64")).records) == 3
 
 
 @pytest.mark.parametrize("eid", ["fd77:676d:6170::/64", "fd77:676d:6170::9/128"])
