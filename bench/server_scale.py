@@ -37,7 +37,7 @@ from wgmap_cluster.cli.client import Client
 from wgmap_cluster.replica.__main__ import ENDPOINTS_FILE
 
 SMALL = 1_000  # tunnels, for comparison
-LARGE = 30_000  # that come at once; one process cannot play more on time
+LARGE = 30_000  # that come at once; the process that plays them lags already
 LARGEST = 50_000  # that start in a queue, and are idle; wireguard-go holds 65,536 peers
 PEERS = 100_000  # without tunnels
 QUEUED = 2_000  # agents from which the orderly rate is measured

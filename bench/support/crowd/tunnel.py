@@ -90,6 +90,8 @@ class ControlTunnel:
                     self._establish(now, self._handshake.finish(datagram), now + REKEY_AFTER_S)
                 case noise.COOKIE_REPLY:
                     self._on_cookie_reply(now, datagram)
+                case _:
+                    pass
         return b""
 
     def reset(self, now: float) -> None:
