@@ -35,6 +35,14 @@ class ClusterLog(MemoryLog):
             return Proposal(Outcome.UNKNOWN, reason="no answer")
         return proposal
 
+    async def remove_member(self, name: str, deadline_s: float = 5.0) -> Proposal:
+        """Remove a member, which then is none of the ``others`` any more."""
+        proposal = await super().remove_member(name, deadline_s)
+        if proposal.outcome is Outcome.APPLIED:
+            self.others.pop(name, None)
+            self.followers.discard(name)
+        return proposal
+
     def status(self) -> LogStatus:
         """Return the leader and members that the test has set."""
         return LogStatus(self.leader, 3, self.index, self.others)

@@ -92,6 +92,8 @@ class Watching:
         for hook, side in (("input", "saddr"), ("output", "daddr")):
             rules += f"add chain inet fr {hook} {{ type filter hook {hook} priority 0; }}; "
             rules += f"add rule inet fr {hook} ip {side} {{ {others} }} udp dport 51821 drop; "
+            # The mesh would otherwise find its way to the others' IPv6 endpoints.
+            rules += f"add rule inet fr {hook} meta nfproto ipv6 udp dport 51821 drop; "
         self.avoided = names
         before = self.last
         began = 0.0

@@ -162,6 +162,8 @@ class Servers:
                 f"{name} is not removed yet; the leader does that as soon as the other servers have"
                 " a quorum without it, so see wgmap status"
             ) from error
+        # The voters are not rows, and may be older than the table until the log is asked.
+        await self._log.read_barrier(BARRIER_TIMEOUT_S)
         return self.list_servers()
 
     async def _catch_up(self) -> None:

@@ -256,6 +256,7 @@ async def test_status(cluster: Cluster) -> None:
         "health": health,
         "problems": [{"what": "ms3 is unreachable", "fix": health["advice"]}],
         "leader": "ms1",
+        "engine": "embedded",
         "term": 3,
         "cluster_id": (b"c" * 16).hex(),
         "servers": [
