@@ -1,4 +1,4 @@
-"""What only the embedded log does, with real servers on loopback; see also test_log_contract.py."""
+"""Features of the embedded log alone, on loopback; see also test_log_contract.py."""
 
 import asyncio
 import contextlib

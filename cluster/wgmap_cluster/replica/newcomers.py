@@ -30,7 +30,7 @@ async def bridge(
     status: Callable[[], LogStatus],
     own_note: Callable[[], ServerNote],
 ) -> None:
-    """Hand over while this server leads and only others reach a newcomer. Never returns."""
+    """Transfer the leadership if only a follower reaches a joining server. Never returns."""
     previous = None
     while True:
         await asyncio.sleep(CHECK_INTERVAL_S)

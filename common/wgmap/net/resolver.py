@@ -85,7 +85,7 @@ class Resolver:
         self._threads = asyncio.Semaphore(MAX_LOOKUPS)
 
     def request(self, name: str) -> None:
-        """Have a name looked up, unless that is under way or has just been done."""
+        """Start the lookup of a name, unless one is under way or has just ended."""
         if name not in self._busy:
             self._busy.add(name)
             self._requests.put_nowait(name)

@@ -150,7 +150,7 @@ class ForkError(Exception):
 
 @dataclass(slots=True, eq=False)
 class _Conversation:
-    """What one endpoint has shown so far. Its methods raise ValueError for an invalid page."""
+    """The pages received from one endpoint. Its methods raise ValueError for an invalid page."""
 
     endpoint: Endpoint
     chain: list[ClusterKey]  # from the host's own key on

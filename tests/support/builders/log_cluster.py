@@ -1,4 +1,4 @@
-"""What the tests of the log's contract need of an engine: servers in the test's process."""
+"""The base class of a cluster on either engine, with all servers in the test's process."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator

@@ -1,4 +1,4 @@
-"""Says what is wrong with etcd, and what the operator can do about it."""
+"""Turns errors of etcd into problems with advice, and probes its members."""
 
 import asyncio
 from collections.abc import Iterator

@@ -55,7 +55,7 @@ class Exchange:
                     await asyncio.sleep(NOTE_INTERVAL_S)
 
     def status_of(self, name: str) -> MemberStatus:
-        """Return what etcd has delivered of a server, which may be this one."""
+        """Return the liveness and the last note of a server, which may be this one."""
         heard = self._heard.get(name)
         if heard is None:
             return MemberStatus(name, connected=False, note=b"")

@@ -1,4 +1,4 @@
-"""What ``wgmap-server init`` and ``join`` do in etcd, before a server runs.
+"""The checks of the prefix and the first write, for ``wgmap-server init`` and ``join``.
 
 All functions raise ConfigError for wrong settings or if etcd refuses, and UnavailableError if it
 does not answer. They import gRPC only when they are called, because it is optional.

@@ -277,14 +277,16 @@ def test_configured_servers_are_tried_again_when_all_others_are_gone() -> None:
 
 
 def test_servers_that_moved_are_tried_as_learnt_and_as_configured() -> None:
-    learnt = tuple(replace(one, endpoints=(HostPort(one.endpoints[0].host, 9),)) for one in SERVERS)
+    learnt = tuple(
+        replace(info, endpoints=(HostPort(info.endpoints[0].host, 9),)) for info in SERVERS
+    )
     control = Control(saved=Saved(servers=learnt))
     control.lookups.start(2.0, TARGET, CONTACT + 5)
     tried = set[Endpoint | None]()
     for second in range(2, 200):
         control.run(second, second + 1)
         tried |= {peer.endpoint for peer in control.servers.peers().values()}
-    assert tried == {first_endpoint(one) for one in (*learnt, *SERVERS)}
+    assert tried == {first_endpoint(info) for info in (*learnt, *SERVERS)}
     assert control.saved.servers == learnt, "until a server says otherwise"
 
 
