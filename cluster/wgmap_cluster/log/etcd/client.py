@@ -4,6 +4,7 @@ Of ``aetcd`` only the generated stubs are used, because its client has neither T
 """
 
 import asyncio
+import logging
 import os
 import secrets
 from collections import deque
@@ -54,6 +55,9 @@ _ENVIRONMENT = {
     "GRPC_ENABLE_FORK_SUPPORT": "0",
     "GRPC_VERBOSITY": "NONE",  # It would log every failed handshake.
 }
+# It logs an error whenever the cause of a failed call is not UTF-8, as when descriptors run out.
+# The call's own error says as much.
+_GRPC_LOGGER = "grpc._cython.cygrpc"
 _MAX_DETAIL_CHARACTERS = 200
 
 
@@ -61,8 +65,9 @@ class EtcdError(Exception):
     """A call has failed. A write may have taken effect nevertheless, even if it was refused."""
 
     def __init__(self, endpoint: HostPort, status: Status, detail: str) -> None:
-        # gRPC puts its own boilerplate before the cause.
-        self.detail = detail.rpartition("last error: ")[2][:_MAX_DETAIL_CHARACTERS]
+        # gRPC puts its own boilerplate before the cause, and sometimes raw bytes into it.
+        cause = detail.rpartition("last error: ")[2][:_MAX_DETAIL_CHARACTERS]
+        self.detail = "".join(filter(str.isprintable, cause))
         self.endpoint = endpoint
         self.status = status
         super().__init__(f"etcd at {endpoint}: {self.detail}")
@@ -81,6 +86,7 @@ class Connection:
         self.endpoint = endpoint
         for variable, value in _ENVIRONMENT.items():
             os.environ.setdefault(variable, value)
+        logging.getLogger(_GRPC_LOGGER).setLevel(logging.CRITICAL)
         try:
             tls = settings.read_tls()
         except ConfigError as error:
