@@ -10,7 +10,7 @@ from wgmap.config import to_toml
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.endpoints import control_endpoints
-from wgmap_cluster.state.prefixes import covers, text
+from wgmap_cluster.state.prefixes import is_covered, text
 from wgmap_cluster.state.rows import Peer, Server
 from wgmap_cluster.state.signing_keys import usable_key
 from wgmap_cluster.state.state import State
@@ -43,9 +43,7 @@ def render_identity(peer: Peer, state: State) -> str:
     """Return the settings that the cluster decides: an agent's name, addresses and map servers."""
     overlay = state.overlay(peer.instance)
     # An agent accepts packets only for its overlay, which must therefore include its own prefixes.
-    outside_overlay = [
-        prefix for prefix in peer.spec.prefixes if not any(covers(wide, prefix) for wide in overlay)
-    ]
+    outside_overlay = [prefix for prefix in peer.spec.prefixes if not is_covered(prefix, overlay)]
     control = {"prefix": text(state.cluster.control_prefix)}
     if key := usable_key(state):  # Otherwise the agent learns it from the first server it reaches.
         control["cluster_key"] = str(ClusterKey(key.number, key.public))

@@ -182,19 +182,17 @@ class AdminSection(DocumentedSection):
     """``[admin]``: the admin API over TCP, with TLS and tokens; off by default."""
 
     listen: EndpointField | None = None
-    """ADDRESS:PORT; requires the other three keys."""
+    """ADDRESS:PORT; requires the other two keys."""
     certificate: Path | None = None
     """File of the certificate chain (PEM)."""
     key: Path | None = None
     """File of its private key (PEM, mode 0600)."""
-    tokens: Path | None = None
-    """File that `wgmap token create` writes (mode 0600). It is read again when it changes."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        values = (self.listen, self.certificate, self.key, self.tokens)
+        values = (self.listen, self.certificate, self.key)
         if any(values) and not all(values):
-            raise ValueError("listen, certificate, key and tokens go together")
+            raise ValueError("listen, certificate and key go together")
         return self
 
     def tls(self) -> ssl.SSLContext:

@@ -26,6 +26,8 @@ from wgmap.wg.keys import PublicKey
 
 MAX_FILE_BYTES = 1 << 20
 T = TypeVar("T")
+_REASONS = {"extra_forbidden": "unknown key", "missing": "is required"}  # by pydantic's error type
+_LIBRARY_WORDS = re.compile(r"^(Input|String|Tuple|List|Value) should")
 
 
 def _parsed_with(parse: Callable[[str], T], kind: type | tuple[type, ...]) -> PlainValidator:
@@ -159,8 +161,8 @@ def describe_validation_error(error: ValidationError, root_name: str) -> str:
     first = error.errors(include_url=False)[0]
     # For a union, pydantic adds the validator's name to the path. Those parts have brackets.
     key = ".".join(str(part) for part in first["loc"] if "[" not in str(part)) or root_name
-    reason = "unknown key" if first["type"] == "extra_forbidden" else first["msg"]
-    return f"{key}: {reason.removeprefix('Value error, ')}"
+    reason = _REASONS.get(first["type"], first["msg"]).removeprefix("Value error, ")
+    return f"{key}: {_LIBRARY_WORDS.sub('must', reason)}"
 
 
 def to_toml(document: Mapping[str, Any]) -> str:

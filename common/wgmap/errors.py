@@ -31,6 +31,12 @@ class ConfigError(WgmapError):
     http_status = 400
 
 
+class ForbiddenError(WgmapError):
+    """The caller's token does not allow the request."""
+
+    http_status = 403
+
+
 class NotFoundError(WgmapError):
     """The requested object does not exist."""
 

@@ -13,8 +13,8 @@ import pytest
 from support.processes.api_server import serving
 from support.processes.browser import Browser, browser, needs_browser
 from support.processes.ui_proxy import proxied
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.cli.main import main as wgmap
+from wgmap_cluster.state.rows import Role
 
 MANY = 100_000
 # Returns the sizes in bytes of all answers about peers that the page has loaded.

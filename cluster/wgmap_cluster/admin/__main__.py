@@ -15,7 +15,7 @@ from wgmap.daemon import collector, log
 from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ExitCode, WgmapError, first_error
 from wgmap_cluster import watchdog
-from wgmap_cluster.admin import metrics
+from wgmap_cluster.admin import metrics, recent
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.admin.replica import Replica
@@ -56,16 +56,26 @@ async def _run(config: ServerConfig) -> None:
             tasks.create_task(watchdog.heartbeat())
             tasks.create_task(collector.collect(full_every=FULL_GC_EVERY))
             voters = None if config.etcd else replica
-            api = AdminApi(config, replica.machine, replica, voters, replica.note, replica.counters)
+            api = AdminApi(
+                config,
+                replica.machine,
+                replica,
+                voters,
+                replica.note,
+                replica.counters,
+                presence=replica.presence,
+            )
             if (listen := config.metrics.listen) is not None:
-                tasks.create_task(metrics.serve(listen, replica, api.test_alert, config.control))
+                tasks.create_task(metrics.serve(listen, replica, api, config.control))
             await replica.has_state.wait()
+            recent.load(api, config.server.state_dir)
             server = AdminServer(api, config.server.admin_socket, config.admin)
             await server.start()
             try:
                 watchdog.notify(watchdog.READY)
                 await asyncio.Event().wait()
             finally:
+                recent.save(api, config.server.state_dir)
                 await server.stop()
 
 

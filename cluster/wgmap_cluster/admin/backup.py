@@ -25,12 +25,15 @@ from msgspec.structs import replace
 from wgmap.errors import ConfigError
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.state.commands import NewerCommandError, require_readable, version_of_rows
+from wgmap_cluster.state.peers import revocation_of
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.rows import (
+    DEFAULT_INSTANCE,
     HIGHEST_VERSION,
     NO_VERSION,
     Allocation,
     Audit,
+    Cause,
     Cluster,
     Instance,
     Mapping,
@@ -39,6 +42,7 @@ from wgmap_cluster.state.rows import (
     Revocation,
     Row,
     SigningKey,
+    Token,
     VersionFloor,
     pack,
     table_of,
@@ -46,7 +50,7 @@ from wgmap_cluster.state.rows import (
 )
 from wgmap_cluster.state.state import State
 
-MAGIC: Final = b"wgmap backup, format 4\n"
+MAGIC: Final = b"wgmap backup, format 5\n"
 ROWS_BYTES: Final = 24 * 1024
 MAX_FRAME: Final = 256 * 1024
 # Invitations are left out: one that was used since the backup could otherwise be used again.
@@ -54,6 +58,7 @@ KEPT: Final = (
     Cluster,
     SigningKey,
     Instance,
+    Token,
     Allocation,
     Peer,
     VersionFloor,
@@ -303,11 +308,15 @@ class RowConverter:
     """
 
     def __init__(self, clock: float, revoked: Iterable[str]) -> None:
-        """``clock`` is the new cluster's; ``revoked`` names peers revoked since the backup."""
+        """``clock`` is the new cluster's; ``revoked`` names peers revoked since the backup.
+
+        Outside of instance 0 such a name is ``INSTANCE/NAME``, with a name or a number.
+        """
         self._clock = clock
         self._revoke = frozenset(revoked)
         self._last_revocation = REVOCATION_GAP
         self._peers: list[Peer] = []
+        self._instance_names = {0: DEFAULT_INSTANCE.name}
         self._revoked_keys: dict[int, bytes] = {}  # by number: data keys of the peers to revoke
         self.revoked_names: set[str] = set()  # the names of ``revoked`` that are in the backup
 
@@ -320,11 +329,11 @@ class RowConverter:
                     last = self._last_revocation + len(self._revoke)
                     floor = ahead(row.version_floor)
                     yield replace(row, last_revocation=last, version_floor=floor)
-                case Peer(number, name):
-                    self._peers.append(row)
-                    if name in self._revoke:
-                        self.revoked_names.add(name)
-                        self._revoked_keys[number] = b""
+                case Instance():
+                    self._instance_names[row.number] = row.label
+                    yield row
+                case Peer():
+                    self._hold_back(row)
                 case VersionFloor() | Allocation() | SigningKey():
                     yield _advance_row(row)
                 case Registration(peer) if peer in self._revoked_keys:
@@ -338,20 +347,23 @@ class RowConverter:
                 case _:
                     yield row
 
+    def _hold_back(self, peer: Peer) -> None:
+        self._peers.append(peer)
+        instances = peer.instance, self._instance_names.get(peer.instance)
+        names = {f"{instance}/{peer.name}" for instance in instances}
+        if peer.instance == 0:
+            names.add(peer.name)
+        if listed := names & self._revoke:
+            self.revoked_names |= listed
+            self._revoked_keys[peer.number] = b""
+
     def finish(self) -> Iterator[Row]:
         """Yield the peers, and a revocation for each peer that was revoked since the backup."""
         for peer in self._peers:
             if peer.number in self._revoked_keys and not peer.revoked:
                 self._last_revocation += 1
                 key = self._revoked_keys[peer.number]
-                yield Revocation(
-                    self._last_revocation,
-                    peer.number,
-                    peer.instance,
-                    peer.spec.prefixes,
-                    key,
-                    peer.id,
-                )
-                yield replace(peer, revoked=True, revision=peer.revision + 1)
+                yield revocation_of(peer, self._last_revocation, key, Cause.REVOKED)
+                yield replace(peer, revoked=True, suspended=False, revision=peer.revision + 1)
             else:
                 yield peer

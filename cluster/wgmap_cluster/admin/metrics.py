@@ -14,6 +14,8 @@ from wgmap.daemon.metrics.families import MetricSpec, from_counters, gauge, hist
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap_cluster.admin.api.alerts import TestAlert
+from wgmap_cluster.admin.api.root import AdminApi
+from wgmap_cluster.admin.fleet import ONLINE, Fleet
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
@@ -188,15 +190,15 @@ ETCD = (
 )
 
 
-async def serve(
-    listen: Listen, replica: Replica, test_alert: TestAlert, control: ControlSection
-) -> None:
+async def serve(listen: Listen, replica: Replica, api: AdminApi, control: ControlSection) -> None:
     """Serve metrics and readiness until cancelled; raises ConfigError, ConflictError."""
     relays = control.relay and not control.insecure_listen
     relay_limit = control.relay_total << 20 if relays else None  # bytes per second, as nft counts
     relay: dict[str, int] = {}
     server = MetricsServer(
-        listen, lambda: families(replica, relay, relay_limit, test_alert), lambda: ready(replica)
+        listen,
+        lambda: families(replica, relay, relay_limit, api.test_alert, api.fleet),
+        lambda: ready(replica),
     )
     await server.start()
     try:
@@ -227,6 +229,7 @@ def families(
     relay: Mapping[str, int],
     relay_limit: int | None = None,
     test_alert: TestAlert | None = None,
+    fleet: Fleet | None = None,
 ) -> Iterator[Metric]:
     """Yield all metric families. ``relay`` has the counters of the relay's firewall rules."""
     counters = replica.counters()
@@ -259,6 +262,7 @@ def families(
     ):
         by_instance = {str(number): sizes[number] for number in instances}
         yield gauge(f"{PREFIX}_instance_{name}", text, by_instance, "instance_id")
+    yield from _fleet_families(fleet)
     yield gauge(
         f"{PREFIX}_control_tunnels",
         "Control tunnels to agents with a recent handshake.",
@@ -278,6 +282,21 @@ def families(
     # Only the engine in use has metrics: zeros of the other one would raise its alerts.
     engine_families = etcd_families if "etcd_writable" in log else raft_families
     yield from engine_families(log, counters["histograms"])
+
+
+def _fleet_families(fleet: Fleet | None) -> Iterator[Metric]:
+    for facet, text in (
+        (ONLINE, "Peers that were heard within the last three minutes."),
+        ("suspended", "Suspended peers."),
+    ):
+        yield gauge(f"{PREFIX}_peers_{facet}", text, fleet.count(facet) if fleet else None)
+    low = fleet.low_pools()[:MAX_INSTANCES] if fleet else []
+    yield gauge(
+        f"{PREFIX}_low_pool_free_addresses",
+        "Free addresses of each pool that has a tenth or less left, by Instance-ID; else absent.",
+        {str(usage.instance): usage.free for usage in low},
+        "instance_id",
+    )
 
 
 def raft_families(log: Mapping[str, int], histograms: Mapping[str, Buckets]) -> Iterator[Metric]:

@@ -83,7 +83,8 @@ def backup(client: Client, file: Path, encrypt_to: str | None) -> Report:
     "--revoke",
     type=PATH,
     metavar="FILE",
-    help="File with the names of the peers that were revoked after the backup, one per line.",
+    help="File with the names of the peers that were revoked after the backup, one per line."
+    " Outside of instance 0, write INSTANCE/NAME.",
 )
 @click.option(
     "--decrypt-with",

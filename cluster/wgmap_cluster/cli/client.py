@@ -1,13 +1,15 @@
-"""HTTP client for the admin socket. It uses only the standard library, to start quickly."""
+"""HTTP client for the admin API. It uses only the standard library, to start quickly."""
 
 import http.client
 import json
-from collections.abc import Iterable, Iterator, Mapping
+import ssl
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, TypeAlias
-from urllib.parse import quote, urlencode
+from typing import Any, NamedTuple, TypeAlias
+from urllib.parse import quote, urlencode, urlsplit
 
 from wgmap.cli.progress import Progress
 from wgmap.errors import (
@@ -21,6 +23,8 @@ from wgmap.errors import (
 from wgmap.net import unix
 
 READ_TIMEOUT_S = 30.0
+CONNECT_TIMEOUT_S = 3.0  # over TCP, including TLS; then the next server is tried
+MAX_RATE_LIMIT_WAITS = 5  # of a second each, in one request
 # A change waits for other servers. A revocation takes up to twice the largest staleness limit.
 CHANGE_TIMEOUT_S = 150.0
 CHUNK_BYTES = 64 * 1024
@@ -47,21 +51,90 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock = unix.connect(self._path, self.timeout)
 
 
-class Client:
-    """Sends requests to the admin socket at ``path``, each on a new connection.
+class SocketTarget(NamedTuple):
+    """The admin socket of the server on this host."""
 
-    All methods raise the WgmapError that matches the response's status, or UnavailableError if the
-    server cannot be reached.
+    path: Path
+
+    def __str__(self) -> str:
+        return str(self.path)
+
+    def connect(self, timeout_s: float) -> http.client.HTTPConnection:
+        """Open a connection. Raises OSError."""
+        return _UnixConnection(self.path, timeout_s)
+
+
+class UrlTarget(NamedTuple):
+    """The API of a server over TLS."""
+
+    host: str
+    port: int
+    tls: ssl.SSLContext
+
+    def __str__(self) -> str:
+        return f"https://{f'[{self.host}]' if ':' in self.host else self.host}:{self.port}"
+
+    def connect(self, timeout_s: float) -> http.client.HTTPConnection:
+        """Open a connection. Raises OSError."""
+        connection = http.client.HTTPSConnection(
+            self.host, self.port, timeout=CONNECT_TIMEOUT_S, context=self.tls
+        )
+        connection.connect()
+        connection.sock.settimeout(timeout_s)
+        return connection
+
+
+Target: TypeAlias = SocketTarget | UrlTarget
+
+
+def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
+    """Parse ``https://HOST[:PORT]``. ``ca`` replaces the system's CAs. Raises ConfigError."""
+    try:
+        tls = ssl.create_default_context(cafile=ca)
+    except OSError as error:
+        raise ConfigError(f"--ca {ca}: {error.strerror or error}") from error
+    targets = []
+    for url in urls:
+        try:
+            parts = urlsplit(url)
+            port = parts.port or http.client.HTTPS_PORT
+        except ValueError as error:
+            raise ConfigError(f"--server {url}: {error}") from error
+        if parts.scheme != "https" or not parts.hostname or parts.path not in ("", "/"):
+            raise ConfigError(f"--server {url}: must be https://HOST:PORT")
+        targets.append(UrlTarget(parts.hostname, port, tls))
+    return targets
+
+
+class Client:
+    """Sends each request on a new connection, to the first of several servers that can serve it.
+
+    Every change can be repeated without harm, so a request goes to the next server even if the
+    last one may have received it. All methods raise the WgmapError that matches the response's
+    status, or UnavailableError if no server can be reached.
     """
 
-    def __init__(self, path: Path, progress: Progress | None = None) -> None:
-        self.path = path
+    def __init__(
+        self, targets: Path | Sequence[Target], progress: Progress | None = None, token: str = ""
+    ) -> None:
+        """``targets`` may be the path of an admin socket, which needs no ``token``."""
+        self.targets: list[Target] = (
+            [SocketTarget(targets)] if isinstance(targets, Path) else list(targets)
+        )
+        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
         self.progress = progress or Progress("wgmap")
-        self.progress.say(f"waiting for the server at {path}")
+        self.progress.say(f"waiting for the server at {self.targets[0]}")
+
+    def socket_path(self) -> Path:
+        """Return the admin socket; raises ConfigError if the servers are reached over TCP."""
+        target = self.targets[0]
+        if not isinstance(target, SocketTarget):
+            raise ConfigError(f"this command runs only on a server; in a browser, open {target}")
+        return target.path
 
     def get(self, path: str, query: Values | None = None, timeout_s: float = READ_TIMEOUT_S) -> Any:
         """Send a GET request and return the JSON response."""
-        with self._request("GET", _with_query(path, query), None, timeout_s) as response:
+        with self._request("GET", with_query(path, query), None, timeout_s) as response:
             return _read_json(response)
 
     def change(
@@ -81,7 +154,7 @@ class Client:
         self, path: str, query: Values | None = None, timeout_s: float = READ_TIMEOUT_S
     ) -> Iterator[bytes]:
         """Send a GET request and yield the chunks of the response as they arrive."""
-        with self._request("GET", _with_query(path, query), None, timeout_s) as response:
+        with self._request("GET", with_query(path, query), None, timeout_s) as response:
             if response.status >= HTTPStatus.BAD_REQUEST:
                 _read_json(response)  # raises the error
             while chunk := response.read1(CHUNK_BYTES):
@@ -91,18 +164,57 @@ class Client:
     def _request(
         self, method: str, path: str, body: Body, timeout_s: float, headers: Headers | None = None
     ) -> Iterator[http.client.HTTPResponse]:
-        connection = _UnixConnection(self.path, timeout_s)
-        try:
-            yield _send(connection, method, path, body, headers or {})
-        except TimeoutError as error:
-            raise UnavailableError(f"{self.path}: no answer in {timeout_s:.0f} s") from error
-        except OSError as error:
-            detail = f"{self.path}: {error.strerror or error}{_hint(error)}"
-            raise UnavailableError(detail) from error
-        except http.client.HTTPException as error:
-            raise UnavailableError(f"{self.path}: incomplete answer ({error!r})") from error
-        finally:
+        headers = self._headers | (headers or {})
+        is_repeatable = not isinstance(body, Iterator)
+        failures = []
+        for remaining in reversed(range(len(self.targets))):
+            has_yielded = False
+            try:
+                with _exchange(self.targets[0], timeout_s, method, path, body, headers) as response:
+                    if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+                        _read_json(response)  # raises the error
+                    has_yielded = True
+                    yield response
+                    return
+            except UnavailableError as error:
+                failures.append(str(error))
+                is_unsent = isinstance(error, _NotConnectedError)
+                if has_yielded or not remaining or not (is_repeatable or is_unsent):
+                    raise UnavailableError("; ".join(dict.fromkeys(failures))) from error
+            self.targets.append(self.targets.pop(0))
+
+
+class _NotConnectedError(UnavailableError):
+    """A server has received nothing of the request."""
+
+
+@contextmanager
+def _exchange(
+    target: Target, timeout_s: float, method: str, path: str, body: Body, headers: Headers
+) -> Iterator[http.client.HTTPResponse]:
+    """Send a request to one server, and wait if the token is over its rate limit there."""
+    try:
+        connection = target.connect(timeout_s)
+    except OSError as error:
+        raise _NotConnectedError(_describe(target, error)) from error
+    try:
+        response = _send(connection, method, path, body, headers)
+        for _ in range(0 if isinstance(body, Iterator) else MAX_RATE_LIMIT_WAITS):
+            if response.status != HTTPStatus.TOO_MANY_REQUESTS:
+                break
             connection.close()
+            time.sleep(1)
+            connection = target.connect(timeout_s)
+            response = _send(connection, method, path, body, headers)
+        yield response
+    except TimeoutError as error:
+        raise UnavailableError(f"{target}: no answer in {timeout_s:.0f} s") from error
+    except OSError as error:
+        raise UnavailableError(_describe(target, error)) from error
+    except http.client.HTTPException as error:
+        raise UnavailableError(f"{target}: incomplete answer ({error!r})") from error
+    finally:
+        connection.close()
 
 
 def path_segment(name: str) -> str:
@@ -112,12 +224,13 @@ def path_segment(name: str) -> str:
     return quote(name, safe="")
 
 
-def _with_query(path: str, query: Values | None) -> str:
+def with_query(path: str, query: Values | None) -> str:
+    """Append a query to a path. A list becomes a repeated parameter."""
     return f"{path}?{urlencode(query, doseq=True)}" if query else path
 
 
 def _send(
-    connection: _UnixConnection, method: str, path: str, body: Body, headers: Headers
+    connection: http.client.HTTPConnection, method: str, path: str, body: Body, headers: Headers
 ) -> http.client.HTTPResponse:
     try:
         connection.request(method, path, body, headers)
@@ -129,15 +242,22 @@ def _send(
     return connection.getresponse()
 
 
-def _hint(error: OSError) -> str:
-    """Return the likely remedy for an error on the socket, as a suffix for the message."""
+def _describe(target: Target, error: OSError) -> str:
+    """Return the message for an error of a connection, with the likely remedy."""
+    reason = error.strerror or str(error)
+    is_local = isinstance(target, SocketTarget)
     match error:
-        case FileNotFoundError() | ConnectionRefusedError():
-            return " (no map server runs here; use --socket PATH for another socket)"
-        case PermissionError():
-            return " (run as root)"
+        case ssl.SSLCertVerificationError():
+            reason = f"{error.verify_message} (give the certificate's issuer with --ca FILE)"
+        case FileNotFoundError() | ConnectionRefusedError() if is_local:
+            reason += (
+                " (no map server runs here; use --socket PATH for another socket, or --server)"
+            )
+        case PermissionError() if is_local:
+            reason += " (run as root)"
         case _:
-            return ""
+            pass
+    return f"{target}: {reason}"
 
 
 def _read_json(response: http.client.HTTPResponse) -> Any:

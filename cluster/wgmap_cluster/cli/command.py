@@ -6,18 +6,24 @@ are. The server validates the values.
 
 import functools
 import os
+import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import click
 
 from wgmap.cli.program import PATH, global_option, global_value, print_result
 from wgmap.cli.progress import Progress
-from wgmap.errors import ConfigError, ExitCode
-from wgmap_cluster.cli.client import Client
+from wgmap.errors import ConfigError, ExitCode, WgmapError
+from wgmap_cluster.cli.client import Client, url_targets
+
+Decorator: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 SOCKET_VARIABLE = "WGMAP_SOCKET"
+SERVER_VARIABLE = "WGMAP_SERVER"
+CA_VARIABLE = "WGMAP_CA"
+TOKEN_VARIABLE = "WGMAP_TOKEN"  # noqa: S105  # only its name
 DEFAULT_SOCKET = Path("/run/wgmap/admin.sock")
 SECONDS_PER_UNIT = {"s": 1, "min": 60, "h": 3600, "d": 86400}
 
@@ -26,9 +32,28 @@ SOCKET_OPTION = global_option(
     type=PATH,
     help=f"Admin socket of a server. Default: ${SOCKET_VARIABLE} or {DEFAULT_SOCKET}.",
 )
-instance_option = click.option(
-    "--instance", default=0, show_default=True, metavar="N", help="Number of the virtual network."
+SERVER_OPTION = global_option(
+    "--server",
+    multiple=True,
+    metavar="URL",
+    help=f"API of a server over TLS, with the token in ${TOKEN_VARIABLE}. Repeat it, or separate"
+    f" URLs by commas, for failover. Default: ${SERVER_VARIABLE}.",
 )
+CA_OPTION = global_option(
+    "--ca",
+    type=PATH,
+    metavar="FILE",
+    help=f"Issuer of the servers' certificates. Default: ${CA_VARIABLE} or the system's CAs.",
+)
+instance_option = click.option(
+    "--instance",
+    metavar="INSTANCE",
+    help="Name or number of the instance. Default: that of the token or the peer, or else 0.",
+)
+instance_filter = click.option(
+    "--instance", metavar="INSTANCE", help="Only this instance, by name or number. Default: all."
+)
+yes_option = click.option("--yes", is_flag=True, help="Do not ask first on a terminal.")
 
 
 class Report(NamedTuple):
@@ -49,9 +74,11 @@ def with_client(command: Callable[..., Report | None]) -> Callable[..., ExitCode
 
     @functools.wraps(command)
     def run_command(**options: Any) -> ExitCode:
-        socket = global_value("--socket") or Path(os.environ.get(SOCKET_VARIABLE) or DEFAULT_SOCKET)
         with Progress("wgmap") as progress:
-            report = command(Client(socket, progress), **options)
+            try:
+                report = command(_make_client(progress), **options)
+            except ConfigError as error:
+                raise ConfigError(_name_option(str(error))) from error
         if report is None:
             return ExitCode.OK
         if report.notice:
@@ -60,6 +87,65 @@ def with_client(command: Callable[..., Report | None]) -> Callable[..., ExitCode
         return report.exit_code
 
     return run_command
+
+
+def _make_client(progress: Progress) -> Client:
+    """Choose the servers. An option counts more than a variable. Raises ConfigError."""
+    socket = global_value("--socket")
+    servers = global_value("--server")
+    if socket and servers:
+        raise ConfigError("give either --socket or --server, not both")
+    urls = ",".join(servers or [os.environ.get(SERVER_VARIABLE, "")]).replace(",", " ").split()
+    if socket or not urls:
+        return Client(socket or Path(os.environ.get(SOCKET_VARIABLE) or DEFAULT_SOCKET), progress)
+    token = os.environ.get(TOKEN_VARIABLE, "").strip()
+    if not (token and token.isascii() and token.isprintable()):
+        raise ConfigError(f"--server needs a token in ${TOKEN_VARIABLE}: wgmap token create")
+    ca = global_value("--ca") or os.environ.get(CA_VARIABLE)
+    return Client(url_targets(urls, Path(ca) if ca else None), progress, token)
+
+
+def _name_option(message: str) -> str:
+    """Replace the API's field at the start of an error by the option that the user has typed."""
+    field, colon, reason = message.partition(": ")
+    for parameter in click.get_current_context().command.params:
+        if colon and parameter.name == field.partition(".")[0]:
+            is_option = isinstance(parameter, click.Option)
+            return f"{parameter.opts[0] if is_option else parameter.human_readable_name}: {reason}"
+    return message
+
+
+def confirm(client: Client, question: str, *, yes: bool) -> None:
+    """Ask on a terminal before a change that cannot be undone. Raises WgmapError for a no."""
+    if yes or not sys.stdin.isatty():
+        return
+    client.progress.stop()
+    click.echo(f"{question} [y/N] ", err=True, nl=False)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise WgmapError("nothing was changed")
+    client.progress.start()
+
+
+def confirmed_report(result: Mapping[str, Any], participle: str) -> Report:
+    """Report a ``ConfirmedView``, with exit code 3 if a server has not confirmed the change."""
+    confirmed = ", ".join(result["confirmed"]) or "none"
+    duration_s = result["duration_s"]
+    text = f"{result['name']} is {participle}; confirmed after {duration_s:.2f} s by: {confirmed}"
+    if not result["unconfirmed"]:
+        return Report(result, text)
+    notice = f"not yet confirmed by: {', '.join(result['unconfirmed'])}"
+    return Report(result, text, ExitCode.UNCONFIRMED, notice)
+
+
+def combine(*decorators: Decorator) -> Decorator:
+    """Return one decorator that adds several options, in the given order."""
+
+    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
+        for decorator in reversed(decorators):
+            command = decorator(command)
+        return command
+
+    return decorate
 
 
 def given(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 
-from wgmap.cli.checks import exit_code, format_findings
+from wgmap.cli.checks import Finding, exit_code, format_findings
 from wgmap.cli.program import PATH
-from wgmap_cluster.cli.client import Client
+from wgmap_cluster.cli.client import Client, SocketTarget
 from wgmap_cluster.cli.command import Report, with_client
 
 DEFAULT_CONFIG = Path("/etc/wgmap/server.toml")
@@ -29,10 +29,12 @@ def doctor(client: Client, config: Path) -> Report:
     """
     from wgmap_cluster.cli import doctor_checks  # noqa: PLC0415  # slow to import
 
-    client.progress.say("checking this host")
-    findings = list(doctor_checks.check_host())
-    client.progress.say("checking the server")
-    findings += doctor_checks.check_server(config)
+    findings = list[Finding]()
+    if isinstance(client.targets[0], SocketTarget):  # With --server, this host is no server.
+        client.progress.say("checking this host")
+        findings += doctor_checks.check_host()
+        client.progress.say("checking the server")
+        findings += doctor_checks.check_server(config)
     client.progress.say("checking the cluster")
     findings += doctor_checks.check_cluster(client)
     value = [finding._asdict() for finding in findings]

@@ -18,7 +18,6 @@ from wgmap.errors import ConfigError, WgmapError
 from wgmap.lisp.messages import LISP_PORT
 from wgmap.wg import keyfile
 from wgmap_cluster import membership_file
-from wgmap_cluster.admin.http.tokens import TokenFile
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.config import EtcdSection, ServerConfig
 from wgmap_cluster.log import etcd
@@ -116,8 +115,6 @@ def check_server(config_path: Path) -> Iterator[Finding]:
     yield _check_map_service(control.insecure_listen.port if control.insecure_listen else LISP_PORT)
     if config.admin.certificate is not None:
         yield _check_certificate(config.admin.certificate)
-    if config.admin.tokens is not None:
-        yield _check_secret_file("tokens", config.admin.tokens, TokenFile)
 
 
 def _check_state_dir(path: Path) -> Finding:

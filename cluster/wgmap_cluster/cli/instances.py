@@ -1,11 +1,20 @@
-"""``wgmap instance``: list and configure virtual networks."""
+"""``wgmap instance``: add, list, change and delete tenants."""
 
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from wgmap_cluster.cli.client import Client
-from wgmap_cluster.cli.command import Report, clear_list, given, require_change, with_client
+from wgmap_cluster.cli.client import Client, path_segment
+from wgmap_cluster.cli.command import (
+    Report,
+    clear_list,
+    combine,
+    confirm,
+    given,
+    require_change,
+    with_client,
+    yes_option,
+)
 from wgmap_cluster.cli.tables import Row, format_table
 
 if TYPE_CHECKING:
@@ -13,24 +22,69 @@ if TYPE_CHECKING:
 
 COLUMNS = {
     "instance": "instance",
+    "name": "name",
     "peers": "peers",
+    "online": "online",
     "mappings": "mappings",
     "max mappings": "max_mappings",
     "early packets": "early_packets",
     "overlay": "overlay",
     "pool": "pool",
+    "free": "pool_free",
 }
 
+settings = combine(
+    click.option(
+        "--overlay",
+        multiple=True,
+        metavar="PREFIX",
+        help="Prefix that agents route into tunnels. Repeatable.",
+    ),
+    click.option(
+        "--pool",
+        multiple=True,
+        metavar="PREFIX",
+        help="Range of the overlay from which joining hosts get their addresses. Repeatable.",
+    ),
+    click.option(
+        "--max-peers", type=int, metavar="N", help="Maximum number of peers. 0 means no limit."
+    ),
+    click.option(
+        "--max-mappings",
+        type=int,
+        metavar="N",
+        help="Maximum number of mappings. 0 means the default.",
+    ),
+    click.option(
+        "--early-packets",
+        type=click.Choice(["on", "off"]),
+        help="Whether agents send the first packets, encrypted, before the tunnel is up.",
+    ),
+    click.option(
+        "--domain", metavar="DOMAIN", help="Domain of the peers' names. Empty means wgmap."
+    ),
+)
+instance_argument = click.argument("instance", help="Name or number of the instance.")
 
-@click.group()
-def instance() -> None:
-    """List and configure virtual networks.
 
-    Each instance has its own address space.
+@click.group("instance")
+def instances() -> None:
+    """Add, list, change and delete tenants.
+
+    Each instance has its own addresses, names of peers and invitations.
     """
 
 
-@instance.command("list")
+@instances.command("add")
+@click.argument("name", help="Name of the instance.")
+@settings
+@with_client
+def add_instance(client: Client, **options: Any) -> Report:
+    """Add an instance."""
+    return _report(client.change("POST", "/v1/instances", _request_body(options)))
+
+
+@instances.command("list")
 @with_client
 def list_instances(client: Client) -> Report:
     """List the instances."""
@@ -38,30 +92,12 @@ def list_instances(client: Client) -> Report:
     return Report(views, format_table(map(_row, views), COLUMNS))
 
 
-@instance.command("set")
-@click.argument("number", type=int, metavar="N", help="Number of the instance.")
-@click.option(
-    "--overlay",
-    multiple=True,
-    metavar="PREFIX",
-    help="Prefix that agents route into tunnels. Repeatable.",
-)
+@instances.command("set")
+@instance_argument
+@click.option("--name", metavar="NEW", help="Rename the instance.")
+@settings
 @click.option("--no-overlay", is_flag=True, help="Use the cluster's overlay again.")
-@click.option(
-    "--max-mappings", type=int, metavar="N", help="Maximum number of mappings. 0 means the default."
-)
-@click.option(
-    "--pool",
-    multiple=True,
-    metavar="PREFIX",
-    help="Prefix from which joining hosts get their addresses. Repeatable.",
-)
 @click.option("--no-pool", is_flag=True, help="Use the whole overlay as the pool.")
-@click.option(
-    "--early-packets",
-    type=click.Choice(["on", "off"]),
-    help="Whether agents send the first packets, encrypted, before the tunnel is up.",
-)
 @click.option(
     "--if-match",
     "etag",
@@ -70,21 +106,44 @@ def list_instances(client: Client) -> Report:
 )
 @with_client
 def set_instance(
-    client: Client, number: int, no_overlay: bool, no_pool: bool, etag: str | None, **options: Any
+    client: Client, instance: str, no_overlay: bool, no_pool: bool, etag: str | None, **options: Any
 ) -> Report:
     """Change the settings of an instance.
 
-    A repeatable option replaces the whole list.
+    A repeatable option replaces the whole list. An instance that is given by its number is made if
+    it is missing.
     """
-    changes = given(options)
+    changes = _request_body(options)
     if no_overlay:
         clear_list(changes, "overlay", "--no-overlay")
     if no_pool:
         clear_list(changes, "pool", "--no-pool")
-    if "early_packets" in changes:
-        changes["early_packets"] = changes["early_packets"] == "on"
     require_change(changes)
-    view: InstanceView = client.change("PATCH", f"/v1/instances/{number}", changes, etag)
+    return _report(client.change("PATCH", _path(instance), changes, etag))
+
+
+@instances.command("delete")
+@instance_argument
+@yes_option
+@with_client
+def delete_instance(client: Client, instance: str, yes: bool) -> Report:
+    """Delete an instance that has no peers, with its invitations and tokens."""
+    confirm(client, f"Delete the instance {instance}, with its invitations and tokens?", yes=yes)
+    return Report(client.change("DELETE", _path(instance), {}), f"instance {instance} is deleted")
+
+
+def _path(instance: str) -> str:
+    return f"/v1/instances/{path_segment(instance)}"
+
+
+def _request_body(options: dict[str, Any]) -> dict[str, Any]:
+    fields = given(options)
+    if "early_packets" in fields:
+        fields["early_packets"] = fields["early_packets"] == "on"
+    return fields
+
+
+def _report(view: "InstanceView") -> Report:
     return Report(view, format_table([_row(view)], COLUMNS))
 
 
@@ -92,6 +151,7 @@ def _row(view: "InstanceView") -> Row:
     overlay = " ".join(view["overlay"])
     return {
         **view,
+        "peers": f"{view['peers']}/{view['max_peers']}" if view["max_peers"] else view["peers"],
         "early_packets": "on" if view["early_packets"] else "off",
         "overlay": overlay if view["own_overlay"] else f"{overlay} (the cluster's)",
         "pool": " ".join(view["pool"]) or "the overlay",

@@ -6,7 +6,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from wgmap_cluster.cli.client import Client, path_segment
-from wgmap_cluster.cli.command import Report, given, instance_option, parse_duration, with_client
+from wgmap_cluster.cli.command import (
+    Report,
+    given,
+    instance_filter,
+    instance_option,
+    parse_duration,
+    with_client,
+)
 from wgmap_cluster.cli.peers import shared_settings
 from wgmap_cluster.cli.tables import Row, format_duration, format_table
 
@@ -16,6 +23,7 @@ if TYPE_CHECKING:
 COLUMNS = {
     "id": "id",
     "name": "name",
+    "instance": "instance",
     "joined": "joined",
     "last joined": "last",
     "state": "state",
@@ -69,10 +77,11 @@ def invitation() -> None:
 
 
 @invitation.command("list")
+@instance_filter
 @with_client
-def list_invitations(client: Client) -> Report:
+def list_invitations(client: Client, **filters: Any) -> Report:
     """List the invitations and how many hosts have joined."""
-    views = client.get("/v1/invitations")
+    views = client.get("/v1/invitations", given(filters))
     return Report(views, _format_invitations(views))
 
 

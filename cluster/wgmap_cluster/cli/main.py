@@ -21,16 +21,16 @@ from wgmap_cluster.cli import (
     trace,
     ui,
 )
-from wgmap_cluster.cli.command import SOCKET_OPTION
+from wgmap_cluster.cli.command import CA_OPTION, SERVER_OPTION, SOCKET_OPTION
 
 program = click.Group(
     "wgmap",
-    help="Operate a wgmap cluster through the admin socket of any of its servers.",
+    help="Operate a wgmap cluster through any of its servers.",
     commands=[
         peers.peer,
         invitations.invite,
         invitations.invitation,
-        instances.instance,
+        instances.instances,
         servers.server,
         status.status,
         mappings.resolve,
@@ -46,7 +46,7 @@ program = click.Group(
         ui.ui,
     ],
 )
-finalize(program, SOCKET_OPTION, JSON_OPTION)
+finalize(program, SOCKET_OPTION, SERVER_OPTION, CA_OPTION, JSON_OPTION)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

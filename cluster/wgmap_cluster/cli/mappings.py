@@ -8,7 +8,7 @@ import click
 from wgmap.addresses import parse_network
 from wgmap.errors import ConfigError, ExitCode
 from wgmap_cluster.cli.client import Client, path_segment
-from wgmap_cluster.cli.command import Report, given, instance_option, with_client
+from wgmap_cluster.cli.command import Report, given, instance_filter, instance_option, with_client
 from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.tables import Row, format_fields, format_table
 
@@ -43,7 +43,7 @@ eid_argument = click.argument("eid", help="An overlay address or prefix, or the 
 @eid_argument
 @instance_option
 @with_client
-def resolve(client: Client, eid: str, instance: int) -> Report:
+def resolve(client: Client, eid: str, instance: str | None) -> Report:
     """Show the mapping that covers an overlay address.
 
     The exit code is 1 if there is no mapping.
@@ -66,7 +66,7 @@ def mapping() -> None:
 @click.option(
     "--search", metavar="TEXT", help="Match a part of a peer's name, an address, a prefix or a key."
 )
-@click.option("--instance", type=int, metavar="N", help="List only this instance. Default: all.")
+@instance_filter
 @click.option("--limit", default=0, metavar="N", help="Maximum number of rows. Default: all.")
 @with_client
 def list_mappings(client: Client, limit: int, **filters: Any) -> Report:
@@ -83,24 +83,25 @@ def list_mappings(client: Client, limit: int, **filters: Any) -> Report:
 @click.argument("prefix", help="An overlay prefix, or an address for its /32 or /128.")
 @instance_option
 @with_client
-def show_mapping(client: Client, prefix: str, instance: int) -> Report:
+def show_mapping(client: Client, prefix: str, instance: str | None) -> Report:
     """Show the mapping of exactly this prefix."""
     try:
         network = parse_network(prefix)
     except ValueError as error:
         raise ConfigError(str(error)) from error
     address = path_segment(str(network.network_address))
-    view = client.get(f"/v1/mappings/{instance}/{address}/{network.prefixlen}")
+    instance = instance or str(client.get("/v1/whoami")["instance"] or 0)
+    view = client.get(f"/v1/mappings/{path_segment(instance)}/{address}/{network.prefixlen}")
     return Report(view, _format_mapping(view))
 
 
-def resolve_eid(client: Client, eid: str, instance: int) -> "ResolveView":
+def resolve_eid(client: Client, eid: str, instance: str | None) -> "ResolveView":
     """Look up an address or prefix. A peer's name stands for its first prefix, in its instance."""
     if _PEER_NAME.fullmatch(eid):
-        peer = fetch_peer(client, eid.removesuffix(".wgmap"))
+        peer = fetch_peer(client, eid.removesuffix(".wgmap"), instance)
         eid = peer["prefixes"][0]
-        instance = peer["instance"]
-    view: ResolveView = client.get("/v1/resolve", {"eid": eid, "instance": instance})
+        instance = str(peer["instance"])
+    view: ResolveView = client.get("/v1/resolve", given({"eid": eid, "instance": instance}))
     return view
 
 

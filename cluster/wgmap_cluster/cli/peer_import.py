@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from wgmap.errors import ConfigError, WgmapError
+from wgmap_cluster.admin.api.fields import MAX_INSTANCE
 from wgmap_cluster.admin.api.peers import Enrolment
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, parse
 from wgmap_cluster.cli.client import Client
@@ -70,7 +71,7 @@ def _read_lines(path: Path) -> Iterator[bytes]:
 
 
 def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
-    line_numbers: dict[str, int] = {}  # by the peer's name
+    line_numbers: dict[object, int] = {}  # by the peer's instance and name
     for number, line in enumerate(lines, 1):
         text = line.strip()
         if not text or text.startswith(b"#"):
@@ -79,16 +80,16 @@ def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
             peer = _parse_peer(text, line_numbers)
         except ConfigError as error:
             raise ConfigError(f"{source}: line {number}: {error}") from error
-        line_numbers[peer.name] = number
-        yield PeerLine(number, text, len(encode(Enrol((peer.peer(),), _NO_ORIGIN))))
+        line_numbers[peer.instance or 0, peer.name] = number
+        yield PeerLine(number, text, len(encode(Enrol((peer.peer(MAX_INSTANCE),), _NO_ORIGIN))))
 
 
-def _parse_peer(text: bytes, line_numbers: dict[str, int]) -> Enrolment:
+def _parse_peer(text: bytes, line_numbers: dict[object, int]) -> Enrolment:
     if len(text) > MAX_LINE_BYTES:
         raise ConfigError(f"longer than {MAX_LINE_BYTES} bytes")
     peer = parse(text, Enrolment)
-    if peer.name in line_numbers:
-        raise ConfigError(f"name: {peer.name} is in line {line_numbers[peer.name]} already")
+    if earlier := line_numbers.get((peer.instance or 0, peer.name)):
+        raise ConfigError(f"name: {peer.name} is in line {earlier} already")
     return peer
 
 

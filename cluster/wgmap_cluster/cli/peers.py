@@ -1,51 +1,61 @@
-"""``wgmap peer``: enrol, change, list, show and revoke peers."""
+"""``wgmap peer``: enrol, change, list and show peers, and end their access."""
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
+from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from wgmap.cli.output import bad
-from wgmap.cli.program import PATH
-from wgmap.errors import ConfigError, ExitCode
-from wgmap_cluster.cli.client import Client, path_segment
+from wgmap.cli.program import PATH, wants_json
+from wgmap.errors import ConfigError, NotFoundError
+from wgmap_cluster.cli.client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import (
     Report,
     clear_list,
+    combine,
+    confirm,
+    confirmed_report,
     given,
+    instance_filter,
     instance_option,
     require_change,
     with_client,
+    yes_option,
 )
-from wgmap_cluster.cli.tables import format_fields, format_table
+from wgmap_cluster.cli.tables import format_fields, format_table, instance_label
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
-    from wgmap_cluster.admin.api.revocations import RevokedView
-
-Decorator: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 PAGE_SIZE = 1000  # the API's maximum
+TERMINAL_ROWS = 100  # of a list, unless --limit is given
 LIST_COLUMNS = {
     "name": "name",
     "instance": "instance",
-    "control address": "control_address",
     "state": "state",
+    "online": "online",
     "seen": "last_seen_s",
+    "connection": "connection",
     "prefixes": "prefixes",
     "tags": "tags",
 }
 DETAIL_FIELDS = {
     "name": "name",
     "state": "state",
+    "online": "online",
     "last seen": "last_seen_s",
+    "connection": "connection",
     "instance": "instance",
     "control key": "control_key",
     "control address": "control_address",
     "prefixes": "prefixes",
     "tags": "tags",
+    "ephemeral": "ephemeral",
     "endpoints allowed": "allowed_endpoints",
     "LISP authentication": "lisp_auth",
     "limit": "limit",
@@ -60,20 +70,9 @@ MAPPING_COLUMNS = {
 }
 
 
-def _combine(*decorators: Decorator) -> Decorator:
-    """Return one decorator that adds several options, in the given order."""
-
-    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
-        for decorator in reversed(decorators):
-            command = decorator(command)
-        return command
-
-    return decorate
-
-
 # A peer's settings. Each parameter is named after the API's field and is sent under that name, so a
 # new setting needs only its option here. `invite`, `peer add` and `peer set` all take these:
-shared_settings = _combine(
+shared_settings = combine(
     click.option(
         "--prefix",
         "prefixes",
@@ -101,9 +100,14 @@ shared_settings = _combine(
         metavar="TAG",
         help="Tag of the peer: WORD or KEY=VALUE. Repeatable, up to 32 times.",
     ),
+    click.option(
+        "--ephemeral/--no-ephemeral",
+        default=None,
+        help="Delete the peer when its host has been gone for 15 minutes.",
+    ),
 )
 # `peer add` and `peer set` also take the credentials, which an invitation cannot carry:
-all_settings = _combine(
+all_settings = combine(
     shared_settings,
     click.option("--control-key", metavar="KEY", help="Public control key of the peer's agent."),
     click.option(
@@ -135,7 +139,7 @@ revision_option = click.option(
 
 @click.group()
 def peer() -> None:
-    """Enrol, change, list, show and revoke peers."""
+    """Enrol, change, list, show, suspend, revoke and delete peers."""
 
 
 @peer.command("add")
@@ -160,6 +164,8 @@ def add_peer(client: Client, **options: Any) -> Report:
 @all_settings
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
 @click.option("--no-tags", is_flag=True, help="Remove all tags.")
+@click.option("--move-to", metavar="INSTANCE", help="Move the peer to another instance.")
+@instance_option
 @revision_option
 @with_client
 def set_peer(
@@ -167,6 +173,7 @@ def set_peer(
     current_name: str,
     no_allowed_endpoints: bool,
     no_tags: bool,
+    instance: str | None,
     revision: int | None,
     **options: Any,
 ) -> Report:
@@ -175,7 +182,7 @@ def set_peer(
     A repeatable option replaces the whole list. A new control key removes the peer's mappings until
     the peer registers again.
     """
-    path = _peer_path(current_name)
+    path = _peer_path(current_name, instance)
     changes = _request_body(client, options)
     if no_allowed_endpoints:
         clear_list(changes, "allowed_endpoints", "--no-allowed-endpoints")
@@ -187,47 +194,118 @@ def set_peer(
 
 
 @peer.command("list")
+@instance_filter
 @click.option(
     "--tag",
-    "tags",
     multiple=True,
     metavar="TAG",
     help="List only peers with this tag; KEY also matches KEY=VALUE. Repeatable: all must match.",
 )
+@click.option(
+    "--search", metavar="TEXT", help="Match a part of a name or tag, an address, a prefix or a key."
+)
+@click.option(
+    "--online/--offline", default=None, help="List only peers that were lately heard, or were not."
+)
+@click.option(
+    "--state",
+    type=click.Choice(["registered", "enrolled", "suspended", "revoked"]),
+    help="List only peers in this state.",
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help=f"Maximum number of rows; 0: all. Default: {TERMINAL_ROWS} on a terminal, or else all.",
+)
+@click.option("--after", metavar="NAME", help="Begin after this name.")
 @with_client
-def list_peers(client: Client, tags: tuple[str, ...]) -> Report:
-    """List all peers, or those with certain tags."""
-    peers: list[PeerView] = _fetch_tagged(client, tags) if tags else client.get("/v1/peers")
-    return Report(peers, format_table(map(_with_state, peers), LIST_COLUMNS))
+def list_peers(client: Client, limit: int | None, **filters: Any) -> Report:
+    """List peers in the natural order of their names."""
+    if limit is None:
+        limit = TERMINAL_ROWS if sys.stdout.isatty() and not wants_json() else 0
+    found = _fetch_peers(client, given(filters), min(limit + 1, PAGE_SIZE) if limit else PAGE_SIZE)
+    peers = list(islice(found, limit or None))
+    notice = ""
+    if next(found, None):
+        notice = f"there are more; use --after {peers[-1]['name']}, a filter, or --limit 0"
+    return Report(peers, format_table(map(_row, peers), LIST_COLUMNS), notice=notice)
 
 
 @peer.command("show")
-@name_argument
+@click.argument("name", help="Name of the peer, or one of its overlay addresses.")
+@instance_option
 @with_client
-def show_peer(client: Client, name: str) -> Report:
+def show_peer(client: Client, name: str, instance: str | None) -> Report:
     """Show a peer and its mappings."""
-    view = fetch_peer(client, name)
+    if _is_address(name):
+        resolved = client.get("/v1/resolve", given({"eid": name, "instance": instance}))
+        if resolved["peer"] is not None:
+            name = resolved["peer"]
+            instance = resolved["instance"]
+        elif ":" in name:  # Otherwise it may be a name.
+            raise NotFoundError(f"no peer has {name} in instance {resolved['instance']}")
+    view = fetch_peer(client, name, instance)
     return Report(view, _format_peer(view))
 
 
-@peer.command("revoke")
-@name_argument
-@revision_option
-@with_client
-def revoke_peer(client: Client, name: str, revision: int | None) -> Report:
-    """Revoke a peer permanently.
+target_options = combine(name_argument, instance_option, revision_option)
 
-    The exit code is 3 if a server has not confirmed the revocation in time.
+
+@peer.command("suspend")
+@target_options
+@with_client
+def suspend_peer(client: Client, name: str, instance: str | None, revision: int | None) -> Report:
+    """Cut a peer off until it is resumed.
+
+    It keeps its name and addresses. The exit code is 3 if a server has not confirmed it in time.
     """
+    result = client.change("POST", _peer_path(name, instance, "/suspend"), {}, revision)
+    return confirmed_report(result, "suspended")
+
+
+@peer.command("resume")
+@target_options
+@with_client
+def resume_peer(client: Client, name: str, instance: str | None, revision: int | None) -> Report:
+    """Let a suspended peer take part again."""
+    result = client.change("POST", _peer_path(name, instance, "/resume"), {}, revision)
+    return confirmed_report(result, "resumed")
+
+
+@peer.command("revoke")
+@target_options
+@yes_option
+@with_client
+def revoke_peer(
+    client: Client, name: str, instance: str | None, revision: int | None, yes: bool
+) -> Report:
+    """Cut a peer off, and bar its key permanently.
+
+    Its name and addresses become free. The exit code is 3 if a server has not confirmed the
+    revocation in time.
+    """
+    confirm(client, f"Cut {name} off, and bar its key permanently?", yes=yes)
     client.progress.say(f"waiting until every server has revoked {name}")
-    result: RevokedView = client.change("POST", f"{_peer_path(name)}/revoke", {}, revision)
-    confirmed = ", ".join(result["confirmed"]) or "none"
-    duration_s = result["duration_s"]
-    text = f"{result['name']} is revoked; confirmed after {duration_s:.2f} s by: {confirmed}"
-    if not result["unconfirmed"]:
-        return Report(result, text)
-    notice = f"not yet confirmed by: {', '.join(result['unconfirmed'])}"
-    return Report(result, text, ExitCode.UNCONFIRMED, notice)
+    result = client.change("POST", _peer_path(name, instance, "/revoke"), {}, revision)
+    return confirmed_report(result, "revoked")
+
+
+@peer.command("delete")
+@target_options
+@yes_option
+@with_client
+def delete_peer(
+    client: Client, name: str, instance: str | None, revision: int | None, yes: bool
+) -> Report:
+    """Cut a peer off, and free its name and addresses.
+
+    Its host can join again with a new invitation. The exit code is 3 if a server has not confirmed
+    the deletion in time.
+    """
+    confirm(client, f"Cut {name} off, and delete it?", yes=yes)
+    result = client.change("DELETE", _peer_path(name, instance), {}, revision)
+    return confirmed_report(result, "deleted")
 
 
 @peer.command("import")
@@ -242,26 +320,31 @@ def import_peers(client: Client, file: Path) -> Report:
     return Report({"enrolled": enrolled, "unchanged": unchanged}, text)
 
 
-def fetch_peer(client: Client, name: str) -> "PeerDetailView":
+def fetch_peer(client: Client, name: str, instance: int | str | None = None) -> "PeerDetailView":
     """Return a peer with its mappings. Raises NotFoundError if no peer has that name."""
-    view: PeerDetailView = client.get(_peer_path(name))
+    view: PeerDetailView = client.get(_peer_path(name, instance))
     return view
 
 
-def _fetch_tagged(client: Client, tags: tuple[str, ...]) -> "list[PeerView]":
-    """Return all peers that have these tags. The API sends a filtered list page by page."""
-    peers: list[PeerView] = []
-    query: dict[str, Any] = {"tag": tags, "limit": PAGE_SIZE}
+def _fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "Iterator[PeerView]":
+    """Yield the peers that match. Each page is fetched when it is needed."""
+    query = filters | {"limit": page_size}
     while True:
         page = client.get("/v1/peers", query)
-        peers += page
-        if len(page) < PAGE_SIZE:
-            return peers
-        query["after"] = page[-1]["name"]
+        yield from page
+        if len(page) < page_size:
+            return
+        query["after"] = f"{page[-1]['name']},{page[-1]['instance']}"
 
 
-def _peer_path(name: str) -> str:
-    return f"/v1/peers/{path_segment(name)}"
+def _peer_path(name: str, instance: int | str | None, action: str = "") -> str:
+    return with_query(f"/v1/peers/{path_segment(name)}{action}", given({"instance": instance}))
+
+
+def _is_address(text: str) -> bool:
+    with suppress(ValueError):
+        return ip_address(text) is not None
+    return False
 
 
 def _request_body(client: Client, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -287,18 +370,12 @@ def _read_secret(path: Path) -> str:
     return secret
 
 
-def _with_state(view: "PeerView") -> dict[str, Any]:
-    if view["revoked"]:
-        state = "revoked"
-    elif view["registered"]:
-        state = "registered"
-    else:
-        state = "enrolled"
-    return {**view, "state": state}
+def _row(view: "PeerView") -> dict[str, Any]:
+    return {**view, "instance": instance_label(view)}
 
 
 def _format_peer(view: "PeerDetailView") -> str:
-    paragraphs = [format_fields(_with_state(view), DETAIL_FIELDS)]
+    paragraphs = [format_fields(_row(view), DETAIL_FIELDS)]
     if view["cloned"]:
         paragraphs.append(bad(view["cloned"]))
     if view["mappings"]:

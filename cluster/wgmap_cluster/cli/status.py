@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from wgmap.cli.output import warn
 from wgmap.cli.status import format_health
 from wgmap.errors import ExitCode
 from wgmap_cluster.cli.client import Client
@@ -18,6 +19,8 @@ CLUSTER_FIELDS = {
     "cluster": "cluster_id",
     "leader": "leader",
     "peers": "peers",
+    "online": "online",
+    "suspended": "suspended",
     "revoked": "revoked",
     "mappings": "mappings",
 }
@@ -39,6 +42,7 @@ def status(client: Client, check: bool) -> Report:
     view: StatusView = client.get("/v1/status")
     paragraphs = (
         format_health(view["health"]["state"], view["health"]["text"], view["problems"]),
+        *(f"{warn('warning:')} {each['what']}\n  fix: {each['fix']}" for each in view["warnings"]),
         format_fields(view, CLUSTER_FIELDS),
         format_table(_server_rows(view), SERVER_COLUMNS),
     )

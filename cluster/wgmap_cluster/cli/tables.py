@@ -13,6 +13,9 @@ Columns: TypeAlias = Mapping[str, str]  # title -> field of a row
 STATE_COLOURS = {
     "registered": good,
     "enrolled": warn,
+    "online": good,
+    "offline": warn,
+    "suspended": warn,
     "revoked": bad,
     "leader": bold,
     "candidate": warn,
@@ -58,6 +61,11 @@ def _format_scalar(field: str, value: Any) -> str:
     if field == "state" and value in STATE_COLOURS:
         return STATE_COLOURS[value](value)
     return str(value)
+
+
+def instance_label(view: Row) -> str:
+    """Return the name of the instance of a peer or a token, or else its number."""
+    return view["instance_name"] or str(view["instance"])
 
 
 def format_duration(seconds: float) -> str:

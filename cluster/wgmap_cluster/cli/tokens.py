@@ -1,51 +1,81 @@
-"""``wgmap token``: bearer tokens for the API over TCP. No server is contacted."""
+"""``wgmap token``: create, list and revoke the bearer tokens for the API over TCP."""
 
-from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from wgmap.cli.program import PATH
-from wgmap_cluster.admin.http import tokens
-from wgmap_cluster.cli.client import Client
-from wgmap_cluster.cli.command import Report, with_client
+from wgmap_cluster.cli.client import Client, path_segment, with_query
+from wgmap_cluster.cli.command import Report, confirmed_report, given, parse_duration, with_client
+from wgmap_cluster.cli.tables import Row, format_table, instance_label
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.api.tokens import CreatedTokenView, TokenView
+
+COLUMNS = {"name": "name", "role": "role", "instance": "instance", "expires": "expires"}
 
 
 @click.group()
 def token() -> None:
-    """Create bearer tokens for the API over TCP."""
+    """Create, list and revoke tokens for the API over TCP."""
 
 
 @token.command("create")
 @click.argument("name", help="Owner of the token, as shown in the audit trail.")
 @click.option(
     "--role",
-    type=click.Choice(list(tokens.ROLES)),
+    type=click.Choice(["read", "operate", "admin"]),
     required=True,
     help="Permissions of the token. Each role includes those before it.",
 )
 @click.option(
-    "--file",
-    type=PATH,
-    metavar="FILE",
-    help="Add the token's hash to this file, the server's admin.tokens. Default: print the line.",
+    "--instance",
+    metavar="INSTANCE",
+    help="Limit the token to this instance's peers, invitations, events and audit trail.",
+)
+@click.option(
+    "--valid",
+    "valid_s",
+    type=parse_duration,
+    metavar="TIME",
+    help="How long the token is valid, such as 12h or 90d. Default: until it is revoked.",
 )
 @with_client
-def create_token(_client: Client, name: str, role: str, file: Path | None) -> Report:
+def create_token(client: Client, **options: Any) -> Report:
     """Create a token and print it.
 
     Only its hash is stored, so the token cannot be shown again.
     """
-    secret, holder = tokens.make(name, tokens.ROLES[role])
-    if file is None:
-        notice = f"add this line to the admin.tokens file on every server:\n{holder.line()}"
-    else:
-        tokens.add(file, holder)
-        notice = f"added to {file}; every server needs the same line"
-    value = {
-        "name": holder.name,
-        "role": role,
-        "token": secret,
-        "line": holder.line(),
-        "file": None if file is None else str(file),
+    created: CreatedTokenView = client.change("POST", "/v1/tokens", given(options))
+    unconfirmed = ", ".join(created["unconfirmed"])
+    return Report(created, created["token"], notice=unconfirmed and f"not yet on: {unconfirmed}")
+
+
+@token.command("list")
+@with_client
+def list_tokens(client: Client) -> Report:
+    """List the tokens."""
+    views: list[TokenView] = client.get("/v1/tokens")
+    return Report(views, format_table(map(_row, views), COLUMNS))
+
+
+@token.command("revoke")
+@click.argument("name", help="Name of the token.")
+@click.option(
+    "--keep-invitations", is_flag=True, help="Do not withdraw the invitations that it has made."
+)
+@with_client
+def revoke_token(client: Client, name: str, keep_invitations: bool) -> Report:
+    """Revoke a token, and withdraw its open invitations.
+
+    The exit code is 3 if a server has not confirmed the revocation in time.
+    """
+    path = with_query(f"/v1/tokens/{path_segment(name)}", {"keep_invitations": keep_invitations})
+    return confirmed_report(client.change("DELETE", path, {}), "revoked")
+
+
+def _row(view: "TokenView") -> Row:
+    return {
+        **view,
+        "instance": "all" if view["instance"] is None else instance_label(view),
+        "expires": "expired" if view["expired"] else view["expires"] or "never",
     }
-    return Report(value, secret, notice=notice)

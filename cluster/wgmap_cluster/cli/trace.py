@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from wgmap.cli.output import bad, bold, faint, good, warn
-from wgmap.errors import ExitCode, UnavailableError, WgmapError
+from wgmap.errors import ExitCode, NotFoundError, UnavailableError, WgmapError
 from wgmap.net import unix
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, instance_option, with_client
@@ -50,14 +50,14 @@ class Step(NamedTuple):
 )
 @instance_option
 @with_client
-def trace(client: Client, eid: str, source: str | None, instance: int) -> Report:
+def trace(client: Client, eid: str, source: str | None, instance: str | None) -> Report:
     """Show why traffic to an address does or does not flow.
 
     The exit code is 1 if a packet would not arrive.
     """
     resolved = resolve_eid(client, eid, instance)
     eid = resolved["eid"]
-    instance = resolved["instance"]
+    number = resolved["instance"]
     peer = resolved["peer"]
     steps = [_enrolment_step(client, resolved), _mapping_step(resolved), _quorum_step(resolved)]
     contacts: ContactsView | None = None
@@ -65,18 +65,21 @@ def trace(client: Client, eid: str, source: str | None, instance: int) -> Report
     if source is not None and "/" in source:
         agent_trace = _ask_agent(client, Path(source), eid)
     elif source is not None:
-        steps.insert(0, _source_step(client, source, instance))
-        if peer is not None:
-            contacts = client.get("/v1/contacts", {"peer": source, "other": peer})
+        steps.insert(0, _source_step(client, source, number))
+        # The servers' notifications are not among the things that a tenant may see.
+        if peer is not None and client.get("/v1/whoami")["instance"] is None:
+            query = {"peer": source, "other": peer, "instance": number}
+            contacts = client.get("/v1/contacts", query)
             steps += _contact_steps(contacts, source, peer)
-    events = [event for event in receive_events(client, follow=False) if event["subject"] == peer]
+    recent = receive_events(client, follow=False)
+    events = [event for event in recent if (event["subject"], event["instance"]) == (peer, number)]
     events = events[-MAX_EVENTS:]
     arrives = all(step.ok is not False for step in steps)
     if agent_trace is not None and not agent_trace["found"]:
         arrives = False
     value = {
         "eid": eid,
-        "instance": instance,
+        "instance": number,
         "found": arrives,
         "steps": [step._asdict() for step in steps],
         "peer": peer,
@@ -89,9 +92,12 @@ def trace(client: Client, eid: str, source: str | None, instance: int) -> Report
 
 
 def _source_step(client: Client, name: str, instance: int) -> Step:
-    peer = fetch_peer(client, name)
-    if peer["revoked"]:
-        return Step("source", False, f"{name} is revoked")
+    try:
+        peer = fetch_peer(client, name, instance)
+    except NotFoundError:
+        peer = fetch_peer(client, name)
+    if peer["revoked"] or peer["suspended"]:
+        return Step("source", False, f"{name} is {peer['state']}")
     if peer["instance"] != instance:
         detail = f"{name} is in instance {peer['instance']}, which has addresses of its own"
         return Step("source", False, detail)
@@ -105,9 +111,12 @@ def _enrolment_step(client: Client, resolved: "ResolveView") -> Step:
     query = {"search": eid, "limit": 1000, "instance": resolved["instance"]}
     matches: list[PeerView] = client.get("/v1/peers", query)
     owner = next((peer for peer in matches if peer["name"] == resolved["peer"]), None)
+    if owner is not None and owner["suspended"]:
+        return Step("enrolled", False, f"{owner['name']} is suspended: wgmap peer resume")
     if owner is not None:
         return Step("enrolled", True, _describe_last_seen(owner))
-    revoked = ", ".join(peer["name"] for peer in matches if peer["revoked"])
+    matches = client.get("/v1/peers", query | {"state": "revoked"})
+    revoked = ", ".join(peer["name"] for peer in matches)
     detail = f"it belonged to {revoked}, now revoked" if revoked else f"nobody may register {eid}"
     return Step("enrolled", False, detail)
 

@@ -2,7 +2,6 @@
 
 import click
 
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import with_client
 
@@ -14,9 +13,10 @@ from wgmap_cluster.cli.command import with_client
 def ui(client: Client, port: int, read_only: bool) -> None:
     """Show the cluster in a browser on this host."""
     from wgmap_cluster.cli import ui_proxy  # noqa: PLC0415  # slow to import
+    from wgmap_cluster.state.rows import Role  # noqa: PLC0415  # likewise
 
+    socket = client.socket_path()
     client.get("/v1/status")  # Report an unreachable server here, rather than in the browser.
     client.progress.stop()
-    # The only change that the page can make is a revocation, so it never needs the role admin.
-    role = Role.READ if read_only else Role.OPERATE
-    ui_proxy.serve(client.path, role, port)
+    # The page changes only peers and invitations, so it never needs the role admin.
+    ui_proxy.serve(socket, Role.READ if read_only else Role.OPERATE, port)

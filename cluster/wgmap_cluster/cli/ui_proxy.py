@@ -22,7 +22,8 @@ from aiohttp import web
 from wgmap.cli.output import echo
 from wgmap.errors import ConfigError
 from wgmap_cluster.admin.http import ui_files
-from wgmap_cluster.admin.http.tokens import ROLE_HEADER, Role, bearer_token
+from wgmap_cluster.admin.http.tokens import ROLE_HEADER, bearer_token
+from wgmap_cluster.state.rows import Role
 
 HOST = "127.0.0.1"
 SESSION_PATH = "/session"  # web/api.js posts the code here and receives the token.

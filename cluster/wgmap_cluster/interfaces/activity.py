@@ -1,8 +1,12 @@
-"""Detects WireGuard peers that have been silent for too long."""
+"""Tells when WireGuard peers were last heard, and which have been silent for too long."""
 
+from array import array
+from collections.abc import Iterable
 from dataclasses import dataclass
 
-from wgmap.wg.device import PeerState
+from wgmap.wg.device import Dump, PeerState
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.stream.messages import Presence
 
 SESSION_TIMEOUT_S = 180.0  # WireGuard's REJECT_AFTER_TIME: no session outlives it
 
@@ -37,3 +41,36 @@ class Activity:
         self.last_active_at = now
         self.resets += 1
         return True
+
+
+class LastHeard:
+    """Follows the counters of received bytes, which every keepalive of an agent raises."""
+
+    def __init__(self) -> None:
+        self._peers: dict[int, tuple[int, float]] = {}  # by number: the counter, and its last rise
+
+    def update(
+        self, keys: Iterable[tuple[int, PublicKey]], dump: Dump, now: float, unix_time: float
+    ) -> Presence:
+        """Read the peers with these numbers and keys from a dump. Raises DeviceError.
+
+        A peer that is seen for the first time was heard at its last handshake, if not later.
+        """
+        peers = {}
+        numbers = array("q")
+        times = array("d")
+        for number, key in keys:
+            received = dump.rx_bytes(key)
+            known = self._peers.get(number)
+            if known is not None:
+                has_risen = received not in (0, known[0])  # A reset sets the counter to 0.
+                heard_at = now if has_risen else known[1]
+            elif handshake_s := dump.handshake_s(key):
+                heard_at = now - max(0.0, unix_time - handshake_s)
+            else:
+                continue
+            peers[number] = received, heard_at
+            numbers.append(number)
+            times.append(heard_at)
+        self._peers = peers
+        return Presence(numbers.tobytes(), times.tobytes())

@@ -1,6 +1,7 @@
 """Synchronizes the control interface's WireGuard peers with the enrolled peers and invitations.
 
-This runs in the replica process. A revoked peer loses its control tunnel here.
+This runs in the replica process. A revoked peer loses its control tunnel here. A suspended peer
+keeps its tunnel, through which it learns of its state, but loses the relay.
 
 Agents normally start the handshakes. The server does so in three cases, by *resetting* a peer,
 which means removing it and adding it again with its last endpoint:
@@ -18,7 +19,7 @@ whole sets and dictionaries, because those hold the interpreter's lock until the
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import IPv6Address
 from itertools import islice
@@ -29,10 +30,11 @@ from wgmap.addresses import Endpoint, IPNetwork, host_prefix, relay_address
 from wgmap.wg.device import Device, DeviceConfig, DeviceError, DeviceState, Dump, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster import state_dir
-from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, Activity, LastHeard
 from wgmap_cluster.interfaces.setup import interface_index, run_with_device
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Invitation, Peer
+from wgmap_cluster.stream.messages import NO_PRESENCE
 from wgmap_cluster.stream.watch import follow
 
 MAX_BATCH_PEERS = 500  # in one request; this fits into one netlink message
@@ -81,7 +83,7 @@ class ControlPlan:
             self._invitation_keys.update(tunnels)
         elif row.control_key and not row.revoked:  # Plain LISP clients have no control key.
             addresses = [IPv6Address(row.control_address)]
-            if self._relay:
+            if self._relay and not row.suspended:
                 addresses.append(relay_address(self._relay, addresses[0], row.instance))
             tunnels[PublicKey(row.control_key)] = tuple(map(host_prefix, addresses))
         if tunnels:
@@ -189,6 +191,13 @@ class ControlPlan:
         enrolled = (key for key in list(self._allowed_ips) if key not in self._invitation_keys)
         return sum(unix_time - dump.handshake_s(key) < SESSION_TIMEOUT_S for key in enrolled)
 
+    def peer_keys(self) -> Iterator[tuple[int, PublicKey]]:
+        """Yield the number and the key of each enrolled peer. The plan may change meanwhile."""
+        for row_key in list(self._keys_by_row):
+            keys = self._keys_by_row.get(row_key)
+            if keys and isinstance(row_key, int):
+                yield row_key, keys[0]
+
 
 def _pop_batch(keys: set[PublicKey]) -> list[PublicKey]:
     return [keys.pop() for _ in range(min(len(keys), MAX_BATCH_PEERS))]
@@ -221,6 +230,8 @@ class ControlPeers:
         self._plan = ControlPlan(relay)
         self._plan_lock = asyncio.Lock()  # A thread may be at work on the plan.
         self._tables_changed = asyncio.Event()
+        self._last_heard = LastHeard()
+        self.presence = NO_PRESENCE  # as of the last ``count_reachable``
 
     async def run(self) -> None:
         """Keep the device synchronized with the tables until cancelled."""
@@ -230,12 +241,18 @@ class ControlPeers:
             tasks.create_task(run_with_device(self._open_device, self._synchronize))
 
     async def count_reachable(self) -> int | None:
-        """Count the agents with a handshake in the last 180 s. None if the device is unreadable."""
+        """Count the agents with a handshake in the last 180 s, and update ``presence``.
+
+        Returns None if the device is unreadable.
+        """
         if self._device is None:
             return None
         with suppress(DeviceError):
             dump = await self._device.dump()
             unix_time = time.clock_gettime(time.CLOCK_REALTIME)
+            self.presence = await asyncio.to_thread(
+                self._last_heard.update, self._plan.peer_keys(), dump, clock.now(), unix_time
+            )
             return await asyncio.to_thread(self._plan.count_reachable, dump, unix_time)
         return None
 
@@ -254,7 +271,7 @@ class ControlPeers:
                 for row in change.rows if change else ():
                     if isinstance(row, Peer | Invitation):
                         self._plan.put(row, clock.now())
-                    else:  # the tombstone of an invitation: the rows of peers are never deleted
+                    else:  # a tombstone
                         self._plan.remove(row.key)
             self._tables_changed.set()
 

@@ -15,7 +15,9 @@ from itertools import islice
 from msgspec.structs import replace
 
 from wgmap_cluster.state.commands import Expire
+from wgmap_cluster.state.life_cycle import is_abandoned
 from wgmap_cluster.state.registration import expires_at
+from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
 
 TICK_S = 5.0
@@ -26,9 +28,14 @@ MAX_EXPIRED = 100  # peers in one Expire command
 
 
 class LeaderClock:
-    """Computes the ``Expire`` command that the leader proposes every TICK_S."""
+    """Computes the ``Expire`` command that the leader proposes every TICK_S.
+
+    Attributes:
+        abandoned: The ephemeral peers that the last tick found to be gone, to be deleted.
+    """
 
     def __init__(self) -> None:
+        self.abandoned = list[Peer]()
         self._term: int | None = None  # the term that this server leads
         self._last_tick = 0.0  # local time
         self._local_base = 0.0  # the local time at which the grace periods restarted
@@ -37,6 +44,7 @@ class LeaderClock:
 
     def tick(self, now: float, term: int | None, state: State) -> Expire | None:
         """Return the command to propose now. ``term`` is None while this is not the leader."""
+        self.abandoned = []
         if term is None or not state.cluster.id:
             self._term = None
             return None
@@ -46,14 +54,22 @@ class LeaderClock:
             self._replicated_base = state.cluster.clock
         self._last_tick = now
         clock = max(state.cluster.clock, self._replicated_base + now - self._local_base)
-        return Expire(clock, tuple(islice(self._expired_peers(state, clock), MAX_EXPIRED)))
+        numbers = self._next_numbers(state)
+        peers = filter(None, map(state.peers.get, numbers))
+        gone = (peer for peer in peers if is_abandoned(state, peer, clock, self._replicated_base))
+        self.abandoned = list(islice(gone, MAX_EXPIRED))
+        return Expire(clock, tuple(islice(self._expired_peers(state, numbers, clock), MAX_EXPIRED)))
 
-    def _expired_peers(self, state: State, clock: float) -> Iterator[int]:
-        """Yield the peers whose grace period is over. A peer recurs until its expiry is applied."""
-        peers = list(islice(self._unchecked, MAX_CHECKED))
-        if not peers:
+    def _next_numbers(self, state: State) -> list[int]:
+        """Return the peers to check in this tick."""
+        numbers = list(islice(self._unchecked, MAX_CHECKED))
+        if not numbers:
             self._unchecked = state.peer_numbers()
-            peers = list(islice(self._unchecked, MAX_CHECKED))
+            numbers = list(islice(self._unchecked, MAX_CHECKED))
+        return numbers
+
+    def _expired_peers(self, state: State, peers: list[int], clock: float) -> Iterator[int]:
+        """Yield the peers whose grace period is over. A peer recurs until its expiry is applied."""
         for peer in peers:
             last = state.registrations.get(peer)
             if last is None or not last.ttl_minutes or expires_at(last) > clock:

@@ -30,7 +30,7 @@ from wgmap_cluster.state.audit import CLONED, clones
 from wgmap_cluster.state.commands import Join, JoinServer, Note, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.registration import sorted_mappings
-from wgmap_cluster.state.rows import TABLES, Audit, VersionFloor, filter_rows
+from wgmap_cluster.state.rows import TABLES, Audit, Token, VersionFloor, filter_rows
 from wgmap_cluster.stream.messages import (
     CALLS,
     MAX_BUFFERED_BYTES,
@@ -47,6 +47,7 @@ from wgmap_cluster.stream.messages import (
     Lease,
     Link,
     PeerQuery,
+    Presence,
     Propose,
     ProposeResult,
     Removed,
@@ -59,7 +60,7 @@ from wgmap_cluster.stream.messages import (
 from wgmap_cluster.stream.proposer import Proposer, UpgradeRequiredError
 
 # The tables that a responder needs. The admin process gets all tables.
-RESPONDER_TABLES = tuple(kind for kind in TABLES if kind not in {Audit, VersionFloor})
+RESPONDER_TABLES = tuple(kind for kind in TABLES if kind not in {Audit, Token, VersionFloor})
 FRAME_ROWS = 256  # rows per frame of a full copy: under 2 ms of work on either side
 # Frames of changes are smaller: each row causes notifications, and lookups wait meanwhile.
 CHANGE_ROWS = 16
@@ -126,6 +127,10 @@ class Session:
             self._wake.set()
         else:
             self._publisher.counters["feed.dropped"] += 1
+
+    def send_now(self, message: ToFollower) -> None:
+        """Send a periodic message ahead of the changes, or drop it if the follower is slow."""
+        self._link.send(message)
 
     def send_status(self) -> None:
         """Send the server's status at once: without a quorum, the queue might never be sent.
@@ -299,7 +304,7 @@ class Session:
         state = self._machine.state
         proposer = self._publisher.proposer
         peer = state.peers.get(cloned.peer)  # It may be missing while the log is replayed.
-        if peer is None or peer.name in clones(state, CLONE_REPORT_INTERVAL_S):
+        if peer is None or (peer.instance, peer.name) in clones(state, CLONE_REPORT_INTERVAL_S):
             return
         stored = [
             locator.address
@@ -308,7 +313,7 @@ class Session:
         ]
         hosts = (str(ip_address(address)) for address in (cloned.address, *stored) if address)
         detail = f"two hosts have its keys: {' and '.join(dict.fromkeys(hosts))}"
-        await proposer.propose(Note(CLONED, peer.name, detail, proposer.origin()))
+        await proposer.propose(Note(CLONED, peer.name, detail, proposer.origin(), peer.instance))
 
     async def _on_barrier(self, number: int) -> None:
         """Run a read barrier for a responder, and send its result."""
@@ -346,6 +351,12 @@ class Publisher:
         """Send the server's status to all followers."""
         for session in self._sessions:
             session.send_status()
+
+    def send_presence(self, presence: Presence) -> None:
+        """Tell the admin process when each agent was last heard."""
+        for session in self._sessions:
+            if session.is_admin:
+                session.send_now(presence)
 
     def served_index(self) -> int | None:
         """Return the log index that all responders have reached, or None without responders."""

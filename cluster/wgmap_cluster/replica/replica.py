@@ -21,7 +21,7 @@ from wgmap_cluster.replica.expiry import TICK_S, LeaderClock
 from wgmap_cluster.replica.members import MemberKeeper
 from wgmap_cluster.replica.newcomers import newcomers
 from wgmap_cluster.replica.publisher import Publisher
-from wgmap_cluster.state.commands import Command, Refused
+from wgmap_cluster.state.commands import Command, DeletePeer, Refused
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state_dir import MESH_KEY, load_key
 from wgmap_cluster.stream.key_rotation import due_rotation
@@ -36,7 +36,7 @@ RENEWALS = 8  # per lease duration
 # between two counts is a multiple of the last count's duration, within these bounds.
 COUNT_PAUSE_FACTOR = 60
 MIN_COUNT_PAUSE_S = 1.0
-MAX_COUNT_PAUSE_S = 30.0
+MAX_COUNT_PAUSE_S = 25.0
 _LOG = Log("replica")
 Part: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
@@ -178,10 +178,11 @@ class Replica:
             await asyncio.sleep(PUBLISH_S)
 
     async def _count_reachable(self) -> None:
-        """Periodically count the reachable agents, for this server's note."""
+        """Periodically count the reachable agents for the note, and report when each was heard."""
         while self._control is not None:
             began = now()
             self._reachable = await self._control.count_reachable()
+            self.publisher.send_presence(self._control.presence)
             pause_s = COUNT_PAUSE_FACTOR * (now() - began)
             await asyncio.sleep(min(max(MIN_COUNT_PAUSE_S, pause_s), MAX_COUNT_PAUSE_S))
 
@@ -195,15 +196,22 @@ class Replica:
             await self._control.run()
 
     async def _keep_clock(self) -> None:
-        """On the leader, advance the replicated clock and expire registrations."""
+        """On the leader, advance the replicated clock, and expire registrations and peers."""
         clock = LeaderClock()
         while True:
             await asyncio.sleep(TICK_S)
             status = self.log.status()
             term = status.term if status.leader == self._proposer.name else None
             command = clock.tick(now(), term, self.machine.state)
-            if command is not None:
-                await self._propose(command)
+            if command is None:
+                continue
+            origin = self._proposer.origin()
+            deletions = [
+                DeletePeer(peer.name, peer.instance, origin, if_abandoned=True)
+                for peer in clock.abandoned
+            ]
+            await self._propose(command)
+            await asyncio.gather(*map(self._propose, deletions))
 
     async def _keep_addresses(self) -> None:
         """Propose this server's endpoints from its file, and the addresses that it observes."""

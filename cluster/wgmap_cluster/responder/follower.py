@@ -39,7 +39,9 @@ class Effects:
     withdrawn: list[Mapping] = field(default_factory=list)  # mappings that their peers lost
     added: list[Mapping] = field(default_factory=list)
     revocations: dict[int, Revocation] = field(default_factory=dict)  # new ones, by number
-    removed_peers: dict[int, None] = field(default_factory=dict)  # revoked or deleted
+    removed_peers: dict[int, None] = field(
+        default_factory=dict
+    )  # no longer active in their instance
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
@@ -75,7 +77,7 @@ def _collect_mapping_effects(
 
 def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects: Effects) -> None:
     old = tables.peers.get(number)
-    if new is None or new.revoked:
+    if new is None or not new.is_active or (old and old.instance != new.instance):
         effects.removed_peers[number] = None
     elif _is_renamed(old, new):
         effects.changed[number] = None

@@ -290,13 +290,16 @@ class Notifier:
         self, agent: int, subject: int, change: PendingChange, now: float
     ) -> list[Action]:
         peer = self._tables.peers.get(agent)
-        if peer is None or peer.revoked or agent == subject:
+        if peer is None or not peer.is_active or agent == subject:
             return []
+        changed = self._tables.peers.get(subject)
+        if changed is not None and changed.instance != peer.instance:
+            return []  # The subscription is from before one of the two was moved.
         if not self._tables.supports_keys(peer):
             # The client looks up withdrawn mappings too, and drops them on the negative answer.
             mappings = chain(change.withdrawn, self._tables.mappings_of(subject))
             return self._send_smrs(peer, mappings)
-        if subject in self._tables.peers and self._tables.peers[subject].revoked:
+        if subject != SERVER_SET and (changed is None or not changed.is_active):
             return []  # The revocation makes this notification redundant.
         self._subscribe(subject, agent, now)
         notification = self.outboxes.get_or_add(agent, subject)
@@ -308,7 +311,7 @@ class Notifier:
     def _send_revocations(self, agent: int, since: int, now: float) -> list[Action]:
         """Send an agent our sync token and the revocations after number ``since``."""
         peer = self._tables.peers.get(agent)
-        if peer is None or peer.revoked or not self._tables.supports_keys(peer):
+        if peer is None or not peer.is_active or not self._tables.supports_keys(peer):
             return []
         notification = self.outboxes.get_or_add(agent, REVOCATIONS)
         notification.is_change = True
@@ -353,7 +356,7 @@ class Notifier:
             self._next_announcement_at = now + ANNOUNCE_INTERVAL_S
             for _ in range(min(ANNOUNCE_BATCH, len(self._unannounced))):
                 peer = self._tables.peers.get(self._unannounced.popleft())
-                if peer is not None and not peer.revoked and self._tables.supports_keys(peer):
+                if peer is not None and peer.is_active and self._tables.supports_keys(peer):
                     actions += self.outboxes.announce(peer.number, now)
         return actions + self._publish(now, max(self._per_turn - len(actions), 1))
 

@@ -163,7 +163,7 @@ class NotifyEncoder:
     def encode(self, notification: Notification, now: float) -> Send | None:
         """Return the Map-Notify, or None if its recipient or its content no longer exists."""
         agent = self._follower.tables.peers.get(notification.agent)
-        if agent is None or agent.revoked:
+        if agent is None or not agent.is_active:
             return None
         has_token = notification.subject == REVOCATIONS
         if has_token:
@@ -185,11 +185,14 @@ class NotifyEncoder:
         if notification.subject == SERVER_SET:
             return answers.server_records(instance)
         tables = self._follower.tables
+        subject = tables.peers.get(notification.subject)
+        if subject is None or subject.instance != instance:  # It was deleted or moved meanwhile.
+            return []
         records, truncated = answers.peer_records(notification.subject)
         if not records:
             # The peer may still have mappings, if other peers' prefixes cover them entirely.
             last = next(iter(tables.mappings_of(notification.subject)), notification.withdrawn)
-            return [answers.encode_withdrawal(last)] if last and last.peer in tables.peers else []
+            return [answers.encode_withdrawal(last)] if last else []
         # The P (partial) bit makes an agent keep its earlier records of this peer. A change gets
         # no P bit, because those records may be wrong now.
         return mark_partial(records) if truncated and not notification.is_change else records

@@ -62,6 +62,7 @@ _COUNTER_BY_REASON = {
     Reason.UNKNOWN_PEER: "unknown_source",
     Reason.NOT_FOUNDED: "unknown_source",
     Reason.REVOKED: "revoked",
+    Reason.SUSPENDED: "revoked",
     Reason.NOT_OWNER: "not_owner",
     Reason.DATA_KEY_TAKEN: "data_key_taken",
     Reason.LIMIT: "limit",
@@ -364,7 +365,8 @@ class Registrations:
         queued = self._queued.pop(context, None)
         if valid is None:
             return
-        if result.applied and self._follower.is_up_to_date:
+        is_enrolled = valid.peer.number in self._follower.tables.registrations
+        if result.applied and is_enrolled and self._follower.is_up_to_date:
             self._counters["registration.committed"] += 1
             self.commit_latency.observe(now - valid.started_at)
             outcome = classify(self._follower.tables, valid.peer, valid.command)

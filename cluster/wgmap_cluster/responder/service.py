@@ -39,6 +39,7 @@ from wgmap_cluster.stream.messages import (
     Frame,
     Lease,
     PeerQuery,
+    Presence,
     ProposeResult,
     Removed,
     ReplicaStatus,
@@ -208,7 +209,7 @@ class Service:
                 return self._refreshes.on_barrier_done(number, now, ok=is_visible)
             case PeerQuery():
                 return [self._notifier.list_contacts(message, now)]
-            case Returned() | ReplicaStatus():
+            case Returned() | ReplicaStatus() | Presence():
                 pass  # These are meant for the admin process.
         return []
 

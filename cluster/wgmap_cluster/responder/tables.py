@@ -132,8 +132,6 @@ class Tables(State):
         super().__init__()
         self.index = 0
         self._spaces: dict[tuple[int, int], AddressSpace] = {}  # by instance and address size
-        # The peers whose names have capitals, by their lower-case names.
-        self._mixed_case_names: dict[str, tuple[int, ...]] = {}
 
     def _index_peer(self, peer: Peer | None, by: int) -> None:
         """Add a peer to the indexes if ``by`` is positive, and otherwise remove it."""
@@ -142,16 +140,6 @@ class Tables(State):
             return
         for prefix in peer.spec.prefixes:
             self.space(peer.instance, len(prefix) - 1).index_enrolled(prefix)
-        name = peer.name.lower()
-        if name == peer.name:
-            return
-        numbers = [
-            number for number in self._mixed_case_names.pop(name, ()) if number != peer.number
-        ]
-        if by > 0:
-            numbers.append(peer.number)
-        if numbers:
-            self._mixed_case_names[name] = tuple(numbers)
 
     def _index_mapping(self, place: Place, old: Mapping | None, new: Mapping | None) -> None:
         super()._index_mapping(place, old, new)
@@ -171,21 +159,14 @@ class Tables(State):
         return space
 
     def peer_at(self, address: str) -> Peer | None:
-        """Return the peer with this control address, or None if it is unknown or revoked."""
+        """Return the peer with this control address, or None unless it is known and active."""
         peer = self.peers.get(self.addresses.get(_pack_address(address), 0))
-        return None if peer is None or peer.revoked else peer
+        return peer if peer is not None and peer.is_active else None
 
     def peer_by_dns_name(self, name: str, instance: int) -> Peer | None:
-        """Return the peer of an instance with this name, ignoring case (RFC 4343).
-
-        Among several, the peer that was enrolled first wins, so that nobody can take over a name
-        by changing its case.
-        """
-        name = name.lower()
-        numbers = {*self._mixed_case_names.get(name, ()), self.names.get(name, 0)}
-        peers = (self.peers[number] for number in sorted(numbers) if number)
-        matches = (peer for peer in peers if peer.instance == instance and not peer.revoked)
-        return next(matches, None)
+        """Return the peer of an instance with this name, ignoring case (RFC 4343)."""
+        peer = self.peer(name, instance)
+        return None if peer is None or peer.revoked else peer
 
     def invitation_at(self, address: str) -> str | None:
         """Return the ID of the invitation that has a tunnel with this control address."""

@@ -39,6 +39,7 @@ from wgmap_cluster.state.rows import (
     ServerEndpoints,
     Signature,
     SigningKeyBytes,
+    Token,
     Word,
     unpack,
 )
@@ -144,6 +145,7 @@ class SetPeer(Command, frozen=True, tag=3):
     revision. It names the peer by number, because by then a name may belong to another peer.
 
     A new control key removes the peer's mappings and its last nonce. A new name affects neither.
+    For the peers of its former instance, a move to another one is like a deletion.
     """
 
     number: Long
@@ -152,6 +154,7 @@ class SetPeer(Command, frozen=True, tag=3):
     spec: PeerSpec
     origin: Origin
     if_match: Long | None = None
+    move_to: Word | None = None  # an instance
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
@@ -160,7 +163,7 @@ class SetPeer(Command, frozen=True, tag=3):
 
 
 class Revoke(Command, frozen=True, tag=4):
-    """Revoke a peer permanently; its name stays reserved.
+    """Revoke a peer: bar its control key, and free its name and addresses.
 
     With ``if_match`` it takes effect only at that revision. Revoking a revoked peer always
     succeeds.
@@ -169,6 +172,27 @@ class Revoke(Command, frozen=True, tag=4):
     name: Name
     origin: Origin
     if_match: Long | None = None
+    instance: Word = 0
+
+
+class SetSuspended(Command, frozen=True, tag=18):
+    """Suspend or resume a peer; with ``if_match`` only at that revision."""
+
+    name: Name
+    instance: Word
+    suspended: bool
+    origin: Origin
+    if_match: Long | None = None
+
+
+class DeletePeer(Command, frozen=True, tag=19):
+    """Delete a peer; with ``if_match`` only at that revision."""
+
+    name: Name
+    instance: Word
+    origin: Origin
+    if_match: Long | None = None
+    if_abandoned: bool = False  # only if it is ephemeral, and its host is still gone
 
 
 class Offer(Struct, frozen=True, gc=False, array_like=True):
@@ -267,22 +291,47 @@ class RemoveServer(Command, frozen=True, tag=9):
 
 
 class SetInstance(Command, frozen=True, tag=10):
-    """Change the settings of an instance. None keeps a value; empty or 0 selects the default.
+    """Create or change an instance. None keeps a value; empty or 0 selects the default.
 
     With ``if_match`` it takes effect only if the settings have that ETag (``instances.tag``).
     """
 
-    instance: Word
+    instance: Word | None  # None: add the instance ``name`` under the next free number
     origin: Origin
     overlay: Prefixes | None = None
     max_mappings: Word | None = None
     early_packets: bool | None = None
     if_match: Long | None = None
     pool: Prefixes | None = None
+    name: Name | None = None
+    max_peers: Word | None = None
+    domain: Text | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for a malformed field."""
         check(prefixes=(*(self.overlay or ()), *(self.pool or ())))
+
+
+class DeleteInstance(Command, frozen=True, tag=20):
+    """Delete an instance without peers, with its invitations, tokens and revocations."""
+
+    instance: Word
+    origin: Origin
+
+
+class CreateToken(Command, frozen=True, tag=23):
+    """Add a token for the admin API."""
+
+    token: Token
+    origin: Origin
+
+
+class RevokeToken(Command, frozen=True, tag=24):
+    """Delete a token, and withdraw the open invitations that were made with it."""
+
+    name: Name
+    origin: Origin
+    keep_invitations: bool = False
 
 
 class RestoreBegin(Command, frozen=True, tag=11):
@@ -317,6 +366,7 @@ class Note(Command, frozen=True, tag=14):
     subject: Text
     detail: Text
     origin: Origin
+    instance: Word | None = None
 
 
 class Invite(Command, frozen=True, tag=15):
@@ -465,7 +515,11 @@ class Reason(StrEnum):
     NOT_FOUNDED = "this server has not received the cluster's data yet"
     UNKNOWN_PEER = "no such peer"
     UNKNOWN_SERVER = "no such server"
+    UNKNOWN_INSTANCE = "no such instance"
+    UNKNOWN_TOKEN = "no such token"  # noqa: S105  # a message
+    IN_USE = "it is still in use"
     REVOKED = "the peer is revoked"
+    SUSPENDED = "the peer is suspended"
     NAME_TAKEN = "the name is taken"
     KEY_TAKEN = "the control key is taken"
     DATA_KEY_TAKEN = "the data key is another peer's"

@@ -1,56 +1,150 @@
-"""Rules for instances, the virtual networks of a cluster."""
+"""Rules for instances, the tenants of a cluster.
+
+The pool and the prefixes of all peers lie inside the instance's overlay, because agents route
+nothing else. An instance without any overlay has only plain LISP clients, and no such rule.
+"""
 
 from hashlib import sha256
+from itertools import combinations, count
 
 import msgspec
+from msgspec.structs import replace
 
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
-from wgmap_cluster.state.prefixes import problem, text
-from wgmap_cluster.state.rows import Instance, tombstone
+from wgmap_cluster.state.prefixes import is_covered, overlaps, problem, text
+from wgmap_cluster.state.rows import DEFAULT_INSTANCE, Instance, Row, tombstone
 from wgmap_cluster.state.state import State
 
-MAX_INSTANCES = 4096  # with settings of their own
+MAX_INSTANCES = 4096
+_SETTINGS = ("name", "overlay", "pool", "max_peers", "max_mappings", "early_packets", "domain")
 _ETAG_BYTES = 6  # so that a JavaScript number holds the value exactly
 
 
 def tag(row: Instance) -> int:
     """Return the ETag of an instance: a hash of its settings."""
-    values: tuple[object, ...] = row.overlay, row.max_mappings, row.early_packets
-    if row.pool:
-        values += (row.pool,)
-    digest = sha256(msgspec.msgpack.encode(values)).digest()
+    digest = sha256(msgspec.msgpack.encode([getattr(row, name) for name in _SETTINGS])).digest()
     return int.from_bytes(digest[:_ETAG_BYTES])
 
 
+def require_instance(state: State, number: int) -> Instance:
+    """Return an instance; raises RefusedError if it does not exist."""
+    row = state.instance(number)
+    if row is None:
+        raise RefusedError(Reason.UNKNOWN_INSTANCE, f"{number}; see wgmap instance list")
+    return row
+
+
 def set_instance(state: State, command: commands.SetInstance) -> Applied:
-    """Change the settings of an instance. An instance with only defaults has no row."""
+    """Create an instance, or change its settings."""
+    cluster = state.cluster
     number = command.instance
-    default = Instance(number)
-    old = state.instances.get(number, default)
-    if command.if_match not in {None, tag(old)}:
-        raise RefusedError(Reason.CHANGED, f"instance {number} is at tag {tag(old)}")
-    reserved = tuple(state.reserved())
-    for prefix in (*(command.overlay or ()), *(command.pool or ())):
-        if reason := problem(prefix, reserved):
-            raise RefusedError(Reason.PREFIX_RESERVED, reason)
-    new = Instance(
-        number,
-        old.overlay if command.overlay is None else tuple(sorted(set(command.overlay))),
-        old.max_mappings if command.max_mappings is None else command.max_mappings,
-        old.early_packets if command.early_packets is None else command.early_packets,
-        old.pool if command.pool is None else tuple(sorted(set(command.pool))),
-    )
+    if number is None:
+        if command.name is None:
+            raise RefusedError(Reason.INVALID, "a new instance needs a name")
+        if existing := state.instance_named(command.name):
+            return _add_again(existing, command)
+        number = next(free for free in count(cluster.last_instance + 1) if not state.instance(free))
+        cluster = replace(cluster, last_instance=number)
+    old = state.instance(number)
+    base = old or Instance(number, first_audit=cluster.last_audit + 1)
+    if command.if_match not in {None, tag(base)}:
+        raise RefusedError(Reason.CHANGED, f"instance {base.label} is at tag {tag(base)}")
+    new = _merge(base, command)
     if new == old:
         return Applied(subjects=0)
-    if number not in state.instances and len(state.instances) >= MAX_INSTANCES:
+    if old is None and len(state.instances) >= MAX_INSTANCES:
         raise RefusedError(Reason.LIMIT, f"more than {MAX_INSTANCES} instances")
-    overlay = " ".join(map(text, new.overlay)) or "of the cluster"
-    limit = new.max_mappings or "default"
-    early = "on" if new.early_packets else "off"
-    detail = f"overlay {overlay}, most mappings {limit}, early packets {early}"
-    if new.pool:
-        detail += f", pool {' '.join(map(text, new.pool))}"
-    audit_rows = record(state, command.origin, ("set instance", str(number), detail))
-    return Applied((tombstone(old) if new == default else new, *audit_rows))
+    _check_name(state, base, new)
+    _check_addresses(state, new)
+    entry = "set instance" if old else "add instance", new.label, _describe(new), number
+    return Applied((new, *record(state, command.origin, entry, cluster=cluster)))
+
+
+def _add_again(existing: Instance, command: commands.SetInstance) -> Applied:
+    if _merge(existing, command) != existing:
+        advice = "change its settings with wgmap instance set"
+        raise RefusedError(Reason.NAME_TAKEN, f"instance {existing.name} exists; {advice}")
+    return Applied(subjects=0)
+
+
+def _merge(old: Instance, command: commands.SetInstance) -> Instance:
+    given = {name: value for name in _SETTINGS if (value := getattr(command, name)) is not None}
+    new = replace(old, **given)
+    return replace(
+        new, overlay=tuple(sorted(set(new.overlay))), pool=tuple(dict.fromkeys(new.pool))
+    )
+
+
+def _check_name(state: State, old: Instance, new: Instance) -> None:
+    if new.name == old.name:
+        return
+    if new.number == DEFAULT_INSTANCE.number:
+        raise RefusedError(Reason.INVALID, "instance 0 cannot be renamed")
+    if new.name.isdigit():
+        raise RefusedError(Reason.INVALID, "the name of an instance cannot be a number")
+    if state.instance_named(new.name):
+        raise RefusedError(Reason.NAME_TAKEN, f"instance {new.name} exists")
+
+
+def _check_addresses(state: State, new: Instance) -> None:
+    reserved = tuple(state.reserved())
+    for prefix in (*new.overlay, *new.pool):
+        if reason := problem(prefix, reserved):
+            raise RefusedError(Reason.PREFIX_RESERVED, reason)
+    for first, second in combinations(new.pool, 2):
+        if overlaps(first, second):
+            raise RefusedError(
+                Reason.INVALID, f"the pools {text(first)} and {text(second)} overlap"
+            )
+    overlay = new.overlay or state.cluster.overlay
+    if not overlay:
+        return
+    for prefix in new.pool:
+        if not is_covered(prefix, overlay):
+            detail = f"the pool {text(prefix)} is outside the overlay; add it with --overlay"
+            raise RefusedError(Reason.INVALID, detail)
+    former = state.overlay(new.number)
+    if former and all(is_covered(prefix, overlay) for prefix in former):
+        return  # The overlay has only grown, so the peers need no scan.
+    enrolled = state.enrolled_prefixes(new.number)
+    stranded = min((prefix for prefix in enrolled if not is_covered(prefix, overlay)), default=None)
+    if stranded is not None:
+        name = state.peers[enrolled[stranded]].name
+        detail = f"{text(stranded)} of peer {name} would be outside the overlay; change that first"
+        raise RefusedError(Reason.IN_USE, detail)
+
+
+def _describe(row: Instance) -> str:
+    phrases = [
+        f"overlay {' '.join(map(text, row.overlay)) or 'of the cluster'}",
+        f"most mappings {row.max_mappings or 'default'}",
+        f"early packets {'on' if row.early_packets else 'off'}",
+    ]
+    if row.pool:
+        phrases.append(f"pool {' '.join(map(text, row.pool))}")
+    if row.max_peers:
+        phrases.append(f"most peers {row.max_peers}")
+    if row.domain:
+        phrases.append(f"domain {row.domain}")
+    return ", ".join(phrases)
+
+
+def delete_instance(state: State, command: commands.DeleteInstance) -> Applied:
+    """Delete an instance without peers, and all rows that belong to it except the audit trail."""
+    number = command.instance
+    instance = require_instance(state, number)
+    if number == DEFAULT_INSTANCE.number:
+        raise RefusedError(Reason.INVALID, "instance 0 cannot be deleted")
+    if state.members[number]:
+        advice = f"delete them first (wgmap peer list --instance {instance.label})"
+        raise RefusedError(Reason.IN_USE, f"{instance.label} has peers; {advice}")
+    rows: list[Row] = [state.peers[revoked] for revoked in state.names.get(number, {}).values()]
+    rows += [state.revocations[each] for each in state.revocation_numbers.get(number, ())]
+    for table in (state.invitations, state.tokens, state.version_floors):
+        rows += [row for row in table.values() if row.instance == number]
+    if number in state.allocations:
+        rows.append(state.allocations[number])
+    audit_rows = record(state, command.origin, ("delete instance", instance.label, "", number))
+    return Applied((*map(tombstone, rows), tombstone(instance), *audit_rows))

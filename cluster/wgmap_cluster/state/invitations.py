@@ -5,23 +5,25 @@ without a leader. The wall time in the commands covers such an outage, but may b
 only shorten an invitation's life.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import count
 
 from msgspec.structs import replace
 
 from wgmap_cluster.state import commands, peers
-from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.prefixes import Prefixes, nth_host
-from wgmap_cluster.state.rows import Allocation, Invitation, Peer, Place, Row, Tombstone, tombstone
+from wgmap_cluster.state.pools import find_free_addresses, pool_of
+from wgmap_cluster.state.rows import Allocation, Invitation, Peer, Row, Tombstone, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_KEYS = 16_384  # of all invitations together: each key is a WireGuard peer on every server
 KEPT_S = 86400.0  # after an invitation ends, so that a late host learns why it cannot join
-MAX_SEARCH_STEPS = 1 << 18  # for a free address; a step skips one address or one enrolled prefix
+TENANT_SHARE = 4  # A tenant may hold a quarter of the keys that the others have left.
 # Other software trusts hosts with these names, so only an operator can assign them.
 RESERVED_NAMES = frozenset({"gateway", "isatap", "localhost", "wpad"})
+_NO_ROOM_ADVICE = "withdraw some (wgmap invitation list), or make one with --uses"
 
 
 def invite(state: State, command: commands.Invite) -> Applied:
@@ -31,17 +33,19 @@ def invite(state: State, command: commands.Invite) -> Applied:
     name = command.name
     spec = command.spec.normalize()
     replaced = None
+    entry: Entry
     if command.for_server:
         _check_server_invitation(state, command)
         entry = ("invite server", command.id, name)
     else:
-        replaced = _check_host_invitation(state, command, spec)
+        replaced, spec = _check_host_invitation(state, command, spec)
+        _check_share(state, command)
         detail = "; ".join((f"{name}, {command.uses} to join", *spec.describe_options()))
-        entry = ("invite", command.id, detail)
+        entry = ("invite", command.id, detail, command.instance)
     invitation = Invitation(
         id=command.id,
         name=name,
-        instance=replaced.instance if replaced else command.instance,
+        instance=command.instance,
         spec=spec,
         keys=command.keys,
         addresses=tuple(peers.derive_address(state, key) for key in command.keys),
@@ -50,12 +54,10 @@ def invite(state: State, command: commands.Invite) -> Applied:
         replaces=replaced.number if replaced else 0,
         deadline=command.wall_s + command.valid_s if command.wall_s else 0.0,
         for_server=command.for_server,
+        creator=command.origin.operator,
     )
-    superseded = [
-        _withdrawn(state, old)
-        for old in state.invitations.values()
-        if command.for_server and old.for_server and old.name == name and not end_reason(state, old)
-    ]
+    earlier = (old for old in state.invitations.values() if old.for_server and old.name == name)
+    superseded = withdraw_all(state, earlier) if command.for_server else []
     audit_rows = record(state, command.origin, entry)
     return Applied((*superseded, *_make_room(state, len(command.keys)), invitation, *audit_rows))
 
@@ -68,29 +70,54 @@ def _check_server_invitation(state: State, command: commands.Invite) -> None:
         raise RefusedError(Reason.LIMIT, f"more than {commands.MAX_SERVERS} servers")
 
 
-def _check_host_invitation(state: State, command: commands.Invite, spec: PeerSpec) -> Peer | None:
-    """Return the peer that the invitation replaces, if any; raises RefusedError."""
+def _check_host_invitation(
+    state: State, command: commands.Invite, spec: PeerSpec
+) -> tuple[Peer | None, PeerSpec]:
+    """Return the peer that gets the host's key, if any, and the settings; raises RefusedError.
+
+    A revoked peer gets no new key. Its successor is a new peer with the same settings.
+    """
     name = command.name
-    existing = state.peer(name)
+    existing = state.peer(name, command.instance)
     if command.replaces and existing is None:
         raise RefusedError(Reason.UNKNOWN_PEER, name)
-    if existing is not None and existing.revoked:
-        raise RefusedError(Reason.NAME_TAKEN, f"{name}: by a revoked peer")
-    if existing is not None and not command.replaces:
+    if existing is not None and not (existing.revoked or command.replaces):
         advice = "a new machine takes over its name and addresses with --replace"
-        raise RefusedError(Reason.NAME_TAKEN, f"{name}; {advice}")
+        raise RefusedError(Reason.NAME_TAKEN, f"{existing.name}; {advice}")
     if command.uses > 1 and (spec.prefixes or "{" not in name):
         detail = "several hosts need a name with {n} or {host}, and no prefix of their own"
         raise RefusedError(Reason.INVALID, detail)
     if command.replaces and spec != PeerSpec():
         detail = f"a host that replaces {name} keeps its settings; change them with wgmap peer set"
         raise RefusedError(Reason.INVALID, detail)
-    families = len(_pool(state, command.instance))
+    if existing is not None and not existing.revoked:
+        return existing, spec
+    if existing is not None and command.replaces:
+        spec = existing.spec
+    families = len(pool_of(state, command.instance).families)
     if not spec.prefixes and spec.effective_limit < families:
         detail = f"a host gets {families} addresses; raise --limit, or give --prefix"
         raise RefusedError(Reason.LIMIT, detail)
     peers.check_conflicts(state, Peer(0, name, b"", b"", command.instance, spec))
-    return existing
+    peers.check_room(state, command.instance)
+    return None, spec
+
+
+def _check_share(state: State, command: commands.Invite) -> None:
+    """Keep a tenant from taking the room for invitations that others need."""
+    if command.instance == 0:
+        return
+    own = len(command.keys)
+    others = 0
+    for row in state.invitations.values():
+        if end_reason(state, row):
+            continue
+        if row.instance == command.instance:
+            own += len(row.keys)
+        else:
+            others += len(row.keys)
+    if TENANT_SHARE * own > MAX_KEYS - others:
+        raise RefusedError(Reason.INVITATIONS, _NO_ROOM_ADVICE)
 
 
 def withdraw(state: State, command: commands.Withdraw) -> Applied:
@@ -100,8 +127,14 @@ def withdraw(state: State, command: commands.Withdraw) -> Applied:
         raise RefusedError(Reason.NO_INVITATION, command.invitation)
     if not invitation.uses:
         return Applied(subjects=0)
-    entry = ("withdraw invitation", invitation.id, invitation.name)
+    instance = None if invitation.for_server else invitation.instance
+    entry = ("withdraw invitation", invitation.id, invitation.name, instance)
     return Applied((_withdrawn(state, invitation), *record(state, command.origin, entry)))
+
+
+def withdraw_all(state: State, invitations: Iterable[Invitation]) -> list[Invitation]:
+    """Return the changed rows that end those of the invitations that are open."""
+    return [_withdrawn(state, row) for row in invitations if not end_reason(state, row)]
 
 
 def _withdrawn(state: State, invitation: Invitation) -> Invitation:
@@ -157,8 +190,7 @@ def _make_room(state: State, new_keys: int) -> Iterator[Tombstone]:
         excess -= len(invitation.keys)
         if excess <= 0:
             return
-    advice = "withdraw some (wgmap invitation list), or make one with --uses"
-    raise RefusedError(Reason.INVITATIONS, advice)
+    raise RefusedError(Reason.INVITATIONS, _NO_ROOM_ADVICE)
 
 
 def join(state: State, command: commands.Join) -> Applied:
@@ -169,13 +201,15 @@ def join(state: State, command: commands.Join) -> Applied:
     if known := state.peers.get(state.keys.get(command.control_key, 0)):
         # Anybody may know a public key, so it must reveal nothing about another instance.
         if known.instance != invitation.instance:
-            raise RefusedError(Reason.KEY_TAKEN, "by a peer of another virtual network")
+            raise RefusedError(Reason.KEY_TAKEN)
         if known.revoked:
             raise RefusedError(Reason.REVOKED, known.name)
         return Applied(subjects=0)
     require_open(state, invitation, command.wall_s)
     if invitation.replaces:
-        peer = state.peers[invitation.replaces]  # By now another peer may have its former name.
+        peer = state.peers.get(invitation.replaces)  # Another peer may have its former name.
+        if peer is None or peer.instance != invitation.instance:
+            raise RefusedError(Reason.UNKNOWN_PEER, invitation.name)
         name = peer.name
         change = commands.SetPeer(peer.number, name, command.control_key, peer.spec, command.origin)
         rows = peers.set_peer(state, change).rows
@@ -192,57 +226,25 @@ def _enrol_host(
     host_number = 1
     allocation: tuple[Allocation, ...] = ()
     if not spec.prefixes:
-        prefixes, host_number = _find_free_addresses(state, invitation.instance)
+        prefixes, host_number = find_free_addresses(state, invitation.instance)
         spec = replace(spec, prefixes=prefixes)
         allocation = (Allocation(invitation.instance, host_number),)
-    name = _expand_name(state, invitation.name, command.host, host_number)
+    name = _expand_name(state, invitation, command.host, host_number)
     peer = commands.NewPeer(name, invitation.instance, spec, command.control_key)
     enrolled = peers.enrol(state, commands.Enrol((peer,), command.origin))
     return name, (*enrolled.rows, *allocation)
 
 
-def _expand_name(state: State, pattern: str, host: str, number: int) -> str:
-    """Fill in the placeholders, and append the number if the result is taken or reserved."""
-    name = pattern.replace("{n}", str(number)).replace("{host}", host)[:50]
-    is_free = name not in state.names and name not in state.servers and name not in RESERVED_NAMES
-    return name if is_free or "{" not in pattern else f"{name}-{number}"
+def _expand_name(state: State, invitation: Invitation, host: str, number: int) -> str:
+    """Fill in the placeholders, and append a number if the result is taken or reserved."""
+    if "{" not in invitation.name:
+        return invitation.name
 
+    def is_free(name: str) -> bool:
+        holder = state.peer(name, invitation.instance)
+        is_reserved = name in state.servers or name.lower() in RESERVED_NAMES
+        return not is_reserved and (holder is None or holder.revoked)
 
-def _pool(state: State, instance: int) -> Prefixes:
-    """Return the prefixes from which joining hosts get addresses: the first of each family."""
-    row = state.instances.get(instance)
-    prefixes = (row.pool if row else ()) or state.overlay(instance)
-    return tuple({len(prefix): prefix for prefix in reversed(prefixes)}.values())
-
-
-def _find_free_addresses(state: State, instance: int) -> tuple[Prefixes, int]:
-    """Return one free address of each family, and the host number that they have in common.
-
-    The search starts after the last allocation, so a freed address is reused only after all others.
-    Raises RefusedError if no address is free.
-    """
-    pool = _pool(state, instance)
-    host_bits = min((8 * (len(prefix) - 1) - prefix[0] for prefix in pool), default=0)
-    highest = (1 << host_bits) - 2  # The address after it is IPv4's broadcast address.
-    start = state.allocations.get(instance, Allocation(instance, 0)).last
-    skipped = 0
-    for _ in range(MAX_SEARCH_STEPS):
-        if skipped >= highest:
-            break
-        number = (start + skipped) % highest + 1
-        hosts = tuple(sorted(nth_host(prefix, number) for prefix in pool))
-        taken_count = max(_count_taken(state, (instance, host)) for host in hosts)
-        if not taken_count:
-            return hosts, number
-        skipped += min(taken_count, highest + 1 - number)
-    raise RefusedError(Reason.LIMIT, f"no address of instance {instance} is free")
-
-
-def _count_taken(state: State, host: Place) -> int:
-    """Count the addresses from this one to the end of its enrolled prefix; 0 if it is free."""
-    (_, enrolled), owner = state.owner(host)
-    if not owner:
-        return 0
-    _, prefix = host
-    size = 1 << (prefix[0] - enrolled[0])
-    return size - int.from_bytes(prefix[1:]) % size
+    name = invitation.name.replace("{n}", str(number)).replace("{host}", host)[:45]
+    numbered = (f"{name}-{suffix}" for suffix in count(number))
+    return name if is_free(name) else next(filter(is_free, numbered))

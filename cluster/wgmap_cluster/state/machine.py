@@ -14,17 +14,19 @@ from wgmap_cluster.state import (
     commands,
     instances,
     invitations,
+    life_cycle,
     peers,
     registration,
     restore,
     servers,
     signing_keys,
+    tokens,
 )
 from wgmap_cluster.state.commands import Applied, Done, Reason, Refused, RefusedError
 from wgmap_cluster.state.rows import Row, pack, unpack
 from wgmap_cluster.state.state import State
 
-SNAPSHOT_FORMAT = 4
+SNAPSHOT_FORMAT = 5
 PIECE_BYTES = 64 * 1024
 MAX_ROWS = 200_000  # in the buffer of recent changes
 # The commands that are allowed while a backup is being restored.
@@ -47,9 +49,14 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.RemoveServer: servers.remove_server,
     commands.RotateKey: signing_keys.rotate,
     commands.SetInstance: instances.set_instance,
+    commands.DeleteInstance: instances.delete_instance,
+    commands.CreateToken: tokens.create_token,
+    commands.RevokeToken: tokens.revoke_token,
     commands.Enrol: peers.enrol,
     commands.SetPeer: peers.set_peer,
-    commands.Revoke: peers.revoke,
+    commands.Revoke: life_cycle.revoke,
+    commands.SetSuspended: life_cycle.set_suspended,
+    commands.DeletePeer: life_cycle.delete_peer,
     commands.Register: registration.register,
     commands.Renew: registration.renew,
     commands.Expire: registration.expire,

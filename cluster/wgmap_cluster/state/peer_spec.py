@@ -28,6 +28,7 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
     lisp_auth: Annotated[int, Meta(ge=0, le=255)] = 0  # an AuthAlgorithm
     limit: Annotated[int, Meta(ge=0, le=MAX_PREFIXES)] = 0  # 0 means MAX_PREFIXES
     tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)] = ()  # never sent to agents
+    ephemeral: bool = False  # The peer is deleted when its host is gone (``life_cycle``).
 
     @property
     def effective_limit(self) -> int:
@@ -40,9 +41,9 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
             raise ValueError("not a prefix")
         check_tag_keys(self.tags)
 
-    def has_tags(self, wanted: Iterable[str]) -> bool:
-        """Return whether the peer has all these tags. A bare KEY also matches every KEY=VALUE."""
-        return {*self.tags, *map(_tag_key, self.tags)}.issuperset(wanted)
+    def tag_filters(self) -> set[str]:
+        """Return the filters that match the peer: its tags, and the bare KEY of each KEY=VALUE."""
+        return {*self.tags, *map(_tag_key, self.tags)}
 
     def normalize(self) -> Self:
         """Sort the lists and remove duplicates, so that equal settings compare equal."""
@@ -65,6 +66,8 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
             yield f"limit {self.effective_limit}"
         if self.tags != old.tags:
             yield f"tags {' '.join(self.tags)}" if self.tags else "no tags"
+        if self.ephemeral != old.ephemeral:
+            yield "ephemeral" if self.ephemeral else "not ephemeral"
 
     def describe_options(self) -> Iterator[str]:
         """Yield a phrase for each setting, other than the prefixes, that is not the default."""

@@ -1,20 +1,24 @@
-"""Rules for peers: enrolment, changes and revocation, and the mappings that these remove.
+"""Rules for peers: enrolment and changes, the end of their IDs, and the mappings that these remove.
 
 Like all rules, they only read the state. They return the rows that change, or raise RefusedError.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from itertools import chain
+from itertools import chain, islice
 
 from msgspec.structs import replace
 
 from wgmap_cluster.state import commands
-from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.instances import require_instance
 from wgmap_cluster.state.peer_spec import describe_prefixes
-from wgmap_cluster.state.prefixes import covers, problem, text
+from wgmap_cluster.state.prefixes import covers, is_covered, problem, text
 from wgmap_cluster.state.rows import (
+    Cause,
+    Cluster,
     Mapping,
     Peer,
     Place,
@@ -26,16 +30,23 @@ from wgmap_cluster.state.rows import (
 )
 from wgmap_cluster.state.state import State
 
+# Of each instance. An agent that has missed more learns of the rest when it looks its peers up.
+MAX_REVOCATIONS = 10_000
+
 
 def enrol(state: State, command: commands.Enrol) -> Applied:
     """Enrol all peers of a batch, or none. A refusal has the position of the first invalid peer."""
     added: list[Peer] = []
     claimed = set[object]()
+    growth = Counter[int]()  # by instance
     last_number = state.cluster.last_peer
     for position, requested in enumerate(command.peers):
         try:
             peer = _make_row(state, requested, last_number + 1)
             claim_in_batch(peer, claimed)
+            if peer.number > last_number:
+                growth[peer.instance] += 1
+                check_room(state, peer.instance, growth[peer.instance])
         except RefusedError as error:
             raise RefusedError(error.refused.reason, error.refused.detail, position) from error
         if peer.number > last_number:  # Otherwise it is enrolled already.
@@ -45,9 +56,11 @@ def enrol(state: State, command: commands.Enrol) -> Applied:
         return Applied(subjects=0)
     displaced = {mapping.key: mapping for peer in added for mapping in _displaced_by(state, peer)}
     cluster = replace(state.cluster, last_peer=last_number)
-    entries = [("enrol", peer.name, _describe_enrolment(peer)) for peer in added]
-    audit_rows = record(state, command.origin, *entries, cluster=cluster)
-    return Applied((*withdraw(state, displaced.values()), *added, *audit_rows), len(added))
+    rows = list(withdraw(state, displaced.values()))
+    for peer in added:
+        rows += [*_claim_name(state, peer), peer]
+    rows += record(state, command.origin, *map(_enrolment_entry, added), cluster=cluster)
+    return Applied(tuple(rows), len(added))
 
 
 def _make_row(state: State, requested: commands.NewPeer, number: int) -> Peer:
@@ -62,33 +75,55 @@ def _make_row(state: State, requested: commands.NewPeer, number: int) -> Peer:
         requested.instance,
         requested.spec.normalize(),
         id=peer_id(state.cluster.id, number),
+        enrolled_at=state.cluster.clock,
     )
-    existing = state.peer(requested.name)
-    if existing is None:
+    existing = state.peer(peer.name, peer.instance)
+    if existing is None or existing.revoked:
         check_conflicts(state, peer)
         return peer
-    if (
-        replace(peer, number=existing.number, revision=existing.revision, id=existing.id)
-        == existing
-    ):
+    identity = peer.name, peer.control_address, peer.spec
+    if identity == (existing.name, existing.control_address, existing.spec):
         return existing
-    holder = "a revoked peer" if existing.revoked else "a peer with other values"
-    raise RefusedError(Reason.NAME_TAKEN, f"{requested.name}: by {holder}")
+    raise RefusedError(Reason.NAME_TAKEN, f"{existing.name}: by a peer with other values")
 
 
-def _describe_enrolment(peer: Peer) -> str:
-    addresses = f"instance {peer.instance}: {describe_prefixes(peer.spec.prefixes)}"
-    return "; ".join((addresses, *peer.spec.describe_options()))
+def _claim_name(state: State, peer: Peer) -> list[Row]:
+    """Return the tombstone of a revoked peer with this name; raises RefusedError for any other."""
+    holder = state.peer(peer.name, peer.instance)
+    if holder is None or holder.number == peer.number:
+        return []
+    if not holder.revoked:
+        raise RefusedError(Reason.NAME_TAKEN, holder.name)
+    return [tombstone(holder)]
 
 
-def peer_id(cluster_id: bytes, number: int) -> int:
-    """Return the 63-bit ID for the peer that a cluster enrols under a number.
+def _enrolment_entry(peer: Peer) -> Entry:
+    detail = "; ".join((describe_prefixes(peer.spec.prefixes), *peer.spec.describe_options()))
+    return "enrol", peer.name, detail, peer.instance
+
+
+def check_room(state: State, instance: int, new_peers: int = 1) -> None:
+    """Raise RefusedError unless an instance exists, and has room for so many more peers."""
+    row = require_instance(state, instance)
+    if row.max_peers and state.members[instance] + new_peers > row.max_peers:
+        advice = "delete some, or have its --max-peers raised"
+        detail = f"instance {row.label} is limited to {row.max_peers} peers; {advice}"
+        raise RefusedError(Reason.LIMIT, detail)
+
+
+def peer_id(cluster_id: bytes, number: int, revision: int = 1) -> int:
+    """Return the 63-bit ID that a cluster gives to a peer at a revision.
 
     Agents remember revoked IDs. Numbers would not do: a cluster that is bootstrapped again, or
     restored from a backup, gives them out again.
     """
-    digest = sha256(cluster_id + number.to_bytes(8)).digest()
+    digest = sha256(cluster_id + number.to_bytes(8) + revision.to_bytes(8)).digest()
     return int.from_bytes(digest[:8]) >> 1
+
+
+def with_new_id(state: State, peer: Peer) -> Peer:
+    """Return a changed row with an ID that no agent has seen revoked."""
+    return replace(peer, id=peer_id(state.cluster.id, peer.number, peer.revision))
 
 
 def derive_address(state: State, control_key: bytes) -> bytes:
@@ -103,27 +138,38 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
         raise RefusedError(Reason.UNKNOWN_PEER, command.name)
     if old.revoked:
         raise RefusedError(Reason.REVOKED, old.name)
-    _check_revision(old, command.if_match)
-    new = replace(old, name=command.name, spec=command.spec.normalize())
+    check_revision(old, command.if_match)
+    instance = old.instance if command.move_to is None else command.move_to
+    new = replace(old, name=command.name, instance=instance, spec=command.spec.normalize())
     has_new_key = command.control_key != old.control_key
     if has_new_key:
         if not (old.control_key and command.control_key):
             raise RefusedError(Reason.INVALID, "a peer enrolled by its address has no key")
         control_address = derive_address(state, command.control_key)
         new = replace(new, control_key=command.control_key, control_address=control_address)
-    if new.name != old.name and new.name in state.names:
-        raise RefusedError(Reason.NAME_TAKEN, new.name)
     if new == old:
         return Applied(subjects=0)
     new = replace(new, revision=old.revision + 1)
+    rows = _claim_name(state, new)
     check_conflicts(state, new)
+    if new.instance != old.instance:
+        return Applied((*rows, *_move(state, old, new, command.origin)))
     mappings = state.peer_mappings.get(old.number, {}).values()
     lost = [mapping for mapping in mappings if has_new_key or not _will_own(state, new, mapping)]
-    rows = [*withdraw(state, [*lost, *_displaced_by(state, new)]), new]
+    rows += [*withdraw(state, [*lost, *_displaced_by(state, new)]), new]
     if has_new_key and old.number in state.registrations:
         rows.append(tombstone(state.registrations[old.number]))
-    rows += record(state, command.origin, ("set", old.name, _describe_change(old, new)))
-    return Applied(tuple(rows))
+    entry = "set", old.name, _describe_change(old, new), new.instance
+    return Applied((*rows, *record(state, command.origin, entry)))
+
+
+def _move(state: State, old: Peer, new: Peer, origin: commands.Origin) -> list[Row]:
+    """Return the rows that move a peer. Neither instance's audit trail names the other."""
+    check_room(state, new.instance)
+    rows, cluster = cut_off(state, old, Cause.MOVED)
+    rows += [*withdraw(state, _displaced_by(state, new)), with_new_id(state, new)]
+    left = "move away", old.name, f"number {cluster.last_revocation}", old.instance
+    return [*rows, *record(state, origin, left, _enrolment_entry(new), cluster=cluster)]
 
 
 def _describe_change(old: Peer, new: Peer) -> str:
@@ -136,31 +182,54 @@ def _describe_change(old: Peer, new: Peer) -> str:
     return "; ".join(phrases)
 
 
-def revoke(state: State, command: commands.Revoke) -> Applied:
-    """Revoke a peer: remove its mappings, and add a numbered revocation for the agents."""
-    peer = state.peer(command.name)
-    if peer is None:
-        raise RefusedError(Reason.UNKNOWN_PEER, command.name)
-    if peer.revoked:
-        return Applied(subjects=0)
-    _check_revision(peer, command.if_match)
-    number = state.cluster.last_revocation + 1
+def cut_off(state: State, peer: Peer, cause: Cause) -> tuple[list[Row], Cluster]:
+    """Remove a peer's mappings, and add the revocation that makes all agents drop its ID.
+
+    Returns the changed rows, which lack the peer's own, and the cluster's row for ``record``.
+    """
+    rows = list(_forget_old_revocations(state, peer.instance))
+    rows += withdraw(state, state.peer_mappings.get(peer.number, {}).values())
     registration = state.registrations.get(peer.number)
-    key = registration.data_key if registration else b""
-    rows = [
-        *withdraw(state, state.peer_mappings.get(peer.number, {}).values()),
-        replace(peer, revoked=True, revision=peer.revision + 1),
-        Revocation(number, peer.number, peer.instance, peer.spec.prefixes, key, peer.id),
-    ]
-    if registration is not None:
+    if registration is not None and cause is Cause.SUSPENDED:  # The data key stays reserved.
+        rows.append(replace(registration, ttl_minutes=0))
+    elif registration is not None:
         rows.append(tombstone(registration))
-    cluster = replace(state.cluster, last_revocation=number)
-    entry = ("revoke", peer.name, f"number {number}")
-    rows += record(state, command.origin, entry, cluster=cluster)
-    return Applied(tuple(rows))
+    number = state.cluster.last_revocation + 1
+    rows.append(revocation_of(peer, number, registration.data_key if registration else b"", cause))
+    return rows, replace(state.cluster, last_revocation=number)
 
 
-def _check_revision(peer: Peer, if_match: int | None) -> None:
+def revocation_of(peer: Peer, number: int, data_key: bytes, cause: Cause) -> Revocation:
+    """Return the revocation of a peer's current ID."""
+    return Revocation(
+        number=number,
+        peer=peer.number,
+        instance=peer.instance,
+        prefixes=peer.spec.prefixes,
+        data_key=data_key,
+        peer_id=peer.id,
+        name=peer.name,
+        cause=cause,
+        barred_key=peer.control_key if cause is Cause.REVOKED else b"",
+    )
+
+
+def _forget_old_revocations(state: State, instance: int) -> Iterator[Row]:
+    """Yield tombstones for the revocations that must make room, and for their remains."""
+    numbers = state.revocation_numbers.get(instance, ())
+    for number in islice(numbers, max(len(numbers) + 1 - MAX_REVOCATIONS, 0)):
+        revocation = state.revocations[number]
+        yield tombstone(revocation)
+        if revocation.cause is Cause.REVOKED and revocation.peer in state.peers:
+            yield tombstone(state.peers[revocation.peer])
+        for prefix in revocation.prefixes:
+            floor = state.version_floors.get((instance, prefix))
+            if floor is not None and prefix not in state.enrolled_prefixes(instance):
+                yield tombstone(floor)
+
+
+def check_revision(peer: Peer, if_match: int | None) -> None:
+    """Raise RefusedError if a revision is given, and is not the peer's."""
     if if_match not in {None, peer.revision}:
         raise RefusedError(Reason.CHANGED, f"{peer.name} is at revision {peer.revision}")
 
@@ -170,7 +239,7 @@ def claim_in_batch(peer: Peer, claimed: set[object]) -> None:
 
     Raises RefusedError if an earlier peer of the batch has one of them.
     """
-    claims: list[tuple[Reason, object]] = [(Reason.NAME_TAKEN, peer.name)]
+    claims: list[tuple[Reason, object]] = [(Reason.NAME_TAKEN, (peer.instance, peer.name.lower()))]
     if peer.control_key:
         claims.append((Reason.KEY_TAKEN, peer.control_key))
     claims.append((Reason.ADDRESS_TAKEN, peer.control_address))
@@ -183,18 +252,25 @@ def claim_in_batch(peer: Peer, claimed: set[object]) -> None:
 
 def check_conflicts(state: State, peer: Peer) -> None:
     """Raise RefusedError if a peer conflicts with a server, an invitation or another peer."""
+    require_instance(state, peer.instance)
     _check_identity(state, peer)
     _check_prefixes(state, peer)
 
 
 def _check_identity(state: State, peer: Peer) -> None:
+    """Keys are unique in the cluster, but a refusal says nothing about a peer of another tenant."""
+    if revocation := state.barred.get(peer.control_key):
+        if revocation.instance != peer.instance:
+            raise RefusedError(Reason.KEY_TAKEN)
+        raise RefusedError(Reason.REVOKED, f"this was the key of {revocation.name}")
     for reason, index, value in (
         (Reason.KEY_TAKEN, state.keys, peer.control_key),
         (Reason.ADDRESS_TAKEN, state.addresses, peer.control_address),
     ):
-        holder = index.get(value, peer.number)
-        if holder != peer.number:
-            raise RefusedError(reason, f"by peer {state.peers[holder].name}")
+        holder = state.peers.get(index.get(value, 0))
+        if holder is not None and holder.number != peer.number:
+            is_neighbour = holder.instance == peer.instance
+            raise RefusedError(reason, f"by peer {holder.name}" if is_neighbour else "")
     if peer.control_address in state.invited:  # Both would share one control tunnel.
         raise RefusedError(Reason.KEY_TAKEN, "by an invitation")
     for server in state.servers.values():
@@ -210,9 +286,16 @@ def _check_prefixes(state: State, peer: Peer) -> None:
         detail = f"{peer.name}: {len(spec.prefixes)} prefixes, its limit is {spec.effective_limit}"
         raise RefusedError(Reason.LIMIT, detail)
     reserved = tuple(state.reserved())
+    overlay = state.overlay(peer.instance)
     for prefix in spec.prefixes:
         if reason := problem(prefix, reserved):
             raise RefusedError(Reason.PREFIX_RESERVED, reason)
+        if overlay and not is_covered(prefix, overlay):
+            detail = (
+                f"{text(prefix)} is outside the overlay ({describe_prefixes(overlay)}), so no host"
+                " would send to it; extend that first, with wgmap instance set --overlay"
+            )
+            raise RefusedError(Reason.PREFIX_RESERVED, detail)
         place = (peer.instance, prefix)
         enrolled, owner = state.owner(place)
         if enrolled == place and owner not in {0, peer.number}:

@@ -64,6 +64,16 @@ def covers(wide: bytes, prefix: bytes) -> bool:
     return int.from_bytes(wide[1:]) >> host_bits == int.from_bytes(prefix[1:]) >> host_bits
 
 
+def is_covered(prefix: bytes, networks: Iterable[bytes]) -> bool:
+    """Return whether one of the networks contains or equals a prefix."""
+    return any(covers(network, prefix) for network in networks)
+
+
+def size(prefix: bytes) -> int:
+    """Return the number of addresses in a prefix."""
+    return 1 << (8 * (len(prefix) - 1) - prefix[0])
+
+
 def overlaps(first: bytes, second: bytes) -> bool:
     """Return whether two prefixes share an address."""
     return covers(first, second) or covers(second, first)

@@ -27,6 +27,7 @@ from wgmap_cluster.state.rows import (
     Row,
     Server,
     SigningKey,
+    Token,
     Tombstone,
     VersionFloor,
     tombstone,
@@ -36,7 +37,14 @@ from wgmap_cluster.state.state import State
 
 MAX_FRESH_AUDIT = 1000  # audit rows that an empty cluster may have; a restore deletes them
 # The fields of the Cluster row that are taken from the backup.
-RESTORED_FIELDS = ("overlay", "last_peer", "last_revocation", "last_audit", "version_floor")
+RESTORED_FIELDS = (
+    "overlay",
+    "last_instance",
+    "last_peer",
+    "last_revocation",
+    "last_audit",
+    "version_floor",
+)
 
 
 def begin(state: State, command: commands.RestoreBegin) -> Applied:
@@ -56,7 +64,8 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         ("instances", state.instances),
     ):
         if table:
-            raise RefusedError(Reason.NOT_EMPTY, f"it has {label}")
+            advice = "restore into a new cluster, made with wgmap-server init (docs/backup.md)"
+            raise RefusedError(Reason.NOT_EMPTY, f"it has {label}; {advice}")
     if len(state.audit) > MAX_FRESH_AUDIT:
         raise RefusedError(Reason.NOT_EMPTY, "it has a long audit trail")
     if command.control_prefix != cluster.control_prefix:
@@ -140,12 +149,12 @@ def _check(row: Row) -> None:
         case Instance():
             check(prefixes=(*row.overlay, *row.pool))
         case Revocation():
-            check(prefixes=row.prefixes, keys=(row.data_key,))
+            check(prefixes=row.prefixes, keys=(row.data_key, row.barred_key))
         case VersionFloor():
             check(prefixes=(row.prefix,))
         case Registration(data_key=key) | SigningKey(secret=key):
             check(keys=(key,))
-        case Audit() | Allocation():
+        case Audit() | Allocation() | Token():
             pass
         case Server() | Invitation() | Tombstone():
             raise ValueError("it is not restored")

@@ -6,6 +6,7 @@ its number, which is never reused; names are for people, and may change.
 """
 
 from collections.abc import Container, Iterable, Iterator
+from enum import IntEnum, StrEnum
 from operator import attrgetter
 from typing import Annotated, TypeAlias, get_args
 
@@ -58,6 +59,7 @@ class Cluster(Base, frozen=True, tag=0):
     restoring: bytes = b""  # digest of the backup that is being restored
     restored: Word = 0  # the number of its pieces that have been applied
     restored_from: bytes = b""  # digest of the backup that this cluster was made from
+    last_instance: Word = 0  # the last number that was chosen for a new instance
 
     key = property(lambda _: 0)
 
@@ -91,7 +93,10 @@ class Server(Base, frozen=True, tag=1):
 
 
 class Peer(Base, frozen=True, tag=2):
-    """An enrolled host. A revoked peer keeps its row, so that its name is not used again."""
+    """An enrolled host. Its name is unique in its instance, whatever the case.
+
+    A revoked peer's row stays for operators to see, until another peer needs its name.
+    """
 
     number: Long
     name: Name
@@ -102,6 +107,13 @@ class Peer(Base, frozen=True, tag=2):
     revoked: bool = False
     revision: Long = 1  # rises with every change by an operator
     id: Long = 0  # identifies it to agents; unlike its number, it is unique among all clusters
+    suspended: bool = False  # It keeps its name and addresses, but has no mappings.
+    enrolled_at: float = 0.0  # replicated clock; resuming the peer sets it again
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the peer may register, and look others up."""
+        return not (self.revoked or self.suspended)
 
 
 class Registration(Base, frozen=True, tag=3):
@@ -163,10 +175,20 @@ class Audit(Base, frozen=True, tag=6):
     action: str
     subject: str
     detail: str
+    instance: Word | None = None  # None: it concerns the whole cluster
+
+
+class Cause(StrEnum):
+    """Why a peer ID has ended."""
+
+    REVOKED = "revoked"
+    SUSPENDED = "suspended"
+    DELETED = "deleted"
+    MOVED = "moved"  # to another instance
 
 
 class Revocation(Base, frozen=True, tag=7):
-    """A revoked peer. Agents that were offline ask for the numbers after their last one."""
+    """The end of a peer ID. Agents that were offline ask for the numbers after their last one."""
 
     number: Long
     peer: Long
@@ -174,16 +196,31 @@ class Revocation(Base, frozen=True, tag=7):
     prefixes: Prefixes  # its enrolled prefixes, which covered its mappings
     data_key: Key  # the last one, for operators; b"" where the peer never had any
     peer_id: Long = 0  # agents use only this, because the peer could not choose it
+    name: str = ""  # of the peer, whose row may be gone
+    cause: Cause = Cause.REVOKED
+    barred_key: Key = b""  # a control key that cannot be enrolled again
 
 
 class Instance(Base, frozen=True, tag=8):
-    """The settings of a virtual network, if they differ from the defaults."""
+    """A tenant: a virtual network with its own addresses and names. Instance 0 needs no row."""
 
     number: Word
     overlay: Prefixes = ()  # empty: the cluster's
     max_mappings: Word = 0  # 0: the default
     early_packets: bool = True
-    pool: Prefixes = ()  # the addresses for hosts that join; if empty, the overlay
+    pool: Prefixes = ()  # the ranges for hosts that join, in the order of use; see ``pools``
+    name: str = ""  # empty if it was made by its number
+    max_peers: Word = 0  # 0: no limit
+    domain: str = ""  # of its peers' names; empty: "wgmap"
+    first_audit: Long = 0  # Earlier audit rows belong to a deleted instance of this number.
+
+    @property
+    def label(self) -> str:
+        """The name, or else the number."""
+        return self.name or str(self.number)
+
+
+DEFAULT_INSTANCE = Instance(0, name="default")
 
 
 class Invitation(Base, frozen=True, tag=9):
@@ -202,6 +239,7 @@ class Invitation(Base, frozen=True, tag=9):
     last: str = ""  # the peer that joined last
     deadline: float = 0.0  # Unix time at which it expires at the latest; 0: none
     for_server: bool = False  # It admits the map server ``name``, and no host.
+    creator: str = ""  # ``Origin.operator``
 
     key = property(attrgetter("id"))
 
@@ -227,6 +265,31 @@ class SigningKey(Base, frozen=True, tag=11):
         return f"SigningKey({self.number})"
 
 
+class Role(IntEnum):
+    """The permissions of a caller of the admin API. Each role includes the lower ones."""
+
+    READ = 1
+    OPERATE = 2
+    ADMIN = 3
+
+
+class Token(Base, frozen=True, tag=12):
+    """A bearer token for the admin API."""
+
+    name: Name
+    digest: Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256 of its text
+    role: Role
+    instance: Word | None = None  # the only instance that it sees; None: the whole cluster
+    expires_at: Long | None = None  # Unix time
+
+    key = property(attrgetter("name"))
+
+    @property
+    def operator(self) -> str:
+        """The name of its holder in the audit trail. No user of a host has such a name."""
+        return f"token {self.name}"
+
+
 class Tombstone(Base, frozen=True, tag=255):
     """The removal of a row: the number of its table, and its key."""
 
@@ -249,6 +312,7 @@ Row: TypeAlias = (
     | Invitation
     | Allocation
     | SigningKey
+    | Token
     | Tombstone
 )
 

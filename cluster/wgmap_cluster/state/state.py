@@ -4,15 +4,16 @@ All changes go through ``put``, row by row, so that indexes and tables cannot di
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
 from msgspec.structs import force_setattr
-from sortedcontainers import SortedDict
+from sortedcontainers import SortedDict, SortedList
 
 from wgmap_cluster.state.prefixes import MESH_BITS, around
 from wgmap_cluster.state.rows import (
+    DEFAULT_INSTANCE,
     NO_VERSION,
     TABLES,
     Allocation,
@@ -28,11 +29,14 @@ from wgmap_cluster.state.rows import (
     Row,
     Server,
     SigningKey,
+    Token,
     Tombstone,
     VersionFloor,
     newest,
     table_of,
 )
+
+_NUMBERS_PER_STEP = 256
 
 
 class PrefixLengths:
@@ -73,6 +77,22 @@ class Counts(NamedTuple):
     servers: int
 
 
+class Trail(NamedTuple):
+    """The audit rows with the ascending ``numbers``, from the position ``start`` on."""
+
+    rows: dict[int, Audit]
+    numbers: Sequence[int]
+    start: int
+
+    def first(self, limit: int) -> list[Audit]:
+        """Return the oldest rows."""
+        return [self.rows[number] for number in self.numbers[self.start : self.start + limit]]
+
+    def last(self, limit: int) -> list[Audit]:
+        """Return the newest rows, the oldest of them first."""
+        return self._replace(start=max(self.start, len(self.numbers) - limit)).first(limit)
+
+
 class State:
     """Tables and indexes; read the dictionaries, change them only through ``put``."""
 
@@ -84,8 +104,9 @@ class State:
         self.registrations: dict[int, Registration] = {}
         self.mappings: dict[Place, Mapping] = {}
         self.version_floors: dict[Place, VersionFloor] = {}
-        self.audit: dict[int, Audit] = {}
-        # Sorted by number, because a ``machine.Copy`` may receive revocations out of order.
+        # These two are sorted by number, because a ``machine.Copy`` may receive rows out of order.
+        self._audit = SortedDict()
+        self.audit: dict[int, Audit] = self._audit
         self._revocations = SortedDict()
         self.revocations: dict[int, Revocation] = self._revocations
         self.instances: dict[int, Instance] = {}
@@ -93,6 +114,7 @@ class State:
         self.allocations: dict[int, Allocation] = {}
         self._signing_keys = SortedDict()
         self.signing_keys: dict[int, SigningKey] = self._signing_keys
+        self.tokens: dict[str, Token] = {}
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -106,8 +128,13 @@ class State:
             self.invitations,
             self.allocations,
             self.signing_keys,
+            self.tokens,
         )
-        self.names: dict[str, int] = {}  # peer numbers by name, including revoked peers
+        # Peer numbers by instance, then by name in lower case. Revoked peers are included.
+        self.names: dict[int, dict[str, int]] = {}
+        self.barred: dict[bytes, Revocation] = {}  # by control key
+        self.audit_numbers: dict[int | None, SortedList] = {}  # by instance
+        self.revocation_numbers: dict[int | None, SortedList] = {}  # by instance
         self.keys: dict[bytes, int] = {}  # peer numbers by control key
         self.addresses: dict[bytes, int] = {}  # peer numbers by control address
         self.invited: dict[bytes, str] = {}  # invitation IDs by control address
@@ -115,7 +142,7 @@ class State:
         self.peer_mappings: dict[int, dict[Place, Mapping]] = {}  # by peer number
         self.members: Counter[int] = Counter()  # by instance: the peers that are not revoked
         self.sizes: Counter[int] = Counter()  # by instance: the number of mappings
-        self._numbers: list[int] = []  # of all peers; append-only, so ``walk`` needs no copy
+        self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
         self._enrolled_lengths = PrefixLengths()
         self._mapping_lengths = PrefixLengths()
@@ -139,19 +166,25 @@ class State:
             table = self.tables[table_of(kind)]
             old = table.get(key)
             table[key] = row
+        if old is not None or new is not None:
+            self._index_row(kind, key, old, new)
+
+    def _index_row(self, kind: type[Row], key: Any, old: Any, new: Any) -> None:
         if kind is Registration:
             self._index_data_key(key, old.data_key if old else b"", new.data_key if new else b"")
         elif kind is Mapping:
             self._index_mapping(key, old, new)
         elif kind is Peer:
-            if old is None:
-                self._numbers.append(key)
             self._index_peer(old, -1)
             self._index_peer(new, 1)
         elif kind is Cluster:
             self.cluster = new or Cluster()
         elif kind is Invitation:
             self._index_invitation(old, new)
+        elif kind is Audit:
+            _index_number(self.audit_numbers, old, new)
+        elif kind is Revocation:
+            self._index_revocation(old, new)
         elif kind is VersionFloor and (old is None) != (new is None):
             self._floor_lengths.count(key, 1 if new else -1)
 
@@ -161,8 +194,8 @@ class State:
         Dropping them at once would hold the interpreter's lock for too long in a large fleet.
         """
         large: list[dict[Any, Any]] = [self.peers, self.registrations, self.mappings]
-        large += [self.names, self.keys, self.addresses, self.data_keys, self.peer_mappings]
-        large += self._owners.values()
+        large += [self.keys, self.addresses, self.data_keys, self.peer_mappings]
+        large += [*self.names.values(), *self._owners.values()]
         for dictionary in large:
             while dictionary:
                 dictionary.popitem()
@@ -192,11 +225,23 @@ class State:
         if new is not None:
             self.invited |= dict.fromkeys(new.addresses, new.id)
 
+    def _index_revocation(self, old: Revocation | None, new: Revocation | None) -> None:
+        _index_number(self.revocation_numbers, old, new)
+        if old is not None:
+            self.barred.pop(old.barred_key, None)
+        if new is not None and new.barred_key:
+            self.barred[new.barred_key] = new
+
     def _index_peer(self, peer: Peer | None, delta: int) -> None:
         if peer is None:
             return
+        if delta < 0:
+            self._numbers.discard(peer.number)
+        else:
+            self._numbers.add(peer.number)
+        name = peer.name if peer.name.islower() else peer.name.lower()  # This saves a copy.
         indexes: tuple[tuple[dict[Any, int], str | bytes], ...] = (
-            (self.names, peer.name),
+            (self.names.setdefault(peer.instance, {}), name),
             (self.addresses, peer.control_address),
             (self.keys, peer.control_key),
         )
@@ -235,10 +280,12 @@ class State:
         Rows that are added meanwhile may be missed, so a consumer must also follow the changes.
         """
         places = (
-            place for peer in self._numbers for place in list(self.peer_mappings.get(peer, ()))
+            place
+            for peer in self.peer_numbers()
+            for place in list(self.peer_mappings.get(peer, ()))
         )
         # Copying the keys of these tables would cost megabytes for each stalled consumer.
-        large = {Peer: self._numbers, Registration: self._numbers, Mapping: places}
+        large = {Peer: self.peer_numbers(), Registration: self.peer_numbers(), Mapping: places}
         # A restore adds the peers last, so until then a walk by peer number would miss rows.
         if self.cluster.restoring:
             large = {}
@@ -251,13 +298,43 @@ class State:
     # Queries.
 
     def peer_numbers(self) -> Iterator[int]:
-        """Iterate over the numbers of all peers, without a copy. Peers may be added meanwhile."""
-        return iter(self._numbers)
+        """Yield the numbers of all peers, without a copy. Peers may come and go meanwhile."""
+        last = 0
+        while numbers := list(islice(self._numbers.irange(last + 1), _NUMBERS_PER_STEP)):
+            yield from numbers
+            last = numbers[-1]
 
-    def peer(self, name: str) -> Peer | None:
-        """Return the peer of a name, revoked or not."""
-        number = self.names.get(name)
+    def peer(self, name: str, instance: int = 0) -> Peer | None:
+        """Return the peer of an instance with a name, ignoring case. It may be revoked."""
+        number = self.names.get(instance, {}).get(name.lower())
         return None if number is None else self.peers[number]
+
+    def instance(self, number: int) -> Instance | None:
+        """Return an instance, or None if it does not exist. Instance 0 always exists."""
+        return self.instances.get(number, None if number else DEFAULT_INSTANCE)
+
+    def all_instances(self) -> list[Instance]:
+        """Return all instances, in the order of their numbers."""
+        rows = {0: DEFAULT_INSTANCE} | self.instances
+        return [rows[number] for number in sorted(rows)]
+
+    def instance_named(self, name: str) -> Instance | None:
+        """Return the instance with a name, or None."""
+        return next((row for row in self.all_instances() if row.name == name), None)
+
+    def instance_label(self, number: int) -> str:
+        """Return the name of an instance, or else its number."""
+        row = self.instance(number)
+        return row.label if row else str(number)
+
+    def audit_trail(self, after: int = 0, instance: int | None = None) -> Trail:
+        """Return the audit rows after a number: all of them, or those of one instance."""
+        if instance is None:
+            return Trail(self.audit, self._audit.keys(), self._audit.bisect_right(after))
+        row = self.instance(instance)
+        numbers = (row and self.audit_numbers.get(instance)) or SortedList()
+        after = max(after, row.first_audit - 1 if row else 0)
+        return Trail(self.audit, numbers, numbers.bisect_right(after))
 
     def overlay(self, instance: int) -> tuple[bytes, ...]:
         """Return the prefixes of an instance's overlay."""
@@ -270,6 +347,10 @@ class State:
             yield self.cluster.control_prefix
         for server in self.servers.values():
             yield around(server.mesh_address, MESH_BITS[len(server.mesh_address)])
+
+    def enrolled_prefixes(self, instance: int) -> dict[bytes, int]:
+        """Return the enrolled prefixes of an instance, each with the number of its peer."""
+        return self._owners.get(instance, {})
 
     def owners(self, place: Place) -> Iterator[tuple[Place, int]]:
         """Yield each enrolled prefix that covers a prefix, with its peer, the longest first."""
@@ -336,3 +417,19 @@ class State:
         """Return the sizes of the tables."""
         revoked = len(self.peers) - sum(self.members.values())
         return Counts(len(self.peers) - revoked, revoked, len(self.mappings), len(self.servers))
+
+
+def _index_number(
+    index: dict[int | None, SortedList],
+    old: Audit | Revocation | None,
+    new: Audit | Revocation | None,
+) -> None:
+    """Keep the numbers of a table's rows by instance. No list in the index is empty."""
+    if old is not None:
+        index[old.instance].remove(old.number)
+        if not index[old.instance]:
+            del index[old.instance]
+    if new is not None:
+        if new.instance not in index:
+            index[new.instance] = SortedList()
+        index[new.instance].add(new.number)

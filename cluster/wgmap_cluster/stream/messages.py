@@ -176,6 +176,17 @@ class ReplicaStatus(Message, frozen=True, tag=14):
     counters: CountersView
 
 
+class Presence(Message, frozen=True, tag=16):
+    """Replica: when the control interface last received from each agent, for the admin process.
+
+    Both fields are the bytes of an ``array``, which take no time to encode in a large fleet.
+    """
+
+    peers: bytes  # their numbers; type code "q"
+    heard_at: bytes  # CLOCK_BOOTTIME seconds; type code "d"
+
+
+NO_PRESENCE = Presence(b"", b"")
 # The methods of ``OperatorsLog`` and ``OperatorsVoters`` that the admin process may call, with the
 # types of their arguments and result.
 VOTER_CALLS = {"hand_over"}
@@ -186,7 +197,15 @@ CALLS: dict[str, tuple[Any, Any]] = {
     "ask": (tuple[str, bytes, float], bytes | None),
 }
 ToFollower: TypeAlias = (
-    Frame | Lease | Removed | ProposeResult | BarrierDone | PeerQuery | Returned | ReplicaStatus
+    Frame
+    | Lease
+    | Removed
+    | ProposeResult
+    | BarrierDone
+    | PeerQuery
+    | Returned
+    | ReplicaStatus
+    | Presence
 )
 ToReplica: TypeAlias = Attach | Propose | Cloned | Barrier | ResponderNote | ContactsReply | Call
 TO_REPLICA = msgspec.msgpack.Decoder(tuple[ToReplica, ...])

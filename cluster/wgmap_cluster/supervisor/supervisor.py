@@ -25,7 +25,6 @@ from wgmap.daemon.signals import on_shutdown_signal
 from wgmap.errors import ConfigError, WgmapError, first_error
 from wgmap.net.iproute import Network
 from wgmap_cluster import state_dir
-from wgmap_cluster.admin.http.tokens import TokenFile
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.interfaces.firewall import Firewall, render_rules
 from wgmap_cluster.interfaces.setup import TunnelSpec, control_tunnel, mesh_tunnel
@@ -225,9 +224,8 @@ def check_reload(path: Path, running: ServerConfig) -> ServerConfig:
     # Raise now any error that the children would hit after their restart.
     _check_engine(new)
     control_tunnel(new)
-    if new.admin.tokens is not None:
+    if new.admin.listen is not None:
         new.admin.tls()
-        TokenFile(new.admin.tokens)
     return new
 
 

@@ -96,6 +96,10 @@ class Dump(Protocol):
         """
         ...
 
+    def rx_bytes(self, key: PublicKey) -> int:
+        """Return the bytes received from a peer, or 0 if it is missing. Like ``handshake_s``."""
+        ...
+
 
 class Device(Protocol):
     """An existing WireGuard interface."""

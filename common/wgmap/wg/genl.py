@@ -300,6 +300,11 @@ class GenlDump:
         peer = self.peer(key)
         return 0 if peer is None else int(peer.last_handshake or 0)
 
+    def rx_bytes(self, key: PublicKey) -> int:
+        """See ``Dump.rx_bytes``."""
+        peer = self.peer(key)
+        return 0 if peer is None else peer.rx_bytes
+
 
 def _find_key(element: bytes) -> bytes:
     # The kernel writes the key first, so the other attributes rarely need to be parsed.

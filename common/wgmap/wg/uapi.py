@@ -34,6 +34,7 @@ SPLIT_BYTES = 1 << 18  # A reply is split in chunks (0.3 ms), so other threads g
 _MAX_ERRNO = 4095
 _PEER_START = b"\npublic_key="
 _HANDSHAKE_LINE = b"\nlast_handshake_time_sec="
+_RECEIVED_LINE = b"\nrx_bytes="
 
 
 class UapiError(WgmapError):
@@ -171,7 +172,14 @@ class UapiDump:
 
     def handshake_s(self, key: PublicKey) -> int:
         """See ``Dump.handshake_s``."""
-        _, separator, rest = self._texts.get(key.hex().encode(), b"").partition(_HANDSHAKE_LINE)
+        return self._number(key, _HANDSHAKE_LINE)
+
+    def rx_bytes(self, key: PublicKey) -> int:
+        """See ``Dump.rx_bytes``."""
+        return self._number(key, _RECEIVED_LINE)
+
+    def _number(self, key: PublicKey, line_start: bytes) -> int:
+        _, separator, rest = self._texts.get(key.hex().encode(), b"").partition(line_start)
         if not separator:
             return 0
         try:

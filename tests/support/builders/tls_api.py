@@ -12,11 +12,13 @@ import aiohttp
 
 from support.builders import tls
 from support.builders.admin_cluster import Cluster, found
+from support.builders.state_machine import ORIGIN
 from wgmap.addresses import Endpoint
 from wgmap_cluster.admin.http import tokens
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.config import AdminSection
+from wgmap_cluster.state.commands import CreateToken
+from wgmap_cluster.state.rows import Role
 
 
 @dataclass
@@ -27,7 +29,6 @@ class Opened:
     url: str
     trusting: ssl.SSLContext
     tokens: dict[str, str]
-    file: Path
 
     @property
     def port(self) -> int:
@@ -53,12 +54,11 @@ class Opened:
             return await response.text()
 
 
-def section(folder: Path, files: tls.Files, port: int) -> AdminSection:
+def section(files: tls.Files, port: int) -> AdminSection:
     return AdminSection(
         listen=Endpoint.parse(f"127.0.0.1:{port}"),
         certificate=files.certificate,
         key=files.key,
-        tokens=folder / "tokens",
     )
 
 
@@ -69,20 +69,23 @@ def free_port() -> int:
         return port
 
 
+async def issue(cluster: Cluster, name: str, role: Role, instance: int | None = None) -> str:
+    """Put a new token into the log, and return its text."""
+    text, token = tokens.make(name, role, instance)
+    await cluster.apply(CreateToken(token, ORIGIN))
+    return text
+
+
 @asynccontextmanager
 async def opening(folder: Path) -> AsyncIterator[Opened]:
     files = tls.make(folder)
     port = free_port()
-    issued = {}
-    for role in Role:
-        token, holder = tokens.make(role.name.lower(), role)
-        tokens.add(folder / "tokens", holder)
-        issued[holder.name] = token
     cluster = await found(folder / "admin.sock")
-    server = AdminServer(cluster.api, cluster.socket, section(folder, files, port))
+    issued = {role.name.lower(): await issue(cluster, role.name.lower(), role) for role in Role}
+    server = AdminServer(cluster.api, cluster.socket, section(files, port))
     await server.start()
     try:
         url = f"https://127.0.0.1:{port}"
-        yield Opened(cluster, url, files.trusting(), issued, folder / "tokens")
+        yield Opened(cluster, url, files.trusting(), issued)
     finally:
         await server.stop()

@@ -27,6 +27,10 @@ class StateDump:
         """Return a peer's state, or None."""
         return self._peers.get(key)
 
+    def rx_bytes(self, key: PublicKey) -> int:
+        peer = self.peer(key)
+        return peer.rx_bytes if peer else 0
+
     def handshake_s(self, key: PublicKey) -> int:
         """Return the time of a peer's last handshake, or 0."""
         peer = self._peers.get(key)

@@ -12,7 +12,7 @@ from support.builders import tls
 from support.processes.supervisor import Server
 from support.waiting import TIMEOUT_S, wait_until
 from wgmap_cluster.admin.http import tokens
-from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.state.rows import Role
 
 
 @dataclass

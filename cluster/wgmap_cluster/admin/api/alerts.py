@@ -7,7 +7,7 @@ from typing_extensions import TypedDict
 from wgmap.clock import now
 from wgmap.errors import ConflictError
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.state.rows import Role
 
 DURATION_S = 420.0  # longer than Alertmanager may delay an alert (group_interval: 5 min)
 

@@ -1,18 +1,23 @@
 """The audit trail: the operators' changes, with their authors and times."""
 
+from bisect import bisect_left
+from datetime import UTC, datetime
 from typing import Annotated, TypeAlias
 
 from pydantic import Field
 from typing_extensions import TypedDict
 
-from wgmap_cluster.admin.api.fields import Number
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.fields import InstanceRef, Number
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Audit
+from wgmap_cluster.state.rows import Audit, Role
 
 AuditLimit: TypeAlias = Annotated[
     int, Field(ge=0, le=10_000, description="Maximum number of rows.")
+]
+UnixTime: TypeAlias = Annotated[
+    int, Field(ge=0, lt=1 << 35, description="Only rows from this Unix time on.")
 ]
 
 
@@ -24,6 +29,7 @@ class AuditView(TypedDict):
     clock_s: float  # the replicated clock
     server: str
     operator: str
+    instance: int | None  # null if the whole cluster is concerned
     action: str
     subject: str
     detail: str
@@ -39,14 +45,25 @@ class AuditTrail:
         """Return the routes of this resource."""
         return [Route("GET", "/v1/audit", self.list_audit, Role.READ)]
 
-    def list_audit(self, since: Number | None = None, limit: AuditLimit = 100) -> list[AuditView]:
-        """List the operators' actions: those after the number ``since``, or else the newest."""
+    def list_audit(
+        self,
+        since: Number | None = None,
+        since_time: UnixTime | None = None,
+        instance: InstanceRef | None = None,
+        limit: AuditLimit = 100,
+        caller: Caller = ROOT,
+    ) -> list[AuditView]:
+        """List the operators' actions: the first after a number or a time, or else the newest."""
         state = self._machine.state
-        last = state.cluster.last_audit
-        after = max(last - limit, 0) if since is None else since
-        after = max(after, last - len(state.audit))  # Older rows have been deleted.
-        numbers = range(after + 1, min(after + limit, last) + 1)
-        return [_audit_view(state.audit[number]) for number in numbers if number in state.audit]
+        trail = state.audit_trail(since or 0, caller.select_instance(state, instance))
+        if since_time is not None:
+            wall = datetime.fromtimestamp(since_time, UTC).isoformat()
+            start = bisect_left(
+                trail.numbers, wall, trail.start, key=lambda number: state.audit[number].wall
+            )
+            trail = trail._replace(start=start)
+        is_from_start = since is not None or since_time is not None
+        return list(map(_audit_view, trail.first(limit) if is_from_start else trail.last(limit)))
 
 
 def _audit_view(row: Audit) -> AuditView:
@@ -56,6 +73,7 @@ def _audit_view(row: Audit) -> AuditView:
         "clock_s": round(row.clock, 3),
         "server": row.server,
         "operator": row.operator,
+        "instance": row.instance,
         "action": row.action,
         "subject": row.subject,
         "detail": row.detail,

@@ -12,7 +12,7 @@ from pydantic import StringConstraints
 from typing_extensions import TypedDict
 
 from wgmap.addresses import prefix_to_bytes
-from wgmap.config import KeyField, NameField, Section
+from wgmap.config import KeyField, Section
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError, UnavailableError
 from wgmap.wg.keys import PublicKey
@@ -20,7 +20,6 @@ from wgmap_cluster.admin import backup
 from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.admin.api.route import BYTES, Pieces, Route, parse
 from wgmap_cluster.admin.backup import Head, Keys, Rows
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.config import ServerSection
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.commands import (
@@ -33,7 +32,7 @@ from wgmap_cluster.state.commands import (
     RestoreRows,
 )
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Row, pack
+from wgmap_cluster.state.rows import Role, Row, pack
 from wgmap_cluster.state_dir import CONTROL_KEY, MESH_KEY, load_key
 from wgmap_cluster.stream.proposer import UpgradeRequiredError
 
@@ -43,6 +42,8 @@ MAX_ATTEMPTS = 10  # for each command of a restore; an attempt takes up to 1.5 s
 RETRY_S = 0.2
 MAX_OPTIONS_BYTES = 1 << 20
 _LOG = Log("replica.archive")
+_NAME = "[A-Za-z0-9][A-Za-z0-9_.-]{0,62}"
+PeerPath = Annotated[str, StringConstraints(pattern=f"^({_NAME}/)?{_NAME}$")]  # [INSTANCE/]NAME
 
 
 class RestoreOptions(Section):
@@ -50,7 +51,7 @@ class RestoreOptions(Section):
 
     # The SHA-256 of the backup and ``revoke``, by which an interrupted restore is recognised.
     digest: Annotated[str, StringConstraints(strict=True, pattern=r"^[0-9a-f]{64}$")]
-    revoke: tuple[NameField, ...] = ()  # peers that were revoked after the backup was taken
+    revoke: tuple[PeerPath, ...] = ()  # peers that were revoked after the backup was taken
 
 
 class RestoredView(TypedDict):

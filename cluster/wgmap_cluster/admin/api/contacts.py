@@ -13,11 +13,13 @@ import msgspec
 from pydantic import Field
 from typing_extensions import TypedDict
 
-from wgmap.errors import ConfigError
+from wgmap.errors import ConfigError, NotFoundError
+from wgmap_cluster.admin.api.caller import ROOT
+from wgmap_cluster.admin.api.fields import InstanceRef
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.messages import Contact
 
 MAX_PAIRS = 500  # in one response
@@ -42,6 +44,7 @@ class ContactView(TypedDict):
 
     peer: str
     notified_about: str
+    instance: int
     notifications: list[NotificationView]  # the newest first
 
 
@@ -66,7 +69,11 @@ class Contacts:
         return [Route("GET", "/v1/contacts", self.list_contacts, Role.READ)]
 
     async def list_contacts(
-        self, peer: PeerName = "", other: PeerName = "", limit: Pairs = 100
+        self,
+        peer: PeerName = "",
+        other: PeerName = "",
+        limit: Pairs = 100,
+        instance: InstanceRef | None = None,
     ) -> ContactsView:
         """Show which peer was notified about which: the newest pairs, those of a peer, or one pair.
 
@@ -76,7 +83,8 @@ class Contacts:
         """
         if other and not peer:
             raise ConfigError("other: requires peer")
-        request = msgspec.msgpack.encode((self._peer_number(peer), self._peer_number(other), limit))
+        numbers = self._peer_number(peer, instance), self._peer_number(other, instance)
+        request = msgspec.msgpack.encode((*numbers, limit))
         others = self._log.status().others
         servers = [self._name, *(name for name, status in others.items() if status.connected)]
         answers = await asyncio.gather(
@@ -93,8 +101,11 @@ class Contacts:
             "contacts": self._merge(reports)[:limit],
         }
 
-    def _peer_number(self, name: str) -> int:
-        return self._machine.state.names.get(name, UNKNOWN_PEER) if name else ANY_PEER
+    def _peer_number(self, name: str, instance: int | str | None) -> int:
+        try:
+            return ROOT.find_peer(self._machine.state, name, instance).number if name else ANY_PEER
+        except NotFoundError:
+            return UNKNOWN_PEER
 
     def _merge(self, reports: dict[str, list[Contact]]) -> list[ContactView]:
         """Merge the servers' reports by pair of peers, the newest pair first."""
@@ -112,6 +123,7 @@ class Contacts:
             {
                 "peer": peers[agent].name,
                 "notified_about": peers[subject].name,
+                "instance": peers[agent].instance,
                 "notifications": sorted(notifications, key=itemgetter("age_s")),
             }
             for (agent, subject), notifications in pairs.items()

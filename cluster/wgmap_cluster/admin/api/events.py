@@ -1,35 +1,48 @@
 """The stream of events: changes of the state, of the leader, and of the servers' reachability.
 
-Every server reports all commands that it applies. The buffer is bounded, and a slow client is
-dropped, so clients never delay the server. Events are not stored: the audit trail records the
-operators' actions, and the tables hold the registrations.
+Every server reports all commands that it applies. Each instance has a feed of its own, besides that
+of the whole cluster, so a busy tenant displaces no other's events. Feeds are bounded, and a slow
+client is dropped, so clients never delay the server. Only the audit trail is a lasting record.
 """
 
 import asyncio
 import json
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Annotated, TypeAlias
+from itertools import groupby
+from operator import attrgetter
+from typing import Annotated, NamedTuple, TypeAlias
 
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from wgmap.errors import UnavailableError
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.fields import InstanceRef
 from wgmap_cluster.admin.api.route import JSON_LINES, Pieces, Route
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.state.commands import Origin
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.prefixes import text
-from wgmap_cluster.state.rows import Audit, Cluster, Mapping, Registration, Row, Tombstone, table_of
+from wgmap_cluster.state.rows import (
+    Audit,
+    Cluster,
+    Instance,
+    Mapping,
+    Registration,
+    Role,
+    Row,
+    Tombstone,
+    table_of,
+)
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.watch import follow
 
-MAX_RECENT = 1000  # events in the buffer; a client that falls further behind is dropped
-MAX_CLIENTS = 16
-MAX_PER_CALLER = 8  # streams of one token or user, so that no caller takes all of them
+MAX_RECENT = 1000  # events in the cluster's feed; a client that falls further behind is dropped
+MAX_RECENT_OF_INSTANCE = 200
+MAX_PER_CALLER = 8  # streams of one token or user. No limit is shared, so none can be used up.
 KEEPALIVE_S = 5.0  # without events a blank line is sent, which detects a client that has gone
 POLL_S = 0.2  # between two checks of the log's status
 
@@ -37,11 +50,19 @@ _EVENT_OF_AUDIT_ACTION = {
     "enrol": "enrolled",
     "set": "changed",
     "revoke": "revoked",
+    "suspend": "suspended",
+    "resume": "resumed",
+    "delete": "deleted",
+    "move away": "moved away",
     "bootstrap": "cluster created",
     "invite server": "server invited",
     "add server": "server added",
     "retire server": "server retiring",
     "remove server": "server removed",
+    "add instance": "instance added",
+    "delete instance": "instance deleted",
+    "create token": "token created",
+    "revoke token": "token revoked",
     "set instance": "instance changed",
     "restore": "restored",
     "invite": "invited",
@@ -56,24 +77,59 @@ Follow: TypeAlias = Annotated[
 class Event(TypedDict):
     """One line of the stream."""
 
-    index: int  # in the Raft log; 0 if no command caused the event
+    index: int  # in the log; 0 if no command caused the event, and in the feed of an instance
     time: str  # the wall clock of this server
     event: str
     subject: str
     detail: str
+    instance: int | None  # null if the whole cluster is concerned
+
+
+class _Change(NamedTuple):
+    event: str
+    subject: str
+    detail: str = ""
+    instance: int | None = None
+
+
+class Feed:
+    """The recent events of the cluster or of one instance, which streams read at their own pace."""
+
+    def __init__(self, size: int = MAX_RECENT_OF_INSTANCE) -> None:
+        self.recent: deque[Event] = deque(maxlen=size)  # oldest first
+        self.published = 0  # the number of events so far; each stream counts how many it has sent
+        self._wakeup = asyncio.Event()
+
+    def add(self, event: Event) -> None:
+        """Add an event, and wake the streams."""
+        self.recent.append(event)
+        self.published += 1
+        self.wake()
+
+    def wake(self) -> None:
+        """End every ``wait``."""
+        self._wakeup.set()
+        self._wakeup.clear()
+
+    async def wait(self) -> bool:
+        """Wait for ``wake``; return False after KEEPALIVE_S without it."""
+        try:
+            async with asyncio.timeout(KEEPALIVE_S):
+                return await self._wakeup.wait()
+        except TimeoutError:
+            return False
 
 
 class EventHub:
-    """Collects events in one buffer for all clients, and handles /v1/events."""
+    """Collects events in their feeds, and handles /v1/events."""
 
     def __init__(self, machine: Machine, log: OperatorsLog) -> None:
-        """Start with an empty buffer, which ``run`` fills."""
+        """Start with empty feeds, which ``run`` fills."""
         self._machine = machine
         self._log = log
-        self.recent: deque[Event] = deque(maxlen=MAX_RECENT)  # oldest first
+        self._feeds: dict[int | None, Feed] = defaultdict(Feed, {None: Feed(MAX_RECENT)})
+        self.recent = self._feeds[None].recent
         self.followers = Counter[str]()  # open streams, by caller
-        self._published = 0  # the number of events so far; each stream counts how many it has sent
-        self._wakeup = asyncio.Event()
         self._closed = False
         self._leader: str | None = None
         self._connected: dict[str, bool] = {}  # by server
@@ -82,51 +138,51 @@ class EventHub:
         """Return the routes of this resource."""
         return [Route("GET", "/v1/events", self.stream_events, Role.READ, media=JSON_LINES)]
 
-    async def stream_events(self, origin: Origin, follow: Follow = False) -> Pieces:
+    async def stream_events(
+        self,
+        origin: Origin,
+        follow: Follow = False,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> Pieces:
         """Return the recent events as JSON lines, or stream new events.
 
         A client that reads too slowly gets the event "dropped", and its stream ends.
         """
+        feed = self._feeds[caller.select_instance(self._machine.state, instance)]
         if not follow:
-            yield _json_lines(self.recent)
+            yield _json_lines(feed.recent)
             return
-        caller = origin.operator
-        if self.followers[caller] >= MAX_PER_CALLER:
-            raise UnavailableError(
-                f"{caller} has {MAX_PER_CALLER} event streams already; close one"
-            )
-        if self.followers.total() >= MAX_CLIENTS:
-            raise UnavailableError(f"{MAX_CLIENTS} clients follow this server's events already")
-        self.followers[caller] += 1
+        name = origin.operator
+        if self.followers[name] >= MAX_PER_CALLER:
+            raise UnavailableError(f"{name} has {MAX_PER_CALLER} event streams already; close one")
+        self.followers[name] += 1
         try:
-            sent = self._published
+            sent = feed.published
             yield b""  # This sends the headers, so the client knows that it was admitted.
-            while self._published > sent or not self._closed:
-                unsent = self._published - sent
-                sent = self._published
-                if unsent > len(self.recent):
-                    detail = f"more than {MAX_RECENT} events were not read"
+            while feed.published > sent or not self._closed:
+                unsent = feed.published - sent
+                sent = feed.published
+                if unsent > len(feed.recent):
+                    detail = f"more than {len(feed.recent)} events were not read"
                     yield _json_lines([{"event": "dropped", "detail": detail}])
                     return
                 if unsent:
-                    yield _json_lines(list(self.recent)[-unsent:])
-                elif not await self._wait_for_event():
+                    yield _json_lines(list(feed.recent)[-unsent:])
+                elif not await feed.wait():
                     yield b"\n"
         finally:
-            self.followers -= Counter([caller])  # Subtraction also deletes entries that reach 0.
-
-    async def _wait_for_event(self) -> bool:
-        """Wait for an event or for ``close``; return False after KEEPALIVE_S without either."""
-        try:
-            async with asyncio.timeout(KEEPALIVE_S):
-                return await self._wakeup.wait()
-        except TimeoutError:
-            return False
+            self.followers -= Counter([name])  # Subtraction also deletes entries that reach 0.
 
     def close(self) -> None:
         """End all streams."""
         self._closed = True
-        self._wakeup.set()
+        for feed in self._feeds.values():
+            feed.wake()
+
+    def resume(self, events: Iterable[Event]) -> None:
+        """Put the events of the previous process into the cluster's feed."""
+        self.recent.extend(events)
 
     async def run(self) -> None:
         """Collect events until cancelled."""
@@ -137,12 +193,19 @@ class EventHub:
     async def _follow_changes(self) -> None:
         async for change in follow(self._machine, index=0):
             if change is None:
-                self._publish(0, "snapshot installed", "", "the whole state was replaced")
+                self._publish(0, _Change("snapshot installed", "", "the whole state was replaced"))
+                self._forget_instances(list(self._feeds.keys() - {None}))  # They may be deleted.
                 continue
             if len(change.rows) == 1 and type(change.rows[0]) is Registration:
                 continue  # No mapping has changed.
-            for event, subject, detail in _derive_events(self._machine.state, change.rows):
-                self._publish(change.index, event, subject, detail)
+            for derived in _derive_events(self._machine.state, change.rows):
+                self._publish(change.index, derived)
+            self._forget_instances(row.key for row in change.rows if _deletes_instance(row))
+
+    def _forget_instances(self, instances: Iterable[int | None]) -> None:
+        """Empty their feeds, because another tenant may get one of these numbers."""
+        for instance in instances:
+            self._feeds[instance].recent.clear()
 
     async def _poll_log_status(self) -> None:
         while True:
@@ -154,54 +217,69 @@ class EventHub:
         leader = status.leader
         if leader != self._leader:
             detail = f"after {self._leader}" if self._leader else ""
-            self._publish(0, "leader elected" if leader else "leader lost", leader or "", detail)
+            event = "leader elected" if leader else "leader lost"
+            self._publish(0, _Change(event, leader or "", detail))
             self._leader = leader
         connected = {name: server.connected for name, server in status.others.items()}
         for name, is_connected in sorted(connected.items()):
             if is_connected != self._connected.get(name, is_connected):
-                self._publish(0, "reachable" if is_connected else "unreachable", name, "")
+                self._publish(0, _Change("reachable" if is_connected else "unreachable", name))
         self._connected = connected
 
-    def _publish(self, index: int, event: str, subject: str, detail: str) -> None:
-        time = datetime.now(UTC).isoformat(timespec="milliseconds")
-        self.recent.append(
-            Event(index=index, time=time, event=event, subject=subject, detail=detail)
+    def _publish(self, index: int, change: _Change) -> None:
+        event = Event(
+            index=index,
+            time=datetime.now(UTC).isoformat(timespec="milliseconds"),
+            event=change.event,
+            subject=change.subject,
+            detail=change.detail,
+            instance=change.instance,
         )
-        self._published += 1
-        self._wakeup.set()
-        self._wakeup.clear()
+        self._feeds[None].add(event)
+        if change.instance is not None:  # The index would show how busy the other tenants are.
+            self._feeds[change.instance].add({**event, "index": 0})
+
+
+def _deletes_instance(row: Row) -> bool:
+    return isinstance(row, Tombstone) and row.table == table_of(Instance)
 
 
 def _json_lines(events: Iterable[object]) -> bytes:
     return b"".join(json.dumps(event).encode() + b"\n" for event in events)
 
 
-def _derive_events(state: State, rows: Sequence[Row]) -> Iterator[tuple[str, str, str]]:
-    """Yield (event, subject, detail) for the rows that one command changed."""
+def _derive_events(state: State, rows: Sequence[Row]) -> Iterator[_Change]:
+    """Yield the events for the rows that one command changed."""
     cluster = next((row for row in rows if isinstance(row, Cluster)), None)
     if cluster is not None and cluster.restored:
         return  # These rows come from a backup, so their events are long past.
     entries = [row for row in rows if isinstance(row, Audit)]
-    for entry in entries:
-        yield _EVENT_OF_AUDIT_ACTION.get(entry.action, entry.action), entry.subject, entry.detail
-    if entries:
-        return
+    # An import is one event for each instance, or it would displace all others.
+    for (action, instance), group in groupby(entries, attrgetter("action", "instance")):
+        first, *others = group
+        detail = f"and {len(others)} more" if others else first.detail
+        yield _Change(_EVENT_OF_AUDIT_ACTION.get(action, action), first.subject, detail, instance)
+    if not entries:
+        yield from _mapping_events(state, rows, is_expiry=cluster is not None)
+
+
+def _mapping_events(state: State, rows: Sequence[Row], *, is_expiry: bool) -> Iterator[_Change]:
+    """Expire advances the clock in the cluster's row, by which it differs from a withdrawal."""
+    instance = 0
     added: list[bytes] = []
     removed: list[bytes] = []
     for row in rows:
         match row:
-            case Mapping(prefix=prefix):
+            case Mapping(instance, prefix):
                 added.append(prefix)
-            case Tombstone(table, (_, bytes(prefix))) if table == table_of(Mapping):
+            case Tombstone(table, (int(instance), bytes(prefix))) if table == table_of(Mapping):
                 removed.append(prefix)
-            case Registration(peer):  # This row follows the mappings of its peer.
-                name = state.peers[peer].name
-                if added:
-                    yield "registered", name, " ".join(map(text, added))
-                if removed:
-                    # Expire advances the clock in the cluster's row; Register does not.
-                    event = "withdrawn" if cluster is None else "expired"
-                    yield event, name, " ".join(map(text, removed))
+            case Registration(number):  # This row follows the mappings of its peer.
+                peer = state.peers.get(number)  # It may have been deleted or moved since.
+                events = ("registered", added), ("expired" if is_expiry else "withdrawn", removed)
+                for event, prefixes in events:
+                    if prefixes and peer is not None and peer.instance == instance:
+                        yield _Change(event, peer.name, " ".join(map(text, prefixes)), instance)
                 added = []
                 removed = []
             case _:

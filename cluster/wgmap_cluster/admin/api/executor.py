@@ -14,9 +14,11 @@ from wgmap.errors import (
 )
 from wgmap_cluster.log.interface import OperatorsLog, Outcome
 from wgmap_cluster.state.commands import Command, CommandError, Done, Reason, Refused
+from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.proposer import Proposer
 
+BARRIER_TIMEOUT_S = 1.5
 Execute: TypeAlias = Callable[[Command], Awaitable[Done]]  # the type of Executor.execute
 
 # Every other reason is a ConflictError.
@@ -30,6 +32,8 @@ _ERRORS: dict[Reason, type[WgmapError]] = {
     Reason.RESTORING: UnavailableError,
     Reason.UNKNOWN_PEER: NotFoundError,
     Reason.UNKNOWN_SERVER: NotFoundError,
+    Reason.UNKNOWN_INSTANCE: NotFoundError,
+    Reason.UNKNOWN_TOKEN: NotFoundError,
     Reason.NO_INVITATION: NotFoundError,
     Reason.NOT_FOUNDED: UnavailableError,
 }
@@ -67,6 +71,13 @@ class Executor:
                 raise UnavailableError(f"{text}; try again")
             case _:
                 raise TypeError(f"an operator's command has the result {proposal.result!r:.80}")
+
+
+async def catch_up(machine: Machine, log: OperatorsLog) -> None:
+    """Wait for every change that any server has acknowledged. Raises UnavailableError."""
+    if await log.read_barrier(BARRIER_TIMEOUT_S) is None:
+        raise UnavailableError("not done: no quorum answered; try again")
+    require_complete(machine.state)
 
 
 def require_complete(state: State) -> None:

@@ -1,10 +1,11 @@
 """Field types and conversions that several resources share."""
 
 import base64
+import re
 from collections.abc import Iterable
 from typing import Annotated, TypeAlias
 
-from pydantic import Field
+from pydantic import AfterValidator, Field, PlainValidator, WithJsonSchema
 
 from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
 from wgmap.config import NetworkField
@@ -14,10 +15,45 @@ from wgmap_cluster.state.prefixes import MAX_PREFIXES
 from wgmap_cluster.state.state import State
 
 Number: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 63)]  # of a row or a sample
-# Paths and queries are text, so this type converts strings. JSON bodies use InstanceField.
-InstanceNumber: TypeAlias = Annotated[int, Field(ge=0, lt=1 << 32, description="A virtual network")]
-InstanceField: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
 Prefixes: TypeAlias = Annotated[tuple[NetworkField, ...], Field(max_length=MAX_PREFIXES)]
+INSTANCE_NAME_PATTERN = "[a-z0-9][a-z0-9_.-]{0,62}"
+MAX_INSTANCE = (1 << 32) - 1
+
+
+def _parse_instance(value: object) -> int | str:
+    if isinstance(value, str) and re.fullmatch(INSTANCE_NAME_PATTERN, value):
+        if not value.isdigit():
+            return value
+        value = int(value)  # Paths and queries are text.
+    if type(value) is int and 0 <= value <= MAX_INSTANCE:
+        return value
+    raise ValueError(f"{value!r:.80} is neither the name nor the number of an instance")
+
+
+InstanceRef: TypeAlias = Annotated[
+    int | str,
+    PlainValidator(_parse_instance),
+    WithJsonSchema(
+        {
+            "description": "The name or the number of an instance.",
+            "anyOf": [
+                {"type": "integer", "minimum": 0, "maximum": MAX_INSTANCE},
+                {"type": "string", "pattern": f"^{INSTANCE_NAME_PATTERN}$"},
+            ],
+        }
+    ),
+]
+
+
+def validity(max_days: int) -> AfterValidator:
+    """Return the validator of a period in seconds, whose error counts in days as people do."""
+
+    def check(seconds: int) -> int:
+        if not 0 < seconds <= max_days * 86400:
+            raise ValueError(f"must be between 1 s and {max_days} d")
+        return seconds
+
+    return AfterValidator(check)
 
 
 def pack_prefixes(networks: Iterable[IPNetwork]) -> tuple[bytes, ...]:

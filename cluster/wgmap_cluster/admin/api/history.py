@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from typing import NoReturn
 
@@ -12,7 +12,7 @@ from wgmap.clock import now
 from wgmap.daemon.metrics.histogram import increase, quantile, total
 from wgmap_cluster.admin.api.fields import Number
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.messages import CountersView, no_counters
 
 SAMPLE_S = 5.0  # between two samples
@@ -59,6 +59,10 @@ class History:
         if after is None or after > newest:
             return list(self._samples)
         return [sample for sample in self._samples if sample["number"] > after]
+
+    def resume(self, samples: Iterable[Sample]) -> None:
+        """Continue after the samples of the previous process, unless the host has rebooted."""
+        self._samples.extend(sample for sample in samples if sample["number"] <= now() * 1000)
 
     async def run(self) -> NoReturn:
         """Take samples until cancelled."""

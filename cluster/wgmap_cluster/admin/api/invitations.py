@@ -8,24 +8,27 @@ from pydantic import Field, StrictBool, StringConstraints
 from typing_extensions import TypedDict
 
 from wgmap.config import NameField
+from wgmap.errors import NotFoundError
 from wgmap.protocol import joining
+from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.cluster_key import current_key
 from wgmap_cluster.admin.api.executor import Execute
-from wgmap_cluster.admin.api.fields import InstanceField, Prefixes
+from wgmap_cluster.admin.api.fields import InstanceRef, Prefixes, validity
 from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, settings_view
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.endpoints import invited_server
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state import rows
 from wgmap_cluster.state.commands import MAX_TUNNELS, Invite, Origin, Reason, Withdraw
 from wgmap_cluster.state.invitations import end_reason
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.rows import Role
 
-MAX_VALID_S = 366 * 86400
+MAX_VALID_DAYS = 366
 MAX_USES = 1 << 20
 NAME_PATTERN = r"^([A-Za-z0-9]|\{host\}|\{n\})([A-Za-z0-9_.-]|\{host\}|\{n\}){0,39}$"
-ValidField = Annotated[int, Field(strict=True, ge=1, le=MAX_VALID_S)]
+ValidField = Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)]
 _RANDOM = secrets.SystemRandom()
 _STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "expired"}
 
@@ -35,7 +38,7 @@ class Invitation(PeerSettings):
 
     name: Annotated[str, StringConstraints(strict=True, pattern=NAME_PATTERN)] = "{host}"
     prefixes: Prefixes | None = None  # without any, each host gets the next free addresses
-    instance: InstanceField = 0
+    instance: InstanceRef | None = None  # by default the token's instance, or else 0
     uses: Annotated[int, Field(strict=True, ge=1, le=MAX_USES)] = 1
     valid_s: ValidField = 3600
     replace: StrictBool = False  # the peer of this name gets the host's key and keeps its settings
@@ -78,16 +81,27 @@ class Invitations:
             Route("DELETE", "/v1/invitations/{invitation}", self.withdraw_invitation, Role.OPERATE),
         ]
 
-    async def invite(self, body: Invitation, origin: Origin) -> InvitedView:
-        """Create an invitation. The response is the only copy of its secret."""
-        return await self._create(body, origin)
+    async def invite(self, body: Invitation, origin: Origin, caller: Caller = ROOT) -> InvitedView:
+        """Create an invitation. The response is the only copy of its secret.
+
+        A repetition makes another invitation. Of those for one name, only one can be used.
+        """
+        body.check_rights(caller)
+        state = self._machine.state
+        if body.replace:
+            instance = caller.find_peer(state, body.name, body.instance).instance
+        else:
+            instance = caller.find_instance(state, body.instance)
+        return await self._create(body, origin, instance)
 
     async def invite_server(self, name: str, valid_s: int, origin: Origin) -> InvitedView:
         """Create the invitation of a map server, which supersedes any earlier one for its name."""
         body = Invitation.model_construct(name=name, valid_s=valid_s)
         return await self._create(body, origin, server=name)
 
-    async def _create(self, body: Invitation, origin: Origin, server: str = "") -> InvitedView:
+    async def _create(
+        self, body: Invitation, origin: Origin, instance: int = 0, server: str = ""
+    ) -> InvitedView:
         cluster_key = await current_key(self._machine, self._log, self._execute)
         state = self._machine.state
         others = self._log.status().others
@@ -112,7 +126,7 @@ class Invitations:
         command = Invite(
             id=secrets.token_hex(4),
             name=body.name,
-            instance=body.instance,
+            instance=instance,
             spec=body.merge_into(PeerSpec()),
             keys=tuple(bytes(key.public) for key in invitation.private_keys()),
             valid_s=body.valid_s,
@@ -124,18 +138,30 @@ class Invitations:
         await self._execute(command)
         return {"id": command.id, "invitation": invitation.write()}
 
-    def list_invitations(self) -> list[InvitationView]:
+    def list_invitations(
+        self, instance: InstanceRef | None = None, caller: Caller = ROOT
+    ) -> list[InvitationView]:
         """List the open invitations, and those that ended within the last day."""
-        return [self._view(invitation_id) for invitation_id in self._machine.state.invitations]
-
-    async def withdraw_invitation(self, invitation: NameField, origin: Origin) -> InvitationView:
-        """Withdraw an invitation. Hosts that have joined with it stay enrolled."""
-        await self._execute(Withdraw(invitation, origin))
-        return self._view(invitation)
-
-    def _view(self, invitation_id: str) -> InvitationView:
         state = self._machine.state
-        row = state.invitations[invitation_id]
+        selected = caller.select_instance(state, instance)
+        return [
+            self._view(row)
+            for row in state.invitations.values()
+            if selected is None or _instance_of(row) == selected
+        ]
+
+    async def withdraw_invitation(
+        self, invitation: NameField, origin: Origin, caller: Caller = ROOT
+    ) -> InvitationView:
+        """Withdraw an invitation. Hosts that have joined with it stay enrolled."""
+        row = self._machine.state.invitations.get(invitation)
+        if caller.is_tenant and (row is None or not caller.sees(_instance_of(row))):
+            raise NotFoundError(f"{Reason.NO_INVITATION}: {invitation}")
+        await self._execute(Withdraw(invitation, origin))
+        return self._view(self._machine.state.invitations[invitation])
+
+    def _view(self, row: rows.Invitation) -> InvitationView:
+        state = self._machine.state
         closed = end_reason(state, row)
         return {
             "id": row.id,
@@ -149,3 +175,7 @@ class Invitations:
             "last": row.last or None,
             "expires_s": None if closed else row.expires - state.cluster.clock,
         }
+
+
+def _instance_of(row: rows.Invitation) -> int | None:
+    return None if row.for_server else row.instance

@@ -14,13 +14,14 @@ from typing_extensions import TypedDict
 from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
 from wgmap.config import AddressField, NetworkField
 from wgmap.errors import ConfigError, NotFoundError, UnavailableError
-from wgmap_cluster.admin.api.fields import InstanceNumber, format_key, peer_name
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.fields import InstanceRef, format_key, peer_name
 from wgmap_cluster.admin.api.paging import DEFAULT_PAGE_SIZE, Cursor, Page, Search, SearchTerm, scan
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.commands import Reason
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Locator, Mapping, Place
+from wgmap_cluster.state.rows import Locator, Mapping, Place, Role
 from wgmap_cluster.state.state import State
 
 PrefixLength: TypeAlias = Annotated[int, Field(ge=0, le=128)]
@@ -69,13 +70,21 @@ def mapping_view(row: Mapping, state: State) -> MappingView:
     """Convert a mapping to JSON; raises UnavailableError if its peer is not restored yet."""
     return {
         "instance": row.instance,
-        "peer": peer_name(state, row.peer),
+        "peer": _owner_name(state, row),
         "prefix": str(prefix_from_bytes(row.prefix)),
         "key": format_key(row.data_key),
         "version": row.version,
         "ttl_s": 60 * row.ttl_minutes,
         "endpoints": _locator_views(row.locators),
     }
+
+
+def _owner_name(state: State, row: Mapping) -> str:
+    """Return "" if the peer was deleted or moved since a long list was begun."""
+    peer = state.peers.get(row.peer)
+    if peer is None and state.cluster.restoring:
+        raise UnavailableError(Reason.RESTORING)
+    return peer.name if peer and peer.instance == row.instance else ""
 
 
 def _locator_views(locators: Iterable[Locator]) -> list[LocatorView]:
@@ -110,22 +119,26 @@ class Mappings:
     async def list_mappings(
         self,
         search: Search = "",
-        instance: InstanceNumber | None = None,
+        instance: InstanceRef | None = None,
         after: Cursor | None = None,
         limit: MappingLimit = DEFAULT_PAGE_SIZE,
+        caller: Caller = ROOT,
     ) -> Page[MappingView] | Iterator[MappingView]:
         """List mappings by address: one page, or all of them."""
         state = self._machine.state
         term = SearchTerm(search)
+        rows: Iterable[Mapping] = state.mappings.values()
+        if (selected := caller.select_instance(state, instance)) is not None:
+            peers = state.names.get(selected, {}).values()
+            rows = (row for peer in peers for row in state.peer_mappings.get(peer, {}).values())
 
         def matches(row: Mapping) -> bool:
             addresses = [locator.address for locator in row.locators]
-            return instance in (None, row.instance) and term.matches(
-                peer_name(state, row.peer), (row.prefix,), row.data_key, addresses
-            )
+            name = _owner_name(state, row)
+            return term.matches(name, (row.prefix,), row.data_key, addresses)
 
         matching, total = await scan(
-            state.mappings.values(),
+            rows,
             matches,
             sort_key=lambda row: _sort_key(row.key),
             after=None if after is None else _sort_key(_parse_cursor(after)),
@@ -138,7 +151,11 @@ class Mappings:
         return Page(views, total, cursor)
 
     def show_mapping(
-        self, instance: InstanceNumber, address: AddressField, length: PrefixLength
+        self,
+        instance: InstanceRef,
+        address: AddressField,
+        length: PrefixLength,
+        caller: Caller = ROOT,
     ) -> MappingView:
         """Show the mapping of exactly this prefix. The ETag is its version."""
         try:
@@ -146,22 +163,25 @@ class Mappings:
         except ValueError as error:
             raise ConfigError(f"prefix: {error}") from error
         state = self._machine.state
-        row = state.mappings.get((instance, prefix_to_bytes(prefix)))
+        row = state.mappings.get((caller.find_instance(state, instance), prefix_to_bytes(prefix)))
         if row is None:
             raise NotFoundError(f"no mapping of {prefix} in instance {instance}")
         return mapping_view(row, state)
 
-    async def resolve(self, eid: NetworkField, instance: InstanceNumber = 0) -> ResolveView:
+    async def resolve(
+        self, eid: NetworkField, instance: InstanceRef | None = None, caller: Caller = ROOT
+    ) -> ResolveView:
         """Show the most specific mapping that covers an address or prefix, as a lookup would."""
         authoritative = await self._log.read_barrier(self._staleness_s) is not None
         if not authoritative and self._log.status().removed:
             raise UnavailableError("this server was removed from the cluster: ask another server")
         state = self._machine.state
-        place = (instance, prefix_to_bytes(eid))
+        number = caller.find_instance(state, instance)
+        place = (number, prefix_to_bytes(eid))
         row = state.match(place)
         owner = row.peer if row else state.owner(place)[1]
         return {
-            "instance": instance,
+            "instance": number,
             "eid": str(eid if eid.num_addresses > 1 else eid.network_address),
             "found": row is not None,
             "authoritative": authoritative,

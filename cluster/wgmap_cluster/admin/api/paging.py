@@ -1,7 +1,7 @@
 """Search and paging in tables of a hundred thousand rows.
 
-Each page scans the whole table, and yields to the event loop every few hundred rows so that other
-requests are served meanwhile. A page may or may not reflect changes made during its scan.
+Peers have an index (``admin.fleet``). For other tables ``scan`` reads all rows, and yields to the
+event loop every few hundred. A page may or may not reflect changes made during its scan.
 """
 
 import asyncio
@@ -44,24 +44,28 @@ class SearchTerm:
 
     def __init__(self, text: str) -> None:
         text = text.strip()
-        self._text = text.lower()
-        self._prefix: bytes | None = None
-        self._address: bytes | None = None
-        self._key: bytes | None = None
+        self.text = text.lower()
+        self.prefix: bytes | None = None
+        self.address: bytes | None = None
+        self.key: bytes | None = None
         with contextlib.suppress(ValueError):
             network = ipaddress.ip_network(text, strict=False)
-            self._prefix = prefix_to_bytes(network)
-            self._address = None if "/" in text else network.network_address.packed
+            self.prefix = prefix_to_bytes(network)
+            self.address = None if "/" in text else network.network_address.packed
         with contextlib.suppress(ValueError):
-            self._key = bytes(PublicKey.parse(text))
+            self.key = bytes(PublicKey.parse(text))
 
     def matches(
         self, text: str, prefixes: Iterable[bytes], key: bytes, addresses: Collection[bytes | None]
     ) -> bool:
         """Return whether the term is part of a row's text, or matches one of its other values."""
-        if self._text in text.lower() or self._key == key or self._address in addresses:
+        if self.text in text.lower() or self.key == key or self.address in addresses:
             return True
-        wanted = self._prefix
+        return self.overlaps(prefixes)
+
+    def overlaps(self, prefixes: Iterable[bytes]) -> bool:
+        """Return whether the term is an address or a prefix that overlaps one of these."""
+        wanted = self.prefix
         return wanted is not None and any(overlaps(wanted, prefix) for prefix in prefixes)
 
 

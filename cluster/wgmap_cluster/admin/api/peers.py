@@ -1,23 +1,25 @@
-"""Peers: enrol, import, change, show and search them. ``revocations`` revokes them."""
+"""Peers: enrol, import, change, show and search them. ``revocations`` ends their access."""
 
 import ipaddress
 import re
 from collections.abc import Iterator
-from operator import attrgetter, itemgetter
+from itertools import islice
+from operator import itemgetter
 from typing import Annotated, Literal, Self, TypeAlias
 
 from msgspec.structs import replace
-from pydantic import AfterValidator, Field, StringConstraints, model_validator
+from pydantic import AfterValidator, Field, StrictBool, StringConstraints, model_validator
 from typing_extensions import TypedDict
 
 from wgmap.config import AddressField, KeyField, NameField, NetworkField, Section
-from wgmap.errors import ChangedError, ConfigError, NotFoundError, UnavailableError, WgmapError
+from wgmap.errors import ChangedError, ConfigError, UnavailableError, WgmapError
 from wgmap.lisp.messages import AuthAlgorithm
 from wgmap_cluster import agent_config
-from wgmap_cluster.admin.api.executor import Execute, require_complete
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
-    InstanceField,
-    InstanceNumber,
+    MAX_INSTANCE,
+    InstanceRef,
     Prefixes,
     format_key,
     format_prefixes,
@@ -31,23 +33,31 @@ from wgmap_cluster.admin.api.paging import (
     PageSize,
     Search,
     SearchTerm,
-    scan,
 )
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.admin.fleet import (
+    OFFLINE,
+    ONLINE,
+    Entry,
+    Fleet,
+    PeerState,
+    entries_after,
+    natural_order,
+    peer_state,
+    tag_facet,
+)
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, NewPeer, Origin, Reason, SetPeer
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.peer_spec import MAX_TAGS, TAG_PATTERN, PeerSpec, check_tag_keys
-from wgmap_cluster.state.prefixes import MAX_PREFIXES
+from wgmap_cluster.state.prefixes import MAX_PREFIXES, is_host
 from wgmap_cluster.state.registration import sorted_mappings
-from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.state.rows import Peer, Role
 from wgmap_cluster.state.state import State
 
 MAX_SECRET_BYTES = 128
 MAX_MERGE_ATTEMPTS = 32  # of one PATCH; an attempt fails only if another request succeeded
-BARRIER_TIMEOUT_S = 1.5
 LISP_AUTH = {"sha256": AuthAlgorithm.HMAC_SHA256_128, "sha1": AuthAlgorithm.HMAC_SHA1}
 LISP_AUTH_NAMES = {int(algorithm): name for name, algorithm in LISP_AUTH.items()}
 
@@ -101,7 +111,7 @@ OwnPrefixes: TypeAlias = Annotated[
     tuple[NetworkField, ...], Field(min_length=1, max_length=MAX_PREFIXES)
 ]
 LispAuth: TypeAlias = Literal["sha256", "sha1"]
-PeerState: TypeAlias = Literal["registered", "enrolled", "revoked"]
+Online: TypeAlias = Annotated[bool, Field(description="Only peers that are online, or offline.")]
 
 
 class PeerSettings(Section):
@@ -114,6 +124,12 @@ class PeerSettings(Section):
     allowed_endpoints: Prefixes | None = None
     limit: Limit | None = None  # of prefixes and of mappings; 0 means the default
     tags: Tags | None = None
+    ephemeral: StrictBool | None = None  # delete the peer when its host has been gone for 15 min
+
+    def check_rights(self, caller: Caller) -> None:
+        """Raise ForbiddenError for a setting that reaches beyond the caller's instance."""
+        if self.allowed_endpoints:  # The tenant's hosts would send to any victim.
+            caller.forbid_tenant("set allowed endpoints")
 
     def merge_into(self, spec: PeerSpec) -> PeerSpec:
         """Return ``spec`` with the settings that this request gives."""
@@ -125,6 +141,8 @@ class PeerSettings(Section):
             spec = replace(spec, limit=self.limit)
         if self.tags is not None:
             spec = replace(spec, tags=self.tags)
+        if self.ephemeral is not None:
+            spec = replace(spec, ephemeral=self.ephemeral)
         return spec
 
 
@@ -153,7 +171,7 @@ class Enrolment(SettingsWithKeys):
 
     name: NameField
     prefixes: OwnPrefixes
-    instance: InstanceField = 0
+    instance: InstanceRef | None = None  # by default the token's instance, or else 0
     control_address: AddressField | None = None
 
     @model_validator(mode="after")
@@ -167,11 +185,17 @@ class Enrolment(SettingsWithKeys):
             raise ValueError(f"{address} is not a unicast address")
         return self
 
-    def peer(self) -> NewPeer:
-        """Return the peer as an Enrol command carries it."""
+    def check_rights(self, caller: Caller) -> None:
+        """Refuse a control address as well, because all instances share those."""
+        super().check_rights(caller)
+        if self.control_address is not None:
+            caller.forbid_tenant("enrol a peer by its control address")
+
+    def peer(self, instance: int) -> NewPeer:
+        """Return the peer as an Enrol command carries it, given the number of its instance."""
         return NewPeer(
             self.name,
-            self.instance,
+            instance,
             self.merge_into(PeerSpec()),
             control_key=bytes(self.control_key or b""),
             control_address=self.control_address.packed if self.control_address else b"",
@@ -182,8 +206,15 @@ class PeerChange(SettingsWithKeys):
     """Changes to a peer. Absent fields keep their values, and a list is replaced as a whole."""
 
     name: NameField | None = None
+    move_to: InstanceRef | None = None  # another instance
 
-    def command(self, peer: Peer, origin: Origin) -> SetPeer:
+    def check_rights(self, caller: Caller) -> None:
+        """Refuse a move as well, because it concerns two instances."""
+        super().check_rights(caller)
+        if self.move_to is not None:
+            caller.forbid_tenant("move a peer")
+
+    def command(self, state: State, peer: Peer, origin: Origin) -> SetPeer:
         """Return the command that makes these changes, provided the row is still ``peer``."""
         return SetPeer(
             peer.number,
@@ -192,6 +223,7 @@ class PeerChange(SettingsWithKeys):
             self.merge_into(peer.spec),
             origin,
             if_match=peer.revision,
+            move_to=ROOT.select_instance(state, self.move_to),
         )
 
 
@@ -211,6 +243,7 @@ class SettingsView(TypedDict):
     allowed_endpoints: list[str]
     limit: int  # the maximum number of prefixes, and of mappings
     tags: list[str]  # sorted; each is WORD or KEY=VALUE
+    ephemeral: bool
 
 
 def settings_view(spec: PeerSpec) -> SettingsView:
@@ -220,6 +253,7 @@ def settings_view(spec: PeerSpec) -> SettingsView:
         "allowed_endpoints": format_prefixes(spec.allowed_endpoints),
         "limit": spec.effective_limit,
         "tags": list(spec.tags),
+        "ephemeral": spec.ephemeral,
     }
 
 
@@ -228,11 +262,16 @@ class PeerView(SettingsView):
 
     name: str
     instance: int
+    instance_name: str | None
     control_key: str | None  # null for a plain LISP client
     control_address: str
+    state: PeerState
     registered: bool
-    last_seen_s: float | None  # by the replicated clock; null if it never registered
+    suspended: bool
     revoked: bool
+    online: bool  # whether a server has heard from its host lately; it follows within 3 minutes
+    last_seen_s: float | None  # null if it was never seen
+    connection: Literal["direct", "nat", "relay"] | None  # as registered; null without a mapping
 
 
 class PeerDetailView(PeerView):
@@ -267,28 +306,53 @@ class ImportedView(TypedDict):
     unchanged: int
 
 
-def _peer_view(peer: Peer, state: State) -> PeerView:
-    last_seen_s = None
-    if (registration := state.registrations.get(peer.number)) is not None:
-        last_seen_s = round(max(0.0, state.cluster.clock - registration.seen), 3)
-    return {
-        "name": peer.name,
-        "instance": peer.instance,
-        "control_key": format_key(peer.control_key),
-        "control_address": str(ipaddress.ip_address(peer.control_address)),
-        **settings_view(peer.spec),
-        "registered": _peer_state(peer, state) == "registered",
-        "last_seen_s": last_seen_s,
-        "revoked": peer.revoked,
-    }
+def _connection(peer: Peer, state: State) -> Literal["direct", "nat", "relay"] | None:
+    mapping = next(iter(state.peer_mappings.get(peer.number, {}).values()), None)
+    if mapping is None:
+        return None
+    relay = peer.control_address if peer.control_key else None
+    locators = [locator for locator in mapping.locators if locator.address != relay]
+    if not locators:
+        return "relay"
+    return "nat" if all(locator.private_address for locator in locators) else "direct"
 
 
-def _peer_state(peer: Peer, state: State) -> PeerState:
-    if peer.revoked:
-        return "revoked"
-    registration = state.registrations.get(peer.number)
-    has_mappings = registration is not None and registration.ttl_minutes > 0
-    return "registered" if has_mappings else "enrolled"
+def _revocation_number(peer: Peer, state: State) -> int | None:
+    numbers = () if peer.is_active else state.revocation_numbers.get(peer.instance, ())
+    own = (number for number in reversed(numbers) if state.revocations[number].peer == peer.number)
+    return next(own, None)
+
+
+def _parse_cursor(cursor: str) -> str:
+    """Convert ``NAME,INSTANCE`` to a position. A bare name is after all peers of that name."""
+    name, comma, instance = cursor.partition(",")
+    if comma and not (instance.isascii() and instance.isdigit()):
+        raise ConfigError("after: must be NAME or NAME,INSTANCE, with the instance's number")
+    return natural_order(name, int(instance) if comma else MAX_INSTANCE)
+
+
+def _search(
+    state: State, lists: list[list[Entry]], text: str, *, are_revoked: bool
+) -> list[list[Entry]]:
+    """Return the entries that match a search. Only a wide prefix needs a look at each peer.
+
+    So does an address among revoked peers, which no longer own their prefixes.
+    """
+    term = SearchTerm(text)
+    needle = term.text
+    numbers = {state.keys.get(term.key or b""), state.addresses.get(term.address or b"")}
+    if term.prefix is not None and (are_revoked or not is_host(term.prefix)):
+        peers = (state.peers[entry.number] for entries in lists for entry in entries)
+        numbers.update(peer.number for peer in peers if term.overlaps(peer.spec.prefixes))
+    elif term.prefix is not None:
+        for instance in {state.peers[entries[0].number].instance for entries in lists if entries}:
+            numbers.update(owner for _, owner in state.owners((instance, term.prefix)))
+    if numbers == {None}:
+        return [[entry for entry in entries if needle in entry.text] for entries in lists]
+    return [
+        [entry for entry in entries if entry.number in numbers or needle in entry.text]
+        for entries in lists
+    ]
 
 
 # Handlers.
@@ -297,7 +361,8 @@ def _peer_state(peer: Peer, state: State) -> PeerState:
 class Peers:
     """The handlers of /v1/peers and /v1/imports."""
 
-    def __init__(self, machine: Machine, log: OperatorsLog, execute: Execute) -> None:
+    def __init__(self, machine: Machine, log: OperatorsLog, execute: Execute, fleet: Fleet) -> None:
+        self._fleet = fleet
         self._machine = machine
         self._log = log
         self._execute = execute
@@ -320,104 +385,137 @@ class Peers:
             ),
         ]
 
-    async def list_peers(
+    async def list_peers(  # noqa: PLR0913  # one for each parameter of the query
         self,
+        *,
         search: Search = "",
         state: PeerState | None = None,
-        instance: InstanceNumber | None = None,
+        instance: InstanceRef | None = None,
         tag: TagFilter = (),
+        online: Online | None = None,
         after: Cursor | None = None,
         limit: PageSize | None = None,
+        caller: Caller = ROOT,
     ) -> Page[PeerView] | Iterator[PeerView]:
-        """List peers by name: all of them, or one page if any parameter is given.
+        """List peers in the natural order of their names: all, or a page if a parameter is given.
 
         A search also finds a part of a tag.
         """
-        peers = self._machine.state.peers.values()
-        by_name = attrgetter("name")
-        if not (search or tag) and all(value is None for value in (state, instance, after, limit)):
-            # Each view is built when it is sent. Changes in the meantime do no harm.
-            return (_peer_view(peer, self._machine.state) for peer in sorted(peers, key=by_name))
-        term = SearchTerm(search)
-        limit = limit or DEFAULT_PAGE_SIZE
+        await self._fleet.settle()
+        tables = self._machine.state
+        facets = list(map(tag_facet, tag))
+        if state is not None:
+            facets.append(state)
+        if online is not None:
+            facets.append(ONLINE if online else OFFLINE)
+        lists = self._fleet.select(facets, caller.select_instance(tables, instance))
+        if search:
+            lists = _search(tables, lists, search, are_revoked=state == "revoked")
+        entries = entries_after(lists, _parse_cursor(after) if after else "")
+        peers = (tables.peers[entry.number] for entry in entries)
+        if not (search or facets) and (instance, after, limit) == (None, None, None):
+            # Each view is built when it is sent, when its peer may have left the instance.
+            current = filter(None, map(tables.peers.get, [peer.number for peer in peers]))
+            return (self._view(peer) for peer in current if caller.sees(peer.instance))
+        views = list(map(self._view, islice(peers, limit or DEFAULT_PAGE_SIZE)))
+        cursor = f"{views[-1]['name']},{views[-1]['instance']}" if next(peers, None) else None
+        return Page(views, sum(map(len, lists)), cursor)
 
-        def matches(peer: Peer) -> bool:
-            words = " ".join((peer.name, *peer.spec.tags))
-            addresses = (peer.control_address,)
-            return (
-                instance in (None, peer.instance)
-                and (state is None or _peer_state(peer, self._machine.state) == state)
-                and (not tag or peer.spec.has_tags(tag))
-                and term.matches(words, peer.spec.prefixes, peer.control_key, addresses)
-            )
-
-        matching, total = await scan(peers, matches, by_name, after, limit)
-        views = [_peer_view(peer, self._machine.state) for peer in matching[:limit]]
-        cursor = views[-1]["name"] if len(matching) > limit else None
-        return Page(views, total, cursor)
-
-    def show_peer(self, name: NameField) -> PeerDetailView:
+    def show_peer(
+        self, name: NameField, instance: InstanceRef | None = None, caller: Caller = ROOT
+    ) -> PeerDetailView:
         """Show a peer with its mappings. The ETag is its revision."""
-        peer = self._find(name)
+        self._fleet.step()
         state = self._machine.state
-        revocations = (row.number for row in state.revocations.values() if row.peer == peer.number)
+        peer = caller.find_peer(state, name, instance)
         return {
-            **_peer_view(peer, state),
+            **self._view(peer),
             "lisp_auth": LISP_AUTH_NAMES[peer.spec.lisp_auth] if peer.spec.lisp_key else None,
             "revision": peer.revision,
-            "revocation": next(revocations, None),
-            "cloned": clones(state).get(name),
+            "revocation": _revocation_number(peer, state),
+            "cloned": clones(state).get((peer.instance, peer.name)),
             "mappings": [mapping_view(row, state) for row in sorted_mappings(state, peer.number)],
         }
 
-    async def add_peer(self, body: Enrolment, origin: Origin) -> AddedView:
+    async def add_peer(self, body: Enrolment, origin: Origin, caller: Caller = ROOT) -> AddedView:
         """Enrol a peer and return its agent's configuration: 201, or 200 if it already exists."""
+        new = self._new_peer(body, caller)
         try:
-            done = await self._execute(Enrol((body.peer(),), origin))
+            done = await self._execute(Enrol((new,), origin))
         except WgmapError as error:
             error.position = None  # A position makes sense only in a batch.
             raise
-        peer = self._find(body.name)
+        peer = caller.find_peer(self._machine.state, new.name, new.instance)
         return {
-            "peer": _peer_view(peer, self._machine.state),
+            "peer": self._view(peer),
             "config": agent_config.render(peer, self._machine.state),
             "changed": done.count > 0,
         }
 
-    async def import_peers(self, body: Import, origin: Origin) -> ImportedView:
+    async def import_peers(
+        self, body: Import, origin: Origin, caller: Caller = ROOT
+    ) -> ImportedView:
         """Enrol all peers of a batch, or none. An error has the position of the invalid peer."""
-        peers = tuple(enrolment.peer() for enrolment in body.peers)
-        done = await self._execute(Enrol(peers, origin))
+        peers: list[NewPeer] = []
+        for enrolment in body.peers:
+            try:
+                peers.append(self._new_peer(enrolment, caller))
+            except WgmapError as error:
+                error.position = len(peers)
+                raise
+        done = await self._execute(Enrol(tuple(peers), origin))
         return {"enrolled": done.count, "unchanged": len(peers) - done.count}
 
     async def set_peer(
-        self, name: NameField, body: PeerChange, origin: Origin, revision: int | None = None
+        self,
+        name: NameField,
+        body: PeerChange,
+        origin: Origin,
+        revision: int | None = None,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
     ) -> SetView:
         """Change a peer. Absent fields keep their values.
 
         Mappings outside its new prefixes are removed at once. A new control key removes all of its
         mappings.
         """
+        body.check_rights(caller)
         for _ in range(MAX_MERGE_ATTEMPTS):
-            peer = await self._find_current(name)
+            await catch_up(self._machine, self._log)
+            peer = caller.find_peer(self._machine.state, name, instance)
             if revision not in (None, peer.revision) and not peer.revoked:
                 raise ChangedError(f"{Reason.CHANGED}: {name} is at revision {peer.revision}")
+            command = body.command(self._machine.state, peer, origin)
             try:
-                done = await self._execute(body.command(peer, origin))
+                done = await self._execute(command)
             except ChangedError:
                 continue  # Another request changed the peer after it was read here.
-            return {"peer": self.show_peer(body.name or name), "changed": done.count > 0}
+            home = peer.instance if command.move_to is None else command.move_to
+            return {"peer": self.show_peer(command.name, home, caller), "changed": done.count > 0}
         raise UnavailableError(f"not done: other requests keep changing {name}; try again")
 
-    async def _find_current(self, name: str) -> Peer:
-        """Return a peer with every change that any server has acknowledged so far."""
-        if await self._log.read_barrier(BARRIER_TIMEOUT_S) is None:
-            raise UnavailableError("not done: no quorum answered; try again")
-        require_complete(self._machine.state)
-        return self._find(name)
+    def _new_peer(self, enrolment: Enrolment, caller: Caller) -> NewPeer:
+        enrolment.check_rights(caller)
+        return enrolment.peer(caller.find_instance(self._machine.state, enrolment.instance))
 
-    def _find(self, name: str) -> Peer:
-        peer = self._machine.state.peer(name)
-        if peer is None:
-            raise NotFoundError(f"no peer named {name!r}")
-        return peer
+    def _view(self, peer: Peer) -> PeerView:
+        state = self._machine.state
+        instance = state.instance(peer.instance)
+        last_seen_s = self._fleet.last_seen_s(peer)
+        status = peer_state(state, peer)
+        return {
+            "name": peer.name,
+            "instance": peer.instance,
+            "instance_name": (instance and instance.name) or None,
+            "control_key": format_key(peer.control_key),
+            "control_address": str(ipaddress.ip_address(peer.control_address)),
+            **settings_view(peer.spec),
+            "state": status,
+            "registered": status == "registered",
+            "suspended": peer.suspended,
+            "revoked": peer.revoked,
+            "online": self._fleet.is_online(peer),
+            "last_seen_s": None if last_seen_s is None else round(last_seen_s, 3),
+            "connection": _connection(peer, state),
+        }

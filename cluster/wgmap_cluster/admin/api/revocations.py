@@ -1,39 +1,25 @@
-"""Revocations: revoke a peer, wait for all servers to confirm, and list past revocations."""
+"""Suspend, resume, revoke and delete peers, and list the revocations that this has caused."""
 
-import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from bisect import bisect_right
 from typing import Annotated, TypeAlias
 
 from pydantic import Field
 from typing_extensions import TypedDict
 
-from wgmap.clock import now
 from wgmap.config import NameField
-from wgmap.errors import UnavailableError
-from wgmap_cluster.admin.api.executor import Execute
-from wgmap_cluster.admin.api.fields import Number, format_key, format_prefixes, peer_name
+from wgmap.errors import NotFoundError
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
+from wgmap_cluster.admin.api.executor import catch_up
+from wgmap_cluster.admin.api.fields import InstanceRef, Number, format_key, format_prefixes
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
-from wgmap_cluster.state.commands import Origin, Revoke
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.commands import DeletePeer, Origin, Revoke, SetSuspended
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Revocation
-from wgmap_cluster.state.state import State
-from wgmap_cluster.stream.proposer import ServerNote
+from wgmap_cluster.state.rows import Peer, Revocation, Role
 
 MAX_REVOCATIONS = 1000  # in one response
-POLL_S = 0.02  # between two checks of the servers' notes, whose arrival raises no event
 RevocationLimit: TypeAlias = Annotated[int, Field(ge=1, le=MAX_REVOCATIONS)]
-Notes: TypeAlias = dict[str, ServerNote | None]  # by the name of the server
-
-
-class RevokedView(TypedDict):
-    """The result of ``wgmap peer revoke``: the servers that enforce the revocation."""
-
-    name: str
-    duration_s: float  # until all servers had confirmed, or until the timeout
-    confirmed: list[str]
-    unconfirmed: list[str]
 
 
 class RevocationView(TypedDict):
@@ -42,12 +28,13 @@ class RevocationView(TypedDict):
     number: int
     peer: str
     instance: int
+    cause: str  # revoked | suspended | deleted | moved
     prefixes: list[str]
     key: str | None  # the peer's last data key
 
 
 class RevocationsView(TypedDict):
-    """The revocations after a number. ``last`` is the newest number in the cluster."""
+    """The revocations after a number. ``last`` is the newest number that the caller can see."""
 
     last: int
     more: bool  # whether to ask again, from the last number in this response
@@ -55,80 +42,109 @@ class RevocationsView(TypedDict):
 
 
 class Revocations:
-    """The handlers of /v1/peers/{name}/revoke and /v1/revocations."""
+    """The handlers that end a peer's access or restore it, and that of /v1/revocations."""
 
-    def __init__(
-        self,
-        machine: Machine,
-        execute: Execute,
-        collect_notes: Callable[[], Notes],
-        staleness_s: float,
-    ) -> None:
-        """``collect_notes`` returns the last note of each server."""
+    def __init__(self, machine: Machine, log: OperatorsLog, confirmations: Confirmations) -> None:
         self._machine = machine
-        self._execute = execute
-        self._collect_notes = collect_notes
-        self._staleness_s = staleness_s
+        self._log = log
+        self._confirmations = confirmations
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
         return [
+            Route("POST", "/v1/peers/{name}/suspend", self.suspend_peer, Role.OPERATE),
+            Route("POST", "/v1/peers/{name}/resume", self.resume_peer, Role.OPERATE),
             Route("POST", "/v1/peers/{name}/revoke", self.revoke_peer, Role.OPERATE),
+            Route("DELETE", "/v1/peers/{name}", self.delete_peer, Role.OPERATE),
             Route("GET", "/v1/revocations", self.list_revocations, Role.READ),
         ]
 
+    async def suspend_peer(
+        self,
+        name: NameField,
+        origin: Origin,
+        revision: int | None = None,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> ConfirmedView:
+        """Cut a peer off until it is resumed. It keeps its name, its addresses and its key."""
+        peer = await self._find(caller, name, instance)
+        command = SetSuspended(peer.name, peer.instance, True, origin, revision)
+        return await self._confirmations.execute(command, peer.name, for_agents=True)
+
+    async def resume_peer(
+        self,
+        name: NameField,
+        origin: Origin,
+        revision: int | None = None,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> ConfirmedView:
+        """Let a suspended peer take part again."""
+        peer = await self._find(caller, name, instance)
+        command = SetSuspended(peer.name, peer.instance, False, origin, revision)
+        return await self._confirmations.execute(command, peer.name, for_agents=True)
+
     async def revoke_peer(
-        self, name: NameField, origin: Origin, revision: int | None = None
-    ) -> RevokedView:
-        """Revoke a peer permanently, and list the servers that have applied the revocation.
+        self,
+        name: NameField,
+        origin: Origin,
+        revision: int | None = None,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> ConfirmedView:
+        """Bar a peer's key permanently, and list the servers that have applied the revocation.
 
         The request ends when all servers have applied it, or after twice the staleness limit. By
         then a server that has not applied it no longer answers authoritatively.
         """
-        started_at = now()
-        await self._execute(Revoke(name, origin, revision))
-        index = self._machine.index
-        deadline = now() + 2 * self._staleness_s
-        notes: Notes = dict.fromkeys(sorted(self._machine.state.servers))
-        while True:
-            # The peer is revoked, so a replica that restarts now must not fail the request.
-            with suppress(UnavailableError):
-                notes = self._collect_notes()
-            confirmed = [server for server, note in notes.items() if _has_applied(note, index)]
-            if len(confirmed) == len(notes) or now() >= deadline:
-                break
-            await asyncio.sleep(POLL_S)
-        return {
-            "name": name,
-            "duration_s": round(now() - started_at, 3),
-            "confirmed": confirmed,
-            "unconfirmed": sorted(notes.keys() - confirmed),
-        }
+        peer = await self._find(caller, name, instance)
+        command = Revoke(peer.name, origin, revision, peer.instance)
+        return await self._confirmations.execute(command, peer.name, for_agents=True)
+
+    async def delete_peer(
+        self,
+        name: NameField,
+        origin: Origin,
+        revision: int | None = None,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> ConfirmedView:
+        """Cut a peer off, and free its name and addresses. A repetition gets the status 404."""
+        peer = await self._find(caller, name, instance)
+        command = DeletePeer(peer.name, peer.instance, origin, revision)
+        return await self._confirmations.execute(command, peer.name, for_agents=True)
+
+    async def _find(self, caller: Caller, name: str, instance: int | str | None) -> Peer:
+        try:
+            return caller.find_peer(self._machine.state, name, instance)
+        except NotFoundError:  # Another server may just have enrolled it.
+            await catch_up(self._machine, self._log)
+            return caller.find_peer(self._machine.state, name, instance)
 
     def list_revocations(
-        self, since: Number = 0, limit: RevocationLimit = MAX_REVOCATIONS
+        self, since: Number = 0, limit: RevocationLimit = MAX_REVOCATIONS, caller: Caller = ROOT
     ) -> RevocationsView:
-        """List the revocations after a number, oldest first."""
+        """List the revocations after a number, oldest first. Each instance keeps 10,000."""
         state = self._machine.state
-        rows = list(state.revoked_since(since, limit))
-        newest = state.cluster.last_revocation
-        return {
-            "last": newest,
-            "more": bool(rows) and rows[-1].number < newest,
-            "revocations": [_revocation_view(row, state) for row in rows],
-        }
+        if caller.is_tenant:
+            numbers = state.revocation_numbers.get(caller.instance, [])
+            start = bisect_right(numbers, since)
+            rows = [state.revocations[number] for number in numbers[start : start + limit + 1]]
+            last = numbers[-1] if numbers else 0
+        else:
+            rows = list(state.revoked_since(since, limit + 1))
+            last = state.cluster.last_revocation
+        views = list(map(_revocation_view, rows[:limit]))
+        return {"last": last, "more": len(rows) > limit, "revocations": views}
 
 
-def _has_applied(note: ServerNote | None, index: int) -> bool:
-    """Return whether both the replica and the responder of a server have reached ``index``."""
-    return note is not None and note.served is not None and min(note.applied, note.served) >= index
-
-
-def _revocation_view(row: Revocation, state: State) -> RevocationView:
+def _revocation_view(row: Revocation) -> RevocationView:
     return {
         "number": row.number,
-        "peer": peer_name(state, row.peer),
+        "peer": row.name,
         "instance": row.instance,
+        "cause": row.cause.value,
         "prefixes": format_prefixes(row.prefixes),
         "key": format_key(row.data_key),
     }

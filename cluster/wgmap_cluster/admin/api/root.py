@@ -5,9 +5,11 @@ from collections.abc import Callable
 from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.audit import AuditTrail
 from wgmap_cluster.admin.api.backup import Backups
+from wgmap_cluster.admin.api.confirmations import Confirmations
 from wgmap_cluster.admin.api.contacts import Contacts
 from wgmap_cluster.admin.api.events import EventHub
-from wgmap_cluster.admin.api.executor import Executor
+from wgmap_cluster.admin.api.executor import BARRIER_TIMEOUT_S, Executor
+from wgmap_cluster.admin.api.fleet import FleetSummary
 from wgmap_cluster.admin.api.history import History
 from wgmap_cluster.admin.api.instances import Instances
 from wgmap_cluster.admin.api.invitations import Invitations
@@ -17,19 +19,21 @@ from wgmap_cluster.admin.api.revocations import Revocations
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.api.servers import Servers
 from wgmap_cluster.admin.api.status import Status
+from wgmap_cluster.admin.api.tokens import Tokens
+from wgmap_cluster.admin.fleet import Fleet
 from wgmap_cluster.admin.http import openapi
 from wgmap_cluster.config import ServerConfig
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.stream.messages import CountersView, no_counters
+from wgmap_cluster.stream.messages import NO_PRESENCE, CountersView, Presence, no_counters
 from wgmap_cluster.stream.proposer import ServerNote
 
 
 class AdminApi:
     """All resources, connected to the state machine and the log of one server."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # the parts of a server
         self,
         config: ServerConfig,
         machine: Machine,
@@ -37,19 +41,30 @@ class AdminApi:
         voters: OperatorsVoters | None,
         note: Callable[[], ServerNote],
         counters: Callable[[], CountersView] = no_counters,
+        *,
+        presence: Callable[[], Presence] = lambda: NO_PRESENCE,
     ) -> None:
         """``note`` returns the status that this server publishes, ``counters`` its counters.
 
-        ``voters`` is None on etcd.
+        ``presence`` returns when it last heard each agent. ``voters`` is None on etcd.
         """
         self.name = config.server.name
         staleness_s = config.server.staleness_s
         execute = Executor(self.name, log).execute
-        self.status = Status(self.name, machine, log, voters, note, counters)
-        self.peers = Peers(machine, log, execute)
-        self.revocations = Revocations(machine, execute, self.status.collect_notes, staleness_s)
+        self.machine = machine
+        self._log = log
+        self._note = note
+        self.fleet = Fleet(machine, presence)
+        self.fleet_summary = FleetSummary(machine, self.fleet)
+        self.status = Status(
+            self.name, machine, log, voters, note, counters, fleet=self.fleet_summary
+        )
+        confirmations = Confirmations(machine, execute, self.status.collect_notes, staleness_s)
+        self.peers = Peers(machine, log, execute, self.fleet)
+        self.revocations = Revocations(machine, log, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
-        self.instances = Instances(machine, execute)
+        self.instances = Instances(machine, execute, self.fleet)
+        self.tokens = Tokens(machine, confirmations)
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)
         self.backups = Backups(config.server, machine, log, execute)
@@ -59,16 +74,24 @@ class AdminApi:
         self.history = History(counters)
         self.test_alert = TestAlert(has_metrics=config.metrics.listen is not None)
 
+    async def is_current(self) -> bool:
+        """Return whether a quorum confirms this server's state. Raises UnavailableError."""
+        if self._note().authoritative:
+            return True
+        return await self._log.read_barrier(BARRIER_TIMEOUT_S) is not None
+
     def routes(self) -> list[Route]:
         """Return the routes of all resources, and that of the OpenAPI document."""
         return openapi.with_document(
             [
                 *self.status.routes(),
+                *self.fleet_summary.routes(),
                 *self.peers.routes(),
                 *self.revocations.routes(),
                 *self.mappings.routes(),
                 *self.instances.routes(),
                 *self.invitations.routes(),
+                *self.tokens.routes(),
                 *self.servers.routes(),
                 *self.backups.routes(),
                 *self.audit_trail.routes(),

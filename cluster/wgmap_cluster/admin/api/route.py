@@ -6,6 +6,7 @@ the names of its parameters say where their values come from:
 - ``body``: the request's JSON, validated by the parameter's type;
 - ``pieces``: the request's body as a stream of bytes;
 - ``origin``: the caller, for the audit trail;
+- ``caller``: its rights. Only a handler with this parameter is open to tenants' tokens;
 - ``revision``: the value of If-Match (RFC 9110, 13.1.1), or None;
 - any other name: the path or the query, in which a parameter of type ``tuple`` may be repeated.
 
@@ -26,13 +27,13 @@ from pydantic import ValidationError, create_model
 
 from wgmap.config import Section, SectionT, describe_validation_error
 from wgmap.errors import ConfigError
-from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.state.rows import Role
 
 JSON = "application/json"
 JSON_LINES = "application/jsonl"
 BYTES = "application/octet-stream"
 MAX_BODY_BYTES = 64 * 1024
-_SPECIAL_PARAMETERS = frozenset({"body", "pieces", "origin", "revision"})
+_SPECIAL_PARAMETERS = frozenset({"body", "caller", "pieces", "origin", "revision"})
 
 Pieces: TypeAlias = AsyncGenerator[bytes, None]  # a streamed body of a request or a response
 
@@ -54,6 +55,11 @@ class Route:
     def hints(self) -> dict[str, Any]:
         """The types of the handler's parameters and of its result."""
         return typing.get_type_hints(self.function, include_extras=True)
+
+    @property
+    def is_for_tenants(self) -> bool:
+        """Whether a token that is limited to one instance may use the route."""
+        return "caller" in self.hints
 
     @cached_property
     def parameters(self) -> type[Section]:

@@ -16,13 +16,12 @@ from wgmap_cluster.admin.api.executor import Execute, require_complete
 from wgmap_cluster.admin.api.fields import format_key
 from wgmap_cluster.admin.api.invitations import Invitations, InvitedView, ValidField
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.endpoints import given_endpoints
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, RefusedError, voter_names
 from wgmap_cluster.state.commands import Origin, RetireServer
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.rows import Server
+from wgmap_cluster.state.rows import Role, Server
 from wgmap_cluster.stream.watch import follow
 
 REMOVE_TIMEOUT_S = 20.0

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from typing_extensions import TypedDict
 
+from wgmap_cluster.admin.api.fleet import FleetSummary, WarningView
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.health import (
     ClusterFacts,
@@ -14,11 +15,11 @@ from wgmap_cluster.admin.health import (
     ServerView,
     summarize,
 )
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.log.interface import LogStatus, OperatorsLog
 from wgmap_cluster.log.voters import OperatorsVoters, voter_names
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.machine import Machine, digest
+from wgmap_cluster.state.rows import Role
 from wgmap_cluster.stream.messages import CountersView
 from wgmap_cluster.stream.proposer import ServerNote
 
@@ -33,7 +34,10 @@ class StatusView(TypedDict):
     term: int | None  # Raft's; null on etcd
     cluster_id: str | None
     servers: list[ServerView]
+    warnings: list[WarningView]  # They do not affect the health, because a tenant can cause them.
     peers: int
+    online: int
+    suspended: int
     revoked: int
     last_revocation: int  # its number; 0 if there is none
     mappings: int
@@ -50,7 +54,7 @@ class DigestView(TypedDict):
 class Status:
     """The handlers of /v1/status, /v1/counters and /v1/digest."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  # the sources of the status
         self,
         server_name: str,
         machine: Machine,
@@ -58,6 +62,8 @@ class Status:
         voters: OperatorsVoters | None,
         note: Callable[[], ServerNote],
         counters: Callable[[], CountersView],
+        *,
+        fleet: FleetSummary,
     ) -> None:
         """``note`` returns the status that this server publishes, ``counters`` its counters."""
         self._name = server_name
@@ -66,6 +72,7 @@ class Status:
         self._voters = voters
         self._note = note
         self._counters = counters
+        self._fleet = fleet
         self._digest_lock = asyncio.Lock()
         self.health = HealthMonitor(self._collect_facts)
 
@@ -84,6 +91,7 @@ class Status:
         log_status = self._log.status()
         state = self._machine.state
         counts = state.counts()
+        fleet = self._fleet.summarize()
         return {
             "health": summarize(facts, problems),
             "problems": problems,
@@ -92,7 +100,10 @@ class Status:
             "term": log_status.term if self._voters else None,
             "cluster_id": state.cluster.id.hex() or None,
             "servers": facts.servers,
+            "warnings": fleet["warnings"],
             "peers": counts.peers,
+            "online": fleet["online"],
+            "suspended": fleet["suspended"],
             "revoked": counts.revoked,
             "last_revocation": state.cluster.last_revocation,
             "mappings": counts.mappings,
@@ -140,7 +151,10 @@ class Status:
             servers=servers,
             notes=notes,
             restoring=restoring,
-            clones=clones(state),
+            clones={
+                f"{name} of {state.instance_label(instance)}" if instance else name: detail
+                for (instance, name), detail in clones(state).items()
+            },
             refusals=refusals,
             removed=removed,
             joining=joining,

@@ -1,61 +1,78 @@
 """Authentication over TCP: bearer tokens, and rate limits for requests with and without one.
 
-The guard only finds the caller's role. ``routing`` decides whether that role is enough.
+The guard only finds the caller's rights. ``routing`` decides whether they are enough.
 """
 
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from wgmap.clock import now
-from wgmap.daemon.log import Log
-from wgmap.errors import ConfigError
-from wgmap_cluster.admin.http import ui_files
+from wgmap.errors import ForbiddenError, UnavailableError
+from wgmap_cluster.admin.api.caller import Caller
+from wgmap_cluster.admin.http import tokens, ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TOKEN, Connections, source_of
-from wgmap_cluster.admin.http.routing import CALLER, ROLE, problem
-from wgmap_cluster.admin.http.tokens import TokenFile, bearer_token
+from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, OPERATOR, problem
 from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Token
 
 REQUESTS = (50.0, 200)  # per second and burst, for each token
 FAILURES = (0.5, 10)  # likewise for each source's requests without a valid token; then 429
-_LOG = Log("admin.guard")
+# A server without a quorum cannot know that a token is still valid, and shows only its own plight.
+DIAGNOSTIC_PATHS = frozenset(
+    f"/v1/{name}" for name in ("counters", "events", "history", "servers", "status", "whoami")
+)
 
 
 class Guard:
     """Lets requests with a valid token, and those for the web UI's files, reach their handlers."""
 
-    def __init__(self, tokens: TokenFile, connections: Connections) -> None:
-        self._tokens = tokens
+    def __init__(
+        self, machine: Machine, connections: Connections, is_current: Callable[[], Awaitable[bool]]
+    ) -> None:
+        """``is_current`` returns whether a quorum confirms this server's copy of the state."""
+        self._machine = machine
+        self._is_current = is_current
         self._connections = connections
         self._requests = RateLimiter(*REQUESTS)
         self._failures = RateLimiter(*FAILURES)
 
     @web.middleware
     async def authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Record the name and role of the request's token and call the handler, or refuse."""
+        """Record the name and rights of the request's token and call the handler, or refuse."""
         if ui_files.is_requested(request):
             return await handler(request)
-        try:
-            holder = self._tokens.check(bearer_token(request.headers))
-        except ConfigError as error:
-            _LOG.error("cannot read the token file; all requests are denied", reason=error)
-            return problem(HTTPStatus.SERVICE_UNAVAILABLE, "tokens cannot be read; see the log")
+        holder = tokens.find(self._machine.state.tokens, tokens.bearer_token(request.headers))
         if holder is None:
-            return self._unauthorized(request)
+            return self._unauthorized(request, "needs a valid bearer token")
+        if tokens.has_expired(holder):
+            return self._unauthorized(request, "the token has expired; ask for a new one")
         if not self._requests.allows(holder.name, now()):
             return _too_many("too many requests with this token")
         if not self._connections.claim(request.protocol, holder):
             return _too_many(f"this token has {MAX_PER_TOKEN} connections already")
-        request[CALLER] = f"token {holder.name}"
-        request[ROLE] = holder.role
+        request[OPERATOR] = holder.operator
+        request[CALLER] = Caller(holder.role, holder.instance)
+        request[AUTHORIZE] = lambda: self._authorize(holder, request.path)
         with self._connections.serving(request.protocol):
             return await handler(request)
 
-    def _unauthorized(self, request: web.Request) -> web.Response:
+    async def _authorize(self, holder: Token, path: str) -> None:
+        """Check the token again once the whole request is here, which its sender can delay."""
+        if path not in DIAGNOSTIC_PATHS and not await self._is_current():
+            raise UnavailableError(
+                "not done: this server has no quorum, so it cannot check the token; ask another"
+            )
+        if not tokens.is_valid(self._machine.state.tokens, holder):
+            raise ForbiddenError("the token has just been revoked, or has expired")
+
+    def _unauthorized(self, request: web.Request, detail: str) -> web.Response:
         if not self._failures.allows(source_of(request.remote or ""), now()):
             return _too_many("too many requests without a valid token")
-        answer = problem(HTTPStatus.UNAUTHORIZED, "needs a valid bearer token")
+        answer = problem(HTTPStatus.UNAUTHORIZED, detail)
         answer.headers["WWW-Authenticate"] = 'Bearer realm="wgmap"'
         return answer
 
@@ -66,7 +83,7 @@ async def close_unless_admitted(request: web.Request, response: web.StreamRespon
     Otherwise any client could keep the process busy with pipelined requests or an endless body.
     This is a response hook because aiohttp answers some requests before any middleware.
     """
-    if ROLE not in request:
+    if CALLER not in request:
         response.headers["Connection"] = "close"
         request.protocol.close()
 

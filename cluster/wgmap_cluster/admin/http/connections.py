@@ -19,8 +19,9 @@ from typing import NoReturn
 
 from wgmap.clock import now
 from wgmap.daemon.log import Log
-from wgmap.errors import ConfigError
-from wgmap_cluster.admin.http.tokens import Holder, TokenFile
+from wgmap_cluster.admin.http import tokens
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Token
 
 MAX_ANONYMOUS = 256  # each takes a TLS buffer of 256 KB
 MAX_PER_TOKEN = 16  # a browser opens six
@@ -45,12 +46,12 @@ def source_of(address: str) -> str:
 
 @dataclass
 class Connection:
-    """An accepted socket. ``holder`` is the entry of its token, or None while it is anonymous."""
+    """An accepted socket. ``holder`` is its token, or None while it is anonymous."""
 
     client: socket.socket
     source: str
     accepted_at: float
-    holder: Holder | None = None
+    holder: Token | None = None
     is_serving: bool = False
 
     def is_finished(self) -> bool:
@@ -61,8 +62,8 @@ class Connection:
 class Connections:
     """Accepts TLS connections, and closes those that exceed a limit or lack a valid token."""
 
-    def __init__(self, tokens: TokenFile) -> None:
-        self._tokens = tokens
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
         self._open: dict[asyncio.BaseProtocol, Connection] = {}  # the oldest first
         self._accepted = 0
 
@@ -88,7 +89,7 @@ class Connections:
                 # sock_accept does not yield while clients wait, so a flood would stop the loop.
                 await asyncio.sleep(0)
 
-    def claim(self, protocol: asyncio.BaseProtocol, holder: Holder) -> bool:
+    def claim(self, protocol: asyncio.BaseProtocol, holder: Token) -> bool:
         """Count a connection against a token; False if its share is used up, or it is closed."""
         self._forget_finished()
         connection = self._open.get(protocol)
@@ -133,19 +134,15 @@ class Connections:
             gc.collect()
 
     async def _sweep(self) -> NoReturn:
-        """Close connections that showed no token in time, or whose token was revoked."""
+        """Close connections that showed no token in time, or whose token has ended."""
         while True:
             await asyncio.sleep(SWEEP_S)
             self._forget_finished()
-            try:
-                valid = self._tokens.holders()
-            except ConfigError:  # ``auth.Guard`` logs the error at the next request.
-                valid = frozenset()
             for protocol, connection in list(self._open.items()):
                 if connection.holder is None:
                     may_stay = now() - connection.accepted_at < AUTH_TIMEOUT_S
                 else:
-                    may_stay = connection.holder in valid
+                    may_stay = tokens.is_valid(self._machine.state.tokens, connection.holder)
                 if not may_stay:
                     self._close(protocol)
 

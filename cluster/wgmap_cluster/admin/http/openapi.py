@@ -10,8 +10,9 @@ from pydantic import TypeAdapter
 from typing_extensions import TypedDict
 
 from wgmap import __version__
+from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.route import BYTES, JSON, Route
-from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.state.rows import Role
 
 Json: TypeAlias = dict[str, Any]
 PROBLEM_JSON = "application/problem+json"
@@ -41,9 +42,12 @@ def with_document(routes: Iterable[Route]) -> list[Route]:
     """Return the routes, and one more that serves the document of all of them."""
 
     @cache  # Generating the document blocks the process for a tenth of a second.
-    def show_openapi() -> dict[str, object]:
-        """Show the OpenAPI description of this API."""
-        return document(all_routes)
+    def describe(*, for_tenant: bool) -> Json:
+        return document(route for route in all_routes if route.is_for_tenants or not for_tenant)
+
+    def show_openapi(caller: Caller = ROOT) -> dict[str, object]:
+        """Show the OpenAPI description of this API; to a tenant, of the routes for tenants."""
+        return describe(for_tenant=caller.is_tenant)
 
     all_routes = [*routes, Route("GET", "/v1/openapi.json", show_openapi, Role.READ)]
     return all_routes
@@ -80,6 +84,7 @@ def _operation(route: Route, schemas: Json) -> Json:
         "operationId": route.function.__name__,
         "summary": summary,
         "x-role": route.role.name.lower(),
+        "x-tenants": route.is_for_tenants,
         "parameters": [*_parameters(route), *_headers(route)],
         "responses": _responses(route, schemas),
     }

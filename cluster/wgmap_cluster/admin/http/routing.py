@@ -10,7 +10,7 @@ import pwd
 import socket
 import struct
 import traceback
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing
 from datetime import UTC, datetime
 from http import HTTPStatus
@@ -24,11 +24,11 @@ from pydantic import ValidationError
 
 from wgmap.config import describe_validation_error
 from wgmap.daemon.log import Log
-from wgmap.errors import ConfigError, UnavailableError, WgmapError
+from wgmap.errors import ConfigError, ForbiddenError, UnavailableError, WgmapError
+from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.paging import Page
 from wgmap_cluster.admin.api.route import Pieces, Route, parse
 from wgmap_cluster.admin.http.openapi import PROBLEM_JSON, Problem
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.log.interface import LogError
 from wgmap_cluster.state.commands import Origin
 
@@ -37,8 +37,10 @@ WRITE_S = 30.0  # timeout for writing one piece of a response
 READ_BYTES = 64 * 1024
 READ_S = 60.0  # timeout for reading one piece of a request
 MAX_ETAG_DIGITS = 18  # so that the number fits 63 bits
-CALLER = web.RequestKey("caller", str)  # set if the request has a valid token
-ROLE = web.RequestKey("role", Role)  # the caller's role; no handler runs without it
+OPERATOR = web.RequestKey("operator", str)  # set if the request has a valid token
+CALLER = web.RequestKey("caller", Caller)  # the caller's rights; no handler runs without them
+# The last check of a token, just before the handler runs.
+AUTHORIZE: web.RequestKey[Callable[[], Awaitable[None]]] = web.RequestKey("authorize")
 SERVER = web.AppKey("server", str)  # the name of this server
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _LOG = Log("admin")
@@ -47,14 +49,15 @@ _LOG = Log("admin")
 def make_handler(route: Route) -> Handler:
     """Return the aiohttp handler of a route, which lets WgmapErrors pass to ``problems``.
 
-    It is the only way to the route's function, and the only check of roles on any listener.
+    It is the only way to the route's function, and the only check of rights on any listener.
     """
 
     async def handle(request: web.Request) -> web.StreamResponse:
-        if request[ROLE] < route.role:
-            return _forbidden(route, request)
+        _check_rights(route, request)
         arguments = _url_arguments(route, request)
         arguments |= await _special_arguments(route, request)
+        if AUTHORIZE in request:
+            await request[AUTHORIZE]()
         result = route.function(**arguments)
         if inspect.isawaitable(result):
             result = await result
@@ -63,11 +66,17 @@ def make_handler(route: Route) -> Handler:
     return handle
 
 
-def _forbidden(route: Route, request: web.Request) -> web.Response:
+def _check_rights(route: Route, request: web.Request) -> None:
+    """Raise ForbiddenError unless the caller may use a route."""
+    caller = request[CALLER]
+    if caller.role >= route.role and (route.is_for_tenants or not caller.is_tenant):
+        return
     _LOG.warning("refused", caller=_caller_name(request), method=route.method, path=route.path)
-    needed = route.role.name.lower()
-    granted = request[ROLE].name.lower()
-    return problem(HTTPStatus.FORBIDDEN, f"needs the role {needed}, not {granted}")
+    if not route.is_for_tenants:
+        caller.forbid_tenant(f"{route.method} {route.path}")
+    raise ForbiddenError(
+        f"needs the role {route.role.name.lower()}, not {caller.role.name.lower()}"
+    )
 
 
 def _url_arguments(route: Route, request: web.Request) -> dict[str, Any]:
@@ -88,6 +97,8 @@ def _url_arguments(route: Route, request: web.Request) -> dict[str, Any]:
 
 async def _special_arguments(route: Route, request: web.Request) -> dict[str, Any]:
     arguments: dict[str, Any] = {}
+    if "caller" in route.hints:
+        arguments["caller"] = request[CALLER]
     if "pieces" in route.hints:
         arguments["pieces"] = _stream_body(request)
     if "revision" in route.hints:
@@ -105,7 +116,7 @@ def _caller_name(request: web.Request) -> str:
 
     The name is for the audit trail and grants nothing. It is empty if the client has hung up.
     """
-    caller: str | None = request.get(CALLER)
+    caller: str | None = request.get(OPERATOR)
     if caller is not None:
         return caller
     connection = request.get_extra_info("socket")

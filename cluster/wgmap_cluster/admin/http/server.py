@@ -17,13 +17,14 @@ from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
 from wgmap.errors import ConfigError
 from wgmap.net import unix
+from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, Route
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
 from wgmap_cluster.admin.http.connections import Connections
-from wgmap_cluster.admin.http.routing import ROLE, SERVER, make_handler, problems
-from wgmap_cluster.admin.http.tokens import ROLE_HEADER, ROLES, TokenFile
+from wgmap_cluster.admin.http.routing import CALLER, SERVER, make_handler, problems
+from wgmap_cluster.admin.http.tokens import ROLE_HEADER, ROLES
 from wgmap_cluster.config import AdminSection
 
 SHUTDOWN_S = 3.0
@@ -65,7 +66,12 @@ class AdminServer:
             tcp_listener.set_backlog([listener])
             if self._tcp is not None and self._tcp.listen is not None:
                 await self._open_tcp(cleanup, self._tcp)
-            for job in (self._api.events, self._api.history, self._api.status.health):
+            for job in (
+                self._api.events,
+                self._api.history,
+                self._api.status.health,
+                self._api.fleet,
+            ):
                 cleanup.callback(asyncio.create_task(job.run()).cancel)
             cleanup.callback(self._api.events.close)
             self._cleanup = cleanup.pop_all()
@@ -75,12 +81,11 @@ class AdminServer:
         await self._cleanup.aclose()
 
     async def _open_tcp(self, cleanup: AsyncExitStack, section: AdminSection) -> None:
-        assert section.tokens is not None, "the section was checked"
         assert section.listen is not None, "the section was checked"
         context = section.tls()
-        tokens = TokenFile(section.tokens)
-        connections = Connections(tokens)
-        runner = await self._start_runner(cleanup, Guard(tokens, connections))
+        connections = Connections(self._api.machine)
+        guard = Guard(self._api.machine, connections, self._api.is_current)
+        runner = await self._start_runner(cleanup, guard)
         assert runner.server is not None, "it is set up"
         try:
             listener = tcp_listener.bind(section.listen)
@@ -134,7 +139,7 @@ async def _socket_role(request: web.Request, handler: Handler) -> web.StreamResp
     name = request.headers.get(ROLE_HEADER, "admin")
     if name not in ROLES:
         raise ConfigError(f"{ROLE_HEADER}: not one of {', '.join(ROLES)}")
-    request[ROLE] = ROLES[name]
+    request[CALLER] = Caller(ROLES[name])
     return await handler(request)
 
 

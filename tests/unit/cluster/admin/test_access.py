@@ -18,7 +18,7 @@ from support.builders.tls_api import Opened, opening
 from support.processes.ui_proxy import proxied
 from wgmap_cluster.admin.http import auth
 from wgmap_cluster.admin.http.server import make_app
-from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.state.rows import Role
 
 ANYBODY = (None, "read", "operate", "admin")  # None: no token
 READERS = ("read", "operate", "admin")

@@ -10,7 +10,7 @@ from support.builders.admin_cluster import found
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import openapi, ui_files
 from wgmap_cluster.admin.http.server import make_app
-from wgmap_cluster.admin.http.tokens import Role
+from wgmap_cluster.state.rows import Role
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.http import server, tokens, ui_files
 from wgmap_cluster.admin.http.auth import FAILURES, REQUESTS
 from wgmap_cluster.admin.http.server import AdminServer
-from wgmap_cluster.admin.http.tokens import Role
 from wgmap_cluster.config import AdminSection
+from wgmap_cluster.state.rows import Role
 
 A1 = {
     "name": "a1",

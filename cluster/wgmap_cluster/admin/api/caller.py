@@ -1,0 +1,63 @@
+"""The caller of a request, and the part of the cluster that it may see.
+
+A tenant's token is bound to one instance. Handlers find instances and peers only through the
+``Caller``, to which another tenant's look exactly like those that do not exist.
+"""
+
+from typing import NamedTuple
+
+from wgmap.errors import ConflictError, ForbiddenError, NotFoundError
+from wgmap_cluster.state.rows import Peer, Role
+from wgmap_cluster.state.state import State
+
+
+class Caller(NamedTuple):
+    """The rights of a request. Instances are given by name or by number, or as None."""
+
+    role: Role
+    instance: int | None = None  # the only one that it sees; None: the whole cluster
+
+    @property
+    def is_tenant(self) -> bool:
+        """Whether the caller is limited to one instance."""
+        return self.instance is not None
+
+    def sees(self, instance: int | None) -> bool:
+        """Return whether a row of an instance is visible. None stands for the cluster's rows."""
+        return self.instance is None or instance == self.instance
+
+    def select_instance(self, state: State, given: int | str | None) -> int | None:
+        """Return the instance to list, or None for all of them. Raises NotFoundError."""
+        if given is None:
+            return self.instance
+        row = state.instance(given) if isinstance(given, int) else state.instance_named(given)
+        if row is None or not self.sees(row.number):
+            raise NotFoundError(f"no instance {given}; see wgmap instance list")
+        return row.number
+
+    def find_instance(self, state: State, given: int | str | None) -> int:
+        """Return the instance to use: by default the caller's, or 0. Raises NotFoundError."""
+        return self.select_instance(state, given) or 0
+
+    def find_peer(self, state: State, name: str, given: int | str | None) -> Peer:
+        """Return a peer. The instance may be left out if only one has a peer of that name.
+
+        Raises NotFoundError, or ConflictError if the name is ambiguous.
+        """
+        instance = self.select_instance(state, given)
+        candidates = sorted(state.names) if instance is None else [instance]
+        peers = [peer for each in candidates if (peer := state.peer(name, each))]
+        if not peers:
+            raise NotFoundError(f"no peer named {name!r}")
+        if len(peers) > 1:
+            labels = " and ".join(state.instance_label(peer.instance) for peer in peers[:2])
+            raise ConflictError(f"the instances {labels} both have a peer {name}; give --instance")
+        return peers[0]
+
+    def forbid_tenant(self, what: str) -> None:
+        """Raise ForbiddenError for a tenant. ``what`` completes "it may not"."""
+        if self.is_tenant:
+            raise ForbiddenError(f"this token is limited to one instance, so it may not {what}")
+
+
+ROOT = Caller(Role.ADMIN)

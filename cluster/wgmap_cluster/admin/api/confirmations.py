@@ -1,0 +1,78 @@
+"""Waits until all servers enforce a change that takes a right away, and names those that don't."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeAlias
+
+from typing_extensions import TypedDict
+
+from wgmap.clock import now
+from wgmap.errors import UnavailableError
+from wgmap_cluster.admin.api.executor import Execute
+from wgmap_cluster.state.commands import Command
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.stream.proposer import ServerNote
+
+POLL_S = 0.02  # between two checks of the servers' notes, whose arrival raises no event
+Notes: TypeAlias = dict[str, ServerNote | None]  # by the name of the server
+
+
+class ConfirmedView(TypedDict):
+    """The result of a change that must be in force everywhere: the servers that have applied it."""
+
+    name: str
+    changed: bool  # false if there was nothing left to do
+    duration_s: float  # until all servers had confirmed, or until the timeout
+    confirmed: list[str]
+    unconfirmed: list[str]
+
+
+class Confirmations:
+    """Executes commands, and collects the servers' confirmations."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        execute: Execute,
+        collect_notes: Callable[[], Notes],
+        staleness_s: float,
+    ) -> None:
+        """``collect_notes`` returns the last note of each server."""
+        self._machine = machine
+        self._execute = execute
+        self._collect_notes = collect_notes
+        self._staleness_s = staleness_s
+
+    async def execute(self, command: Command, name: str, *, for_agents: bool) -> ConfirmedView:
+        """Execute a command about ``name``. With ``for_agents`` the responders must have it too.
+
+        This ends when all servers have applied it, or after twice the staleness limit. By then a
+        server that has not applied it has lost its lease. Raises as ``Executor.execute`` does.
+        """
+        started_at = now()
+        done = await self._execute(command)
+        index = self._machine.index
+        deadline = now() + 2 * self._staleness_s
+
+        def has_applied(note: ServerNote | None) -> bool:
+            if note is None or note.applied < index:
+                return False
+            return not for_agents or (note.served is not None and note.served >= index)
+
+        notes: Notes = dict.fromkeys(sorted(self._machine.state.servers))
+        while True:
+            # The change is made, so a replica that restarts now must not fail the request.
+            with suppress(UnavailableError):
+                notes = self._collect_notes()
+            confirmed = [server for server, note in notes.items() if has_applied(note)]
+            if len(confirmed) == len(notes) or now() >= deadline:
+                break
+            await asyncio.sleep(POLL_S)
+        return {
+            "name": name,
+            "changed": done.count > 0,
+            "duration_s": round(now() - started_at, 3),
+            "confirmed": confirmed,
+            "unconfirmed": sorted(notes.keys() - confirmed),
+        }

@@ -1,0 +1,72 @@
+"""The fleet in figures, for the first page of the web UI and for ``wgmap status``."""
+
+from typing_extensions import TypedDict
+
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.fields import InstanceRef
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.fleet import OFFLINE, ONLINE, Fleet
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Role
+
+MAX_WARNINGS = 20
+
+
+class WarningView(TypedDict):
+    """Something that needs an operator soon, although the cluster is healthy."""
+
+    instance: int
+    what: str
+    fix: str
+
+
+class FleetView(TypedDict):
+    """The numbers of peers. ``peers`` is ``online`` plus ``offline``, and lacks the revoked."""
+
+    peers: int
+    online: int
+    offline: int
+    suspended: int
+    revoked: int
+    warnings: list[WarningView]  # the most urgent first
+
+
+class FleetSummary:
+    """The handler of /v1/fleet."""
+
+    def __init__(self, machine: Machine, fleet: Fleet) -> None:
+        self._machine = machine
+        self._fleet = fleet
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [Route("GET", "/v1/fleet", self.show_fleet, Role.READ)]
+
+    async def show_fleet(
+        self, instance: InstanceRef | None = None, caller: Caller = ROOT
+    ) -> FleetView:
+        """Count the peers of all instances or of one, and warn of pools that run empty."""
+        await self._fleet.settle()
+        return self.summarize(caller.select_instance(self._machine.state, instance))
+
+    def summarize(self, instance: int | None = None) -> FleetView:
+        """Return the figures without waiting. Just after a start they may be incomplete."""
+        fleet = self._fleet
+        fleet.step()
+        warnings: list[WarningView] = []
+        for usage in fleet.low_pools(instance)[:MAX_WARNINGS]:
+            label = self._machine.state.instance_label(usage.instance)
+            level = f"has {usage.free} of {usage.capacity} addresses left"
+            what = f"the pool of instance {label} {level if usage.free else 'is empty'}"
+            fix = f"add a range: wgmap instance set {label} --pool PRESENT --pool NEW"
+            warnings.append({"instance": usage.instance, "what": what, "fix": fix})
+        online = fleet.count(ONLINE, instance)
+        offline = fleet.count(OFFLINE, instance)
+        return {
+            "peers": online + offline,
+            "online": online,
+            "offline": offline,
+            "suspended": fleet.count("suspended", instance),
+            "revoked": fleet.count("revoked", instance),
+            "warnings": warnings,
+        }

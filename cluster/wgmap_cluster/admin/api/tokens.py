@@ -1,0 +1,128 @@
+"""Tokens for the API over TCP: create, list and revoke them, and show the caller's own."""
+
+import re
+from datetime import UTC, datetime
+from typing import Annotated, Literal, TypeAlias
+
+from pydantic import AfterValidator, Field
+from typing_extensions import TypedDict
+
+from wgmap.config import Section
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
+from wgmap_cluster.admin.api.fields import InstanceRef, validity
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.http import tokens
+from wgmap_cluster.state.commands import CreateToken, Origin, RevokeToken
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.rows import Role, Token
+
+MAX_VALID_DAYS = 3660
+_NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9_-]{0,62}"  # A dot ends the name in the token's text.
+
+
+def _check_name(name: str) -> str:
+    if not re.fullmatch(_NAME_PATTERN, name):
+        raise ValueError(f"{name!r:.80}: a token's name has 1 to 63 letters, digits, - and _")
+    return name
+
+
+TokenName: TypeAlias = Annotated[
+    str, AfterValidator(_check_name), Field(json_schema_extra={"pattern": f"^{_NAME_PATTERN}$"})
+]
+KeepInvitations: TypeAlias = Annotated[
+    bool, Field(description="Do not withdraw the invitations that were made with the token.")
+]
+
+
+class NewToken(Section):
+    """A token to create. Without an instance it is for the whole cluster."""
+
+    name: TokenName
+    role: Literal["read", "operate", "admin"]
+    instance: InstanceRef | None = None
+    valid_s: Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)] | None = None
+
+
+class RightsView(TypedDict):
+    """A caller, and what it may do."""
+
+    name: str
+    role: str  # read | operate | admin
+    instance: int | None  # the only one that it sees; null: the whole cluster
+    instance_name: str | None
+
+
+class TokenView(RightsView):
+    """A token in ``wgmap token list``. The servers store only a hash of its secret."""
+
+    expires: str | None  # RFC 3339; null: never
+    expired: bool
+
+
+class CreatedTokenView(TokenView):
+    """The result of ``wgmap token create``."""
+
+    token: str  # the secret, which is shown only this once
+    unconfirmed: list[str]  # servers that may not know it yet
+
+
+class Tokens:
+    """The handlers of /v1/tokens and /v1/whoami."""
+
+    def __init__(self, machine: Machine, confirmations: Confirmations) -> None:
+        self._machine = machine
+        self._confirmations = confirmations
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [
+            Route("GET", "/v1/whoami", self.show_caller, Role.READ),
+            Route("GET", "/v1/tokens", self.list_tokens, Role.ADMIN),
+            Route("POST", "/v1/tokens", self.create_token, Role.ADMIN),
+            Route("DELETE", "/v1/tokens/{name}", self.revoke_token, Role.ADMIN),
+        ]
+
+    def show_caller(self, origin: Origin, caller: Caller = ROOT) -> RightsView:
+        """Show the name, the role and the instance of the caller."""
+        return self._rights_view(origin.operator, caller.role, caller.instance)
+
+    def list_tokens(self) -> list[TokenView]:
+        """List the tokens, without their secrets."""
+        return [self._view(token) for _, token in sorted(self._machine.state.tokens.items())]
+
+    async def create_token(self, body: NewToken, origin: Origin) -> CreatedTokenView:
+        """Create a token. The response is the only copy of its secret; a repetition gets 409."""
+        instance = ROOT.select_instance(self._machine.state, body.instance)
+        secret, token = tokens.make(body.name, tokens.ROLES[body.role], instance, body.valid_s)
+        command = CreateToken(token, origin)
+        result = await self._confirmations.execute(command, token.name, for_agents=False)
+        return {**self._view(token), "token": secret, "unconfirmed": result["unconfirmed"]}
+
+    async def revoke_token(
+        self, name: TokenName, origin: Origin, keep_invitations: KeepInvitations = False
+    ) -> ConfirmedView:
+        """Revoke a token, and list the servers that have applied the revocation.
+
+        A server that has not applied it within twice the staleness limit has lost its lease, and
+        shows token holders nothing but its own status.
+        """
+        command = RevokeToken(name, origin, keep_invitations)
+        return await self._confirmations.execute(command, name, for_agents=False)
+
+    def _rights_view(self, name: str, role: Role, instance: int | None) -> RightsView:
+        row = None if instance is None else self._machine.state.instance(instance)
+        return {
+            "name": name,
+            "role": role.name.lower(),
+            "instance": instance,
+            "instance_name": (row and row.name) or None,
+        }
+
+    def _view(self, token: Token) -> TokenView:
+        expires_at = token.expires_at
+        return {
+            **self._rights_view(token.name, token.role, token.instance),
+            "expires": datetime.fromtimestamp(expires_at, UTC).isoformat() if expires_at else None,
+            "expired": tokens.has_expired(token),
+        }

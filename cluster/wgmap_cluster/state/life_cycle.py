@@ -1,0 +1,104 @@
+"""Rules that suspend, resume, revoke and delete peers.
+
+===========  ===================  =================  ====================================
+             name and addresses   control key        row
+===========  ===================  =================  ====================================
+suspended    stay reserved        stays enrolled     stays
+revoked      are free             is barred          stays until the name is needed
+deleted      are free             may join again     is gone
+===========  ===================  =================  ====================================
+
+For all other agents the three are the same: a revocation of the peer's ID (``peers.cut_off``).
+"""
+
+from msgspec.structs import replace
+
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import Applied, Origin, Reason, RefusedError
+from wgmap_cluster.state.invitations import withdraw_all
+from wgmap_cluster.state.peers import check_revision, cut_off, with_new_id
+from wgmap_cluster.state.registration import expires_at
+from wgmap_cluster.state.rows import Cause, Peer, Row, tombstone
+from wgmap_cluster.state.state import State
+
+EPHEMERAL_GRACE_S = 900.0  # An agent renews its registration three times in this period.
+_ACTIONS = {Cause.REVOKED: "revoke", Cause.SUSPENDED: "suspend", Cause.DELETED: "delete"}
+
+
+def revoke(state: State, command: commands.Revoke) -> Applied:
+    """Revoke a peer permanently."""
+    peer = _find(state, command.name, command.instance)
+    if peer.revoked:
+        return Applied(subjects=0)
+    check_revision(peer, command.if_match)
+    revoked = replace(peer, revoked=True, suspended=False, revision=peer.revision + 1)
+    return _end(state, peer, revoked, Cause.REVOKED, command.origin)
+
+
+def set_suspended(state: State, command: commands.SetSuspended) -> Applied:
+    """Suspend a peer, or resume it under a new ID."""
+    peer = _find(state, command.name, command.instance)
+    if peer.revoked:
+        raise RefusedError(Reason.REVOKED, f"{peer.name}; invite its host again")
+    if peer.suspended == command.suspended:
+        return Applied(subjects=0)
+    check_revision(peer, command.if_match)
+    new = replace(peer, suspended=command.suspended, revision=peer.revision + 1)
+    if command.suspended:
+        return _end(state, peer, new, Cause.SUSPENDED, command.origin)
+    new = with_new_id(state, replace(new, enrolled_at=state.cluster.clock))
+    return Applied((new, *record(state, command.origin, ("resume", peer.name, "", peer.instance))))
+
+
+def delete_peer(state: State, command: commands.DeletePeer) -> Applied:
+    """Delete a peer. If it was revoked, its key stays barred."""
+    peer = _find(state, command.name, command.instance)
+    check_revision(peer, command.if_match)
+    if command.if_abandoned and not is_abandoned(state, peer, state.cluster.clock):
+        return Applied(subjects=0)
+    if peer.revoked:
+        entry = "delete", peer.name, "", peer.instance
+        return Applied((tombstone(peer), *record(state, command.origin, entry)))
+    return _end(state, peer, tombstone(peer), Cause.DELETED, command.origin)
+
+
+def is_abandoned(state: State, peer: Peer, clock: float, since: float = 0.0) -> bool:
+    """Return whether a peer is ephemeral, and its host has been gone for long enough.
+
+    That is EPHEMERAL_GRACE_S, or until its mappings expire if their TTL is shorter. Silence before
+    ``since`` does not count. Both times are of the replicated clock.
+    """
+    if not (peer.spec.ephemeral and peer.is_active):
+        return False
+    last = state.registrations.get(peer.number)
+    seen = max(since, peer.enrolled_at, last.seen if last else 0.0)
+    grace_s = EPHEMERAL_GRACE_S
+    if last is not None and last.ttl_minutes:
+        grace_s = min(grace_s, expires_at(last) - last.seen)
+    return seen + grace_s <= clock
+
+
+def _end(state: State, peer: Peer, new: Row, cause: Cause, origin: Origin) -> Applied:
+    """Cut a peer off, and replace its row by ``new``."""
+    rows, cluster = cut_off(state, peer, cause)
+    rows.append(new)
+    if cause is not Cause.SUSPENDED:
+        # With an invitation for this name, the host could come back under another key.
+        for_peer = (
+            row
+            for row in state.invitations.values()
+            if row.instance == peer.instance
+            and not row.for_server
+            and (row.replaces == peer.number or row.name.lower() == peer.name.lower())
+        )
+        rows += withdraw_all(state, for_peer)
+    entry = _ACTIONS[cause], peer.name, f"number {cluster.last_revocation}", peer.instance
+    return Applied((*rows, *record(state, origin, entry, cluster=cluster)))
+
+
+def _find(state: State, name: str, instance: int) -> Peer:
+    peer = state.peer(name, instance)
+    if peer is None:
+        raise RefusedError(Reason.UNKNOWN_PEER, name)
+    return peer

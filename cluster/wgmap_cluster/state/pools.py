@@ -1,0 +1,100 @@
+"""The addresses that joining hosts get.
+
+The ranges of each family form one sequence, whose addresses are numbered from 1. A host gets the
+address of the same *host number* in each family, so the smaller family limits the pool.
+"""
+
+from typing import NamedTuple
+
+from wgmap_cluster.state.commands import Reason, RefusedError
+from wgmap_cluster.state.prefixes import Prefixes, nth_host, overlaps, size
+from wgmap_cluster.state.rows import Allocation, Place
+from wgmap_cluster.state.state import State
+
+MAX_SEARCH_STEPS = 1 << 18  # for a free address; a step skips one address or one enrolled prefix
+MAX_HOSTS = 1 << 53  # so that JSON and the rows hold every host number exactly
+
+
+class Pool(NamedTuple):
+    """The ranges of an instance, by family. The family with the fewest addresses comes first."""
+
+    families: tuple[Prefixes, ...]
+
+    @property
+    def capacity(self) -> int:
+        """The number of hosts that fit."""
+        return min(_capacity(self.families[0]), MAX_HOSTS) if self.families else 0
+
+    def count_used(self, prefixes: Prefixes) -> int:
+        """Return by how many hosts a peer with these prefixes reduces the capacity."""
+        ranges = self.families[0] if self.families else ()
+        return sum(
+            min(size(prefix), _usable(pool_range))
+            for prefix in prefixes
+            for pool_range in ranges
+            if overlaps(prefix, pool_range)
+        )
+
+
+def pool_of(state: State, instance: int) -> Pool:
+    """Return an instance's pool: its own, or else the first prefix of each family of its overlay.
+
+    Further prefixes of an overlay are usually networks behind routers.
+    """
+    row = state.instance(instance)
+    ranges = row.pool if row else ()
+    if not ranges:
+        ranges = tuple({len(each): each for each in reversed(state.overlay(instance))}.values())
+    lengths = sorted({len(prefix) for prefix in ranges})
+    families = (tuple(prefix for prefix in ranges if len(prefix) == length) for length in lengths)
+    return Pool(tuple(sorted(families, key=_capacity)))
+
+
+def find_free_addresses(state: State, instance: int) -> tuple[Prefixes, int]:
+    """Return one free address of each family, and their host number. Raises RefusedError.
+
+    The search starts after the last allocation, so a freed address is reused only after all others.
+    """
+    pool = pool_of(state, instance)
+    capacity = pool.capacity
+    start = state.allocations.get(instance, Allocation(instance, 0)).last
+    skipped = 0
+    for _ in range(MAX_SEARCH_STEPS):
+        if skipped >= capacity:
+            break
+        number = (start + skipped) % capacity + 1
+        found = [_locate(ranges, number) for ranges in pool.families]
+        taken = max(min(_count_taken(state, (instance, host)), left) for host, left in found)
+        if not taken:
+            return tuple(sorted(host for host, _ in found)), number
+        skipped += min(taken, capacity + 1 - number)
+    label = state.instance_label(instance)
+    advice = f"add a range with wgmap instance set {label} --pool, or delete peers"
+    raise RefusedError(Reason.LIMIT, f"no address of instance {label} is free; {advice}")
+
+
+def _usable(pool_range: bytes) -> int:
+    """Count a range's addresses without the first and the last, which IPv4 reserves."""
+    return max(size(pool_range) - 2, 0)
+
+
+def _capacity(ranges: Prefixes) -> int:
+    return sum(map(_usable, ranges))
+
+
+def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
+    """Return the address of a host number, and how many its range has from there on."""
+    for pool_range in ranges:
+        if number <= _usable(pool_range):
+            return nth_host(pool_range, number), _usable(pool_range) + 1 - number
+        number -= _usable(pool_range)
+    raise AssertionError("a host number beyond the capacity")
+
+
+def _count_taken(state: State, host: Place) -> int:
+    """Count the addresses from this one to the end of its enrolled prefix; 0 if it is free."""
+    (_, enrolled), owner = state.owner(host)
+    if not owner:
+        return 0
+    _, prefix = host
+    return size(enrolled) - int.from_bytes(prefix[1:]) % size(enrolled)

@@ -1,0 +1,39 @@
+"""Rules for the tokens of the admin API. ``admin.http.tokens`` makes and checks their secrets."""
+
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.instances import require_instance
+from wgmap_cluster.state.invitations import withdraw_all
+from wgmap_cluster.state.rows import tombstone
+from wgmap_cluster.state.state import State
+
+MAX_TOKENS = 16_384
+
+
+def create_token(state: State, command: commands.CreateToken) -> Applied:
+    """Add a token. Its name must be free, because the audit trail tells tokens by their names."""
+    token = command.token
+    if state.tokens.get(token.name) == token:
+        return Applied(subjects=0)
+    if token.name in state.tokens:
+        advice = f"if its secret is lost, first run wgmap token revoke {token.name}"
+        raise RefusedError(Reason.NAME_TAKEN, f"token {token.name} exists; {advice}")
+    if len(state.tokens) >= MAX_TOKENS:
+        raise RefusedError(Reason.LIMIT, f"more than {MAX_TOKENS} tokens; revoke the expired ones")
+    if token.instance is not None:
+        require_instance(state, token.instance)
+    entry = "create token", token.name, f"role {token.role.name.lower()}", token.instance
+    return Applied((token, *record(state, command.origin, entry)))
+
+
+def revoke_token(state: State, command: commands.RevokeToken) -> Applied:
+    """Delete a token. Its invitations end too, or a thief would outlive the revocation."""
+    token = state.tokens.get(command.name)
+    if token is None:
+        raise RefusedError(Reason.UNKNOWN_TOKEN, f"{command.name}; see wgmap token list")
+    made = (row for row in state.invitations.values() if row.creator == token.operator)
+    withdrawn = [] if command.keep_invitations else withdraw_all(state, made)
+    detail = f"invitations withdrawn: {len(withdrawn)}"
+    audit_rows = record(state, command.origin, ("revoke token", token.name, detail, token.instance))
+    return Applied((tombstone(token), *withdrawn, *audit_rows))
