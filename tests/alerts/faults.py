@@ -19,6 +19,7 @@ from support.processes.ansible import REPOSITORY
 from support.processes.monitoring import VARIABLES
 from support.waiting import wait_until
 from wgmap.errors import UnavailableError
+from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.faults import disks, processes, releases, wallclock
 from wgmap_chaos.lab import environment, removal, shell, topology
 from wgmap_cluster.cli.client import Client
@@ -195,6 +196,16 @@ def sending(lab: Lab, name: str, prefix: str) -> Iterator[None]:
     """Make an agent's host send a megabyte per second."""
     with _running(*shell.inside(lab.file.agent(name).netns, [sys.executable, "-c", SEND, prefix])):
         yield
+
+
+@contextmanager
+def low_pool(lab: Lab) -> Iterator[None]:
+    """Take one of the two addresses of an instance's pool, and then add a range."""
+    lab.wgmap("instance", "set", "8", "--pool", "10.66.8.0/30")
+    key = str(PrivateKey.generate().public)
+    lab.wgmap("peer", "add", "last", "--instance=8", "--prefix=10.66.8.1", f"--control-key={key}")
+    yield
+    lab.wgmap("instance", "set", "8", "--pool", "10.66.8.0/30", "--pool", "10.66.9.0/24")
 
 
 @contextmanager

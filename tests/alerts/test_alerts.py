@@ -71,6 +71,7 @@ CASES = {
     "relayed transfer": Case(
         lambda lab: faults.sending(lab, "a3", "10.66.4.1/32"), {"WgmapRelayBusy": "ms"}, {}
     ),
+    "pool low": Case(faults.low_pool, {"WgmapPoolAlmostEmpty": "instance 8"}, {}),
     "agent stopped": Case(
         lambda lab: faults.stopped(lab, "a2"), {"WgmapAgentDown": "a2"}, {"a2": "no agent answers"}
     ),

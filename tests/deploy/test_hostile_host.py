@@ -83,7 +83,7 @@ def control(tmp_path: Path) -> ControlHost:
 
 def test_a_host_gets_its_own_invitation_whatever_facts_it_returns(control: ControlHost) -> None:
     played, changes = enrol_liar(control)
-    assert changes == ["invite liar --replace"], played.output
+    assert changes == ["invite liar --instance 0 --replace"], played.output
     assert played.code == 0, played.output
 
 

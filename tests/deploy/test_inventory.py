@@ -54,6 +54,7 @@ def test_virtual_networks_may_have_the_same_prefixes(control: ControlHost) -> No
     inventory = good(control)
     agents = inventory["all"]["children"]["agents"]["hosts"]
     agents["a3"] = agents["a1"] | {"agent_instance": 7}
+    agents["a5"] = agents["a1"] | {"agent_instance": "acme"}
     assert control.play(inventory, "validate").code == 0
     agents["a4"] = agents["a3"]
     stops(

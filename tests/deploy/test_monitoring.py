@@ -73,6 +73,7 @@ CASES: dict[str, dict[str, tuple[str, str]]] = {
         S + "relay_bytes_total": ("0+3100", "0+2900"),
         S + "relay_limit_bytes_per_second": ("100", "100"),
     },
+    "WgmapPoolAlmostEmpty": {S + 'low_pool_free_addresses{instance_id="7"}': ("0", "_")},
     "WgmapAgentDown": {'up{job="wgmap-agent"}': ("0", "1")},
     "WgmapAgentNotRegistered": {A + "registered": ("0", "1")},
     "WgmapAgentProblem": {A + "problems": ("1", "0")},

@@ -94,11 +94,13 @@ AGENT = {
     "name": "a1",
     "joined": True,
     "instance": 0,
+    "overlay": ["10.66.0.0/16"],
     "prefixes": ["10.66.1.1/32", "fd66::1/128"],
     "allowed_endpoints": ["192.0.2.0/24"],
     "tags": [],
 }
 PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False}
+INSTANCES = json.dumps([{"instance": 0, "name": "default"}, {"instance": 7, "name": "acme"}])
 
 
 @pytest.mark.parametrize(
@@ -120,9 +122,9 @@ PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False}
 )
 def test_who_is_enrolled_and_how(known: list[dict[str, Any]], todo: dict[str, Any]) -> None:
     found = ENROLMENT.enrolment([AGENT], json.dumps(known))
-    assert found["invitations"].get("a1") == todo.get("a1")
+    assert found["invitations"].get("0/a1") == todo.get("a1")
     assert [entry["arguments"] for entry in found["changed"]] == (
-        [todo["changed"]] if "changed" in todo else []
+        [["--instance", "0", *todo["changed"]]] if "changed" in todo else []
     )
     assert len(found["refused"]) == ("refused" in todo)
     assert all(todo["refused"] in text for text in found["refused"])
@@ -140,22 +142,43 @@ def test_tags_follow_the_inventory(
     wanted: list[str], present: list[str], arguments: list[list[str]]
 ) -> None:
     todo = ENROLMENT.enrolment([AGENT | {"tags": wanted}], json.dumps([PEER | {"tags": present}]))
-    assert [change["arguments"] for change in todo["changed"]] == arguments
+    assert [change["arguments"][2:] for change in todo["changed"]] == arguments
 
 
 def test_a_new_host_has_its_tags_from_its_invitation() -> None:
     todo = ENROLMENT.enrolment([AGENT | {"tags": ["web"]}], "[]")
-    assert todo["invitations"]["a1"][-2:] == ["--tag", "web"]
+    assert todo["invitations"]["0/a1"][-2:] == ["--tag", "web"]
 
 
 def test_a_reinstalled_host_keeps_its_name_and_addresses() -> None:
     found = ENROLMENT.enrolment([AGENT | {"joined": False, "prefixes": []}], json.dumps([PEER]))
-    assert found == {"invitations": {"a1": ["--replace"]}, "changed": [], "refused": []}
+    assert found["invitations"] == {"0/a1": ["--instance", "0", "--replace"]}
+    assert found["instances"] == found["changed"] == found["refused"] == []
+
+
+@pytest.mark.parametrize("instance", [7, "7", "acme"])
+def test_a_host_is_compared_with_the_peer_of_its_own_instance(instance: int | str) -> None:
+    peers = json.dumps([PEER | {"instance": 7, "tags": ["old"]}, PEER | {"revoked": True}])
+    found = ENROLMENT.enrolment([AGENT | {"instance": instance}], peers, INSTANCES)
+    arguments = ["--instance", str(instance), "--no-tags"]
+    assert found["changed"] == [{"name": "a1", "arguments": arguments}]
+    assert not any((found["instances"], found["invitations"], found["refused"]))
+
+
+def test_missing_instances_are_made_once_and_have_their_own_names() -> None:
+    new = AGENT | {"joined": False}
+    agents = [new | {"instance": instance} for instance in ("acme", "blue", 9)]
+    agents.append(new | {"instance": "blue", "name": "a2"})
+    found = ENROLMENT.enrolment(agents, json.dumps([PEER]), INSTANCES)
+    overlay = ["--overlay", "10.66.0.0/16"]
+    assert found["instances"] == [["add", "blue", *overlay], ["set", "9", *overlay]]
+    assert list(found["invitations"]) == ["acme/a1", "blue/a1", "9/a1", "blue/a2"]
 
 
 def test_endpoints_that_are_allowed_no_more_are_taken_away() -> None:
     found = ENROLMENT.enrolment([AGENT | {"allowed_endpoints": []}], json.dumps([PEER]))
-    assert found["changed"] == [{"name": "a1", "arguments": ["--no-allowed-endpoints"]}]
+    arguments = ["--instance", "0", "--no-allowed-endpoints"]
+    assert found["changed"] == [{"name": "a1", "arguments": arguments}]
 
 
 def test_the_contact_is_a_server_that_has_a_leader() -> None:
@@ -255,7 +278,7 @@ WRONG: dict[str, list[Any]] = {
     "map_server_staleness_s": [0.1, 61, "soon", None],
     "map_server_ready_timeout_s": [0],
     "map_server_raft_port": PORTS,
-    "agent_instance": [-1, 1 << 32],
+    "agent_instance": [-1, 1 << 32, "Acme", "a/b", ""],
     "agent_tun_mtu": [1279, 65536],
     "agent_idle_timeout_s": [179, "never"],
     "agent_ready_timeout_s": [0],

@@ -42,7 +42,7 @@ def test_hosts_join_with_invitations_that_appear_in_no_log(fleet: Fleet) -> None
 
 @pytest.mark.parametrize("machine", ["ms1", "a1"])
 def test_shells_complete_the_programs(fleet: Fleet, machine: str) -> None:
-    assert fleet.completed(machine, "wgmap", "peer", "re") == ["revoke"]
+    assert fleet.completed(machine, "wgmap", "peer", "rev") == ["revoke"]
     assert fleet.completed(machine, "wgmap-agent", "ro") == ["rotate-key"]
     assert fleet.completed(machine, "wgmap-server", "che") == ["check-state"]
     assert fleet.known_to_zsh(machine) == {name: f"_{name}" for name in PROGRAMS}

@@ -1,8 +1,8 @@
 ---
 # After the loss of all map servers: -e backup_dir=DIR, as backup.yml wrote it; with
 # -e backup_key=FILE (the private half of backup_encrypt_to) the servers get their old keys and agents
-# come back by themselves; with -e backup_revoked=FILE (one name a line) peers that were revoked
-# after the backup stay revoked. On etcd, map_server_etcd_prefix must be unused.
+# come back by themselves; with -e backup_revoked=FILE (one [INSTANCE/]NAME a line) peers that were
+# revoked after the backup stay revoked. On etcd, map_server_etcd_prefix must be unused.
 - name: Validate the inventory
   import_playbook: validate.yml
 

@@ -1,6 +1,6 @@
 ---
-# Revokes an agent for good: -e peer=NAME. Ends when every server has applied it, or says which
-# have not.
+# Revokes an agent for good: -e peer=NAME, and -e instance=INSTANCE if several have that name. Ends
+# when every server has applied it, or says which have not.
 - name: Set the common facts
   import_playbook: facts.yml
 
@@ -24,7 +24,9 @@
 
     - name: Revoke the peer on that server
       ansible.builtin.command:
-        argv: ["{{ common_bin }}/wgmap", peer, revoke, "{{ peer }}"]
+        argv: >-
+          {{ [common_bin ~ '/wgmap', 'peer', 'revoke', peer | string, '--yes']
+             + (['--instance=' ~ instance] if instance is defined else []) }}
       delegate_to: "{{ agent_answers[0].item }}"
       run_once: true
       register: revoke_outcome

@@ -10,8 +10,8 @@ DOCUMENTATION = """
 name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
-  - Compares agents (name, joined, instance, prefixes, allowed_endpoints, tags) with the output of
-    C(wgmap --json peer list).
+  - Compares agents (name, joined, instance, overlay, prefixes, allowed_endpoints, tags) with the
+    peers and the instances of the cluster.
 options:
   _input:
     description: The agents.
@@ -22,54 +22,85 @@ options:
     description: The output of C(wgmap --json peer list).
     type: str
     required: true
+  instances:
+    description: The output of C(wgmap --json instance list).
+    type: str
+    default: "[]"
 """
 
 EXAMPLES = """
-todo: "{{ agents | wgmap.rollout.enrolment(peers.stdout) }}"
+todo: "{{ agents | wgmap.rollout.enrolment(peers.stdout, instances.stdout) }}"
 """
 
 RETURN = """
 _value:
   description:
-    - C(invitations) maps each host that must join to the options of C(wgmap invite), C(changed)
-      lists the options of C(wgmap peer set) for peers that differ from the inventory, and
-      C(refused) has a sentence for each host that cannot join.
+    - C(instances) lists the arguments of C(wgmap instance) for each missing instance,
+      C(invitations) maps INSTANCE/NAME of each host that must join to the options of
+      C(wgmap invite), C(changed) lists the options of C(wgmap peer set) for peers that differ
+      from the inventory, and C(refused) has a sentence for each host that cannot join.
   type: dict
 """
 
 
-def enrolment(agents: list[dict[str, Any]], known: str) -> dict[str, Any]:
-    """Return which hosts need an invitation, which peers have changed, and which are refused.
+def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -> dict[str, Any]:
+    """Return the missing instances and invitations, the changed peers, and the refused hosts.
 
-    ``known`` is the output of ``wgmap --json peer list``.
+    ``known`` is the output of ``wgmap --json peer list``, and ``instances`` that of
+    ``wgmap --json instance list``. An agent gives its instance by name or by number.
     """
-    peers = {peer["name"]: peer for peer in json.loads(known)}
+    numbers = {"0": 0}
+    for row in json.loads(instances):
+        for label in filter(None, (str(row["instance"]), row["name"])):
+            numbers[label] = row["instance"]
+    namesakes: dict[str, dict[int, dict[str, Any]]] = {}  # by name and instance
+    for row in json.loads(known):
+        namesakes.setdefault(row["name"].lower(), {})[row["instance"]] = row
+    missing: dict[str, list[str]] = {}
     invitations = {}
     changed = []
     refused = []
     for agent in agents:
         name = agent["name"]
-        if name not in peers:
+        instance = str(agent["instance"])
+        selection = ["--instance", instance]
+        peers = namesakes.get(name.lower(), {})
+        peer = peers.get(numbers[instance]) if instance in numbers else None
+        if reason := _refusal(agent, peer, list(peers)):
+            refused.append(f"{name}: {reason}")
+        elif peer is None:
+            if instance not in numbers:
+                missing.setdefault(instance, _creation(instance, agent["overlay"]))
             prefixes = _repeat_option("--prefix", agent["prefixes"])
             tags = _repeat_option("--tag", agent["tags"])
-            invitations[name] = ["--instance", str(agent["instance"]), *prefixes, *tags]
-        elif reason := _refusal(agent, peers[name]):
-            refused.append(f"{name}: {reason}")
+            invitations[f"{instance}/{name}"] = [*selection, *prefixes, *tags]
         else:
             if not agent["joined"]:  # the machine was reinstalled
-                invitations[name] = ["--replace"]
-            if arguments := _changes(agent, peers[name]):
-                changed.append({"name": name, "arguments": arguments})
-    return {"invitations": invitations, "changed": changed, "refused": refused}
+                invitations[f"{instance}/{name}"] = [*selection, "--replace"]
+            if arguments := _changes(agent, peer):
+                changed.append({"name": name, "arguments": [*selection, *arguments]})
+    return {
+        "instances": list(missing.values()),
+        "invitations": invitations,
+        "changed": changed,
+        "refused": refused,
+    }
 
 
-def _refusal(agent: dict[str, Any], peer: dict[str, Any]) -> str:
-    """Return the reason why an agent cannot be this enrolled peer, or "" if it can."""
-    if peer["revoked"]:
-        return "was revoked; that is permanent; give it another agent_name and new keys"
-    if int(agent["instance"]) != peer["instance"]:
-        return f"agent_instance: is enrolled in instance {peer['instance']}"
+def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[int]) -> str:
+    """Return why an agent cannot be enrolled, or "". ``homes`` are the instances with its name."""
+    if peer is not None and peer["revoked"]:
+        return "was revoked; to enrol it anew, reinstall it and run wgmap peer delete"
+    if peer is None and agent["joined"] and homes:
+        advice = "move it with wgmap peer set --move-to"
+        return f"agent_instance: is enrolled in instance {homes[0]}; {advice}"
     return ""
+
+
+def _creation(instance: str, overlay: list[str]) -> list[str]:
+    """Return the arguments of ``wgmap instance`` that make an instance of this name or number."""
+    verb = "set" if instance.isdecimal() else "add"
+    return [verb, instance, *_repeat_option("--overlay", overlay)]
 
 
 def _changes(agent: dict[str, Any], peer: dict[str, Any]) -> list[str]:

@@ -1,5 +1,7 @@
 ---
 agent_name: "{{ inventory_hostname }}"
+
+# The name or number of its instance. A missing one is made, with agent_overlay as its overlay.
 agent_instance: 0
 
 # Overlay prefixes of this host. If the list is empty, the host gets the next free addresses.

@@ -8,11 +8,11 @@ argument_specs:
         description: Which release an upgrade brings into use; the default is the wheelhouse's.
       agent_name:
         type: str
-        description: Its name in the cluster; the default is the inventory's name.
+        description: Its name in its instance; the default is the inventory's name.
       agent_instance:
-        type: int
+        type: raw
         default: 0
-        description: The virtual network that it is in.
+        description: The name or number of its instance. A missing one is made, with O(agent_overlay) as its overlay.
       agent_prefixes:
         type: list
         elements: str

@@ -18,12 +18,23 @@
   check_mode: false
   when: agent_answers | length > 0
 
+- name: List the instances
+  ansible.builtin.command:
+    argv: ["{{ common_bin }}/wgmap", --json, instance, list]
+  delegate_to: "{{ agent_enroller }}"
+  run_once: true
+  register: agent_instances
+  changed_when: false
+  check_mode: false
+  when: agent_answers | length > 0
+
 - name: Compare the peers with the inventory
   ansible.builtin.set_fact:
     agent_todo: >-
       {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_record', 'defined')
          | map(attribute='agent_record') | list
-         | wgmap.rollout.enrolment(agent_peers.stdout | default('[]', true)) }}
+         | wgmap.rollout.enrolment(agent_peers.stdout | default('[]', true),
+                                   agent_instances.stdout | default('[]', true)) }}
   run_once: true
 
 - name: Fail if a host cannot be enrolled
@@ -33,7 +44,15 @@
     quiet: true
   run_once: true
 
-# This comes first, because a new peer may need a prefix that another gives up.
+- name: Make the missing instances
+  ansible.builtin.command:
+    argv: "{{ [common_bin ~ '/wgmap', 'instance'] + item }}"
+  loop: "{{ agent_todo.instances }}"
+  delegate_to: "{{ agent_enroller }}"
+  run_once: true
+  changed_when: true
+
+# This comes before the invitations, because a new peer may need a prefix that another gives up.
 - name: Update the peers that differ from the inventory
   ansible.builtin.command:
     argv: "{{ [common_bin ~ '/wgmap', 'peer', 'set', item.name] + item.arguments }}"
@@ -46,11 +65,13 @@
 
 # Each host has its own invitation, so it can only get the name and prefixes of the inventory.
 - name: Let a new or reinstalled host join
-  when: agent_name in agent_todo.invitations and not ansible_check_mode
+  vars:
+    agent_path: "{{ agent_instance }}/{{ agent_name }}"
+  when: agent_path in agent_todo.invitations and not ansible_check_mode
   block:
     - name: Create an invitation
       ansible.builtin.command:
-        argv: "{{ [common_bin ~ '/wgmap', 'invite', agent_name] + agent_todo.invitations[agent_name] }}"
+        argv: "{{ [common_bin ~ '/wgmap', 'invite', agent_name] + agent_todo.invitations[agent_path] }}"
       delegate_to: "{{ agent_enroller }}"
       throttle: 8  # sshd allows 10 sessions on a connection
       register: agent_invitation
@@ -79,7 +100,7 @@
 - name: Set the allowed endpoints of a host that has just joined
   ansible.builtin.command:
     argv: >-
-      {{ [common_bin ~ '/wgmap', 'peer', 'set', agent_name]
+      {{ [common_bin ~ '/wgmap', 'peer', 'set', agent_name, '--instance=' ~ agent_instance]
          + agent_allowed_endpoints | map('regex_replace', '^', '--allowed-endpoint=') | list }}
   delegate_to: "{{ agent_enroller }}"
   throttle: 8

@@ -35,7 +35,8 @@
     agent_record:
       name: "{{ agent_name }}"
       joined: "{{ agent_identity.stat.exists }}"
-      instance: "{{ agent_instance | int }}"
+      instance: "{{ agent_instance }}"
+      overlay: "{{ agent_overlay }}"
       prefixes: "{{ agent_prefixes }}"
       allowed_endpoints: "{{ agent_allowed_endpoints }}"
       tags: "{{ agent_tags }}"

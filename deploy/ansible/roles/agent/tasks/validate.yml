@@ -24,7 +24,7 @@
     that: >-
       ansible_play_hosts | map('extract', hostvars) | selectattr('agent_prefixes', 'defined')
       | selectattr('agent_prefixes', 'contains', item) | map(attribute='agent_instance', default=0)
-      | map('int') | select('equalto', agent_instance | int) | length == 1
+      | map('string') | select('equalto', agent_instance | string) | length == 1
     fail_msg: "agent_prefixes: {{ item }} is given to more hosts than {{ inventory_hostname }}"
     quiet: true
   loop: "{{ agent_prefixes }}"

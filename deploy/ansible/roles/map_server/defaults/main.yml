@@ -33,7 +33,7 @@ map_server_control_interface: wgm-ctl
 # the underlay is not protected: use an address of a management network.
 map_server_metrics: ""
 
-# The admin API over TLS: listen, certificate, key and tokens, as in the section [admin].
+# The admin API over TLS: listen, certificate and key, as in the section [admin].
 map_server_admin: {}
 
 # The inventory group that lists the members.

@@ -135,6 +135,13 @@ monitoring_rules:
     severity: warning
     summary: <instance> relays more than half of the traffic that control.relay_total allows.
     impact: At the limit, relayed tunnels lose packets.
+  WgmapPoolAlmostEmpty:
+    # The servers export only the pools that are low, so the threshold is theirs.
+    expr: min by (instance_id) (wgmap_server_low_pool_free_addresses) >= 0
+    for: 5m
+    severity: warning
+    summary: The address pool of instance <instance_id> is almost empty.
+    impact: Once it is empty, no further host of that instance can join. Enrolled hosts keep working.
   WgmapAgentDown:
     expr: up{job="wgmap-agent"} == 0
     for: 5m
@@ -195,6 +202,8 @@ monitoring_panels:
         queries:
           - [max(wgmap_server_peers), peers]
           - [max(wgmap_server_mappings), mappings]
+          - [max(wgmap_server_peers_online), online]
+          - [max(wgmap_server_peers_suspended), suspended]
           - [max(wgmap_server_peers_revoked), revoked]
       - title: Lookups per second
         unit: reqps
