@@ -37,6 +37,8 @@ nav:
   - Operate:
       - peers.md
       - enrolment.md
+      - tenants.md
+      - provisioning.md
       - servers.md
       - backup.md
       - recovery.md

@@ -194,7 +194,11 @@ with a bearer token. `GET /v1/openapi.json` has the schemas. Errors follow RFC 9
 - **Conditional changes.** Send a peer's or instance's `ETag` as `If-Match`. If it has changed
   since, the status is 412.
 - **Events.** `GET /v1/events?follow=1` streams JSON lines. A client that falls behind is dropped.
-  A server has 16 streams; one token can hold 8 of them.
+  One token can hold 8 streams. No limit is shared, so no token can take another's.
+- **Tenants.** A token with an instance may use only the routes that are marked for tenants, and
+  sees only that instance. Elsewhere `instance` is a name or a number. It can be left out if only
+  one instance has a peer of that name; new peers and invitations are then in instance 0.
+- **Repetition.** Every change [can be repeated](../provisioning.md#repeat-a-request) without harm.
 - **Limits.** A token may send 50 requests per second, on 16 connections; beyond that the status is
   429. A connection without a token is closed after one answer, or after 10 s.
 - **Roles.** Only the methods below exist; there is no `HEAD` or `OPTIONS`. A client of the socket
@@ -215,8 +219,9 @@ def api() -> str:
         )
         body = f"`{route.hints['body'].__name__}`" if "body" in route.hints else ""
         cells = (f"`{route.method}`", f"`{route.path}`", route.role.name.lower())
-        rows.append((*cells, summary.replace("``", "`"), query, body))
-    head = ("method", "path", "role", "what", "query", "body")
+        tenants = "yes" if route.is_for_tenants else "no"
+        rows.append((*cells, tenants, summary.replace("``", "`"), query, body))
+    head = ("method", "path", "role", "tenants", "what", "query", "body")
     return GENERATED_NOTICE + API + table(head, sorted(rows, key=lambda row: row[1]))
 
 

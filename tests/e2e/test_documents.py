@@ -21,7 +21,8 @@ from support.waiting import TIMEOUT_S
 pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(900)]
 log = logging.getLogger(__name__)
 
-HOSTS = ("ms1", "ms2", "ms3", "ms4", "web1", "web2", "db1", "gw1")  # 192.0.2.1 and following
+# They have the addresses 192.0.2.1 and following.
+HOSTS = ("ms1", "ms2", "ms3", "ms4", "web1", "web2", "db1", "gw1", "crm", "cpe1", "cpe2")
 # A reader repeats these while daemons start. Every other command must work the first time.
 REPEATED = re.compile(r"wgmap status|wgmap-agent resolve")
 

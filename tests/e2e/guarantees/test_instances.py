@@ -40,6 +40,7 @@ NEW = bytes([70]) + KEY[1:]
 @pytest.fixture
 def twice(tmp_path: Path) -> Iterator[Lab]:
     with running_lab(tmp_path) as lab:
+        lab.wgmap("instance", "set", str(INSTANCE), "--name", "other")
         a1, a2 = lab.file.agents[:2]
         for host, name, twin in (("a3", "b1", a1), ("a4", "b2", a2)):
             enrol_again(lab, lab.file.agent(host), name, twin)

@@ -23,14 +23,14 @@ class Files(NamedTuple):
         return ssl.create_default_context(cafile=str(self.certificate))
 
 
-def make(folder: Path) -> Files:
-    """Write a certificate for 127.0.0.1 and localhost, and its key."""
+def make(folder: Path, *addresses: str) -> Files:
+    """Write a certificate for localhost, 127.0.0.1 and these addresses, and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "wgmap test")])
     begin = datetime.datetime.now(datetime.UTC) - datetime.timedelta(minutes=5)
     names: list[x509.GeneralName] = [
         x509.DNSName("localhost"),
-        x509.IPAddress(ipaddress.ip_address("127.0.0.1")),
+        *(x509.IPAddress(ipaddress.ip_address(text)) for text in ("127.0.0.1", *addresses)),
     ]
     certificate = (
         x509.CertificateBuilder()

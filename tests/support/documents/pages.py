@@ -8,7 +8,16 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")))
 # Each guide starts with the machines as the previous one left them.
-GUIDES = ("install", "troubleshooting", "peers", "enrolment", "backup", "servers")
+GUIDES = (
+    "install",
+    "troubleshooting",
+    "peers",
+    "enrolment",
+    "backup",
+    "servers",
+    "tenants",
+    "provisioning",
+)
 WORKSTATION = "workstation"
 
 _BLOCK = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)

@@ -85,7 +85,8 @@ def shell(folder: Path, netns: str | None = None) -> Iterator[Shell]:
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        env=os.environ | {"PATH": f"{SUBSTITUTES}:{PROGRAMS}:{os.environ['PATH']}"},
+        env=os.environ
+        | {"PATH": f"{SUBSTITUTES}:{PROGRAMS}:{os.environ['PATH']}", "no_proxy": "*"},
         cwd=folder,
         start_new_session=True,
     )
