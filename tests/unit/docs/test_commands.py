@@ -41,7 +41,8 @@ def check(command: click.Command, words: list[str]) -> None:
     """Follow the subcommands; every option must belong to one of the commands on the way."""
     known = {"-h", "--help"}
     for word in words:
-        known.update(name for parameter in command.params for name in parameter.opts)
+        for parameter in command.params:
+            known.update(parameter.opts, parameter.secondary_opts)
         if word.startswith("-") and word != "-":
             option = word.partition("=")[0].rstrip(",.])")
             assert option in known, f"no option {option}"
