@@ -313,7 +313,9 @@ class RowConverter:
         Outside of instance 0 such a name is ``INSTANCE/NAME``, with a name or a number.
         """
         self._clock = clock
-        self._revoke = frozenset(revoked)
+        self._revoke: dict[str, list[str]] = {}  # the names as given, by their lower case
+        for name in revoked:
+            self._revoke.setdefault(name.lower(), []).append(name)
         self._last_revocation = REVOCATION_GAP
         self._peers: list[Peer] = []
         self._instance_names = {0: DEFAULT_INSTANCE.name}
@@ -348,12 +350,13 @@ class RowConverter:
                     yield row
 
     def _hold_back(self, peer: Peer) -> None:
-        self._peers.append(peer)
+        # The new cluster's clock is behind, and no ephemeral peer would go until it has caught up.
+        self._peers.append(replace(peer, enrolled_at=min(peer.enrolled_at, self._clock)))
         instances = peer.instance, self._instance_names.get(peer.instance)
-        names = {f"{instance}/{peer.name}" for instance in instances}
+        names = [f"{instance}/{peer.name}" for instance in instances]
         if peer.instance == 0:
-            names.add(peer.name)
-        if listed := names & self._revoke:
+            names.append(peer.name)
+        if listed := {given for name in names for given in self._revoke.get(name.lower(), ())}:
             self.revoked_names |= listed
             self._revoked_keys[peer.number] = b""
 

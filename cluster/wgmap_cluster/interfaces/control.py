@@ -95,7 +95,8 @@ class ControlPlan:
     def remove(self, row_key: int | str) -> None:
         """Apply the deletion of a row, given its peer number or invitation ID."""
         for key in self._keys_by_row.pop(row_key, ()):
-            del self._allowed_ips[key]
+            # Changes are replayed over newer tables, so a deleted peer's key may be in two rows.
+            self._allowed_ips.pop(key, None)
             self._invitation_keys.discard(key)
             self._dirty.discard(key)
             self._removed.add(key)

@@ -56,9 +56,12 @@ class LeaderClock:
         clock = max(state.cluster.clock, self._replicated_base + now - self._local_base)
         numbers = self._next_numbers(state)
         peers = filter(None, map(state.peers.get, numbers))
-        gone = (peer for peer in peers if is_abandoned(state, peer, clock, self._replicated_base))
-        self.abandoned = list(islice(gone, MAX_EXPIRED))
-        return Expire(clock, tuple(islice(self._expired_peers(state, numbers, clock), MAX_EXPIRED)))
+        since = self._replicated_base
+        gone = {peer.number: peer for peer in peers if is_abandoned(state, peer, clock, since)}
+        self.abandoned = list(islice(gone.values(), MAX_EXPIRED))
+        # Their deletion removes their mappings. An expiry would erase the TTL that justifies it.
+        staying = [number for number in numbers if number not in gone]
+        return Expire(clock, tuple(islice(self._expired_peers(state, staying, clock), MAX_EXPIRED)))
 
     def _next_numbers(self, state: State) -> list[int]:
         """Return the peers to check in this tick."""

@@ -39,9 +39,7 @@ class Effects:
     withdrawn: list[Mapping] = field(default_factory=list)  # mappings that their peers lost
     added: list[Mapping] = field(default_factory=list)
     revocations: dict[int, Revocation] = field(default_factory=dict)  # new ones, by number
-    removed_peers: dict[int, None] = field(
-        default_factory=dict
-    )  # no longer active in their instance
+    removed_peers: dict[int, None] = field(default_factory=dict)  # inactive, deleted or moved
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
@@ -115,7 +113,8 @@ def _compare_tables(old: Tables, new: Tables, subjects: list[int]) -> Effects:
     if old.index:  # In the first snapshot, all revocations are history rather than news.
         numbers = sorted(new.revocations.keys() - old.revocations.keys())
         effects.revocations |= {number: new.revocations[number] for number in numbers}
-        old.revocations |= effects.revocations  # The next chunk must not report them again.
+        for revocation in effects.revocations.values():
+            old.put(revocation)  # The next chunk must not report it again.
     return effects
 
 

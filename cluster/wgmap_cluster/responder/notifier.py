@@ -292,20 +292,22 @@ class Notifier:
         peer = self._tables.peers.get(agent)
         if peer is None or not peer.is_active or agent == subject:
             return []
-        changed = self._tables.peers.get(subject)
-        if changed is not None and changed.instance != peer.instance:
-            return []  # The subscription is from before one of the two was moved.
+        # A subscription outlives the move of either peer to another instance.
+        withdrawn = [mapping for mapping in change.withdrawn if mapping.instance == peer.instance]
         if not self._tables.supports_keys(peer):
             # The client looks up withdrawn mappings too, and drops them on the negative answer.
-            mappings = chain(change.withdrawn, self._tables.mappings_of(subject))
-            return self._send_smrs(peer, mappings)
-        if subject != SERVER_SET and (changed is None or not changed.is_active):
+            mappings = self._tables.mappings_of(subject)
+            current = (mapping for mapping in mappings if mapping.instance == peer.instance)
+            return self._send_smrs(peer, chain(withdrawn, current))
+        changed = self._tables.peers.get(subject)
+        is_neighbour = changed and changed.is_active and changed.instance == peer.instance
+        if subject != SERVER_SET and not is_neighbour:
             return []  # The revocation makes this notification redundant.
         self._subscribe(subject, agent, now)
         notification = self.outboxes.get_or_add(agent, subject)
         notification.is_change = True
-        if change.withdrawn:
-            notification.withdrawn = change.withdrawn[-1]
+        if withdrawn:
+            notification.withdrawn = withdrawn[-1]
         return self.outboxes.send(notification, now)
 
     def _send_revocations(self, agent: int, since: int, now: float) -> list[Action]:

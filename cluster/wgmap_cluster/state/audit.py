@@ -1,7 +1,8 @@
 """The audit trail: numbered rows that record operators' actions and cloned hosts."""
 
-from collections.abc import Iterator
-from itertools import islice
+import heapq
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator
 from typing import TypeAlias
 
 from msgspec.structs import replace
@@ -16,6 +17,9 @@ CLONED = "cloned"  # the action recorded when an agent reports that two hosts ha
 # (300 s), and recorded again.
 CLONE_SHOWN_S = 900.0
 CLONE_SEARCH_ROWS = 1000  # only the newest rows are searched for clones
+# The owners of the rows that belong to no existing instance.
+_CLUSTER = -1
+_DELETED_INSTANCES = -2  # They have one share together, or in time they would crowd out the others.
 # The action, the subject and the detail, and the instance unless the whole cluster is concerned.
 Entry: TypeAlias = tuple[str, str, str] | tuple[str, str, str, int | None]
 
@@ -29,14 +33,45 @@ def record(
     """
     cluster = cluster or state.cluster
     last = cluster.last_audit
-    for number, entry in enumerate(entries, last + 1):
-        yield Audit(number, cluster.clock, origin.wall, origin.server, origin.operator, *entry)
-    excess = len(state.audit) + len(entries) - MAX_ROWS
-    if excess > 0 and state.audit:
-        # The instance with the most rows loses its oldest, so no tenant can erase another's trail.
-        longest = max(state.audit_numbers.values(), key=lambda trail: (len(trail), -trail[0]))
-        yield from (tombstone(state.audit[number]) for number in islice(longest, excess))
+    added = [
+        Audit(number, cluster.clock, origin.wall, origin.server, origin.operator, *entry)
+        for number, entry in enumerate(entries, last + 1)
+    ]
+    yield from added
+    yield from (tombstone(state.audit[number]) for number in _surplus(state, added))
     yield replace(cluster, last_audit=last + len(entries))
+
+
+def _surplus(state: State, added: list[Audit]) -> Iterator[int]:
+    """Yield the numbers of the stored rows that must make room for new ones.
+
+    Each is the oldest of the owner that then has the most, so no tenant can erase another's trail.
+    """
+    excess = len(state.audit) + len(added) - MAX_ROWS
+    if excess <= 0:
+        return
+    trails = defaultdict[int, list[Collection[int]]](list)
+    lengths = Counter(_owner(state, row.instance) for row in added)
+    for instance, numbers in state.audit_numbers.items():
+        owner = _owner(state, instance)
+        trails[owner].append(numbers)
+        lengths[owner] += len(numbers)
+    longest_first = sorted((-length, owner) for owner, length in lengths.items())  # also a heap
+    oldest_first: dict[int, Iterator[int]] = {}
+    while excess and longest_first:
+        rank, owner = heapq.heappop(longest_first)
+        if owner not in oldest_first:
+            oldest_first[owner] = iter(heapq.merge(*trails[owner]))
+        if (number := next(oldest_first[owner], None)) is not None:
+            yield number
+            excess -= 1
+            heapq.heappush(longest_first, (rank + 1, owner))
+
+
+def _owner(state: State, instance: int | None) -> int:
+    if instance is None:
+        return _CLUSTER
+    return instance if state.instance(instance) else _DELETED_INSTANCES
 
 
 def note(state: State, command: Note) -> Applied:

@@ -15,7 +15,15 @@ from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.pools import find_free_addresses, pool_of
-from wgmap_cluster.state.rows import Allocation, Invitation, Peer, Row, Tombstone, tombstone
+from wgmap_cluster.state.rows import (
+    DEFAULT_INSTANCE,
+    Allocation,
+    Invitation,
+    Peer,
+    Row,
+    Tombstone,
+    tombstone,
+)
 from wgmap_cluster.state.state import State
 
 MAX_KEYS = 16_384  # of all invitations together: each key is a WireGuard peer on every server
@@ -105,8 +113,8 @@ def _check_host_invitation(
 
 def _check_share(state: State, command: commands.Invite) -> None:
     """Keep a tenant from taking the room for invitations that others need."""
-    if command.instance == 0:
-        return
+    if state.instances.keys() <= {DEFAULT_INSTANCE.number}:
+        return  # There are no others.
     own = len(command.keys)
     others = 0
     for row in state.invitations.values():

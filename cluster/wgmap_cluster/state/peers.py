@@ -150,6 +150,9 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
     if new == old:
         return Applied(subjects=0)
     new = replace(new, revision=old.revision + 1)
+    if has_new_key or new.instance != old.instance:
+        # Its registration goes, without which an ephemeral peer would count as long gone.
+        new = replace(new, enrolled_at=state.cluster.clock)
     rows = _claim_name(state, new)
     check_conflicts(state, new)
     if new.instance != old.instance:

@@ -108,7 +108,7 @@ class Peer(Base, frozen=True, tag=2):
     revision: Long = 1  # rises with every change by an operator
     id: Long = 0  # identifies it to agents; unlike its number, it is unique among all clusters
     suspended: bool = False  # It keeps its name and addresses, but has no mappings.
-    enrolled_at: float = 0.0  # replicated clock; resuming the peer sets it again
+    enrolled_at: float = 0.0  # replicated clock; set again by resuming, moving and a new key
 
     @property
     def is_active(self) -> bool:

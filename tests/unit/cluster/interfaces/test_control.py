@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import ipaddress
+from array import array
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from ipaddress import IPv6Address
@@ -21,7 +22,7 @@ from wgmap.addresses import Endpoint, control_address, host_prefix, relay_addres
 from wgmap.wg.device import DeviceConfig, DeviceError, PeerConfig
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.interfaces import control, setup
-from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S
+from wgmap_cluster.interfaces.activity import SESSION_TIMEOUT_S, LastHeard
 from wgmap_cluster.interfaces.control import (
     JOIN_GRACE_S,
     RESET_KEEPALIVE_S,
@@ -112,6 +113,48 @@ async def test_a_server_that_relays_has_a_second_address_for_each_peer() -> None
         device.peers[key(1)] = replace(device.peers[key(1)], allowed_ips=kept)
         plan.compare(await device.read(), {})
         assert plan.pop_changes() == ()
+
+
+def test_a_suspended_peer_loses_the_relay_and_a_deleted_one_its_tunnel() -> None:
+    plan = ControlPlan(key(77))
+    own = host_prefix(address(1))
+    plan.put(structs.replace(row(1), suspended=True))
+    assert [change.allowed_ips for change in plan.pop_changes()] == [(own,)]
+    plan.put(structs.replace(row(1), instance=7))
+    relay = host_prefix(relay_address(key(77), address(1), 7))
+    assert [change.allowed_ips for change in plan.pop_changes()] == [(own, relay)]
+    assert list(plan.peer_keys()) == [(1, key(1))]
+    plan.remove(1)
+    assert plan.pop_changes() == (PeerConfig(key(1), remove=True),)
+
+
+def test_the_key_of_a_deleted_peer_is_enrolled_again_while_the_tables_are_read() -> None:
+    plan = ControlPlan()
+    successor = row(2, key_of=1)
+    plan.replace([successor])
+    plan.put(row(1))
+    plan.remove(1)
+    plan.put(successor)
+    assert [(change.key, change.remove) for change in plan.pop_changes()] == [(key(1), False)]
+
+
+async def test_a_peer_was_last_heard_when_its_counter_last_rose() -> None:
+    device = MemoryDevice()
+    await device.configure(DeviceConfig(peers=(PeerConfig(key(1)), PeerConfig(key(2)))))
+    last_heard = LastHeard()
+
+    async def heard(now: float, rx_bytes: int, handshake: float | None) -> dict[int, float]:
+        known = device.peers[key(1)]
+        device.peers[key(1)] = replace(known, rx_bytes=rx_bytes, last_handshake=handshake)
+        keys = [(number, key(number)) for number in (1, 2, 3)]  # 2 never connects; 3 is missing
+        presence = last_heard.update(keys, await device.dump(), now, 5000.0 + now)
+        return dict(zip(array("q", presence.peers), array("d", presence.heard_at), strict=True))
+
+    assert await heard(100.0, 148, 5040.0) == {1: 40.0}, "at first, its handshake tells"
+    assert await heard(110.0, 148, 5040.0) == {1: 40.0}
+    assert await heard(120.0, 180, 5040.0) == {1: 120.0}
+    assert await heard(130.0, 0, None) == {1: 120.0}, "a reset is no sign of life"
+    assert await heard(140.0, 92, 5135.0) == {1: 140.0}
 
 
 def test_plain_clients_are_no_wireguard_peers() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.builders.state_machine import Driver, enrol, register
+from support.builders.state_machine import Driver, enrol, register, set_peer
 from wgmap_cluster.replica import expiry
 from wgmap_cluster.replica.expiry import LeaderClock
 from wgmap_cluster.state.commands import Expire, encode
@@ -79,3 +79,17 @@ def test_a_tick_that_is_a_little_late_counts_as_time() -> None:
 def test_no_clock_before_the_cluster_is_founded() -> None:
     driver = Driver(founded=False)
     assert LeaderClock().tick(1.0, 1, driver.machine.state) is None
+
+
+def test_an_ephemeral_peer_is_abandoned_after_a_whole_grace_under_one_leader() -> None:
+    driver = founded()
+    driver.done(set_peer(driver.machine, "a1", ephemeral=True))
+    state = driver.machine.state
+    driver.done(Expire(5000.0))
+    clock = LeaderClock()
+    ticked(clock, driver, 1000.0, 180)
+    assert not clock.abandoned
+    ticked(clock, driver, 1180.0, 5)
+    assert clock.abandoned == [state.peers[1]]
+    clock.tick(1185.0, None, state)
+    assert not clock.abandoned

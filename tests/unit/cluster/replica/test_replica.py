@@ -18,6 +18,7 @@ from support.builders.state_machine import (
     invite_server,
     join_server,
     key,
+    prefix,
     register,
     server,
 )
@@ -44,6 +45,7 @@ from wgmap_cluster.replica.replica import Replica
 from wgmap_cluster.state import commands
 from wgmap_cluster.state.commands import Done, Refused
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Instance
 from wgmap_cluster.stream.messages import SOCKET_NAME, Frame, ResponderNote
 
@@ -240,6 +242,19 @@ async def test_the_leader_moves_the_clock_and_ends_registrations(
         await client.until(lambda: not client.state.mappings)
         assert 0.3 <= whole.machine.state.cluster.clock < 30
         await client.close()
+
+
+async def test_the_leader_deletes_an_ephemeral_peer_whose_mappings_expire(
+    whole: Whole, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "TICK_S", 0.02)
+    monkeypatch.setattr("wgmap_cluster.state.registration.GRACE_TTLS", 0.001)
+    spec = PeerSpec((prefix("10.66.1.0/24"),), ephemeral=True)
+    whole.before(bootstrap(1), commands.Enrol((commands.NewPeer("a1", 0, spec, key(1)),), ORIGIN))
+    whole.before(enrol("stays", 2), register(1, 1, "10.66.1.0/24", ttl=1))
+    async with whole.running():
+        await eventually(lambda: whole.machine.state.revocations)
+    assert [peer.name for peer in whole.machine.state.peers.values()] == ["stays"]
 
 
 @asynccontextmanager

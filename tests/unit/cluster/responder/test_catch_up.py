@@ -29,7 +29,7 @@ from wgmap_cluster.admin.backup import REVOCATION_GAP
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.notifier import ANNOUNCE_BATCH
 from wgmap_cluster.responder.outbox import MAX_REVOCATION_RECORDS, MAX_SCANNED_REVOCATIONS
-from wgmap_cluster.state.rows import Revocation
+from wgmap_cluster.state.rows import Revocation, tombstone
 
 OWN = Record(Eid(ipaddress.ip_network("10.66.1.1/32")))
 ROWS = (
@@ -196,6 +196,18 @@ def test_a_revocation_carries_its_number_to_all_agents() -> None:
     (notify,) = catch_up(network.change(gone(2)))
     assert (token_of(notify).since, token_of(notify).number) == (1, 2)
     assert revoked_ids(notify) == {2}
+
+
+def test_an_agent_catches_up_although_revocations_were_deleted() -> None:
+    """The oldest ones make room, and the newest go with their instance."""
+    network = Network(*ROWS, gone(1), gone(2), gone(3, instance=4))
+    token = introduced(network)
+    assert not catch_up(network.change(tombstone(gone(1)), tombstone(gone(3))))
+    (notify,) = catch_up(network.send("a1", lookup(token._replace(number=0))))
+    assert (revoked_ids(notify), token_of(notify).since, token_of(notify).number) == ({2}, 0, 2)
+    network.send("a1", acknowledgement(notify, token._replace(number=2)))
+    (notify,) = catch_up(network.change(gone(4)))
+    assert (revoked_ids(notify), token_of(notify).since, token_of(notify).number) == ({4}, 2, 4)
 
 
 def test_a_gap_in_the_numbers_costs_no_turns() -> None:

@@ -69,10 +69,10 @@ def test_peers_that_are_revoked_or_of_other_instances_have_no_name(name: str) ->
     assert Server(A1, elsewhere, revoked).ask(name) == (NXDOMAIN, [])
 
 
-def test_nobody_takes_over_a_name_by_other_capitals() -> None:
+def test_a_name_is_found_whatever_its_capitals() -> None:
     first = named("Git", enrolled("a2", "10.66.2.1/32"))
-    others = [named(name, enrolled(f"a{n}")) for n, name in ((3, "git"), (4, "GIT"))]
-    assert Server(A1, *others, first).ask("git.wgmap") == (NOERROR, ["10.66.2.1"])
+    others = [named("git", enrolled("a3", instance=7))]
+    assert Server(A1, first, *others).ask("git.wgmap") == (NOERROR, ["10.66.2.1"])
     renamed = Network(A1, first)
     renamed.change(named("web", first))
     tables = renamed.service.follower.tables

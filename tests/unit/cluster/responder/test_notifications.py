@@ -37,7 +37,7 @@ from wgmap_cluster.responder.outbox import (
     MAX_IN_FLIGHT,
     MAX_REVOCATION_RECORDS,
 )
-from wgmap_cluster.state.rows import Instance, Mapping, Row
+from wgmap_cluster.state.rows import Instance, Mapping, Row, tombstone
 from wgmap_cluster.stream.messages import Barrier, ResponderNote
 
 THREE = (
@@ -590,6 +590,39 @@ def test_a_plain_client_is_asked_to_look_a_revoked_peer_up_again() -> None:
     (smr,) = [decode(send.datagram) for send in sends]
     assert isinstance(smr, MapRequest)
     assert smr.source_eid == Eid(ipaddress.ip_network("10.66.2.1/32"))
+
+
+def test_a_plain_client_looks_a_moved_peer_up_again_and_learns_nothing_of_its_instance() -> None:
+    network = Network(*THREE, enrolled("a5"), mapped("a5", "10.66.5.0/24", plain=True))
+    network.ask("a5", "10.66.2.1/32")
+    moved = enrolled("a2", instance=7), mapped("a2", "10.66.2.9/32", instance=7)
+    (send,) = sent(network.change(unmapped("10.66.2.1/32"), *moved))
+    smr = decode(send.datagram)
+    assert isinstance(smr, MapRequest)
+    assert smr.source_eid == Eid(ipaddress.ip_network("10.66.2.1/32"))
+
+
+@pytest.mark.parametrize("moved", ["a1", "a2"])
+def test_a_subscription_does_not_reach_into_another_instance(moved: str) -> None:
+    network = Network(*THREE)
+    network.acknowledge(network.ask("a1", "10.66.2.1/32"))
+    lost = [unmapped(where) for where in ("10.66.1.1/32", "fd66::1/128", "10.66.2.1/32")]
+    instance = 7 if moved == "a2" else 0
+    back = mapped("a2", "10.66.2.9/32", instance=instance)
+    assert not sent(network.change(*lost, enrolled(moved, instance=7), back) + network.tick(5))
+
+
+def test_a_notification_about_a_deleted_peer_is_not_repeated() -> None:
+    network = Network(*THREE)
+    assert notifies(network.ask("a2", "10.66.3.1/32"))
+    network.change(unmapped("10.66.2.1/32"), tombstone(enrolled("a2")))
+    assert not sent(network.tick(5))
+
+
+def test_a_suspended_peer_cannot_look_others_up() -> None:
+    network = Network(*THREE)
+    network.change(unmapped("10.66.2.1/32"), structs.replace(enrolled("a2"), suspended=True))
+    assert not replies(network.ask("a2", "10.66.3.1/32"))
 
 
 def test_all_agents_of_a_large_network_may_know_one_peer() -> None:

@@ -26,7 +26,7 @@ from wgmap_cluster import watchdog
 from wgmap_cluster.responder import runner
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.state.commands import Register
-from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.state.rows import Peer, Registration
 from wgmap_cluster.stream.messages import (
     Attach,
     Barrier,
@@ -206,7 +206,8 @@ async def _registered(rig: Rig, agent: Agent) -> None:
     assert isinstance(asked.command, Register)
     assert rig.link
     rig.link.send(
-        Frame(6, (mapped("a1", "10.66.1.1/32", version=7),)), ProposeResult(asked.number, True)
+        Frame(6, (mapped("a1", "10.66.1.1/32", version=7), Registration(1, 0, b"", 0.0, 60))),
+        ProposeResult(asked.number, True),
     )
     answer = decode(await agent.receive())
     assert isinstance(answer, MapNotify)

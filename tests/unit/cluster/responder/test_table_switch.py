@@ -108,6 +108,8 @@ def test_a_revocation_that_came_with_new_tables_is_notified_once() -> None:
         there.acknowledge(pushed)
         pushed = there.tick(0.04)  # shorter than the retransmission interval
     assert len(told) == len(set(told)) == COUNT - 1, "of all that registered"
+    there.tick(1.0)
+    assert not there.service.follower.has_retired
 
 
 def tables() -> Tables:
@@ -121,7 +123,7 @@ def test_nothing_is_left_that_would_go_at_once() -> None:
     former = tables()
     while former.free_rows(CHUNK_SIZE):
         pass
-    assert [*former.names, *former.keys, *former.addresses, *former.peer_mappings] == []
+    assert [*former.names[0], *former.keys, *former.addresses, *former.peer_mappings] == []
     assert len(former.space(0, 4)) == 0
 
 

@@ -16,10 +16,13 @@ from support.builders.state_machine import (
     key,
     prefix,
     register,
+    set_instance,
     set_peer,
 )
-from wgmap_cluster.state import invitations
+from wgmap_cluster.state import invitations, pools
 from wgmap_cluster.state.commands import (
+    Command,
+    DeletePeer,
     Done,
     Expire,
     Invite,
@@ -123,7 +126,8 @@ def test_a_name_that_is_not_to_be_had_gets_the_number(driver: Driver) -> None:
         driver.done(join(number, host))
     driver.done(Revoke("web", ORIGIN))
     driver.done(join(5, "web"))
-    assert {*driver.machine.state.names} == {"web", "web-2", "wpad-3", "ms1-4", "web-5"}
+    assert {*driver.machine.state.names[0]} == {"web", "web-2", "wpad-3", "ms1-4"}
+    assert peer(driver, "web").control_key == key(5), "a revocation frees the name"
     driver.done(invite("node{n}", 2))
     driver.done(join(6, invitation=2))
     assert peer(driver, "node6").control_key == key(6)
@@ -177,16 +181,16 @@ def test_the_key_of_an_invitation_is_no_peers(driver: Driver) -> None:
 
 
 def test_an_invitation_reveals_nothing_of_other_virtual_networks(driver: Driver) -> None:
+    driver.done(set_instance(7))
     driver.done(invite(instance=7))
     driver.done(enrol("secret", 1, "10.66.1.1/32"))
-    taken = "the control key is taken: by a peer of another virtual network"
-    assert refusal(driver, join(1)) == taken
+    assert refusal(driver, join(1)) == "the control key is taken"
 
 
 def test_the_search_for_an_address_skips_wide_prefixes(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(invitations, "MAX_SEARCH_STEPS", 3)
+    monkeypatch.setattr(pools, "MAX_SEARCH_STEPS", 3)
     driver.done(enrol("gateway", 90, "10.66.0.0/17", "fd66::8000/120"))
     driver.done(invite())
     driver.done(join(1))
@@ -206,11 +210,55 @@ def test_an_address_is_used_again_after_all_others(driver: Driver) -> None:
     driver.done(invite("n{n}", uses=99))
     for number in (1, 2, 3, 4):
         driver.done(join(number))
-    assert [*driver.machine.state.names][1:] == ["n1", "n2", "n3", "n6"]
-    assert refusal(driver, join(5)) == "there are too many: no address of instance 0 is free"
+    assert [*driver.machine.state.names[0]][1:] == ["n1", "n2", "n3", "n6"]
+    assert "no address of instance default is free; add a range" in refusal(driver, join(5))
     driver.done(Revoke("n2", ORIGIN))
     driver.done(join(5))
-    assert texts(peer(driver, "n2-2")) == ["10.66.8.2/32"]
+    assert texts(peer(driver, "n2")) == ["10.66.8.2/32"]
+
+
+def test_the_ranges_of_a_pool_are_used_in_their_order(driver: Driver) -> None:
+    ranges = tuple(map(prefix, ("10.66.9.0/30", "fd66::/125", "10.66.8.0/30")))
+    driver.done(set_instance(0, pool=ranges))
+    driver.done(invite("n{n}", uses=99))
+    for number in (1, 2, 3, 4):
+        driver.done(join(number))
+    assert [texts(row) for row in driver.machine.state.peers.values()] == [
+        ["10.66.9.1/32", "fd66::1/128"],
+        ["10.66.9.2/32", "fd66::2/128"],
+        ["10.66.8.1/32", "fd66::3/128"],
+        ["10.66.8.2/32", "fd66::4/128"],
+    ]
+    assert driver.refused(join(5)) is Reason.LIMIT
+    driver.done(set_instance(0, pool=(*ranges, prefix("10.66.7.0/24"))))
+    driver.done(join(5))
+    assert texts(peer(driver, "n5")) == ["10.66.7.1/32", "fd66::5/128"]
+    pool = pools.pool_of(driver.machine.state, 0)
+    assert pool.capacity == 6, "the smaller family limits it"
+    assert pool.count_used(peer(driver, "n5").spec.prefixes) == 1
+
+
+def test_a_prefix_over_one_range_of_a_pool_leaves_the_next_whole(driver: Driver) -> None:
+    driver.done(set_instance(0, pool=(prefix("10.66.8.0/29"), prefix("10.66.9.0/29"))))
+    driver.done(enrol("router", 90, "10.66.8.0/24"))
+    driver.done(invite())
+    driver.done(join(1))
+    assert texts(peer(driver, "web")) == ["10.66.9.1/32"]
+
+
+@pytest.mark.parametrize("greedy", [0, 7])
+def test_a_tenant_leaves_room_for_the_invitations_of_others(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch, greedy: int
+) -> None:
+    monkeypatch.setattr(invitations, "MAX_KEYS", 8)
+    driver.done(set_instance(7))
+    driver.done(set_instance(8))
+    for number in (1, 2):
+        driver.done(invite(number=number, instance=greedy))
+    assert driver.refused(invite(number=3, instance=greedy)) is Reason.INVITATIONS
+    driver.done(Withdraw("i1", ORIGIN))
+    driver.done(invite(number=3, instance=greedy))
+    driver.done(invite(number=4, instance=8))
 
 
 def test_invitations_that_are_over_make_room(
@@ -240,7 +288,7 @@ class AnyOrder(RuleBasedStateMachine):
         self.driver.done(SetInstance(0, ORIGIN, pool=(prefix("10.66.8.0/29"),)))
         self.other.apply(2, self.driver.log[1])
 
-    def both(self, command: Invite | Join | Withdraw | Revoke | Expire) -> Done | Refused:
+    def both(self, command: Command) -> Done | Refused:
         result = self.driver.apply(command)
         assert self.other.apply(len(self.driver.log), self.driver.log[-1]) == result
         return result
@@ -260,6 +308,10 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(name=st.sampled_from(("a", "b")))
     def revokes(self, name: str) -> None:
         self.both(Revoke(name, ORIGIN))
+
+    @rule(name=st.sampled_from(("a", "b")))
+    def deletes(self, name: str) -> None:
+        self.both(DeletePeer(name, 0, ORIGIN))
 
     @rule(later_s=st.sampled_from((5.0, invitations.KEPT_S)))
     def waits(self, later_s: float) -> None:

@@ -17,6 +17,7 @@ from support.builders.state_machine import (
     prefix,
     register,
     server,
+    set_instance,
     set_peer,
 )
 from wgmap_cluster.state import prefixes
@@ -77,6 +78,7 @@ def test_enrolment_is_idempotent_and_conflicts_are_typed(driver: Driver) -> None
     assert driver.refused(Enrol((client,), ORIGIN)) is Reason.ADDRESS_TAKEN
     for wrong in (replace(client, control_address=b""), replace(client, control_key=key(7))):
         assert driver.refused(Enrol((wrong,), ORIGIN)) is Reason.INVALID
+    driver.done(set_instance(7))
     driver.done(enrol("b", 2, "10.66.1.0/24", instance=7))
 
 
@@ -168,8 +170,7 @@ def test_revocation_removes_and_reserves(driver: Driver) -> None:
     assert not driver.done(Revoke("a1", ORIGIN)).count
     assert driver.refused(register(1, 2, "fd66::1/128")) is Reason.REVOKED
     assert driver.refused(set_peer(driver.machine, "a1")) is Reason.REVOKED
-    assert driver.refused(enrol("a1", 3, "10.66.9.0/24")) is Reason.NAME_TAKEN
-    assert driver.refused(enrol("a1b", 1, "10.66.9.0/24")) is Reason.KEY_TAKEN
+    assert driver.refused(enrol("a1b", 1, "10.66.9.0/24")) is Reason.REVOKED
     driver.done(enrol("heir", 3, "fd66::1/128"))
     driver.registered(register(3, 1, "fd66::1/128"))
     assert versions(driver) == {"fd66::1/128": 2}
@@ -312,7 +313,7 @@ def test_the_longest_prefix_wins_within_an_instance(driver: Driver) -> None:
     assert state.match((0, prefix("10.66.1.3/32"))) == wide
     for instance, text in ((1, "10.66.1.3/32"), (0, "10.66.2.3/32"), (0, "fd66::1/128")):
         assert state.match((instance, prefix(text))) is None
-    assert state.keys[key(1)] == state.addresses[address_of(key(1))] == state.names["a1"] == 1
+    assert state.keys[key(1)] == state.addresses[address_of(key(1))] == state.names[0]["a1"] == 1
 
 
 def test_mappings_of_a_peer_share_their_values_also_out_of_a_snapshot(driver: Driver) -> None:

@@ -15,6 +15,7 @@ from support.builders.state_machine import (
     prefix,
     register,
     server,
+    set_instance,
     set_peer,
 )
 from wgmap_cluster.state import audit
@@ -34,6 +35,7 @@ from wgmap_cluster.state.instances import tag
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import (
+    DEFAULT_INSTANCE,
     Cluster,
     Instance,
     Mapping,
@@ -81,7 +83,7 @@ def test_a_renamed_peer_keeps_all_it_has(driver: Driver) -> None:
     state = driver.machine.state
     before = sorted_mappings(state, 1)
     driver.done(set_peer(driver.machine, "a1", new_name="b1"))
-    assert state.names == {"b1": 1}
+    assert state.names == {0: {"b1": 1}}
     assert sorted_mappings(state, 1) == before
     assert driver.registered(register(1, 7, "10.66.1.7/32", "fd66::1/128")).peer == 1
     driver.done(enrol("a1", 2, "10.66.2.0/24"))
@@ -162,7 +164,8 @@ def test_the_audit_keeps_the_newest_rows(driver: Driver, monkeypatch: pytest.Mon
     driver.done(Enrol(peers, ORIGIN))
     driver.done(Revoke("p10", ORIGIN))
     rows = driver.machine.state.audit
-    assert (list(rows), driver.machine.state.cluster.last_audit) == ([3, 4, 5, 6, 7], 7)
+    assert driver.machine.state.cluster.last_audit == 7
+    assert list(rows) == [1, 4, 5, 6, 7], "row 1 is the cluster's own"
 
 
 # Limits.
@@ -184,6 +187,7 @@ def test_a_peers_limit_holds_for_prefixes_and_mappings(driver: Driver) -> None:
 
 def test_an_instance_is_limited_and_others_are_not(driver: Driver) -> None:
     driver.done(SetInstance(0, ORIGIN, max_mappings=1))
+    driver.done(set_instance(7))
     driver.done(enrol("b", 2, "10.66.1.0/24", instance=7))
     driver.registered(register(1, 1, "10.66.1.1/32"))
     both = register(1, 2, "10.66.1.1/32", "10.66.1.2/32")
@@ -192,7 +196,7 @@ def test_an_instance_is_limited_and_others_are_not(driver: Driver) -> None:
     assert driver.machine.state.sizes == {0: 1, 7: 2}
     driver.registered(register(1, 3, "10.66.1.9/32"))
     driver.done(SetInstance(0, ORIGIN, max_mappings=0))
-    assert driver.machine.state.instances == {}
+    assert driver.machine.state.instance(0) == DEFAULT_INSTANCE
     driver.registered(replace(both, nonce=4))
 
 
@@ -200,6 +204,7 @@ def test_an_instance_is_limited_and_others_are_not(driver: Driver) -> None:
 
 
 def test_overlapping_address_space_is_kept_apart(driver: Driver) -> None:
+    driver.done(set_instance(7))
     driver.done(enrol("b", 2, "10.66.1.0/24", "fd66::1/128", instance=7))
     driver.registered(register(1, 1, "10.66.1.5/32"))
     driver.registered(replace(register(2, 1, "10.66.1.5/32", data=42), instance=7))
@@ -208,21 +213,22 @@ def test_overlapping_address_space_is_kept_apart(driver: Driver) -> None:
     address = prefix("10.66.1.5/32")
     found = [state.match((instance, address)) for instance in (0, 7, 8)]
     assert [entry and entry.peer for entry in found] == [1, 2, None]
-    driver.done(Revoke("b", ORIGIN))
+    driver.done(Revoke("b", ORIGIN, instance=7))
     assert state.match((7, address)) is None
     assert state.match((0, address)) is not None
     assert state.revocations[1].instance == 7
 
 
 def test_each_instance_is_counted_on_its_own(driver: Driver) -> None:
+    driver.done(set_instance(7))
     driver.done(enrol("b", 2, "10.66.1.0/24", instance=7))
     driver.done(enrol("c", 3, "10.66.2.0/24", instance=7))
     driver.registered(replace(register(2, 1, "10.66.1.5/32"), instance=7))
     state = driver.machine.state
     assert (+state.members, +state.sizes) == ({0: 1, 7: 2}, {7: 1})
-    driver.done(Revoke("b", ORIGIN))
+    driver.done(Revoke("b", ORIGIN, instance=7))
     assert (+state.members, +state.sizes) == ({0: 1, 7: 1}, {})
-    driver.done(Revoke("c", ORIGIN))
+    driver.done(Revoke("c", ORIGIN, instance=7))
     assert +state.members == {0: 1}
 
 

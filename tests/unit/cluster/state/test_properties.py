@@ -4,6 +4,7 @@ import ipaddress
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
+from random import Random
 from typing import Any
 
 import msgspec
@@ -27,14 +28,18 @@ from support.builders.state_machine import (
     prefix,
     register,
     server,
+    set_instance,
     set_peer,
 )
 from wgmap_cluster.log.interface import MAX_COMMAND_BYTES, CannotApplyError
-from wgmap_cluster.state import commands
+from wgmap_cluster.state import audit, commands, peers
 from wgmap_cluster.state.commands import (
     VERSION,
     Command,
     CommandError,
+    CreateToken,
+    DeleteInstance,
+    DeletePeer,
     Done,
     Enrol,
     Expire,
@@ -46,13 +51,15 @@ from wgmap_cluster.state.commands import (
     RestoreRows,
     RetireServer,
     Revoke,
+    RevokeToken,
     SetInstance,
     SetPeer,
+    SetSuspended,
     decode,
     encode,
 )
 from wgmap_cluster.state.instances import tag
-from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError
+from wgmap_cluster.state.machine import PIECE_BYTES, Machine, SnapshotError, digest
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import text
 from wgmap_cluster.state.registration import sorted_mappings
@@ -61,11 +68,14 @@ from wgmap_cluster.state.rows import (
     Instance,
     Mapping,
     Peer,
+    Role,
     Row,
+    Token,
     VersionFloor,
     is_newer,
     next_version,
     pack,
+    tombstone,
     unpack,
 )
 from wgmap_cluster.state.state import State
@@ -91,7 +101,35 @@ def some_rows(number: int, prefixes: list[str], version: int) -> Iterator[Row]:
     yield Peer(number, f"p{number}", key(number), address_of(key(number)), 0, PeerSpec(wide))
 
 
+NAMES = PEERS.map("p{}".format)
+INSTANCES = st.integers(0, 1)
+TOKEN_NAMES = st.sampled_from(("t1", "t2"))
+TENANT_COMMANDS: st.SearchStrategy[Command] = st.one_of(
+    st.builds(
+        lambda name, n, p, i: enrol(name, n, *p, instance=i), NAMES, PEERS, SOME_PREFIXES, INSTANCES
+    ),
+    st.builds(lambda n, p, i: register(n, n, *p, instance=i), PEERS, SOME_PREFIXES, INSTANCES),
+    st.builds(lambda name, i: Revoke(name, ORIGIN, instance=i), NAMES, INSTANCES),
+    st.builds(SetSuspended, NAMES, INSTANCES, st.booleans(), st.just(ORIGIN)),
+    st.builds(DeletePeer, NAMES, INSTANCES, st.just(ORIGIN)),
+    st.builds(
+        lambda n, name, spec, i: SetPeer(n, name, key(n), spec, ORIGIN, move_to=i),
+        PEERS,
+        NAMES,
+        SPECS,
+        INSTANCES,
+    ),
+    st.sampled_from((set_instance(1), SetInstance(None, ORIGIN, name="acme"))),
+    st.just(DeleteInstance(1, ORIGIN)),
+    st.builds(
+        lambda name, i: CreateToken(Token(name, bytes(32), Role.READ, i), ORIGIN),
+        TOKEN_NAMES,
+        st.none() | INSTANCES,
+    ),
+    st.builds(RevokeToken, TOKEN_NAMES, st.just(ORIGIN)),
+)
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
+    TENANT_COMMANDS,
     st.just(bootstrap()),
     st.builds(lambda n, p: enrol(f"p{n}", n, *p), PEERS, SOME_PREFIXES),
     st.builds(
@@ -185,6 +223,51 @@ def test_a_copy_kept_from_changes_equals_the_tables(history: list[bytes]) -> Non
         for row in driver.changed():
             copy.put(row)
     assert copy.tables == driver.machine.state.tables
+
+
+def indexes(state: State) -> list[object]:
+    """Return the indexes of a state, without their empty entries."""
+    flat = [state.keys, state.addresses, state.data_keys, state.barred, state.peer_mappings]
+    names = {instance: names for instance, names in state.names.items() if names}
+    prefixes = [state.enrolled_prefixes(instance) for instance in range(3)]
+    numbers = [state.audit_numbers, state.revocation_numbers, list(state.peer_numbers())]
+    return [*flat, names, *prefixes, *numbers, +state.members, +state.sizes]
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.lists(TENANT_COMMANDS, min_size=20, max_size=40), st.integers(0, 99))
+def test_the_order_of_rows_affects_neither_indexes_nor_decisions(
+    history: list[Command], seed: int
+) -> None:
+    """Before each command, a second server gets the rows of the first in a random order."""
+    driver = Driver()
+    driver.done(set_instance(1))
+    for number in (1, 2, 3):
+        driver.done(enrol(f"p{number}", number, PREFIXES[number], instance=number % 2))
+        driver.done(register(number, 0, PREFIXES[number], instance=number % 2))
+    state = driver.machine.state
+    rng = Random(seed)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(peers, "MAX_REVOCATIONS", 2)
+        patch.setattr(audit, "MAX_ROWS", 6)
+        for command in history:
+            rows = [row for table in driver.machine.copies() for row in table]
+            other = Machine()
+            for row in rng.sample(rows, len(rows)):
+                other.state.put(row)
+            assert indexes(other.state) == indexes(state)
+            assert other.apply(1, encode(command)) == driver.apply(command)
+            assert digest(other.copies()) == digest(driver.machine.copies())
+            for peer in state.peers.values():
+                assert state.instance(peer.instance)
+                assert peer.revoked or peer.control_key not in state.barred
+            for mapping in state.mappings.values():
+                assert state.peers[mapping.peer].is_active
+                assert state.owner(mapping.key)[1] == mapping.peer
+    rows = [row for table in driver.machine.copies() for row in table]
+    for row in rng.sample(rows, len(rows)):
+        state.put(tombstone(row))
+    assert indexes(state) == indexes(State())
 
 
 @given(COMMANDS)
@@ -321,6 +404,7 @@ class ModelPeer:
     nonce: int | None = None
     content: Any = None
     revoked: bool = False
+    suspended: bool = False
 
 
 def inside(narrow: str, wide: str) -> bool:
@@ -330,13 +414,14 @@ def inside(narrow: str, wide: str) -> bool:
 
 
 class Registry(RuleBasedStateMachine):
-    """Enrolment, registration and revocation compared with a model of the rules of WIRE.md."""
+    """Enrolment, registration and the life cycle compared with a model of the rules of WIRE.md."""
 
     def __init__(self) -> None:
         super().__init__()
         self.driver = Driver()
         self.peers: dict[str, ModelPeer] = {}
         self.mappings: dict[str, tuple[str, str]] = {}  # prefix -> peer, locator
+        self.barred: set[int] = set()  # the numbers of revoked keys
         self.served: dict[str, int] = {}  # the last version ever served of a prefix
 
     def owner(self, each: str) -> str | None:
@@ -357,10 +442,9 @@ class Registry(RuleBasedStateMachine):
         result = self.driver.apply(enrol(name, number, *prefixes))
         taken = {p for peer in self.peers.values() if not peer.revoked for p in peer.prefixes}
         known = self.peers.get(name)
-        if known is not None:
-            same = not known.revoked and known.prefixes == frozenset(prefixes)
-            assert isinstance(result, Done) == same
-        elif taken & set(prefixes):
+        if known is not None and not known.revoked:
+            assert isinstance(result, Done) == (known.prefixes == frozenset(prefixes))
+        elif number in self.barred or taken & set(prefixes):
             assert isinstance(result, Refused)
         else:
             assert isinstance(result, Done)
@@ -391,7 +475,27 @@ class Registry(RuleBasedStateMachine):
         assert isinstance(result, Done) == (peer is not None)
         if peer is not None:
             peer.revoked = True
-            self.mappings = {p: m for p, m in self.mappings.items() if m[0] != f"p{number}"}
+            self.barred.add(number)
+            self.cut_off(f"p{number}")
+
+    @rule(name=NAMES, suspended=st.booleans())
+    def suspend_or_resume(self, name: str, suspended: bool) -> None:
+        result = self.driver.apply(SetSuspended(name, 0, suspended, ORIGIN))
+        peer = self.peers.get(name)
+        assert isinstance(result, Done) == (peer is not None and not peer.revoked)
+        if peer is not None:
+            peer.suspended = suspended
+        if suspended:
+            self.cut_off(name)
+
+    @rule(name=NAMES)
+    def delete(self, name: str) -> None:
+        result = self.driver.apply(DeletePeer(name, 0, ORIGIN))
+        assert isinstance(result, Done) == (self.peers.pop(name, None) is not None)
+        self.cut_off(name)
+
+    def cut_off(self, name: str) -> None:
+        self.mappings = {p: m for p, m in self.mappings.items() if m[0] != name}
 
     @rule(number=PEERS, nonce=st.integers(0, 6), prefixes=SOME_PREFIXES, at=ADDRESSES)
     def register(self, number: int, nonce: int, prefixes: list[str], at: str) -> None:
@@ -399,7 +503,7 @@ class Registry(RuleBasedStateMachine):
         result = self.driver.apply(register(number, nonce, *prefixes, ttl=1, at=at))
         peer = self.peers.get(name)
         allowed = all(self.owner(p) == name for p in prefixes)
-        if peer is None or peer.revoked or not allowed:
+        if peer is None or peer.revoked or peer.suspended or not allowed:
             assert isinstance(result, Refused)
             return
         assert isinstance(result, Done)
@@ -413,7 +517,7 @@ class Registry(RuleBasedStateMachine):
             self.mappings = {p: m for p, m in self.mappings.items() if m[0] != name}
             self.mappings |= dict.fromkeys(prefixes, (name, at))
         state = self.driver.machine.state
-        assert state.registrations[state.names[name]].nonce == peer.nonce
+        assert state.registrations[state.names[0][name]].nonce == peer.nonce
 
     @precondition(lambda self: self.mappings)
     @rule(late=st.booleans())
@@ -421,7 +525,7 @@ class Registry(RuleBasedStateMachine):
         clock = self.driver.machine.state.cluster.clock + (180.0 if late else 10.0)
         state = self.driver.machine.state
         last = list(state.registrations.values())
-        self.driver.done(Expire(clock, (1, 2, 3, 4)))
+        self.driver.done(Expire(clock, tuple(state.peers)))
         left = {state.peers[row.peer].name for row in last if row.seen + 180.0 > clock}
         self.mappings = {p: m for p, m in self.mappings.items() if m[0] in left}
 
@@ -443,12 +547,18 @@ class Registry(RuleBasedStateMachine):
             self.served[name] = row.version
 
     @invariant()
+    def exactly_the_ids_of_inactive_peers_are_revoked(self) -> None:
+        state = self.driver.machine.state
+        revoked = {revocation.peer_id for revocation in state.revocations.values()}
+        assert all(peer.is_active == (peer.id not in revoked) for peer in state.peers.values())
+
+    @invariant()
     def indexes_follow_from_the_tables(self) -> None:
         state = self.driver.machine.state
         held = [mapping for number in state.peers for mapping in sorted_mappings(state, number)]
         assert sorted(mapping.key for mapping in held) == sorted(state.mappings)
         for number, peer in state.peers.items():
-            assert state.addresses[peer.control_address] == state.names[peer.name] == number
+            assert state.addresses[peer.control_address] == state.names[0][peer.name] == number
         registered = state.registrations.items()
         assert state.data_keys == {last.data_key: number for number, last in registered}
 

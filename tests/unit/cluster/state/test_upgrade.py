@@ -38,6 +38,7 @@ class Later(commands.Command, frozen=True, tag=4):
     name: str
     origin: commands.Origin
     if_match: int | None = None
+    instance: int = 0
     why: str = ""
 
 
@@ -45,7 +46,7 @@ def test_a_field_that_came_later_stops_old_servers_only_where_it_is_given() -> N
     plain = encode(Later("a1", ORIGIN, 7))
     assert commands.decode(plain) == commands.Revoke("a1", ORIGIN, 7)
     with pytest.raises(commands.NewerCommandError):
-        commands.decode(encode(Later("a1", ORIGIN, 7, "stolen")))
+        commands.decode(encode(Later("a1", ORIGIN, 7, why="stolen")))
 
 
 def test_a_command_that_came_later_says_so(monkeypatch: pytest.MonkeyPatch) -> None:

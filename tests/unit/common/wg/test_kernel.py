@@ -30,9 +30,10 @@ async def test_what_an_interrupted_listing_has_is_known_and_what_it_lacks_is_not
     peer = dump.peer(KEY)
     assert peer is not None
     assert peer.endpoint == HOME
-    for attempt in (lambda: dump.peer(OTHER), lambda: dump.handshake_s(OTHER)):
+    assert dump.rx_bytes(KEY) == peer.rx_bytes
+    for read in (dump.peer, dump.handshake_s, dump.rx_bytes):
         with pytest.raises(DeviceError) as caught:
-            attempt()
+            read(OTHER)
         assert caught.value.errno == errno.EAGAIN
     with pytest.raises(DeviceError, match="cannot read"):
         await device.read()

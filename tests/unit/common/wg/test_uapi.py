@@ -159,6 +159,7 @@ class TestParse:
         for key, peer in state.peers.items():
             assert dump.peer(key) == peer
             assert dump.handshake_s(key) == int(peer.last_handshake or 0)
+            assert dump.rx_bytes(key) == peer.rx_bytes
         assert KEY in state.peers or dump.peer(KEY) is None
 
     def test_a_look_finds_each_of_many_peers(self, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,52 @@
+"""Real agents and responders, while an operator suspends, resumes and deletes peers."""
+
+from support.builders.state_machine import ORIGIN
+from support.sim.agents.cluster import Cluster
+from support.sim.agents.host import Host
+from wgmap_cluster.state.commands import DeletePeer, Done, SetSuspended
+
+RENEWAL_S = 330.0  # An agent repeats its registration within this time.
+
+
+def start_with_tunnel() -> Cluster:
+    lab = Cluster(delay=0.01, servers=2)
+    alice = lab.start_host(1)
+    bob = lab.start_host(2)
+    lab.start()
+    lab.time_ping(alice, bob)
+    return lab
+
+
+def assert_cut_off(lab: Cluster, alice: Host, bob: Host) -> None:
+    """Assert that Alice drops Bob at once, and that no packet passes in either direction."""
+    lab.run(0.1)
+    assert bob.data_key not in alice.data.peers, lab.trace()
+    to_bob = alice.app.ping_every(1.0, bob.eid, 5)
+    to_alice = bob.app.ping_every(1.0, alice.eid, 5)
+    lab.run(40)  # No queue holds a packet for longer.
+    assert (bob.app.delivery(to_bob).lost, alice.app.delivery(to_alice).lost) == (5, 5), lab.trace()
+
+
+def test_a_suspended_peer_is_cut_off_and_reached_again_when_it_is_resumed() -> None:
+    lab = start_with_tunnel()
+    alice, bob = lab.hosts
+    assert lab.apply(SetSuspended("a2", 0, True, ORIGIN)) == Done(1)
+    assert_cut_off(lab, alice, bob)
+    assert lab.apply(SetSuspended("a2", 0, False, ORIGIN)) == Done(1)
+    lab.wait_until(lambda: 2 in lab.state.peer_mappings, RENEWAL_S)
+    lab.run(0.1)
+    assert lab.time_ping(alice, bob) < 0.5, lab.trace()
+    assert lab.time_ping(bob, alice) < 0.5, lab.trace()
+
+
+def test_the_address_of_a_deleted_peer_leads_to_its_next_owner() -> None:
+    lab = start_with_tunnel()
+    alice, bob = lab.hosts
+    assert lab.apply(DeletePeer("a2", 0, ORIGIN)) == Done(1)
+    assert_cut_off(lab, alice, bob)
+    carol = lab.start_host(3, f"{bob.eid}/32")
+    lab.run(3)
+    ping = alice.app.ping(bob.eid)
+    assert lab.time_answer(alice, [ping]) < 0.5, lab.trace()
+    assert ping in carol.app.received
+    assert bob.data_key not in alice.data.peers

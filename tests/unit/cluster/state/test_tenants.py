@@ -1,0 +1,239 @@
+"""Instances, their tokens, and what keeps one tenant from seeing or harming another."""
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.state_machine import (
+    ORIGIN,
+    Driver,
+    address_of,
+    enrol,
+    key,
+    new,
+    prefix,
+    register,
+    set_instance,
+    set_peer,
+)
+from wgmap_cluster.state import audit, instances, tokens
+from wgmap_cluster.state.commands import (
+    CreateToken,
+    DeleteInstance,
+    DeletePeer,
+    Enrol,
+    Invite,
+    Join,
+    NewPeer,
+    Note,
+    Reason,
+    Refused,
+    Revoke,
+    RevokeToken,
+    SetInstance,
+)
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.rows import Role, Token
+
+ACME = 1
+TOKEN = Token("billing", b"d" * 32, Role.OPERATE, ACME)
+
+
+def add(name: str) -> SetInstance:
+    return SetInstance(None, ORIGIN, name=name)
+
+
+def invite(number: int, operator: str = "root") -> Invite:
+    origin = replace(ORIGIN, operator=operator)
+    return Invite(
+        f"i{number}", "{host}", ACME, PeerSpec(), (key(1000 + number),), 60, 9, False, origin
+    )
+
+
+@pytest.fixture
+def driver() -> Driver:
+    """Return a founded cluster with the instance acme."""
+    made = Driver()
+    made.done(add("acme"))
+    return made
+
+
+# Instances.
+
+
+def test_adding_an_instance_again_changes_nothing(driver: Driver) -> None:
+    assert not driver.done(add("acme")).count
+    assert driver.refused(replace(add("acme"), max_peers=5)) is Reason.NAME_TAKEN
+
+
+def test_a_new_instance_gets_a_number_that_none_was_given_before(driver: Driver) -> None:
+    driver.done(DeleteInstance(ACME, ORIGIN))
+    driver.done(set_instance(2))
+    driver.done(add("acme"))
+    labels = [(row.number, row.label) for row in driver.machine.state.all_instances()]
+    assert labels == [(0, "default"), (2, "2"), (3, "acme")]
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        (SetInstance(None, ORIGIN), Reason.INVALID),
+        (add("42"), Reason.INVALID),
+        (set_instance(0, name="other"), Reason.INVALID),
+        (set_instance(2, name="acme"), Reason.NAME_TAKEN),
+        (set_instance(ACME, name="default"), Reason.NAME_TAKEN),
+        (set_instance(ACME, pool=(prefix("10.67.0.0/24"),)), Reason.INVALID),
+        (set_instance(ACME, pool=(prefix("10.66.0.0/23"), prefix("10.66.1.0/24"))), Reason.INVALID),
+        (set_instance(ACME, "224.0.0.0/8"), Reason.PREFIX_RESERVED),
+        (DeleteInstance(0, ORIGIN), Reason.INVALID),
+        (DeleteInstance(2, ORIGIN), Reason.UNKNOWN_INSTANCE),
+        (enrol("a", 1, instance=2), Reason.UNKNOWN_INSTANCE),
+        (replace(invite(1), instance=2), Reason.UNKNOWN_INSTANCE),
+        (CreateToken(replace(TOKEN, instance=2), ORIGIN), Reason.UNKNOWN_INSTANCE),
+        (enrol("a", 1, "10.67.0.1/32", instance=ACME), Reason.PREFIX_RESERVED),
+    ],
+)
+def test_what_instances_refuse(driver: Driver, command: SetInstance, reason: Reason) -> None:
+    assert driver.refused(command) is reason
+
+
+def test_an_overlay_strands_neither_a_peer_nor_the_pool(driver: Driver) -> None:
+    driver.done(enrol("a", 1, "10.66.1.1/32", instance=ACME))
+    driver.done(enrol("a", 2, "10.66.9.1/32"))
+    assert driver.refused(set_instance(ACME, "10.66.2.0/24")) is Reason.IN_USE
+    driver.done(set_instance(ACME, "10.66.1.0/24", "10.7.0.0/16", pool=(prefix("10.7.0.0/24"),)))
+    assert driver.refused(set_instance(ACME, "10.66.1.0/24")) is Reason.INVALID
+
+
+def test_instances_and_tokens_are_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(instances, "MAX_INSTANCES", 1)
+    monkeypatch.setattr(tokens, "MAX_TOKENS", 1)
+    assert driver.refused(add("other")) is Reason.LIMIT
+    driver.done(set_instance(ACME, name="renamed"))
+    driver.done(CreateToken(TOKEN, ORIGIN))
+    assert driver.refused(CreateToken(replace(TOKEN, name="other"), ORIGIN)) is Reason.LIMIT
+
+
+def test_the_limit_on_peers_holds_on_every_way_in(driver: Driver) -> None:
+    driver.done(set_instance(ACME, max_peers=1))
+    driver.done(invite(1))
+    batch = (new("a", 1, instance=ACME), new("b", 2, instance=ACME))
+    assert driver.refused(Enrol(batch, ORIGIN)) is Reason.LIMIT
+    driver.done(Enrol(batch[:1], ORIGIN))
+    assert not driver.done(Enrol(batch[:1], ORIGIN)).count
+    driver.done(enrol("c", 3))
+    join = Join("i1", key(4), "web", ORIGIN)
+    for command in (invite(2), join, set_peer(driver.machine, "c", move_to=ACME)):
+        assert driver.refused(command) is Reason.LIMIT
+    driver.done(Revoke("a", ORIGIN, instance=ACME))
+    driver.done(join)
+
+
+def test_a_deleted_instance_leaves_nothing_to_the_next_of_its_number(driver: Driver) -> None:
+    state = driver.machine.state
+    driver.done(CreateToken(TOKEN, ORIGIN))
+    driver.done(invite(1))
+    driver.done(Join("i1", key(1), "web", ORIGIN))
+    driver.done(register(1, 1, "10.66.0.1/32", instance=ACME))
+    assert driver.refused(DeleteInstance(ACME, ORIGIN)) is Reason.IN_USE
+    driver.done(Revoke("web", ORIGIN, instance=ACME))
+    driver.done(DeleteInstance(ACME, ORIGIN))
+    kinds = {type(row).__name__ for table in driver.machine.copies() for row in table}
+    assert kinds == {"Cluster", "Server", "Audit"}
+    assert not state.audit_trail(instance=ACME).first(9)
+    driver.done(set_instance(ACME))
+    assert [row.action for row in state.audit_trail(instance=ACME).last(9)] == ["add instance"]
+
+
+# Names and keys.
+
+
+def test_a_name_is_unique_in_its_instance_whatever_the_case(driver: Driver) -> None:
+    state = driver.machine.state
+    driver.done(enrol("Web", 1))
+    driver.done(enrol("web", 2, instance=ACME))
+    assert driver.refused(enrol("WEB", 3)) is Reason.NAME_TAKEN
+    assert driver.refused(Enrol((new("db", 3), new("DB", 4)), ORIGIN)) is Reason.NAME_TAKEN
+    assert driver.refused(set_peer(driver.machine, "web", move_to=ACME)) is Reason.NAME_TAKEN
+    driver.done(set_peer(driver.machine, "web", new_name="wEb"))
+    assert state.names == {0: {"web": 1}, ACME: {"web": 2}}
+    driver.done(DeletePeer("WEB", ACME, ORIGIN))
+    assert [peer.name for peer in state.peers.values()] == ["wEb"]
+
+
+def test_no_refusal_tells_of_the_peer_of_another_tenant(driver: Driver) -> None:
+    for number in (1, 2, 3):
+        driver.done(enrol(f"secret{number}", number))
+    driver.done(Revoke("secret2", ORIGIN))
+    driver.done(Revoke("secret3", ORIGIN))
+    driver.done(DeletePeer("secret3", 0, ORIGIN))
+    driver.done(enrol("own", 9, instance=ACME))
+    driver.done(invite(1))
+    for number in (1, 2, 3):  # active, revoked, and only barred: the answer is the same
+        for command in (
+            enrol("a", number, instance=ACME),
+            set_peer(driver.machine, "own", instance=ACME, control_key=key(number)),
+            Join("i1", key(number), "web", ORIGIN),
+        ):
+            assert str(driver.apply(command)) == "the control key is taken"
+    client = NewPeer("a", ACME, PeerSpec(), control_address=address_of(key(1)))
+    assert driver.apply(Enrol((client,), ORIGIN)) == Refused(Reason.ADDRESS_TAKEN, "", 0)
+    assert "secret1" in str(driver.apply(enrol("a", 1))), "its own tenant is told"
+
+
+# The audit trail.
+
+
+def trail_lengths(driver: Driver) -> dict[int | None, int]:
+    return {owner: len(numbers) for owner, numbers in driver.machine.state.audit_numbers.items()}
+
+
+def test_a_busy_tenant_shortens_its_own_trail(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "MAX_ROWS", 9)
+    for instance in (0, 0, 0, *[ACME] * 20):
+        driver.done(Note("note", "", "", ORIGIN, instance))
+    assert trail_lengths(driver) == {None: 1, 0: 3, ACME: 5}
+
+
+def test_a_batch_erases_no_trail(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit, "MAX_ROWS", 12)
+    for instance in (0, None) * 5:
+        driver.done(Note("note", "", "", ORIGIN, instance))
+    driver.done(Enrol(tuple(new(f"p{n}", n, instance=ACME) for n in range(1, 7)), ORIGIN))
+    assert trail_lengths(driver) == {None: 3, 0: 3, ACME: 6}
+
+
+def test_deleted_instances_have_one_share_of_the_trail(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "MAX_ROWS", 12)
+    for _ in range(3):
+        driver.done(Note("note", "", "", ORIGIN, ACME))
+    for number in range(10, 30):
+        driver.done(set_instance(number))
+        driver.done(DeleteInstance(number, ORIGIN))
+    assert trail_lengths(driver) == {None: 1, ACME: 4, 26: 1, 27: 2, 28: 2, 29: 2}
+
+
+# Tokens.
+
+
+def test_the_name_of_a_token_is_taken_until_it_is_revoked(driver: Driver) -> None:
+    driver.done(CreateToken(TOKEN, ORIGIN))
+    assert not driver.done(CreateToken(TOKEN, ORIGIN)).count
+    successor = CreateToken(replace(TOKEN, digest=b"e" * 32), ORIGIN)
+    assert driver.refused(successor) is Reason.NAME_TAKEN
+    driver.done(RevokeToken(TOKEN.name, ORIGIN))
+    assert driver.refused(RevokeToken(TOKEN.name, ORIGIN)) is Reason.UNKNOWN_TOKEN
+    driver.done(successor)
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_a_revoked_token_takes_its_invitations_with_it(driver: Driver, keep: bool) -> None:
+    driver.done(CreateToken(TOKEN, ORIGIN))
+    driver.done(invite(1, TOKEN.operator))
+    driver.done(invite(2, TOKEN.name))  # by a user of that name
+    driver.done(RevokeToken(TOKEN.name, ORIGIN, keep_invitations=keep))
+    is_open = [bool(row.uses) for row in driver.machine.state.invitations.values()]
+    assert is_open == [keep, True]
