@@ -276,7 +276,7 @@ async def test_the_admin_process_sees_what_its_calls_changed(whole: Whole) -> No
             command = commands.encode(enrol(f"a{number}", number, f"10.66.{number}.0/24"))
             proposal = await remote.propose(command)
             assert proposal.result == Done(1)
-            assert f"a{number}" in remote.machine.state.names, "it is there with the answer"
+            assert remote.machine.state.peer(f"a{number}"), "it is there with the answer"
         refused = await remote.propose(commands.encode(enrol("a1", 77, "10.66.77.0/24")))
         assert isinstance(refused.result, Refused)
         assert refused.result.position == 0
