@@ -32,7 +32,7 @@ def write_script(path: Path, text: str) -> str:
     return str(path)
 
 
-def enrol_liar(control: ControlHost) -> tuple[Done, list[str]]:
+def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]:
     """Enrol a reinstalled host that claims to be ``victim``; return the changes on the server."""
     directory = control.directory
     asked = directory / "asked"
@@ -65,7 +65,7 @@ def enrol_liar(control: ControlHost) -> tuple[Done, list[str]]:
             },
             "children": {
                 "map_servers": {"hosts": {"ms1": {}}},
-                "agents": {"hosts": {"liar": {"ansible_python_interpreter": python}}},
+                "agents": {"hosts": {"liar": {"ansible_python_interpreter": python, **variables}}},
             },
         }
     }
@@ -85,6 +85,12 @@ def test_a_host_gets_its_own_invitation_whatever_facts_it_returns(control: Contr
     played, changes = enrol_liar(control)
     assert changes == ["invite liar --instance 0 --replace"], played.output
     assert played.code == 0, played.output
+
+
+def test_a_missing_instance_is_made_before_its_host_is_invited(control: ControlHost) -> None:
+    played, changes = enrol_liar(control, agent_instance="acme")
+    made = "instance add acme --overlay 10.66.0.0/16"
+    assert changes == [made, "invite liar --instance acme"], played.output
 
 
 def test_nobody_is_invited_while_facts_override_variables(control: ControlHost) -> None:
