@@ -17,7 +17,9 @@ from pydantic import (
     PlainValidator,
     StringConstraints,
     ValidationError,
+    ValidatorFunctionWrapHandler,
     WithJsonSchema,
+    WrapValidator,
 )
 
 from wgmap.addresses import Endpoint, HostPort, IPAddress, IPNetwork, parse_address, parse_network
@@ -42,6 +44,18 @@ def _parsed_with(parse: Callable[[str], T], kind: type | tuple[type, ...]) -> Pl
         return parse(value)
 
     return PlainValidator(convert)
+
+
+def explained(reason: str) -> WrapValidator:
+    """Return a validator that gives this reason if a constraint before it fails."""
+
+    def validate(value: object, handler: ValidatorFunctionWrapHandler) -> object:
+        try:
+            return handler(value)
+        except ValidationError:
+            raise ValueError(reason) from None
+
+    return WrapValidator(validate)
 
 
 _ADDRESSES = (ipaddress.IPv4Address, ipaddress.IPv6Address)
@@ -99,7 +113,11 @@ def _parse_listen(text: str) -> Listen:
 # The absolute path of a unix socket, or an address with a port.
 ListenField = Annotated[Listen, _parsed_with(_parse_listen, (Path, Endpoint))]
 InterfaceField = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.=+-]{1,15}$")]
-NameField = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$")]
+NameField = Annotated[
+    str,
+    StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$"),
+    explained("must be 1 to 63 letters, digits, '_', '.' or '-', and begin with a letter or digit"),
+]
 
 
 class Section(BaseModel):
@@ -162,6 +180,7 @@ def describe_validation_error(error: ValidationError, root_name: str) -> str:
     # For a union, pydantic adds the validator's name to the path. Those parts have brackets.
     key = ".".join(str(part) for part in first["loc"] if "[" not in str(part)) or root_name
     reason = _REASONS.get(first["type"], first["msg"]).removeprefix("Value error, ")
+    reason = reason.replace(" after validation", "")
     return f"{key}: {_LIBRARY_WORDS.sub('must', reason)}"
 
 

@@ -20,8 +20,9 @@ EXAMPLES = 1000 if LONG else 20  # of each operation
 # Requests without a token are rate-limited and get 429, so tokens have their own tests. Some
 # requests are rightly refused for rules that a schema cannot express, such as a name that is taken.
 NOT_CHECKED = ("ignored_auth", "missing_required_header", "positive_data_acceptance")
-# These paths stream without end or change the cluster's members. They have their own tests.
-NOT_ASKED = ("/v1/events", "/v1/restore", "/v1/leader", "/v1/servers/{name}")
+# These paths stream without end, change the cluster's members, or could revoke the test's own
+# token. They have their own tests.
+NOT_ASKED = ("/v1/events", "/v1/restore", "/v1/leader", "/v1/servers/{name}", "/v1/tokens/{name}")
 
 
 @pytest.fixture

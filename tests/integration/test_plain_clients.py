@@ -14,7 +14,7 @@ from wgmap.lisp.messages import Eid, Locator, LocatorForm, MapNotify, MapRegiste
 from wgmap_cluster.cli.main import main as wgmap
 
 SECRET = b"correct horse"
-SITE1, SITE2, AGENT = map(ipaddress.ip_network, ("10.70.1.0/24", "10.70.2.0/24", "10.66.9.9/32"))
+SITE1, SITE2, AGENT = map(ipaddress.ip_network, ("10.66.1.0/24", "10.66.2.0/24", "10.66.9.9/32"))
 
 
 def at(number: int) -> IPAddress:
@@ -133,7 +133,7 @@ def test_who_does_not_prove_himself_is_not_answered(server: Server, wrong: str) 
         if wrong == "secret":
             site1.secret = b"another"
         if wrong == "prefix":
-            site1.eid = ipaddress.ip_network("10.70.3.0/24")
+            site1.eid = ipaddress.ip_network("10.66.3.0/24")
         assert not site1.register(wait_s=1.5)
         assert site2.register(), "the server answers a valid client"
         mapping = site2.look_up(SITE1[1])
@@ -145,6 +145,6 @@ def test_who_does_not_prove_himself_is_not_answered(server: Server, wrong: str) 
 def test_what_is_unknown_is_answered_and_not_for_long(server: Server) -> None:
     with xtr(server, 41, SITE1) as site1:
         assert site1.register()
-        mapping = site1.look_up(ipaddress.ip_address("10.70.200.1"))
+        mapping = site1.look_up(ipaddress.ip_address("10.66.200.1"))
         assert mapping is not None
         assert (mapping.locators, mapping.ttl_minutes <= 15) == ((), True)

@@ -14,6 +14,7 @@ from support.builders.admin_cluster import WGMAP
 from support.processes.api_server import Api, serving
 from support.waiting import TIMEOUT_S
 from wgmap.wg import keyfile
+from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.main import main as wgmap_server
 
 pytestmark = pytest.mark.slow
@@ -29,6 +30,8 @@ PATHS = (
     "/v1/history",
     "/v1/servers",
     "/v1/instances",
+    "/v1/tokens",
+    "/v1/whoami",
     "/v1/revocations",
     "/v1/mappings",
     "/v1/resolve?eid=10.66.9.1",
@@ -95,7 +98,8 @@ def test_nobody_else_may_open_what_a_server_writes(api: Api, tmp_path: Path) -> 
     state = api.server.state
     assert state.stat().st_mode & 0o077 == 0  # This protects all files inside.
     assert (tmp_path / "admin.sock").stat().st_mode & 0o777 == 0o600
-    assert (tmp_path / "tokens").stat().st_mode & 0o777 == 0o600
+    log = (state / WAL_NAME).read_bytes()
+    assert (b"tester" in log, api.token.encode() in log) == (True, False)
     with pytest.raises(ConnectionRefusedError), socket.socket() as other:
         other.connect(("127.0.0.2", int(api.url.rpartition(":")[2])))  # it listens where configured
 

@@ -64,6 +64,7 @@ async def _run(config: ServerConfig) -> None:
                 replica.note,
                 replica.counters,
                 presence=replica.presence,
+                lease_until=lambda: replica.lease_until,
             )
             if (listen := config.metrics.listen) is not None:
                 tasks.create_task(metrics.serve(listen, replica, api, config.control))

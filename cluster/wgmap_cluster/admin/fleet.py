@@ -1,20 +1,21 @@
 """The index of all peers for operators: their order, who is online, and how full the pools are.
 
-Each instance has a sorted list of its peers for each *facet*: a state, a tag, online or offline. A
-page is a slice of such lists, so its cost does not depend on the size of the fleet. Only a search,
-or a combination of facets, reads a whole list.
+The cluster and each instance have a sorted list of their peers for each *facet*: a state, a tag,
+online or offline. A page is a slice of such a list, so its cost does not depend on the size of the
+fleet. Only a search for a text or a wide prefix, or a combination of facets, reads a whole list.
 
 The index is computed from the tables and from the replica's ``Presence``, and follows both.
 """
 
 import asyncio
-import heapq
 import re
 from array import array
 from bisect import bisect_left, bisect_right, insort
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import islice
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice, product
 from operator import attrgetter
 from typing import Literal, NamedTuple, NoReturn, TypeAlias
 
@@ -30,11 +31,13 @@ from wgmap_cluster.stream.messages import Presence
 OFFLINE_AFTER_S = 140.0
 SWEEP_S = 5.0
 PEERS_PER_TURN = 500  # Then other requests are served.
+ENTRIES_PER_TURN = 2000  # likewise in a scan, which does far less for each peer
 LOW_POOL_PERCENT = 10  # of its addresses are free
 ALL = "all"
 ONLINE = "online"
 OFFLINE = "offline"  # A revoked peer is neither.
 PeerState: TypeAlias = Literal["registered", "enrolled", "suspended", "revoked"]
+_ListKey: TypeAlias = tuple[str, int | None]  # a facet, and an instance or None for the cluster
 _DIGITS = re.compile("[0-9]+")
 _BY_ORDER = attrgetter("order")
 
@@ -54,25 +57,24 @@ def tag_facet(tag: str) -> str:
 
 def natural_order(name: str, instance: int) -> str:
     """Return a sort key that puts cpe-2 before cpe-10, and sorts equal names by instance."""
-    padded = _DIGITS.sub(lambda digits: f"0{len(digits[0]):02}{digits[0]}", name.lower())
-    return f"{padded} {instance:010}"
+    return f"{_DIGITS.sub(_sortable_number, name.lower())} {instance:010}"
 
 
-class Entry(NamedTuple):
-    """A peer in the sorted lists."""
+def _sortable_number(digits: re.Match[str]) -> str:
+    """Sort by length and digits. Leading zeros count last, and only tell 07 from 7."""
+    significant = digits[0].lstrip("0")
+    return f"{len(significant):02}{significant}{len(digits[0]):02}"
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """A peer in the sorted lists. It is replaced when its order changes, and otherwise updated."""
 
     order: str
-    text: str  # the name and the tags in lower case, for searches
-    number: int
-
-
-class _Indexed(NamedTuple):
-    """What the index holds about a peer, to be taken out again when the peer changes."""
-
     peer: Peer
-    entry: Entry
-    facets: tuple[str, ...]
-    pool_used: int
+    text: str = ""  # the name and the tags in lower case, for searches
+    facets: tuple[str, ...] = ()
+    pool_used: int = 0
 
 
 class PoolUsage(NamedTuple):
@@ -104,8 +106,8 @@ class Fleet:
         self._clock_at = now()
         self._overlay: tuple[bytes, ...] = ()
         self._dirty: dict[int, None] = {}  # peers to index again, the next one last
-        self._indexed: dict[int, _Indexed] = {}
-        self._lists: dict[str, dict[int, list[Entry]]] = defaultdict(dict)  # by facet and instance
+        self._entries: dict[int, Entry] = {}  # by peer number
+        self._lists: dict[_ListKey, list[Entry]] = {}  # None of them is empty.
         self._pools: dict[int, Pool] = {}
         self._pool_used = Counter[int]()
 
@@ -122,9 +124,9 @@ class Fleet:
         await self.settle()
         numbers = self._machine.state.peer_numbers()
         while batch := list(islice(numbers, PEERS_PER_TURN)):
-            for indexed in filter(None, map(self._indexed.get, batch)):
-                if (ONLINE in indexed.facets) != self._is_heard(indexed.peer):
-                    self._dirty[indexed.peer.number] = None
+            for entry in filter(None, map(self._entries.get, batch)):
+                if (ONLINE in entry.facets) != self._is_heard(entry.peer):
+                    self._dirty[entry.peer.number] = None
             await asyncio.sleep(0)
         await self.settle()
 
@@ -167,7 +169,7 @@ class Fleet:
         self._state = state
         self._index = self._machine.index
         self._overlay = state.cluster.overlay
-        self._indexed = {}
+        self._entries = {}
         self._lists.clear()
         self._pools.clear()
         self._pool_used.clear()
@@ -188,44 +190,40 @@ class Fleet:
                 self._dirty |= dict.fromkeys(state.names.get(row.key, {}).values())
 
     def _update(self, number: int) -> None:
-        old = self._indexed.pop(number, None)
         peer = self._machine.state.peers.get(number)
-        new = None if peer is None else self._describe(peer)
-        kept = set[str]()
-        if old and new and old.entry == new.entry:
-            kept = set(old.facets).intersection(new.facets)
-        if old is not None:
-            self._pool_used[old.peer.instance] -= old.pool_used
-            for facet in set(old.facets) - kept:
-                self._remove(facet, old)
-        if new is not None:
-            self._indexed[number] = new
-            self._pool_used[new.peer.instance] += new.pool_used
-            for facet in set(new.facets) - kept:
-                insort(self._lists[facet].setdefault(new.peer.instance, []), new.entry)
-
-    def _remove(self, facet: str, indexed: _Indexed) -> None:
-        by_instance = self._lists[facet]
-        entries = by_instance[indexed.peer.instance]
-        del entries[bisect_left(entries, indexed.entry)]
-        if not entries:
-            del by_instance[indexed.peer.instance]
-        if not by_instance:
-            del self._lists[facet]
-
-    def _describe(self, peer: Peer) -> _Indexed:
-        text = " ".join((peer.name, *peer.spec.tags)).lower()
-        entry = Entry(natural_order(peer.name, peer.instance), text, peer.number)
-        facets = (
-            ALL,
-            peer_state(self._machine.state, peer),
-            *map(tag_facet, peer.spec.tag_filters()),
-        )
+        entry = self._entries.get(number)
+        order = "" if peer is None else natural_order(peer.name, peer.instance)
+        if entry is not None and entry.order != order:
+            self._file(entry, (), 0)
+            del self._entries[number]
+        if peer is None:
+            return
+        entry = self._entries.setdefault(number, Entry(order, peer))
+        entry.peer = peer
+        entry.text = " ".join((peer.name, *peer.spec.tags)).lower()
+        tags = map(tag_facet, peer.spec.tag_filters())
+        facets = (peer_state(self._machine.state, peer), ALL, *tags)
         if peer.revoked:
-            return _Indexed(peer, entry, facets, 0)
-        presence = ONLINE if self._is_heard(peer) else OFFLINE
-        pool_used = self._pool(peer.instance).count_used(peer.spec.prefixes)
-        return _Indexed(peer, entry, (*facets, presence), pool_used)
+            self._file(entry, facets, 0)
+        else:
+            presence = ONLINE if self._is_heard(peer) else OFFLINE
+            pool_used = self._pool(peer.instance).count_used(peer.spec.prefixes)
+            self._file(entry, (presence, *facets), pool_used)
+
+    def _file(self, entry: Entry, facets: tuple[str, ...], pool_used: int) -> None:
+        """Move an entry to the lists of these facets, and count its addresses."""
+        instance = entry.peer.instance
+        for key in product(set(entry.facets).difference(facets), (instance, None)):
+            entries = self._lists[key]
+            # While names change hands, two entries may have the same order.
+            del entries[entries.index(entry, bisect_left(entries, entry.order, key=_BY_ORDER))]
+            if not entries:
+                del self._lists[key]
+        for key in product(set(facets).difference(entry.facets), (instance, None)):
+            insort(self._lists.setdefault(key, []), entry, key=_BY_ORDER)
+        self._pool_used[instance] += pool_used - entry.pool_used
+        entry.facets = facets
+        entry.pool_used = pool_used
 
     def _pool(self, instance: int) -> Pool:
         if instance not in self._pools:
@@ -251,32 +249,36 @@ class Fleet:
 
     def is_online(self, peer: Peer) -> bool:
         """Return whether a peer is online, in agreement with the lists."""
-        indexed = self._indexed.get(peer.number)
-        if indexed is None or peer.number in self._dirty:
+        entry = self._entries.get(peer.number)
+        if entry is None or peer.number in self._dirty:
             return self._is_heard(peer)
-        return ONLINE in indexed.facets
+        return ONLINE in entry.facets
 
     def count(self, facet: str, instance: int | None = None) -> int:
         """Return the number of peers with a facet."""
-        return sum(map(len, self._lists_of(facet, instance)))
+        return len(self._lists.get((facet, instance), ()))
 
-    def select(self, facets: Collection[str], instance: int | None) -> list[list[Entry]]:
-        """Return sorted lists that together hold the peers with all these facets.
+    async def select(self, facets: Collection[str], instance: int | None) -> list[Entry]:
+        """Return the entries with all these facets, in order.
 
-        The lists may be the index's own, so they are valid only until the next ``await``.
+        The list may be the index's own, which changes at the next ``await``.
         """
         rarest = min(facets, key=lambda facet: self.count(facet, instance), default=ALL)
-        lists = self._lists_of(rarest, instance)
+        entries = self._lists.get((rarest, instance), [])
         for facet in set(facets) - {rarest}:
-            lists = [
-                [entry for entry in entries if facet in self._indexed[entry.number].facets]
-                for entries in lists
-            ]
-        return lists
+            entries = await narrow(entries, partial(_with_facet, facet))
+        return entries
 
-    def _lists_of(self, facet: str, instance: int | None) -> list[list[Entry]]:
-        by_instance = self._lists.get(facet, {})
-        return list(by_instance.values()) if instance is None else [by_instance.get(instance, [])]
+    def select_among(
+        self, numbers: Iterable[int], facets: Collection[str], instance: int | None
+    ) -> list[Entry]:
+        """Like ``select``, but only among a few peers, which need not exist."""
+        entries = (
+            entry
+            for entry in filter(None, map(self._entries.get, set(numbers)))
+            if instance in (None, entry.peer.instance) and set(facets).issubset(entry.facets)
+        )
+        return sorted(entries, key=_BY_ORDER)
 
     def pool_usage(self, instance: int) -> PoolUsage:
         """Return how full an instance's pool is."""
@@ -290,10 +292,26 @@ class Fleet:
         return sorted(low, key=attrgetter("free", "instance"))
 
 
-def entries_after(lists: Iterable[list[Entry]], order: str) -> Iterator[Entry]:
-    """Merge sorted lists, starting after a ``natural_order``."""
-    tails = (
-        map(entries.__getitem__, range(bisect_right(entries, order, key=_BY_ORDER), len(entries)))
-        for entries in lists
-    )
-    return heapq.merge(*tails)
+def entries_after(entries: list[Entry], order: str) -> Iterator[Entry]:
+    """Iterate over a sorted list, from the first entry after a ``natural_order``."""
+    start = bisect_right(entries, order, key=_BY_ORDER)
+    return map(entries.__getitem__, range(start, len(entries)))
+
+
+async def narrow(entries: list[Entry], keep: Callable[[list[Entry]], list[Entry]]) -> list[Entry]:
+    """Filter a sorted list in batches, between which other requests are served.
+
+    The result may have peers that were deleted or moved meanwhile. ``keep`` gets a whole batch,
+    because a call for each entry would double the time.
+    """
+    kept: list[Entry] = []
+    start = 0
+    while batch := entries[start : start + ENTRIES_PER_TURN]:
+        kept += keep(batch)
+        await asyncio.sleep(0)
+        start = bisect_right(entries, batch[-1].order, key=_BY_ORDER)  # The list may have changed.
+    return kept
+
+
+def _with_facet(facet: str, entries: list[Entry]) -> list[Entry]:
+    return [entry for entry in entries if facet in entry.facets]

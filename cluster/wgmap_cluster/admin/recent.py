@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from wgmap_cluster import state_dir
-from wgmap_cluster.admin.api.events import Event
+from wgmap_cluster.admin.api.events import SavedFeeds
 from wgmap_cluster.admin.api.history import Sample
 from wgmap_cluster.admin.api.root import AdminApi
 
@@ -15,14 +15,14 @@ FILE = "recent.json"  # in the state directory
 
 class _Recent(msgspec.Struct):
     cluster_id: bytes
-    events: list[Event]
+    events: SavedFeeds
     samples: list[Sample]
 
 
 def save(api: AdminApi, directory: Path) -> None:
     """Write the file. A failure is logged, and loses nothing that matters."""
     cluster_id = api.machine.state.cluster.id
-    recent = _Recent(cluster_id, list(api.events.recent), api.history.list_samples())
+    recent = _Recent(cluster_id, api.events.save(), api.history.list_samples())
     state_dir.write(directory / FILE, msgspec.json.encode(recent).decode(), durable=False)
 
 

@@ -30,7 +30,7 @@ def parse_since(text: str) -> dict[str, int]:
 
 
 @click.command()
-@click.option("--limit", type=int, metavar="N", help="Maximum number of entries. Default: 100.")
+@click.option("--limit", default=100, metavar="N", help="Maximum number of entries. Default: 100.")
 @click.option(
     "--since",
     type=parse_since,
@@ -42,4 +42,7 @@ def parse_since(text: str) -> dict[str, int]:
 def audit(client: Client, since: dict[str, int] | None, **query: Any) -> Report:
     """Show the changes that operators have made."""
     entries = client.get("/v1/audit", given(query) | (since or {}))
-    return Report(entries, format_table(entries, {field: field for field in FIELDS}))
+    notice = ""
+    if since and entries and len(entries) == query["limit"]:
+        notice = f"there may be more; continue with --since {entries[-1]['number']}"
+    return Report(entries, format_table(entries, {field: field for field in FIELDS}), notice=notice)

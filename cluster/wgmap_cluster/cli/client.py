@@ -92,14 +92,15 @@ def url_targets(urls: Iterable[str], ca: Path | None) -> list[UrlTarget]:
     try:
         tls = ssl.create_default_context(cafile=ca)
     except OSError as error:
-        raise ConfigError(f"--ca {ca}: {error.strerror or error}") from error
+        reason = "not a certificate in PEM" if isinstance(error, ssl.SSLError) else error.strerror
+        raise ConfigError(f"--ca {ca}: {reason}") from error
     targets = []
     for url in urls:
         try:
             parts = urlsplit(url)
             port = parts.port or http.client.HTTPS_PORT
         except ValueError as error:
-            raise ConfigError(f"--server {url}: {error}") from error
+            raise ConfigError(f"--server {url}: must be https://HOST:PORT") from error
         if parts.scheme != "https" or not parts.hostname or parts.path not in ("", "/"):
             raise ConfigError(f"--server {url}: must be https://HOST:PORT")
         targets.append(UrlTarget(parts.hostname, port, tls))
@@ -166,7 +167,8 @@ class Client:
     ) -> Iterator[http.client.HTTPResponse]:
         headers = self._headers | (headers or {})
         is_repeatable = not isinstance(body, Iterator)
-        failures = []
+        failures: list[str] = []
+        may_be_done = False
         for remaining in reversed(range(len(self.targets))):
             has_yielded = False
             try:
@@ -181,6 +183,11 @@ class Client:
                 is_unsent = isinstance(error, _NotConnectedError)
                 if has_yielded or not remaining or not (is_repeatable or is_unsent):
                     raise UnavailableError("; ".join(dict.fromkeys(failures))) from error
+                may_be_done |= method != "GET" and not is_unsent
+            except (NotFoundError, ConflictError) as error:
+                if may_be_done:  # A repeated deletion, for example, finds nothing to delete.
+                    error.args = (f"{error}; but this was a repetition, after: {failures[-1]}",)
+                raise
             self.targets.append(self.targets.pop(0))
 
 
@@ -248,7 +255,14 @@ def _describe(target: Target, error: OSError) -> str:
     is_local = isinstance(target, SocketTarget)
     match error:
         case ssl.SSLCertVerificationError():
-            reason = f"{error.verify_message} (give the certificate's issuer with --ca FILE)"
+            advice = "use a name from the certificate, and give its issuer with --ca FILE"
+            reason = f"its certificate is refused: {error.verify_message} ({advice})"
+        case ssl.SSLError():
+            reason = "TLS failed (is this the port of the server's admin.listen?)"
+        case TimeoutError() if not is_local:
+            reason = f"no connection in {CONNECT_TIMEOUT_S:.0f} s"
+        case ConnectionRefusedError() if not is_local:
+            reason += " (does the server run, and is this the port of its admin.listen?)"
         case FileNotFoundError() | ConnectionRefusedError() if is_local:
             reason += (
                 " (no map server runs here; use --socket PATH for another socket, or --server)"
@@ -270,6 +284,8 @@ def _read_json(response: http.client.HTTPResponse) -> Any:
         return body
     # The body has problem details (RFC 9457). For a batch, "position" is the rejected item's index.
     detail = body.get("detail") or f"the server answered {response.status}"
+    if response.status == HTTPStatus.UNAUTHORIZED:
+        detail = f"$WGMAP_TOKEN is refused: {detail}"
     problem = _ERRORS_BY_STATUS.get(response.status, WgmapError)(detail)
     problem.position = body.get("position")
     raise problem

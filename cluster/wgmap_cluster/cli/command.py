@@ -6,6 +6,7 @@ are. The server validates the values.
 
 import functools
 import os
+import re
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -26,6 +27,8 @@ CA_VARIABLE = "WGMAP_CA"
 TOKEN_VARIABLE = "WGMAP_TOKEN"  # noqa: S105  # only its name
 DEFAULT_SOCKET = Path("/run/wgmap/admin.sock")
 SECONDS_PER_UNIT = {"s": 1, "min": 60, "h": 3600, "d": 86400}
+# A field begins an error, perhaps with a position in its list, or is told by its underscore.
+_FIELD = re.compile(r"^([a-z_]+)(?:\.\d+)?(?=: )|\b([a-z]+(?:_[a-z]+)+)\b")
 
 SOCKET_OPTION = global_option(
     "--socket",
@@ -78,7 +81,7 @@ def with_client(command: Callable[..., Report | None]) -> Callable[..., ExitCode
             try:
                 report = command(_make_client(progress), **options)
             except ConfigError as error:
-                raise ConfigError(_name_option(str(error))) from error
+                raise ConfigError(_name_options(str(error))) from error
         if report is None:
             return ExitCode.OK
         if report.notice:
@@ -105,19 +108,23 @@ def _make_client(progress: Progress) -> Client:
     return Client(url_targets(urls, Path(ca) if ca else None), progress, token)
 
 
-def _name_option(message: str) -> str:
-    """Replace the API's field at the start of an error by the option that the user has typed."""
-    field, colon, reason = message.partition(": ")
-    for parameter in click.get_current_context().command.params:
-        if colon and parameter.name == field.partition(".")[0]:
-            is_option = isinstance(parameter, click.Option)
-            return f"{parameter.opts[0] if is_option else parameter.human_readable_name}: {reason}"
-    return message
+def _name_options(message: str) -> str:
+    """Replace the API's fields in an error by the options that the user has typed."""
+    options = {
+        parameter.name: (
+            parameter.opts[0]
+            if isinstance(parameter, click.Option)
+            else parameter.human_readable_name
+        )
+        for parameter in click.get_current_context().command.params
+    }
+    message = _FIELD.sub(lambda field: options.get(field[1] or field[2], field[0]), message)
+    return message.removeprefix("the body: ")
 
 
 def confirm(client: Client, question: str, *, yes: bool) -> None:
     """Ask on a terminal before a change that cannot be undone. Raises WgmapError for a no."""
-    if yes or not sys.stdin.isatty():
+    if yes or sys.stdin is None or not sys.stdin.isatty():  # None: it is closed.
         return
     client.progress.stop()
     click.echo(f"{question} [y/N] ", err=True, nl=False)

@@ -218,7 +218,7 @@ def set_peer(
     metavar="N",
     help=f"Maximum number of rows; 0: all. Default: {TERMINAL_ROWS} on a terminal, or else all.",
 )
-@click.option("--after", metavar="NAME", help="Begin after this name.")
+@click.option("--after", metavar="NAME[,N]", help="Begin after this name (of instance number N).")
 @with_client
 def list_peers(client: Client, limit: int | None, **filters: Any) -> Report:
     """List peers in the natural order of their names."""
@@ -228,7 +228,7 @@ def list_peers(client: Client, limit: int | None, **filters: Any) -> Report:
     peers = list(islice(found, limit or None))
     notice = ""
     if next(found, None):
-        notice = f"there are more; use --after {peers[-1]['name']}, a filter, or --limit 0"
+        notice = f"there are more; use --after {_cursor(peers[-1])}, a filter, or --limit 0"
     return Report(peers, format_table(map(_row, peers), LIST_COLUMNS), notice=notice)
 
 
@@ -334,7 +334,12 @@ def _fetch_peers(client: Client, filters: dict[str, Any], page_size: int) -> "It
         yield from page
         if len(page) < page_size:
             return
-        query["after"] = f"{page[-1]['name']},{page[-1]['instance']}"
+        query["after"] = _cursor(page[-1])
+
+
+def _cursor(view: "PeerView") -> str:
+    """Return a peer's position in a list. A bare name would skip those in later instances."""
+    return f"{view['name']},{view['instance']}"
 
 
 def _peer_path(name: str, instance: int | str | None, action: str = "") -> str:

@@ -34,6 +34,12 @@ class Opened:
     def port(self) -> int:
         return int(self.url.rpartition(":")[2])
 
+    def session(self, token: str) -> aiohttp.ClientSession:
+        """Return a session that sends this token, and keeps its connection."""
+        connector = aiohttp.TCPConnector(ssl=self.trusting)
+        headers = {"Authorization": f"Bearer {token}"}
+        return aiohttp.ClientSession(self.url, connector=connector, headers=headers)
+
     async def ask(self, method: str, path: str, token: str | None, **more: Any) -> tuple[int, Any]:
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         connector = aiohttp.TCPConnector(ssl=self.trusting)

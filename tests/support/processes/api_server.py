@@ -11,7 +11,8 @@ from pathlib import Path
 from support.builders import tls
 from support.processes.supervisor import Server
 from support.waiting import TIMEOUT_S, wait_until
-from wgmap_cluster.admin.http import tokens
+from wgmap.errors import UnavailableError
+from wgmap_cluster.cli.client import Client
 from wgmap_cluster.state.rows import Role
 
 
@@ -45,21 +46,31 @@ def _listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+def _is_authoritative(client: Client) -> bool:
+    try:
+        status = client.get("/v1/status")
+    except UnavailableError:
+        return False
+    return bool(status["cluster_id"] and status["servers"][0]["authoritative"])
+
+
 @contextmanager
 def serving(folder: Path, role: Role = Role.ADMIN) -> Iterator[Api]:
     """Run the server for the block, with a token of this role."""
     files = tls.make(folder)
     port = _free_port()
-    token, holder = tokens.make("tester", role)
-    tokens.add(folder / "tokens", holder)
     section = (
-        f'[admin]\nlisten = "127.0.0.1:{port}"\ntokens = "{folder}/tokens"\n'
+        f'[admin]\nlisten = "127.0.0.1:{port}"\n'
         f'certificate = "{files.certificate}"\nkey = "{files.key}"\n'
     )
     server = Server(folder, replica="wgmap_cluster.replica", sections=section)
     try:
         server.ready()  # This covers only the responder, not the admin API.
         wait_until(lambda: _listens(port), "the admin API listens")
+        client = Client(folder / "admin.sock")
+        wait_until(lambda: _is_authoritative(client), "the server leads")
+        body = {"name": "tester", "role": role.name.lower()}
+        token = client.change("POST", "/v1/tokens", body)["token"]
         yield Api(server, f"https://127.0.0.1:{port}", token, files)
     finally:
         server.close()

@@ -85,6 +85,13 @@ class Event(TypedDict):
     instance: int | None  # null if the whole cluster is concerned
 
 
+class SavedFeeds(NamedTuple):
+    """The events that one admin process hands to the next."""
+
+    last_audit: int  # An instance that was made after this audit row has none of these events.
+    feeds: list[tuple[int | None, list[Event]]]  # by instance; None is the cluster
+
+
 class _Change(NamedTuple):
     event: str
     subject: str
@@ -130,6 +137,7 @@ class EventHub:
         self._feeds: dict[int | None, Feed] = defaultdict(Feed, {None: Feed(MAX_RECENT)})
         self.recent = self._feeds[None].recent
         self.followers = Counter[str]()  # open streams, by caller
+        self._last_audit = 0  # when the feeds were last brought up to date
         self._closed = False
         self._leader: str | None = None
         self._connected: dict[str, bool] = {}  # by server
@@ -180,9 +188,17 @@ class EventHub:
         for feed in self._feeds.values():
             feed.wake()
 
-    def resume(self, events: Iterable[Event]) -> None:
-        """Put the events of the previous process into the cluster's feed."""
-        self.recent.extend(events)
+    def save(self) -> SavedFeeds:
+        """Return the events of all feeds, for ``resume``."""
+        feeds = [(instance, list(feed.recent)) for instance, feed in self._feeds.items()]
+        return SavedFeeds(self._last_audit, feeds)
+
+    def resume(self, saved: SavedFeeds) -> None:
+        """Continue the feeds of the previous process."""
+        self._last_audit = saved.last_audit
+        for instance, events in saved.feeds:
+            self._feeds[instance].recent.extend(events)
+        self._forget_instances(self._vanished_instances())
 
     async def run(self) -> None:
         """Collect events until cancelled."""
@@ -194,13 +210,21 @@ class EventHub:
         async for change in follow(self._machine, index=0):
             if change is None:
                 self._publish(0, _Change("snapshot installed", "", "the whole state was replaced"))
-                self._forget_instances(list(self._feeds.keys() - {None}))  # They may be deleted.
-                continue
-            if len(change.rows) == 1 and type(change.rows[0]) is Registration:
-                continue  # No mapping has changed.
-            for derived in _derive_events(self._machine.state, change.rows):
-                self._publish(change.index, derived)
-            self._forget_instances(row.key for row in change.rows if _deletes_instance(row))
+                self._forget_instances(self._vanished_instances())
+            elif len(change.rows) > 1 or type(change.rows[0]) is not Registration:
+                # A registration alone has changed no mapping.
+                for derived in _derive_events(self._machine.state, change.rows):
+                    self._publish(change.index, derived)
+                self._forget_instances(row.key for row in change.rows if _deletes_instance(row))
+            self._last_audit = self._machine.state.cluster.last_audit
+
+    def _vanished_instances(self) -> Iterator[int]:
+        """Yield the instances that were deleted, and perhaps made again, in changes not seen."""
+        for instance in self._feeds:
+            if instance is not None:
+                row = self._machine.state.instance(instance)
+                if row is None or row.first_audit > self._last_audit:
+                    yield instance
 
     def _forget_instances(self, instances: Iterable[int | None]) -> None:
         """Empty their feeds, because another tenant may get one of these numbers."""

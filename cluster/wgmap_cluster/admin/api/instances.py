@@ -8,7 +8,7 @@ from typing import Annotated, TypeAlias
 from pydantic import AfterValidator, Field, StrictBool, StringConstraints
 from typing_extensions import TypedDict
 
-from wgmap.config import Section
+from wgmap.config import Section, explained
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import (
@@ -45,7 +45,9 @@ Name: TypeAlias = Annotated[
 ]
 Count: TypeAlias = Annotated[int, Field(strict=True, ge=0, lt=1 << 32)]
 Domain: TypeAlias = Annotated[
-    str, StringConstraints(strict=True, max_length=180, pattern=rf"^({_LABEL}(\.{_LABEL})*)?$")
+    str,
+    StringConstraints(strict=True, max_length=180, pattern=rf"^({_LABEL}(\.{_LABEL})*)?$"),
+    explained("must be a DNS name in lower case, of up to 180 characters"),
 ]
 
 

@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import Field, StrictBool, StringConstraints
 from typing_extensions import TypedDict
 
-from wgmap.config import NameField
+from wgmap.config import NameField, explained
 from wgmap.errors import NotFoundError
 from wgmap.protocol import joining
 from wgmap_cluster.admin.api.caller import ROOT, Caller
@@ -28,6 +28,11 @@ from wgmap_cluster.state.rows import Role
 MAX_VALID_DAYS = 366
 MAX_USES = 1 << 20
 NAME_PATTERN = r"^([A-Za-z0-9]|\{host\}|\{n\})([A-Za-z0-9_.-]|\{host\}|\{n\}){0,39}$"
+NameTemplate = Annotated[
+    str,
+    StringConstraints(strict=True, pattern=NAME_PATTERN),
+    explained("must be 1 to 40 of {host}, {n}, letters, digits, and after the first '_', '.', '-'"),
+]
 ValidField = Annotated[int, Field(strict=True), validity(MAX_VALID_DAYS)]
 _RANDOM = secrets.SystemRandom()
 _STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "expired"}
@@ -36,7 +41,7 @@ _STATES = {Reason.WITHDRAWN: "withdrawn", Reason.USED: "used", Reason.EXPIRED: "
 class Invitation(PeerSettings):
     """An invitation. In the name, {host} is the host's name and {n} the number in its addresses."""
 
-    name: Annotated[str, StringConstraints(strict=True, pattern=NAME_PATTERN)] = "{host}"
+    name: NameTemplate = "{host}"
     prefixes: Prefixes | None = None  # without any, each host gets the next free addresses
     instance: InstanceRef | None = None  # by default the token's instance, or else 0
     uses: Annotated[int, Field(strict=True, ge=1, le=MAX_USES)] = 1

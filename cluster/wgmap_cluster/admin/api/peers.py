@@ -2,7 +2,8 @@
 
 import ipaddress
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import islice
 from operator import itemgetter
 from typing import Annotated, Literal, Self, TypeAlias
@@ -42,6 +43,7 @@ from wgmap_cluster.admin.fleet import (
     Fleet,
     PeerState,
     entries_after,
+    narrow,
     natural_order,
     peer_state,
     tag_facet,
@@ -331,28 +333,26 @@ def _parse_cursor(cursor: str) -> str:
     return natural_order(name, int(instance) if comma else MAX_INSTANCE)
 
 
-def _search(
-    state: State, lists: list[list[Entry]], text: str, *, are_revoked: bool
-) -> list[list[Entry]]:
-    """Return the entries that match a search. Only a wide prefix needs a look at each peer.
+def _identified_peers(state: State, term: SearchTerm, instance: int | None) -> Iterator[int]:
+    """Yield the numbers of the peers that have a key or an address, or are named like it."""
+    yield state.keys.get(term.key or b"", 0)
+    yield state.addresses.get(term.address or b"", 0)
+    if term.prefix is not None:
+        for number in state.names if instance is None else [instance]:
+            yield state.names.get(number, {}).get(term.text, 0)
+            yield from (owner for _, owner in state.owners((number, term.prefix)))
 
-    So does an address among revoked peers, which no longer own their prefixes.
-    """
-    term = SearchTerm(text)
-    needle = term.text
-    numbers = {state.keys.get(term.key or b""), state.addresses.get(term.address or b"")}
-    if term.prefix is not None and (are_revoked or not is_host(term.prefix)):
-        peers = (state.peers[entry.number] for entries in lists for entry in entries)
-        numbers.update(peer.number for peer in peers if term.overlaps(peer.spec.prefixes))
-    elif term.prefix is not None:
-        for instance in {state.peers[entries[0].number].instance for entries in lists if entries}:
-            numbers.update(owner for _, owner in state.owners((instance, term.prefix)))
-    if numbers == {None}:
-        return [[entry for entry in entries if needle in entry.text] for entries in lists]
+
+def _overlapping(term: SearchTerm, entries: list[Entry]) -> list[Entry]:
     return [
-        [entry for entry in entries if entry.number in numbers or needle in entry.text]
-        for entries in lists
+        entry
+        for entry in entries
+        if term.overlaps(entry.peer.spec.prefixes) or entry.peer.control_address == term.address
     ]
+
+
+def _containing(text: str, entries: list[Entry]) -> list[Entry]:
+    return [entry for entry in entries if text in entry.text]
 
 
 # Handlers.
@@ -399,27 +399,48 @@ class Peers:
     ) -> Page[PeerView] | Iterator[PeerView]:
         """List peers in the natural order of their names: all, or a page if a parameter is given.
 
-        A search also finds a part of a tag.
+        A search finds a part of a name or tag, a whole key, or the peers of an address or prefix.
         """
         await self._fleet.settle()
-        tables = self._machine.state
         facets = list(map(tag_facet, tag))
         if state is not None:
             facets.append(state)
         if online is not None:
             facets.append(ONLINE if online else OFFLINE)
-        lists = self._fleet.select(facets, caller.select_instance(tables, instance))
-        if search:
-            lists = _search(tables, lists, search, are_revoked=state == "revoked")
-        entries = entries_after(lists, _parse_cursor(after) if after else "")
-        peers = (tables.peers[entry.number] for entry in entries)
+        selected = caller.select_instance(self._machine.state, instance)
+        order = _parse_cursor(after) if after else ""
+        entries = await self._search(SearchTerm(search), facets, selected)
         if not (search or facets) and (instance, after, limit) == (None, None, None):
-            # Each view is built when it is sent, when its peer may have left the instance.
-            current = filter(None, map(tables.peers.get, [peer.number for peer in peers]))
-            return (self._view(peer) for peer in current if caller.sees(peer.instance))
-        views = list(map(self._view, islice(peers, limit or DEFAULT_PAGE_SIZE)))
-        cursor = f"{views[-1]['name']},{views[-1]['instance']}" if next(peers, None) else None
-        return Page(views, sum(map(len, lists)), cursor)
+            return (self._view(peer) for _, peer in self._remaining(entries.copy(), selected))
+        remaining = self._remaining(entries_after(entries, order), selected)
+        page = list(islice(remaining, limit or DEFAULT_PAGE_SIZE))
+        cursor = None
+        if next(remaining, None):
+            last, _ = page[-1]
+            cursor = f"{last.peer.name},{last.peer.instance}"
+        return Page([self._view(peer) for _, peer in page], len(entries), cursor)
+
+    async def _search(
+        self, term: SearchTerm, facets: list[str], instance: int | None
+    ) -> list[Entry]:
+        # The tables index keys and addresses, but a revoked peer no longer owns its prefixes.
+        is_address = term.prefix is not None and is_host(term.prefix)
+        if term.key is not None or (is_address and "revoked" not in facets):
+            numbers = _identified_peers(self._machine.state, term, instance)
+            return self._fleet.select_among(numbers, facets, instance)
+        entries = await self._fleet.select(facets, instance)
+        if term.prefix is not None:
+            return await narrow(entries, partial(_overlapping, term))
+        return await narrow(entries, partial(_containing, term.text)) if term.text else entries
+
+    def _remaining(
+        self, entries: Iterable[Entry], instance: int | None
+    ) -> Iterator[tuple[Entry, Peer]]:
+        """Yield each entry with its current row, unless the peer was deleted or moved away."""
+        for entry in entries:
+            peer = self._machine.state.peers.get(entry.peer.number)
+            if peer is not None and instance in (None, peer.instance):
+                yield entry, peer
 
     def show_peer(
         self, name: NameField, instance: InstanceRef | None = None, caller: Caller = ROOT

@@ -1,7 +1,9 @@
 """The whole admin API of one server. A new resource is added here."""
 
+import math
 from collections.abc import Callable
 
+from wgmap.clock import now
 from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.audit import AuditTrail
 from wgmap_cluster.admin.api.backup import Backups
@@ -43,10 +45,12 @@ class AdminApi:
         counters: Callable[[], CountersView] = no_counters,
         *,
         presence: Callable[[], Presence] = lambda: NO_PRESENCE,
+        lease_until: Callable[[], float] = lambda: math.inf,
     ) -> None:
         """``note`` returns the status that this server publishes, ``counters`` its counters.
 
-        ``presence`` returns when it last heard each agent. ``voters`` is None on etcd.
+        ``presence`` returns when it last heard each agent, and ``lease_until`` until when
+        ``machine`` is known to be current. ``voters`` is None on etcd.
         """
         self.name = config.server.name
         staleness_s = config.server.staleness_s
@@ -54,6 +58,7 @@ class AdminApi:
         self.machine = machine
         self._log = log
         self._note = note
+        self._lease_until = lease_until
         self.fleet = Fleet(machine, presence)
         self.fleet_summary = FleetSummary(machine, self.fleet)
         self.status = Status(
@@ -76,7 +81,8 @@ class AdminApi:
 
     async def is_current(self) -> bool:
         """Return whether a quorum confirms this server's state. Raises UnavailableError."""
-        if self._note().authoritative:
+        # The note alone would stay true for as long as the replica hangs.
+        if self._note().authoritative and now() < self._lease_until():
             return True
         return await self._log.read_barrier(BARRIER_TIMEOUT_S) is not None
 

@@ -1,74 +1,96 @@
-"""Authorization: every route, method and role is compared with a handwritten table.
+"""Authorization: every route, method, role and scope is compared with handwritten tables.
 
-A new route fails these tests until its permitted roles are added to the table.
+A new route fails these tests until the tables say who may use it, what a tenant could try with it,
+and, if it changes something, how a repetition is answered.
 """
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, suppress
 from http import HTTPMethod
 from pathlib import Path
-from urllib.parse import urljoin
+from typing import TypeAlias
+from urllib.parse import quote, urljoin
 
 import pytest
 from aiohttp import ClientSession, TCPConnector, UnixConnector
+from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.builders.tls_api import Opened, opening
+from support.builders.state_machine import ORIGIN
+from support.builders.tls_api import Opened, issue, opening
 from support.processes.ui_proxy import proxied
-from wgmap_cluster.admin.http import auth
+from support.waiting import eventually
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.http import auth, ui_files
 from wgmap_cluster.admin.http.server import make_app
-from wgmap_cluster.state.rows import Role
+from wgmap_cluster.state.commands import DeleteInstance, DeletePeer, Join, Note, Revoke
+from wgmap_cluster.state.rows import Role, Row
 
 ANYBODY = (None, "read", "operate", "admin")  # None: no token
 READERS = ("read", "operate", "admin")
 OPERATORS = ("operate", "admin")
 ADMINS = ("admin",)
-FILES = (
-    "/ /index.html /style.css /api.js /app.js /charts.js /cluster.js /contacts.js /dom.js"
-    " /panel.js /retry.js /rows.js /tables.js /timeline.js"
-)
-# The permitted roles, and the status that they get. Requests have no body, so routes that need one
-# answer 400; a1 is a peer, but neither a server nor an invitation.
-ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int]] = {
-    **{("GET", path): (ANYBODY, 200) for path in FILES.split()},
-    ("GET", "/v1/audit"): (READERS, 200),
-    ("GET", "/v1/backup"): (ADMINS, 200),
-    ("GET", "/v1/contacts"): (READERS, 200),
-    ("GET", "/v1/counters"): (READERS, 200),
-    ("GET", "/v1/digest"): (READERS, 200),
-    ("GET", "/v1/events"): (READERS, 200),
-    ("GET", "/v1/history"): (READERS, 200),
-    ("POST", "/v1/imports"): (OPERATORS, 400),
-    ("GET", "/v1/instances"): (READERS, 200),
-    ("GET", "/v1/instances/{instance}"): (READERS, 200),
-    ("PATCH", "/v1/instances/{instance}"): (ADMINS, 400),
-    ("GET", "/v1/invitations"): (READERS, 200),
-    ("POST", "/v1/invitations"): (OPERATORS, 400),
-    ("DELETE", "/v1/invitations/{invitation}"): (OPERATORS, 404),
-    ("POST", "/v1/leader"): (ADMINS, 400),
-    ("GET", "/v1/mappings"): (READERS, 200),
-    ("GET", "/v1/mappings/{instance}/{address}/{length}"): (READERS, 404),
-    ("GET", "/v1/openapi.json"): (READERS, 200),
-    ("GET", "/v1/peers"): (READERS, 200),
-    ("POST", "/v1/peers"): (OPERATORS, 400),
-    ("GET", "/v1/peers/{name}"): (READERS, 200),
-    ("PATCH", "/v1/peers/{name}"): (OPERATORS, 400),
-    ("POST", "/v1/peers/{name}/revoke"): (OPERATORS, 200),
-    ("GET", "/v1/resolve"): (READERS, 400),
-    ("POST", "/v1/restore"): (ADMINS, 400),
-    ("GET", "/v1/revocations"): (READERS, 200),
-    ("GET", "/v1/servers"): (READERS, 200),
-    ("POST", "/v1/server-invitations"): (ADMINS, 400),
-    ("DELETE", "/v1/servers/{name}"): (ADMINS, 404),
-    ("GET", "/v1/status"): (READERS, 200),
-    ("GET", "/v1/test-alert"): (READERS, 200),
-    ("POST", "/v1/test-alert"): (OPERATORS, 409),  # this server has no metrics
+# The permitted roles, their status, and that of a tenant's token with such a role. Requests have no
+# body, so routes that need one answer 400; a1 is a peer, but no server, invitation or token.
+ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
+    **{("GET", path): (ANYBODY, 200, 200) for path in ui_files.FILES},
+    ("GET", "/v1/audit"): (READERS, 200, 200),
+    ("GET", "/v1/backup"): (ADMINS, 200, 403),
+    ("GET", "/v1/contacts"): (READERS, 200, 403),
+    ("GET", "/v1/counters"): (READERS, 200, 403),
+    ("GET", "/v1/digest"): (READERS, 200, 403),
+    ("GET", "/v1/events"): (READERS, 200, 200),
+    ("GET", "/v1/fleet"): (READERS, 200, 200),
+    ("GET", "/v1/history"): (READERS, 200, 403),
+    ("POST", "/v1/imports"): (OPERATORS, 400, 400),
+    ("GET", "/v1/instances"): (READERS, 200, 200),
+    ("POST", "/v1/instances"): (ADMINS, 400, 403),
+    ("GET", "/v1/instances/{instance}"): (READERS, 200, 200),
+    ("PATCH", "/v1/instances/{instance}"): (ADMINS, 400, 403),
+    ("DELETE", "/v1/instances/{instance}"): (ADMINS, 409, 403),  # it has a peer
+    ("GET", "/v1/invitations"): (READERS, 200, 200),
+    ("POST", "/v1/invitations"): (OPERATORS, 400, 400),
+    ("DELETE", "/v1/invitations/{invitation}"): (OPERATORS, 404, 404),
+    ("POST", "/v1/leader"): (ADMINS, 400, 403),
+    ("GET", "/v1/mappings"): (READERS, 200, 200),
+    ("GET", "/v1/mappings/{instance}/{address}/{length}"): (READERS, 404, 404),
+    ("GET", "/v1/openapi.json"): (READERS, 200, 200),
+    ("GET", "/v1/peers"): (READERS, 200, 200),
+    ("POST", "/v1/peers"): (OPERATORS, 400, 400),
+    ("GET", "/v1/peers/{name}"): (READERS, 200, 200),
+    ("PATCH", "/v1/peers/{name}"): (OPERATORS, 400, 400),
+    ("DELETE", "/v1/peers/{name}"): (OPERATORS, 200, 200),
+    ("POST", "/v1/peers/{name}/resume"): (OPERATORS, 200, 200),
+    ("POST", "/v1/peers/{name}/revoke"): (OPERATORS, 200, 200),
+    ("POST", "/v1/peers/{name}/suspend"): (OPERATORS, 200, 200),
+    ("GET", "/v1/resolve"): (READERS, 400, 400),
+    ("POST", "/v1/restore"): (ADMINS, 400, 403),
+    ("GET", "/v1/revocations"): (READERS, 200, 200),
+    ("GET", "/v1/servers"): (READERS, 200, 403),
+    ("POST", "/v1/server-invitations"): (ADMINS, 400, 403),
+    ("DELETE", "/v1/servers/{name}"): (ADMINS, 404, 403),
+    ("GET", "/v1/status"): (READERS, 200, 403),
+    ("GET", "/v1/test-alert"): (READERS, 200, 403),
+    ("POST", "/v1/test-alert"): (OPERATORS, 409, 403),  # this server has no metrics
+    ("GET", "/v1/tokens"): (ADMINS, 200, 403),
+    ("POST", "/v1/tokens"): (ADMINS, 400, 403),
+    ("DELETE", "/v1/tokens/{name}"): (ADMINS, 404, 403),
+    ("GET", "/v1/whoami"): (READERS, 200, 200),
 }
+OWN = 7  # the instance of a1, and of the tenants' tokens
+OTHER = 8
 UNKNOWN_PATH = "/v1/unknown"
 # CONNECT names a host instead of a path (RFC 9110, 9.3.6), and has a test of its own.
 METHODS = (*(method.value for method in HTTPMethod if method != "CONNECT"), "PROPFIND")
-PARAMETERS = {"name": "a1", "invitation": "a1", "instance": 0, "address": "10.66.1.1", "length": 32}
+PARAMETERS = {
+    "name": "a1",
+    "invitation": "a1",
+    "instance": OWN,
+    "address": "10.66.1.1",
+    "length": 32,
+}
 
 
 @pytest.fixture
@@ -76,8 +98,17 @@ async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(auth, "REQUESTS", (1.0, 10_000))
     monkeypatch.setattr(auth, "FAILURES", (1.0, 10_000))
     async with opening(tmp_path) as made:
-        await made.cluster.apply(state_machine.enrol("a1", 1, "10.66.1.1/32"))
+        await made.cluster.set_instance(OWN, name="own")
+        await enrol_a1(made)
         yield made
+
+
+async def enrol_a1(opened: Opened) -> None:
+    """Enrol a1 with a new key, unless it is enrolled and not revoked."""
+    cluster = opened.cluster
+    if not cluster.machine.state.members[OWN]:
+        key_number = 1000 + cluster.log.index
+        await cluster.apply(state_machine.enrol("a1", key_number, "10.66.1.1/32", instance=OWN))
 
 
 def routed(opened: Opened) -> set[tuple[str, str]]:
@@ -86,10 +117,10 @@ def routed(opened: Opened) -> set[tuple[str, str]]:
     return {(route.method, route.resource.canonical) for route in router.routes() if route.resource}
 
 
-def expected_status(method: str, path: str, role: str | None) -> int:
-    allowed, status = ALLOWED.get((method, path), ((), 0))
+def expected_status(method: str, path: str, role: str | None, *, is_tenant: bool) -> int:
+    allowed, status, status_of_tenant = ALLOWED.get((method, path), ((), 0, 0))
     if role in allowed:
-        return status
+        return status_of_tenant if is_tenant else status
     if role is None:
         return 401
     if allowed:
@@ -109,20 +140,24 @@ async def raw_status(opened: Opened, method: str, target: str) -> int:
     return int(answer.split()[1])
 
 
-async def wrong_answers(opened: Opened, session: ClientSession, role: str | None) -> list[str]:
+async def wrong_answers(
+    opened: Opened, session: ClientSession, role: str | None, *, is_tenant: bool = False
+) -> list[str]:
     """Try every method on every path; describe each answer that differs from the table."""
     wrong = []
     for path in sorted({UNKNOWN_PATH, *(path for _, path in routed(opened))}):
         for method in METHODS:
+            await enrol_a1(opened)
             async with session.request(method, path.format(**PARAMETERS)) as response:
                 await response.read()
-            if response.status != expected_status(method, path, role):
+            if response.status != expected_status(method, path, role, is_tenant=is_tenant):
                 wrong.append(f"{method} {path}: {response.status}")
     return wrong
 
 
 async def test_the_router_has_the_routes_of_the_table_and_no_others(opened: Opened) -> None:
     assert routed(opened) == set(ALLOWED)
+    assert {file.suffix for file in ui_files.FILES.values()} == {".html", ".css", ".js"}
 
 
 @pytest.mark.parametrize("role", [None, *(role.name.lower() for role in Role)])
@@ -133,6 +168,12 @@ async def test_every_route_method_and_role_over_tcp(opened: Opened, role: str | 
     connector = TCPConnector(ssl=opened.trusting)
     async with ClientSession(opened.url, connector=connector, headers=headers) as session:
         assert await wrong_answers(opened, session, role) == []
+
+
+@pytest.mark.parametrize("role", Role)
+async def test_every_route_method_and_role_of_a_tenant(opened: Opened, role: Role) -> None:
+    async with opened.session(await issue(opened.cluster, "tenant", role, OWN)) as session:
+        assert await wrong_answers(opened, session, role.name.lower(), is_tenant=True) == []
 
 
 async def test_every_route_and_method_on_the_socket(opened: Opened) -> None:
@@ -193,3 +234,223 @@ async def test_no_answer_to_a_reader_holds_a_secret(opened: Opened) -> None:
     assert invited["id"] in answers
     for hidden in (secret, invited["invitation"], *opened.tokens.values()):
         assert hidden not in answers
+
+
+# Tenants.
+
+Request: TypeAlias = tuple[str, str, object]  # the method, the target and the body
+OTHER_KEY = str(PublicKey(state_machine.key(2)))
+NEW_KEY = str(PublicKey(state_machine.key(5)))
+NEW_PEER = {"name": "b1", "prefixes": ["10.66.5.5/32"], "control_key": NEW_KEY}
+ELSEWHERE = ("other", OTHER, "default", 0)
+IN_OTHER = ("", *(f"?instance={instance}" for instance in ELSEWHERE))
+SEARCHES = ("secret", "10.66.2.1", "10.66.0.0/16", "192.0.2.11", quote(OTHER_KEY, safe=""))
+FILTERS = (*IN_OTHER, *(f"?search={search}" for search in SEARCHES))
+# For each route of tenants, the targets and bodies that aim at another tenant's things. "~" stands
+# for the route's path, and "{id}" for the other tenant's invitation.
+PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
+    **{
+        ("GET", f"/v1/{name}"): [(f"~{query}", None) for query in IN_OTHER]
+        for name in ("events", "fleet", "invitations")
+    },
+    **{
+        ("GET", f"/v1/{name}"): [("~", None)]
+        for name in ("instances", "openapi.json", "revocations", "whoami")
+    },
+    ("GET", "/v1/audit"): [(f"~{query}", None) for query in (*IN_OTHER, "?since_time=0")],
+    ("GET", "/v1/instances/{instance}"): [(f"/v1/instances/{each}", None) for each in ELSEWHERE],
+    ("GET", "/v1/mappings"): [(f"~{query}", None) for query in (*FILTERS, "?limit=0")],
+    ("GET", "/v1/mappings/{instance}/{address}/{length}"): [
+        (f"/v1/mappings/{instance}/10.66.2.1/32", None) for instance in (*ELSEWHERE, OWN)
+    ],
+    ("GET", "/v1/resolve"): [
+        (f"~?eid=10.66.2.1&instance={instance}", None) for instance in (*ELSEWHERE, OWN)
+    ],
+    ("GET", "/v1/peers"): [
+        (f"~{query}", None)
+        for query in (*FILTERS, "?limit=1", "?tag=secret", "?online=1", "?state=revoked")
+    ],
+    **{
+        (method, f"/v1/peers/{{name}}{action}"): [
+            (f"/v1/peers/{name}{action}{query}", {"limit": 1} if method == "PATCH" else None)
+            for name in ("secret", "a1")
+            for query in IN_OTHER
+            if (name, query) != ("a1", "") or method == "GET"  # This one is its own.
+        ]
+        for method, action in (
+            ("GET", ""),
+            ("PATCH", ""),
+            ("DELETE", ""),
+            ("POST", "/suspend"),
+            ("POST", "/resume"),
+            ("POST", "/revoke"),
+        )
+    },
+    ("POST", "/v1/peers"): [("~", NEW_PEER | {"instance": each}) for each in ELSEWHERE],
+    ("POST", "/v1/imports"): [
+        ("~", {"peers": [NEW_PEER | {"instance": each}]}) for each in ELSEWHERE
+    ],
+    ("POST", "/v1/invitations"): [
+        ("~", {"name": "secret", "replace": True}),
+        *(("~", {"instance": each}) for each in ELSEWHERE),
+        *(("~", {"name": "a1", "replace": True, "instance": each}) for each in ELSEWHERE),
+    ],
+    ("DELETE", "/v1/invitations/{invitation}"): [("/v1/invitations/{id}", None)],
+}
+
+
+async def answer(session: ClientSession, request: Request) -> tuple[int, list[object], bytes]:
+    """Return the status, all headers but the date, and the body."""
+    method, target, body = request
+    async with session.request(method, target, json=body) as response:
+        headers: list[object] = [item for item in response.headers.items() if item[0] != "Date"]
+        return response.status, headers, await response.read()
+
+
+async def populate_other_tenant(opened: Opened) -> str:
+    """Give the other tenant one of everything, and return the ID of its invitation."""
+    cluster = opened.cluster
+    admin = opened.tokens["admin"]
+    await cluster.set_instance(OTHER, name="other")
+    for name, number in (("secret", 2), ("a1", 3), ("gone", 4)):
+        own = f"10.66.{number}.1/32"
+        await cluster.apply(state_machine.enrol(name, number, own, instance=OTHER))
+    await cluster.apply(replace(state_machine.register(2, 1, "10.66.2.1/32"), instance=OTHER))
+    await cluster.apply(Revoke("gone", ORIGIN, instance=OTHER))
+    await cluster.apply(Note("cloned", "a1", "two hosts have its keys", ORIGIN, OTHER))
+    await opened.ask("PATCH", "/v1/peers/secret", admin, json={"tags": ["secret"]})
+    _, invited = await opened.ask("POST", "/v1/invitations", admin, json={"instance": OTHER})
+    await eventually(lambda: "invited" in [each["event"] for each in cluster.api.events.recent])
+    assert len(cluster.machine.state.mappings) == len(cluster.machine.state.revocations) == 1
+    return str(invited["id"])
+
+
+def test_every_route_for_tenants_is_probed() -> None:
+    is_open = (route for route, (_, _, status) in ALLOWED.items() if status != 403)
+    assert set(PROBES) == {route for route in is_open if route[1] not in ui_files.FILES}
+
+
+async def test_to_a_tenant_another_is_like_one_that_does_not_exist(opened: Opened) -> None:
+    cluster = opened.cluster
+    token = await issue(cluster, "tenant", Role.ADMIN, OWN)
+    invitation = await populate_other_tenant(opened)
+    requests = [
+        (method, target.replace("~", path).replace("{id}", invitation), body)
+        for (method, path), probes in PROBES.items()
+        for target, body in probes
+    ]
+    before = cluster.machine.copies()
+    async with opened.session(token) as session:
+        with_other = [await answer(session, request) for request in requests]
+        assert cluster.machine.copies() == before
+        for name in ("secret", "a1"):
+            await cluster.apply(DeletePeer(name, OTHER, ORIGIN))
+        await cluster.apply(DeleteInstance(OTHER, ORIGIN))
+        assert cluster.machine.state.instance(OTHER) is None
+        for request, earlier in zip(requests, with_other, strict=True):
+            assert earlier[0] in (200, 404), request
+            assert await answer(session, request) == earlier, request
+            # The audit trail outlives an instance, so equal answers would not show its leak.
+            assert b"gone" not in earlier[2] or "openapi" in request[1], request
+
+
+def rows_of(opened: Opened, instance: int) -> list[Row]:
+    rows = (row for table in opened.cluster.machine.copies() for row in table)
+    return [row for row in rows if getattr(row, "instance", None) == instance]
+
+
+async def test_a_tenant_uses_the_names_and_addresses_of_another_and_touches_nothing(
+    opened: Opened,
+) -> None:
+    token = await issue(opened.cluster, "tenant", Role.ADMIN, OWN)
+    await populate_other_tenant(opened)
+    before = rows_of(opened, OTHER)
+    twin = {"name": "secret", "prefixes": ["10.66.2.1/32"], "control_key": NEW_KEY}
+    by_address = {"name": "r1", "prefixes": ["10.66.9.0/24"], "control_address": "192.0.2.9"}
+    requests: list[tuple[Request, int]] = [
+        (("POST", "/v1/peers", twin), 201),
+        (("PATCH", "/v1/peers/secret", {"name": "gone"}), 200),
+        (("POST", "/v1/invitations", {"name": "secret"}), 200),
+        (("PATCH", "/v1/peers/a1", {"move_to": OTHER}), 403),
+        (("PATCH", "/v1/peers/a1", {"move_to": 99}), 403),
+        (("PATCH", "/v1/peers/a1", {"allowed_endpoints": ["192.0.2.0/24"]}), 403),
+        (("POST", "/v1/invitations", {"allowed_endpoints": ["192.0.2.0/24"]}), 403),
+        (("POST", "/v1/peers", by_address), 403),
+        (("POST", "/v1/imports", {"peers": [by_address]}), 403),
+        (("POST", "/v1/peers/a1/suspend", None), 200),
+        (("POST", "/v1/peers/gone/revoke", None), 200),
+    ]
+    async with opened.session(token) as session:
+        for request, status in requests:
+            assert (await answer(session, request))[0] == status, request
+    # Keys are unique in the cluster, so this refusal is unavoidable. It names nobody.
+    _, problem = await opened.ask("PATCH", "/v1/peers/a1", token, json={"control_key": OTHER_KEY})
+    assert problem["detail"] == "the control key is taken"
+    assert rows_of(opened, OTHER) == before
+
+
+async def test_a_tenants_stream_has_only_its_own_events(opened: Opened) -> None:
+    token = await issue(opened.cluster, "tenant", Role.READ, OWN)
+    events = opened.cluster.api.events.recent
+    await eventually(lambda: "tenant" in [event["subject"] for event in events])
+    async with opened.session(token) as session, session.get("/v1/events?follow=1") as stream:
+        await populate_other_tenant(opened)
+        await opened.cluster.apply(DeletePeer("a1", OWN, ORIGIN))
+        line = await anext(line async for line in stream.content if line.strip())
+    event = json.loads(line)
+    assert (event["event"], event["instance"], event["index"]) == ("deleted", OWN, 0)
+
+
+# Repetitions.
+
+# In order: a route, its parameter, its body, and the status of the request and of its repetition.
+REPEATED: list[tuple[str, str, str, object, int, int]] = [
+    ("POST", "/v1/instances", "", {"name": "acme", "pool": ["10.66.5.0/24"]}, 201, 200),
+    ("PATCH", "/v1/instances/{instance}", "acme", {"max_peers": 5}, 200, 200),
+    ("POST", "/v1/tokens", "", {"name": "crm", "role": "read", "instance": "acme"}, 200, 409),
+    ("POST", "/v1/peers", "", NEW_PEER | {"instance": "acme"}, 201, 200),
+    ("PATCH", "/v1/peers/{name}", "b1", {"tags": ["gold"]}, 200, 200),
+    ("PATCH", "/v1/peers/{name}", "b1", {"move_to": "own"}, 200, 200),
+    ("POST", "/v1/peers/{name}/suspend", "b1", None, 200, 200),
+    ("POST", "/v1/peers/{name}/resume", "b1", None, 200, 200),
+    ("DELETE", "/v1/peers/{name}", "b1", None, 200, 404),
+    ("POST", "/v1/imports", "", {"peers": [NEW_PEER]}, 200, 200),
+    ("PATCH", "/v1/peers/{name}", "b1", {"name": "b2"}, 200, 404),
+    ("POST", "/v1/peers/{name}/revoke", "b2", None, 200, 200),
+    ("DELETE", "/v1/invitations/{invitation}", "ms4", None, 200, 200),
+    ("DELETE", "/v1/tokens/{name}", "crm", None, 200, 404),
+    ("DELETE", "/v1/instances/{instance}", "acme", None, 200, 404),
+]
+REPEATED_ELSEWHERE = {
+    ("POST", "/v1/invitations"),  # below
+    ("POST", "/v1/server-invitations"),  # test_servers.py
+    ("DELETE", "/v1/servers/{name}"),  # test_servers.py
+    ("POST", "/v1/restore"),  # cli/test_changes_and_backups.py
+    ("POST", "/v1/leader"),  # These two change no table.
+    ("POST", "/v1/test-alert"),
+}
+
+
+async def test_a_repeated_change_changes_nothing(opened: Opened) -> None:
+    changing = {route for route in ALLOWED if route[0] != "GET"}
+    assert {step[:2] for step in REPEATED} | REPEATED_ELSEWHERE == changing
+    machine = opened.cluster.machine
+    await opened.cluster.apply(state_machine.invite_server("ms4"))
+    async with opened.session(opened.tokens["admin"]) as session:
+        for method, path, name, body, first, second in REPEATED:
+            request = method, path.format(name=name, instance=name, invitation=name), body
+            before = machine.copies()
+            assert (await answer(session, request))[0] == first, request
+            after = machine.copies()
+            assert (await answer(session, request))[0] == second, request
+            assert before != after == machine.copies(), request
+
+
+async def test_a_repeated_invitation_admits_only_one_host(opened: Opened) -> None:
+    cluster = opened.cluster
+    for _ in range(2):
+        await opened.ask("POST", "/v1/invitations", opened.tokens["operate"], json={"name": "b1"})
+    first, second = cluster.machine.state.invitations
+    await cluster.apply(Join(first, state_machine.key(5), "host", ORIGIN))
+    await cluster.apply(Join(second, state_machine.key(6), "host", ORIGIN))
+    assert [row.joined for row in cluster.machine.state.invitations.values()] == [1, 0]

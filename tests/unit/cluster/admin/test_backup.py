@@ -216,7 +216,8 @@ def test_who_was_revoked_since_does_not_come_back() -> None:
     )
     number = 2 + REVOCATION_GAP
     row = table[Revocation, number]
-    assert row == Revocation(number, 2, 0, (prefix("10.66.2.0/24"),), key(77), state.peers[2].id)
+    own = (prefix("10.66.2.0/24"),)
+    assert row == Revocation(number, 2, 0, own, key(77), state.peers[2].id, "a2", barred_key=key(2))
     there = table[Cluster, 0]
     assert isinstance(there, Cluster)
     assert there.last_revocation >= number

@@ -92,7 +92,10 @@ async def test_a_peer_that_took_over_the_name_keeps_its_own_key_and_prefixes(
     assert cluster.machine.state.peers[1].spec.limit == 0
 
 
-async def test_an_instance_is_changed_where_its_values_are_those_that_were_seen(http: Http) -> None:
+async def test_an_instance_is_changed_where_its_values_are_those_that_were_seen(
+    cluster: Cluster, http: Http
+) -> None:
+    await cluster.set_instance(7)
     path = "/v1/instances/7"
     async with http.get(path) as response:
         first = response.headers["ETag"]
@@ -134,7 +137,8 @@ BAD: dict[str, tuple[str, str, object, int]] = {
     "true limit": ("PATCH", "/v1/peers/a1", {"limit": True}, 400),
     "no batch": ("POST", "/v1/imports", {"peers": []}, 400),
     "501 peers": ("POST", "/v1/imports", {"peers": [{}] * 501}, 400),
-    "instance": ("PATCH", "/v1/instances/x", {}, 400),
+    "instance": ("PATCH", "/v1/instances/X", {}, 400),
+    "no instance": ("PATCH", "/v1/instances/x", {}, 404),
     "big instance": ("PATCH", "/v1/instances/4294967296", {}, 400),
     "overlay": ("PATCH", "/v1/instances/1", {"overlay": ["ff00::/8"]}, 400),
     "since": ("GET", "/v1/audit?since=-1", None, 400),
@@ -179,7 +183,7 @@ async def test_a_restore_of_no_backup(cluster: Cluster, http: Http, data: bytes)
 
 async def test_the_position_of_the_peer_at_fault(http: Http) -> None:
     peers = [
-        {"name": f"b{n}", "prefixes": [f"10.70.{n}.0/24"], "control_address": f"10.0.0.{n}"}
+        {"name": f"b{n}", "prefixes": [f"10.66.{70 + n}.0/24"], "control_address": f"10.0.0.{n}"}
         for n in range(1, 4)
     ]
     peers[2]["prefixes"] = ["10.66.1.0/24"]
@@ -213,6 +217,7 @@ async def test_what_was_revoked_since(cluster: Cluster, http: Http) -> None:
         "number": 1,
         "peer": "a1",
         "instance": 0,
+        "cause": "revoked",
         "prefixes": ["10.66.1.0/24"],
         "key": str(PublicKey(state_machine.key(42))),
     }
@@ -253,7 +258,7 @@ async def test_a_client_that_reads_nothing_is_cut_off(
     """The client never gets a truncated answer that looks complete, and is disconnected."""
     monkeypatch.setattr("wgmap_cluster.admin.http.routing.WRITE_S", 0.05)
     for first in range(0, 5000, 500):
-        new = (state_machine.new(f"b{n}", 1, instance=n) for n in range(first, first + 500))
+        new = (state_machine.new(f"b{n}", 1) for n in range(first, first + 500))
         peers = (replace(entry, control_key=sha256(entry.name.encode()).digest()) for entry in new)
         await cluster.apply(Enrol(tuple(peers), state_machine.ORIGIN))
     tasks = len(asyncio.all_tasks())

@@ -13,11 +13,13 @@ from weakref import WeakSet
 
 import pytest
 
+from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, opening
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import connections, openapi
 from wgmap_cluster.admin.http.connections import MAX_ANONYMOUS, MAX_PER_TOKEN, source_of
+from wgmap_cluster.state.commands import RevokeToken
 
 OPERATOR = "127.0.0.1"
 STRANGER = "127.0.0.2"
@@ -188,8 +190,7 @@ async def test_the_connections_of_a_revoked_token_are_closed(site: Site) -> None
     assert await site.status("read") == 200
     assert await site.status("admin") == 200
     revoked, kept = site.clients
-    lines = site.opened.file.read_text().splitlines(keepends=True)
-    site.opened.file.write_text("".join(line for line in lines if not line.startswith("read ")))
+    await site.opened.cluster.apply(RevokeToken("read", ORIGIN))
     await eventually(revoked.is_closed)
     assert await kept.get(site.opened.tokens["admin"]) == 200
 

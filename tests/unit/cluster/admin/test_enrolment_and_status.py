@@ -64,7 +64,9 @@ async def test_operator_and_server_are_audited(cluster: Cluster) -> None:
     ("change", "error"),
     [
         ({"name": "a2"}, ConflictError),  # the key is a1's
-        ({"instance": 7}, ConflictError),  # the name is taken by other values
+        ({"limit": 7}, ConflictError),  # the name is taken by other values
+        ({"name": "A1", "control_key": PublicKey(state_machine.key(2))}, ConflictError),
+        ({"instance": 7}, NotFoundError),
         (
             {"name": "a2", "control_key": PublicKey(state_machine.key(2))},
             ConflictError,
@@ -73,7 +75,16 @@ async def test_operator_and_server_are_audited(cluster: Cluster) -> None:
         ({"name": "a b", "control_key": PublicKey(state_machine.key(2))}, ConfigError),
         ({"name": "a2", "control_key": None}, ConfigError),
     ],
-    ids=["key", "other values", "prefix", "long name", "bad name", "no identity"],
+    ids=[
+        "key",
+        "other values",
+        "case",
+        "instance",
+        "prefix",
+        "long name",
+        "bad name",
+        "no identity",
+    ],
 )
 async def test_enrolment_that_does_not_fit(
     cluster: Cluster, change: dict[str, object], error: type[WgmapError]
@@ -82,7 +93,7 @@ async def test_enrolment_that_does_not_fit(
 
     with pytest.raises(error):
         await add(cluster, like_a1(**change))
-    assert list(cluster.machine.state.names) == ["a1"]
+    assert [peer.name for peer in cluster.machine.state.peers.values()] == ["a1"]
 
 
 @pytest.mark.parametrize(
@@ -95,6 +106,7 @@ async def test_enrolment_that_does_not_fit(
         "ff02::/16",
         "127.0.0.1/32",
         "::/0",
+        "8.8.8.0/24",  # outside the overlay
     ],
 )
 async def test_prefix_that_nobody_may_have(cluster: Cluster, prefix: str) -> None:
@@ -114,6 +126,7 @@ async def test_more_specific_prefix_inside_another_peers_is_allowed(cluster: Clu
 
 async def test_same_prefix_in_another_instance_is_allowed(cluster: Cluster) -> None:
     await add(cluster)
+    await cluster.set_instance(2)
 
     assert await add(
         cluster, like_a1(name="a2", control_key=PublicKey(state_machine.key(2)), instance=2)
@@ -149,7 +162,10 @@ async def test_repeating_after_an_unknown_end_succeeds(cluster: Cluster) -> None
     assert not await add(cluster)
 
 
-async def test_peers_are_shown_with_what_they_registered(cluster: Cluster) -> None:
+async def test_peers_are_shown_with_what_they_registered(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.admin.fleet.now", lambda: 0.0)
     await add(cluster)
     enrolled = cluster.api.peers.show_peer("a1")
     assert (enrolled["registered"], enrolled["last_seen_s"]) == (False, None)
@@ -305,6 +321,7 @@ async def test_enrolment_before_the_bootstrap(tmp_path: Path) -> None:
 async def test_longest_prefix_of_the_instance_is_found(cluster: Cluster) -> None:
     await add(cluster, like_a1(prefixes=(ipaddress.ip_network("10.66.0.0/16"),)))
     await cluster.apply(state_machine.register(1, 1, "10.66.0.0/16", "10.66.5.0/24"))
+    await cluster.set_instance(1)
     resolve = cluster.api.mappings.resolve
 
     inner = await resolve(ipaddress.ip_network("10.66.5.9"))
@@ -351,7 +368,7 @@ async def test_what_is_restored_without_its_peer_yet_is_named(cluster: Cluster) 
     )
     own = state_machine.prefix("10.66.1.1/32")
     mapping = Mapping(0, own, 1, state_machine.key(9), (state_machine.locator(),), 60, 1)
-    (data,) = pack([mapping, Revocation(1, 1, 0, (own,), b"")], 1 << 20)
+    (data,) = pack([mapping, Revocation(1, 1, 0, (own,), b"", name="a1")], 1 << 20)
     await cluster.apply(RestoreRows(b"d" * 32, 1, data))
     api = cluster.api
     address = ipaddress.ip_address("10.66.1.1")
@@ -361,5 +378,4 @@ async def test_what_is_restored_without_its_peer_yet_is_named(cluster: Cluster) 
         await api.mappings.resolve(ipaddress.ip_network(address))
     with pytest.raises(UnavailableError, match="being restored"):
         api.mappings.show_mapping(0, address, 32)
-    with pytest.raises(UnavailableError, match="being restored"):
-        api.revocations.list_revocations()
+    assert [row["peer"] for row in api.revocations.list_revocations()["revocations"]] == ["a1"]

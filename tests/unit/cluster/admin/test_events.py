@@ -8,15 +8,19 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.builders.admin_cluster import Cluster, serving
+from support.builders.admin_cluster import STALENESS_S, Cluster, config, found, serving
 from support.builders.state_machine import set_peer
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.errors import UnavailableError
-from wgmap_cluster.admin.api.events import MAX_CLIENTS, MAX_PER_CALLER, MAX_RECENT
+from wgmap_cluster.admin import recent
+from wgmap_cluster.admin.api.events import MAX_PER_CALLER, MAX_RECENT
+from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.api.route import Pieces
-from wgmap_cluster.state.commands import Expire, Origin, Renew
+from wgmap_cluster.state.commands import DeleteInstance, Expire, Origin, Renew
+from wgmap_cluster.state.machine import Machine
 
 READER = Origin("ms1", "token grafana", "")
 
@@ -81,10 +85,10 @@ async def test_a_client_that_is_too_slow_is_notified_and_dropped(cluster: Cluste
     assert hub.followers.total() == 0
 
 
-async def test_streams_are_limited_for_each_caller_and_in_all(cluster: Cluster) -> None:
+async def test_streams_are_limited_for_each_caller_and_no_limit_is_shared(cluster: Cluster) -> None:
     hub = cluster.api.events
     async with AsyncExitStack() as held:
-        for number in range(MAX_CLIENTS // MAX_PER_CALLER):
+        for number in range(100):
             caller = Origin("ms1", f"token {number}", "")
             for _ in range(MAX_PER_CALLER):
                 first = await held.enter_async_context(
@@ -93,9 +97,57 @@ async def test_streams_are_limited_for_each_caller_and_in_all(cluster: Cluster) 
                 assert await anext(first) == b""
             with pytest.raises(UnavailableError, match="close one"):
                 await anext(hub.stream_events(caller, follow=True))
-        with pytest.raises(UnavailableError, match=f"{MAX_CLIENTS} clients"):
-            await anext(hub.stream_events(READER, follow=True))
     assert hub.followers.total() == 0
+
+
+async def subjects(api: AdminApi, instance: int) -> list[str]:
+    [lines] = [piece async for piece in api.events.stream_events(READER, instance=instance)]
+    return [json.loads(line)["subject"] for line in lines.splitlines()]
+
+
+async def test_a_busy_tenant_displaces_no_events_of_another(cluster: Cluster) -> None:
+    await cluster.set_instance(7)
+    for nonce in range(1, MAX_RECENT + 10):
+        await cluster.apply(state_machine.register(1, nonce, "10.66.1.1/32", data=nonce % 200))
+    await eventually(lambda: len(cluster.api.events.recent) == MAX_RECENT)
+    assert await subjects(cluster.api, 7) == ["7"]
+
+
+async def test_events_and_charts_survive_a_restart_but_not_their_tenant(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    for number, name in ((7, "kept"), (8, "gone")):
+        await cluster.set_instance(number, name=name)
+    await eventually(lambda: "gone" in [subject for _, subject, _ in events_of(cluster)])
+    cluster.api.history.take_sample()
+    recent.save(cluster.api, tmp_path)
+    before = list(cluster.api.events.recent)
+    await cluster.apply(DeleteInstance(8, state_machine.ORIGIN))
+    await cluster.set_instance(8, name="successor")
+
+    copy = Machine()  # A new admin process gets the whole state, and none of the earlier changes.
+    copy.restore(iter(cluster.machine.snapshot()))
+    api = AdminApi(config("ms1", STALENESS_S), copy, cluster.log, cluster.log, cluster.note)
+    recent.load(api, tmp_path)
+    running = asyncio.create_task(api.events.run())
+    await eventually(lambda: len(api.events.recent) > len(before))
+    running.cancel()
+    assert list(api.events.recent)[: len(before)] == before
+    assert (await subjects(api, 7), await subjects(api, 8)) == (["kept"], [])
+    assert api.history.list_samples() == cluster.api.history.list_samples() != []
+
+
+async def test_a_damaged_file_and_that_of_another_cluster_are_ignored(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    await eventually(lambda: bool(events_of(cluster)))
+    recent.save(cluster.api, tmp_path)
+    other = await found(tmp_path / "other.sock")
+    other.machine.state.put(replace(other.machine.state.cluster, id=b"o" * 16))
+    recent.load(other.api, tmp_path)
+    (tmp_path / recent.FILE).write_text('{"events": 1')
+    recent.load(other.api, tmp_path)
+    assert not other.api.events.recent
 
 
 async def test_a_follower_gets_lines_and_the_end_when_the_server_stops(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ BODIES = {
     "too much": b" " * (1 << 17),
 }
 # Input that no route accepts; in a path, only the name is unknown.
-WRONG_VALUES = ("x=1", "instance=x", "limit=-1", "since=1e3", "follow=2", "encrypt_to=x")
+WRONG_VALUES = ("x=1", "instance=X", "limit=-1", "since=1e3", "follow=2", "encrypt_to=x")
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from support.builders import state_machine
 from support.builders.admin_cluster import Cluster, serving
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.admin.api.paging import Page
+from wgmap_cluster.admin.fleet import ENTRIES_PER_TURN
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Mapping, Peer
@@ -29,6 +30,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         await cluster.apply(state_machine.register(2, 1, "10.66.2.0/24", "fd66::2/128"))
         await cluster.apply(state_machine.register(3, 1, "10.66.3.0/24"))
         await cluster.apply(Revoke("cpe-7", state_machine.ORIGIN))
+        await cluster.set_instance(1)
         yield cluster
 
 
@@ -52,7 +54,10 @@ async def names(cluster: Cluster, query: str) -> list[str]:
     return [row["name"].removeprefix("cpe-") for row in rows]
 
 
-async def test_pages_together_are_the_whole(cluster: Cluster) -> None:
+async def test_pages_together_are_the_whole(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wgmap_cluster.admin.fleet.now", lambda: 0.0)
     whole, _ = await get(cluster, "/v1/peers")
     path = "/v1/peers?limit=3"
     pages = []
@@ -73,6 +78,9 @@ async def test_pages_together_are_the_whole(cluster: Cluster) -> None:
         ("search=10.66.4.0/23", "45"),
         ("search=fd66::3", "3"),
         ("search=nobody", ""),
+        ("search=10.66.7.1&state=revoked", "7"),
+        ("search=10.66.5.9&state=registered", ""),
+        ("search=10.66.5.9&instance=1", ""),
         ("state=revoked", "7"),
         ("state=registered", "23"),
         ("state=enrolled&limit=2", "14"),
@@ -114,13 +122,14 @@ async def test_mappings(cluster: Cluster) -> None:
         "peers?state=dead",
         "peers?after=a&after=b",
         "peers?page=2",
+        "peers?after=a,x",
         f"peers?search={'x' * 101}",
         "mappings?after=0",
         "mappings?after=x,10.0.0.0/8",
         "mappings?state=revoked&after=9",
         "mappings/0/10.66.3.1/24",
         "mappings/0/10.66.3.0/64",
-        "mappings/x/10.66.3.0/24",
+        "mappings/X/10.66.3.0/24",
         "events?follow=2",
         "status?x=1",
     ],
@@ -137,6 +146,8 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
         address = number.to_bytes(4)
         state.put(Peer(100 + number, f"x{number}", b"", address, 0, PeerSpec(), revoked=True))
         state.put(Mapping(0, bytes((32,)) + address, 100, b"", (), 60, 1))
+    cluster.machine.changes.restart(cluster.machine.index + 1)  # These rows bypassed the log.
+    await cluster.api.fleet.settle()
     beats = 0
 
     async def beat() -> None:
@@ -147,19 +158,21 @@ async def test_a_walk_over_many_rows_lets_others_work(cluster: Cluster) -> None:
 
     task = asyncio.create_task(beat())
     try:
-        peers = await cluster.api.peers.list_peers("x19999")
+        peers = await cluster.api.peers.list_peers(search="x19999")
+        beats_for_peers = beats
         mappings = await cluster.api.mappings.list_mappings("0.0.78.31")
     finally:
         task.cancel()
     assert isinstance(peers, Page)
     assert isinstance(mappings, Page)
     assert (peers.total, mappings.total) == (1, 1)
-    assert beats > 2 * MANY / 1000
+    assert beats_for_peers >= MANY / ENTRIES_PER_TURN
+    assert beats - beats_for_peers > MANY / 1000
 
 
 async def test_long_lists_are_made_while_they_are_sent(cluster: Cluster) -> None:
     """Other tasks must run meanwhile, because each customer may have its own virtual network."""
-    assert next(cluster.api.instances.list_instances())["instance"] == 0
+    assert next(await cluster.api.instances.list_instances())["instance"] == 0
     mappings = await cluster.api.mappings.list_mappings(limit=0)
     assert isinstance(mappings, Iterator)
     assert [mapping["peer"] for mapping in mappings] == ["cpe-2", "cpe-3", "cpe-2"]

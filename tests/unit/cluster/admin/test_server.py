@@ -132,7 +132,7 @@ BAD_BODIES: dict[str, tuple[bytes, str]] = {
     "prefix with a zone": (json.dumps({**A1, "prefixes": ["fe80::1%lo"]}).encode(), "prefixes.0"),
     "key and address": (json.dumps({**A1, "control_address": "::1"}).encode(), "either"),
     "neither": (json.dumps({**A1, "control_key": None}).encode(), "either"),
-    "instance of text": (json.dumps({**A1, "instance": "1"}).encode(), "instance"),
+    "instance of text": (json.dumps({**A1, "instance": "a b"}).encode(), "instance"),
     "instance of a bool": (json.dumps({**A1, "instance": True}).encode(), "instance"),
     "negative instance": (json.dumps({**A1, "instance": -1}).encode(), "instance"),
     "instance of 33 bits": (json.dumps({**A1, "instance": 1 << 32}).encode(), "instance"),

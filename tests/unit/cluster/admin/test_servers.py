@@ -45,7 +45,7 @@ async def test_a_lost_server_is_replaced_and_the_command_can_be_repeated(cluster
         ("invite ms2 --replace", "ms2 runs"),
         ("invite ms1 --replace", "ms1 runs"),
         ("invite ms9 --replace", "omit --replace"),
-        ("invite {host}", "name"),
+        ("invite {host}", "NAME: must be"),
         ("remove ms2", "do not answer: ms3"),
         ("remove ms1", "cannot remove itself"),
         ("remove ms9", "no server named"),
@@ -98,9 +98,10 @@ async def test_on_etcd_one_server_removes_the_others_and_transfers_nothing(tmp_p
         log.lose("ms2")
         log.lose("ms3")
         removed = await wgmap(cluster, "server", "remove", "ms3")
+        repeated = await wgmap(cluster, "server", "remove", "ms3")
         refused = await wgmap(cluster, "server", "transfer-leader")
         leading.cancel()
-    assert removed.code == 0
+    assert (removed.code, repeated.code) == (0, 1)
     assert list(cluster.machine.state.servers) == ["ms1", "ms2"]
     assert refused.code == 1
     assert "any server can be stopped" in refused.err

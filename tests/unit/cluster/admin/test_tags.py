@@ -53,7 +53,7 @@ async def test_tags_are_sorted_replaced_as_a_whole_and_audited(cluster: Cluster)
         assert result["peer"]["tags"] == tags
     details = [row.detail for row in cluster.machine.state.audit.values() if row.subject == "a1"]
     assert details == [
-        "instance 0: 10.66.1.0/24; tags env=prod web",
+        "10.66.1.0/24; tags env=prod web",
         "limit 3",
         "tags db",
         "no tags",
@@ -122,7 +122,7 @@ async def test_a_host_gets_the_tags_of_its_invitation_and_is_not_told(cluster: C
     _, view = await request(cluster, "GET", "/v1/peers/host")
     assert (view["tags"], view["limit"], len(view["prefixes"])) == (["laptop"], 4, 2)
     state = cluster.machine.state
-    assert "laptop" not in agent_config.render(state.peers[state.names["host"]], state)
+    assert "laptop" not in agent_config.render(state.peers[state.names[0]["host"]], state)
 
     replacement = {"name": "host", "replace": True}
     with_tags = {**replacement, "tags": ["other"]}

@@ -1,9 +1,13 @@
 """The admin API over TCP: TLS, tokens, roles and limits. It is disabled by default."""
 
 import asyncio
+import json
+import math
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack
+from datetime import datetime
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -11,17 +15,19 @@ import pytest
 from aiohttp import web
 
 from support.builders import state_machine, tls
-from support.builders.admin_cluster import found
+from support.builders.admin_cluster import config, found
 from support.builders.tls_api import Opened, opening, section
 from support.waiting import TIMEOUT_S, eventually
 from wgmap.addresses import Endpoint
-from wgmap.errors import ConfigError, ConflictError
+from wgmap.errors import ConfigError
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.api.root import AdminApi
 from wgmap_cluster.admin.http import server, tokens, ui_files
 from wgmap_cluster.admin.http.auth import FAILURES, REQUESTS
+from wgmap_cluster.admin.http.connections import Connections
 from wgmap_cluster.admin.http.server import AdminServer
 from wgmap_cluster.config import AdminSection
-from wgmap_cluster.state.rows import Role
+from wgmap_cluster.state.commands import RevokeToken
 
 A1 = {
     "name": "a1",
@@ -47,8 +53,7 @@ async def test_a_stream_of_events_ends_when_its_token_is_revoked(opened: Opened)
             headers = {"Authorization": f"Bearer {token}"}
             request = session.get("/v1/events?follow=true", headers=headers)
             streams[name] = await responses.enter_async_context(request)
-        lines = opened.file.read_text().splitlines(keepends=True)
-        opened.file.write_text("".join(line for line in lines if not line.startswith("read")))
+        await opened.ask("DELETE", "/v1/tokens/read", opened.tokens["admin"])
         with pytest.raises(aiohttp.ClientPayloadError):
             await asyncio.wait_for(streams["read"].read(), TIMEOUT_S)
         await opened.ask("POST", "/v1/peers", opened.tokens["admin"], json=A1)
@@ -75,14 +80,92 @@ async def test_the_audit_names_the_token(opened: Opened) -> None:
     assert list(opened.cluster.machine.state.audit.values())[-1].operator == "token operate"
 
 
-async def test_a_line_taken_out_shuts_its_token_out(opened: Opened) -> None:
-    token = opened.tokens["read"]
-    assert (await opened.ask("GET", "/v1/status", token))[0] == 200
-    lines = opened.file.read_text().splitlines()
-    opened.file.write_text("\n".join(line for line in lines if not line.startswith("read ")))
-    assert (await opened.ask("GET", "/v1/status", token))[0] == 401
-    opened.file.write_text("nonsense\n")  # an invalid file admits nobody
-    assert (await opened.ask("GET", "/v1/status", opened.tokens["admin"]))[0] == 503
+async def test_a_token_from_its_creation_to_its_revocation(opened: Opened) -> None:
+    admin = opened.tokens["admin"]
+    body = {"name": "crm", "role": "operate", "instance": 0}
+    _, created = await opened.ask("POST", "/v1/tokens", admin, json=body)
+    token = created["token"]
+    assert token.partition(".")[2].encode() not in b"".join(opened.cluster.log.commands)
+    rights = {"name": "token crm", "role": "operate", "instance": 0, "instance_name": "default"}
+    assert await opened.ask("GET", "/v1/whoami", token) == (200, rights)
+    await opened.ask("POST", "/v1/invitations", token, json={})
+    _, revoked = await opened.ask("DELETE", "/v1/tokens/crm", admin)
+    assert revoked["confirmed"] == ["ms1", "ms2", "ms3"]
+    _, [invitation] = await opened.ask("GET", "/v1/invitations", admin)
+    assert invitation["state"] == "withdrawn"
+    assert (await opened.ask("GET", "/v1/whoami", token))[0] == 401
+    assert (await opened.ask("POST", "/v1/tokens", admin, json=body))[0] == 200
+    assert (await opened.ask("GET", "/v1/whoami", token))[0] == 401, "its name is another's now"
+
+
+async def test_an_expired_token_is_refused_and_its_stream_ends(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = opened.tokens["admin"]
+    body = {"name": "brief", "role": "read", "valid_s": 3600}
+    _, created = await opened.ask("POST", "/v1/tokens", admin, json=body)
+    async with (
+        opened.session(created["token"]) as session,
+        session.get("/v1/events?follow=true") as stream,
+    ):
+        assert stream.status == 200
+        expiry = datetime.fromisoformat(created["expires"]).timestamp()
+        monkeypatch.setattr(tokens, "_unix_time", lambda: expiry)
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await asyncio.wait_for(stream.read(), TIMEOUT_S)
+    status, problem = await opened.ask("GET", "/v1/peers", created["token"])
+    assert (status, "has expired" in problem["detail"]) == (401, True)
+    _, listed = await opened.ask("GET", "/v1/tokens", admin)
+    assert [token["name"] for token in listed if token["expired"]] == ["brief"]
+
+
+async def test_a_body_that_is_delayed_past_the_revocation_changes_nothing(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The sweep would close the connection, but only after up to a second.
+    monkeypatch.setattr(Connections, "_close", lambda *_: None)
+    admitted = asyncio.Event()
+    serving = Connections.serving
+
+    def spy(self: Connections, protocol: asyncio.BaseProtocol) -> AbstractContextManager[None]:
+        admitted.set()
+        return serving(self, protocol)
+
+    async def late_body() -> AsyncIterator[bytes]:
+        yield b" "
+        await admitted.wait()
+        await opened.cluster.apply(RevokeToken("operate", state_machine.ORIGIN))
+        yield json.dumps(A1).encode()
+
+    monkeypatch.setattr(Connections, "serving", spy)
+    status, _ = await opened.ask("POST", "/v1/peers", opened.tokens["operate"], data=late_body())
+    assert (status, opened.cluster.machine.state.peers) == (403, {})
+
+
+async def test_without_a_quorum_a_token_gets_only_diagnoses(opened: Opened) -> None:
+    """The token may have been revoked on the other servers."""
+    opened.cluster.fresh = False
+    async with opened.session(opened.tokens["admin"]) as session:
+        assert (await session.get("/v1/peers")).status == 200, "a quorum still answers"
+        opened.cluster.log.quorum = False
+        served = set()
+        for route in opened.cluster.api.routes():
+            path = route.path.format(name="a", invitation="a", instance=0, address="::", length=0)
+            async with session.request(route.method, path) as response:
+                assert response.status in (200, 400, 503), path  # 400: a parameter is missing.
+                if response.status == 200:
+                    served.add(path.removeprefix("/v1/"))
+    assert served == {"counters", "events", "history", "servers", "status", "whoami"}
+
+
+async def test_the_last_note_of_a_replica_that_hangs_confirms_no_token(tmp_path: Path) -> None:
+    cluster = await found(tmp_path / "admin.sock")
+    log = cluster.log
+    log.quorum = False
+    for lease_until, is_current in ((math.inf, True), (0.0, False)):
+        lease = partial(float, lease_until)
+        api = AdminApi(config("ms1", 1), cluster.machine, log, log, cluster.note, lease_until=lease)
+        assert await api.is_current() == is_current
 
 
 async def test_a_client_that_asks_too_often_is_rate_limited(opened: Opened) -> None:
@@ -141,12 +224,12 @@ async def test_a_port_that_is_taken_and_files_that_are_not_there(tmp_path: Path)
         port = int(opened.url.rpartition(":")[2])
         cluster = await found(tmp_path / "other.sock")
         files = tls.Files(tmp_path / "tls.crt", tmp_path / "tls.key")
-        server = AdminServer(cluster.api, cluster.socket, section(tmp_path, files, port))
+        server = AdminServer(cluster.api, cluster.socket, section(files, port))
         with pytest.raises(ConfigError, match=str(port)):
             await server.start()
         assert not cluster.socket.exists()  # the socket was removed
         for bad in (tls.Files(tmp_path / "none", files.key), tls.Files(files.key, files.key)):
-            server = AdminServer(cluster.api, cluster.socket, section(tmp_path, bad, 1))
+            server = AdminServer(cluster.api, cluster.socket, section(bad, 1))
             with pytest.raises(ConfigError, match="certificate"):
                 await server.start()
 
@@ -154,10 +237,7 @@ async def test_a_port_that_is_taken_and_files_that_are_not_there(tmp_path: Path)
 async def test_it_listens_at_an_address_that_comes_later(tmp_path: Path) -> None:
     cluster = await found(tmp_path / "admin.sock")
     files = tls.make(tmp_path)
-    (tmp_path / "tokens").touch(0o600)
-    later = section(tmp_path, files, 1).model_copy(
-        update={"listen": Endpoint.parse("192.0.2.77:8443")}
-    )
+    later = section(files, 1).model_copy(update={"listen": Endpoint.parse("192.0.2.77:8443")})
     server = AdminServer(cluster.api, cluster.socket, later)
     await server.start()
     await server.stop()
@@ -186,59 +266,6 @@ def _listening() -> set[str]:
     links = (str(link.readlink()) for link in Path("/proc/self/fd").iterdir() if link.is_symlink())
     own = {link[8:-1] for link in links if link.startswith("socket:[")}
     return inodes & own
-
-
-def test_a_token_is_nowhere_but_on_the_terminal(tmp_path: Path) -> None:
-    token, holder = tokens.make("ops", Role.OPERATE)
-    path = tmp_path / "tokens"
-    tokens.add(path, holder)
-    assert path.stat().st_mode & 0o777 == 0o600
-    assert token.partition(".")[2] not in path.read_text()
-    assert tokens.TokenFile(path).check(token) == holder
-    with pytest.raises(ConflictError, match="ops"):
-        tokens.add(path, tokens.make("ops", Role.READ)[1])
-    path.chmod(0o644)
-    with pytest.raises(ConfigError, match="other users have access"):
-        tokens.TokenFile(path)
-
-
-def test_a_loaded_file_that_is_opened_to_others_lets_nobody_in(tmp_path: Path) -> None:
-    token, holder = tokens.make("ops", Role.OPERATE)
-    path = tmp_path / "tokens"
-    tokens.add(path, holder)
-    file = tokens.TokenFile(path)
-    assert file.check(token) == holder
-    path.chmod(0o666)
-    with pytest.raises(ConfigError, match="other users have access"):
-        file.check(token)
-
-
-def test_while_the_file_cannot_be_read_nobody_is_let_in(tmp_path: Path) -> None:
-    """A token may have been removed from the file in the meantime."""
-    path = tmp_path / "tokens"
-    with pytest.raises(ConfigError, match="tokens"):
-        tokens.TokenFile(path)
-    token, holder = tokens.make("ops", Role.OPERATE)
-    tokens.add(path, holder)
-    file = tokens.TokenFile(path)
-    good = path.read_bytes()
-    for spoil in (path.unlink, lambda: path.write_bytes(b"\xff")):
-        assert file.check(token) == holder
-        spoil()
-        with pytest.raises(ConfigError, match="tokens"):
-            file.check(token)
-        path.write_bytes(good)
-        path.chmod(0o600)
-    assert file.check(token) == holder
-
-
-@pytest.mark.parametrize("text", ["a read", "a king " + "0" * 64, "a read xyz", "a/b read 0"])
-def test_a_bad_line_is_named_and_not_shown(text: str) -> None:
-    with pytest.raises(ConfigError, match="line 2") as told:
-        tokens.read(f"# tokens\n{text}\n", "tokens")
-    assert text not in str(told.value)
-    with pytest.raises(ConfigError):
-        tokens.make("a b", Role.READ)
 
 
 async def test_a_file_of_the_ui_is_not_cut_off_after_its_headers(

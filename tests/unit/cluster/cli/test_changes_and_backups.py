@@ -4,6 +4,7 @@ import asyncio
 import json
 import tomllib
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_cluster.admin import backup
 from wgmap_cluster.admin.api.instances import InstanceChange
+from wgmap_cluster.state.commands import Note, Origin
 
 KEY = str(PublicKey(state_machine.key(1)))
 
@@ -75,9 +77,9 @@ async def test_set_changes_what_is_given_and_nothing_else(cluster: Cluster) -> N
         (("a1", "--if-match", "1"), 2, "nothing to change"),
         (("a1", "--no-allowed-endpoints", "--allowed-endpoint", "192.0.2.0/24"), 2, "combined"),
         (("a1", "--lisp-key", "hush", "--lisp-key-file", "-"), 2, "not both"),
-        (("a1", "--limit", "65"), 2, "limit: "),
+        (("a1", "--limit", "65"), 2, "--limit: "),
         (("a1", "--prefix", "224.0.0.0/8"), 2, "not unicast"),
-        (("a1", "--control-key", "x"), 2, "control_key: "),
+        (("a1", "--control-key", "x"), 2, "--control-key: "),
         (("a1", "--limit", "1"), 1, "limit is 1"),
         (("a1", "--limit", "5", "--if-match", "0"), 1, "revision 1"),
         (("a9", "--limit", "1"), 1, "a9"),
@@ -91,6 +93,12 @@ async def test_a_bad_change(
 
 
 # --------------------------------------------------------------------------------- peer import
+
+
+@pytest.fixture
+async def tenant(cluster: Cluster) -> None:
+    """Make the instance of ``lines``."""
+    await cluster.set_instance(5, "10.0.0.0/8", "2001:db8::/32")
 
 
 def lines(count: int, first: int = 0) -> list[dict[str, object]]:
@@ -110,6 +118,7 @@ def write(path: Path, peers: list[dict[str, object]]) -> str:
     return str(path)
 
 
+@pytest.mark.usefixtures("tenant")
 async def test_ten_thousand_peers_in_one_run_and_again(cluster: Cluster, tmp_path: Path) -> None:
     file = write(tmp_path / "peers.jsonl", lines(10_000))
     before = cluster.log.index
@@ -130,6 +139,7 @@ BAD_LINES: dict[str, tuple[object, int, str]] = {
 
 
 @pytest.mark.parametrize(("bad", "code", "text"), BAD_LINES.values(), ids=BAD_LINES)
+@pytest.mark.usefixtures("tenant")
 async def test_a_bad_line_is_named_and_its_batch_stays_out(
     cluster: Cluster, tmp_path: Path, bad: object, code: int, text: str
 ) -> None:
@@ -139,9 +149,10 @@ async def test_a_bad_line_is_named_and_its_batch_stays_out(
         file.write((bad if isinstance(bad, str) else json.dumps(bad)) + "\n")
         file.write(json.dumps(lines(1, 7)[0]) + "\n")
     check_refused(await wgmap(cluster, "peer", "import", str(path)), code, text)
-    assert list(cluster.machine.state.names) == ["a1"]
+    assert len(cluster.machine.state.peers) == 1
 
 
+@pytest.mark.usefixtures("tenant")
 async def test_batches_before_the_bad_one_are_in(cluster: Cluster, tmp_path: Path) -> None:
     peers = lines(450)
     peers[420]["prefixes"] = peers[0]["prefixes"]
@@ -152,6 +163,7 @@ async def test_batches_before_the_bad_one_are_in(cluster: Cluster, tmp_path: Pat
     assert len(cluster.machine.state.peers) == 401
 
 
+@pytest.mark.usefixtures("tenant")
 async def test_the_largest_peers_fit_their_batches(cluster: Cluster, tmp_path: Path) -> None:
     peers: list[dict[str, object]] = []
     for peer in lines(60):
@@ -163,6 +175,7 @@ async def test_the_largest_peers_fit_their_batches(cluster: Cluster, tmp_path: P
     assert (await good(cluster, "peer", "import", file))["enrolled"] == 60
 
 
+@pytest.mark.usefixtures("tenant")
 async def test_lines_without_a_space_fit_their_batches(cluster: Cluster, tmp_path: Path) -> None:
     """The client must not re-encode the lines, because batches are sized by line length."""
     file = tmp_path / "peers.jsonl"
@@ -197,6 +210,26 @@ async def test_audit_shows_the_last_and_what_came_since(cluster: Cluster) -> Non
     assert [row["number"] for row in since] == [2, 3]
     assert await good(cluster, "audit", "--since", "99") == []
     assert "limit 5" in (await wgmap(cluster, "audit")).out
+
+
+async def test_audit_since_a_time_and_of_one_instance(cluster: Cluster) -> None:
+    now = datetime.now(UTC)
+    await cluster.set_instance(7)
+    for row in list(cluster.machine.state.audit.values()):  # Their fixed date may be recent.
+        cluster.machine.state.put(replace(row, wall="2000-01-01T00:00:00+00:00"))
+    for hours, instance in ((100, None), (13, 7), (0, None)):
+        wall = (now - timedelta(hours=hours)).isoformat(timespec="seconds")
+        await cluster.apply(Note("note", f"{hours} h", "", Origin("ms1", "root", wall), instance))
+    for options, subjects in (
+        (("--since", "12h"), ["0 h"]),
+        (("--since", "2d"), ["13 h", "0 h"]),
+        (("--since", "yesterday"), ["13 h", "0 h"]),
+        (("--since", (now - timedelta(days=3)).date().isoformat()), ["13 h", "0 h"]),
+        (("--since", "2d", "--instance", "7"), ["13 h"]),
+    ):
+        assert [row["subject"] for row in await good(cluster, "audit", *options)] == subjects
+    cut_short = await wgmap(cluster, "audit", "--since", "2d", "--limit", "1")
+    assert "continue with --since 5" in cut_short.err
 
 
 async def test_revoking_one_revision_only(cluster: Cluster) -> None:
@@ -240,6 +273,8 @@ async def test_instances_with_overlays_of_their_own(cluster: Cluster) -> None:
         key,
     )
     assert tomllib.loads(added.out)["agent"]["overlay"] == ["172.16.0.0/12", "fd07::/16"]
+    check_refused(await wgmap(cluster, "instance", "set", "7", "--no-overlay"), 1, "of peer b1")
+    await good(cluster, "peer", "delete", "b1")
     old = await wgmap(cluster, "instance", "set", "7", "--no-overlay", "--if-match", "1")
     check_refused(old, 1, "instance 7 is at tag")
     tag = str((await good(cluster, "instance", "list"))[1]["etag"])
@@ -357,6 +392,7 @@ async def test_a_damaged_backup_restores_nothing(
         assert other.machine.copies() == before
 
 
+@pytest.mark.usefixtures("tenant")
 async def test_a_restore_that_was_broken_off_continues(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "wgmap.backup"
     await wgmap(cluster, "peer", "import", write(tmp_path / "peers.jsonl", lines(1000)))

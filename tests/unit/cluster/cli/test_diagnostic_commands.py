@@ -34,6 +34,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         await cluster.apply(state_machine.register(1, 1, "10.66.1.0/24"))
         await cluster.apply(state_machine.register(2, 1, "10.66.2.0/24", at="192.0.2.12", data=98))
         await cluster.apply(Revoke("a4", state_machine.ORIGIN))
+        await cluster.set_instance(7)
         yield cluster
 
 
@@ -51,7 +52,7 @@ async def test_mappings(cluster: Cluster) -> None:
     ]
     assert await good(cluster, "mapping", "list", "--search", "192.0.2.12") == rows[1:]
     assert await good(cluster, "mapping", "list", "--limit", "1") == rows[:1]
-    assert await good(cluster, "mapping", "list", "--instance", "3") == []
+    assert await good(cluster, "mapping", "list", "--instance", "7") == []
     assert await good(cluster, "mapping", "show", "10.66.2.0/24") == rows[1]
     assert (await wgmap(cluster, "mapping", "show", "10.66.2.0/25")).code == 1
     assert (await wgmap(cluster, "mapping", "show", "10.66.2.1/24")).code == 2
@@ -101,14 +102,16 @@ async def test_a_trace_without_a_quorum_only_warns(cluster: Cluster) -> None:
 async def test_a_peer_is_found_by_its_name(cluster: Cluster) -> None:
     by_name = await wgmap(cluster, "trace", "a2", "--json")
     assert json.loads(by_name.out)["peer"] == "a2"
-    resolved = await wgmap(cluster, "resolve", "a2", "--instance", "7")
+    assert "no peer named" in (await wgmap(cluster, "resolve", "a2", "--instance", "7")).err
+    assert (await good(cluster, "peer", "show", "10.66.2.9"))["name"] == "a2"
+    resolved = await wgmap(cluster, "resolve", "a2")
     assert (resolved.code, "a2" in resolved.out) == (0, True)
     assert "no peer named 'a99'" in (await wgmap(cluster, "resolve", "a99")).err
 
 
 async def test_a_trace_names_the_owner_among_many(cluster: Cluster) -> None:
     await cluster.apply(state_machine.enrol("a0", 10, "10.66.0.0/16"))
-    await cluster.apply(state_machine.enrol("10.66.3.1", 11, "10.9.0.0/24"))
+    await cluster.apply(state_machine.enrol("10.66.3.1", 11, "10.66.9.0/24"))
     for number in range(20, 32):
         await cluster.apply(state_machine.enrol(f"a1-{number}", number, "10.66.5.1/32"))
         await cluster.apply(Revoke(f"a1-{number}", state_machine.ORIGIN))
@@ -188,7 +191,7 @@ async def test_status_and_doctor_name_peers_whose_keys_two_hosts_have(cluster: C
     assert "cloned" not in (await wgmap(cluster, "status")).out
     assert "cluster" not in (await findings(cluster))[1]
     await cluster.apply(
-        Note("cloned", "a2", "two hosts have its keys: 192.0.2.12", state_machine.ORIGIN)
+        Note("cloned", "a2", "two hosts have its keys: 192.0.2.12", state_machine.ORIGIN, 0)
     )
     [problem] = (await good(cluster, "status"))["problems"]
     assert problem["what"] == "a2 is cloned; two hosts have its keys: 192.0.2.12"

@@ -37,12 +37,20 @@ COMMANDS = {
     "peer list": ("", "waiting for the server"),
     "peer show": ("a1", "waiting for the server"),
     "peer revoke": ("a1", "waiting until every server has revoked a1"),
+    "peer suspend": ("a1", "waiting for the server"),
+    "peer resume": ("a1", "waiting for the server"),
+    "peer delete": ("a1", "waiting for the server"),
     "peer import": ("PEERS", "0 of 1 peers"),
     "invite": ("", "waiting for the server"),
     "invitation list": ("", "waiting for the server"),
     "invitation withdraw": ("ID", "waiting for the server"),
     "mapping list": ("", "waiting for the server"),
     "mapping show": ("10.66.1.1", "waiting for the server"),
+    "instance add": ("acme", "waiting for the server"),
+    "instance delete": ("acme", "waiting for the server"),
+    "token create": ("crm --role read", "waiting for the server"),
+    "token list": ("", "waiting for the server"),
+    "token revoke": ("crm", "waiting for the server"),
     "instance list": ("", "waiting for the server"),
     "instance set": ("1 --max-mappings 5", "waiting for the server"),
     "server list": ("", "waiting for the server"),
@@ -50,7 +58,7 @@ COMMANDS = {
     "server remove": ("ms3", "waiting until ms3 does not vote any more"),
     "server transfer-leader": ("ms2", "waiting for ms2 to lead"),
 }
-ALONE = {"completion", "manual", "token create"}  # These contact no server.
+ALONE = {"completion", "manual"}  # These contact no server.
 
 
 @pytest.fixture
@@ -65,7 +73,7 @@ def peers(count: int) -> str:
         json.dumps(
             {
                 "name": f"p{number}",
-                "prefixes": [f"10.67.{number >> 8}.{number & 255}/32"],
+                "prefixes": [f"10.66.{100 + (number >> 8)}.{number & 255}/32"],
                 "control_key": str(
                     PublicKey(bytes([7, number >> 8, number & 255]).ljust(32, b"k"))
                 ),

@@ -57,12 +57,11 @@ async def test_peer_add_prints_a_configuration_that_the_agent_takes(cluster: Clu
     assert "# " in ended.out
 
 
-async def test_peer_outside_the_overlay_gets_its_prefix_routed(cluster: Cluster) -> None:
+async def test_peer_outside_the_overlay_is_refused(cluster: Cluster) -> None:
     ended = await wgmap(
         cluster, "peer", "add", "a1", "--prefix", "10.9.0.0/24", "--control-key", KEY
     )
-    config = parse(ended.out.encode(), AgentConfig, "printed")
-    assert "10.9.0.0/24" in [str(prefix) for prefix in config.agent.overlay]
+    assert (ended.code, "wgmap instance set --overlay" in ended.err) == (2, True)
 
 
 async def test_same_peer_again_prints_the_same(cluster: Cluster) -> None:
@@ -70,6 +69,7 @@ async def test_same_peer_again_prints_the_same(cluster: Cluster) -> None:
 
 
 async def test_peer_add_json(cluster: Cluster) -> None:
+    await cluster.set_instance(7)
     added = await json_of(cluster, *ADD_KEY, "--instance", "7")
     assert (added["name"], added["instance"], added["control_key"]) == ("a1", 7, KEY)
     assert parse(added["config"].encode(), AgentConfig, "printed").agent.instance == 7
@@ -108,7 +108,7 @@ async def test_lisp_authentication_is_sha256_unless_said(cluster: Cluster) -> No
         ("peer", "add", "a1", "--control-key", KEY),
         ("peer", "add", "--prefix", "10.0.0.0/8", "--control-key", KEY),
         (*ADD, "--control-key", "short"),
-        (*ADD_KEY, "--instance", "x"),
+        (*ADD_KEY, "--instance", "X"),
         (*ADD_KEY, "--lisp-key", ""),
         (*ADD_KEY, "--frobnicate"),
         ("peer", "show", ""),
@@ -152,7 +152,8 @@ async def test_conflicts_and_unknown_names_end_with_1(cluster: Cluster) -> None:
 # -------------------------------------------------------------------- list, show, revoke
 
 
-async def test_peer_list(cluster: Cluster) -> None:
+async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("wgmap_cluster.admin.fleet.now", lambda: 0.0)
     assert await json_of(cluster, "peer", "list") == []
     await wgmap(cluster, *ADD_KEY)
     await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
@@ -172,19 +173,16 @@ async def test_peer_list(cluster: Cluster) -> None:
             "limit": 64,
             "tags": [],
             "revoked": False,
+            "instance_name": "default",
+            "ephemeral": False,
+            "state": "registered",
+            "suspended": False,
+            "online": True,
+            "connection": "direct",
         }
     ]
     head, row = (await wgmap(cluster, "peer", "list")).out.splitlines()
-    assert head.split() == [
-        "NAME",
-        "INSTANCE",
-        "CONTROL",
-        "ADDRESS",
-        "STATE",
-        "SEEN",
-        "PREFIXES",
-        "TAGS",
-    ]
+    assert " ".join(head.split()) == "NAME INSTANCE STATE ONLINE SEEN CONNECTION PREFIXES TAGS"
     assert row.startswith("a1 ")
     assert "registered" in row
 
@@ -220,6 +218,7 @@ async def test_revoke_not_confirmed_by_all_ends_with_3(cluster: Cluster) -> None
     assert revoked.pop("duration_s") >= 2 * STALENESS_S
     assert revoked == {
         "name": "a1",
+        "changed": True,
         "confirmed": ["ms1", "ms2"],
         "unconfirmed": ["ms3"],
     }
@@ -264,7 +263,10 @@ async def test_status(cluster: Cluster) -> None:
             server("ms2", "follower", 1, True, 0, __version__),
             server("ms3", "unreachable", None, None, None, None),
         ],
+        "warnings": [],
         "peers": 0,
+        "online": 0,
+        "suspended": 0,
         "revoked": 0,
         "last_revocation": 0,
         "mappings": 0,
@@ -295,6 +297,7 @@ async def test_resolve(cluster: Cluster) -> None:
 
 
 async def test_resolving_what_is_not_there_ends_with_1(cluster: Cluster) -> None:
+    await cluster.set_instance(3)
     ended = await wgmap(cluster, "resolve", "fd66::9", "--instance", "3", "--json")
     assert ended.code == 1
     assert json.loads(ended.out) == {

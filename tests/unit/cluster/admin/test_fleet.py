@@ -1,0 +1,235 @@
+"""The index of the fleet against a model that scans the tables, on a simulated clock."""
+
+import asyncio
+import ipaddress
+import re
+from array import array
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from support.builders.admin_cluster import found
+from support.builders.state_machine import ORIGIN, Driver, enrol, key, prefix, register
+from support.fakes.cluster_log import ClusterLog
+from wgmap.addresses import prefix_from_bytes
+from wgmap_cluster.admin import fleet, metrics
+from wgmap_cluster.admin.api.caller import Caller
+from wgmap_cluster.admin.api.executor import Executor
+from wgmap_cluster.admin.api.paging import Page
+from wgmap_cluster.admin.api.peers import Peers
+from wgmap_cluster.admin.fleet import OFFLINE_AFTER_S, Fleet, natural_order, peer_state
+from wgmap_cluster.state.commands import (
+    Command,
+    DeletePeer,
+    Enrol,
+    Expire,
+    NewPeer,
+    Revoke,
+    SetInstance,
+    SetPeer,
+    SetSuspended,
+)
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.rows import Peer, Role
+from wgmap_cluster.stream.messages import NO_PRESENCE, Presence
+
+NAMES = ("cpe", "cpe-1", "CPE-2", "cpe-7", "cpe-007", "cpe-10", "cpe-10a", "cpe1", "web")  # sorted
+INSTANCES = (0, 2, 10)
+POOLS = ("10.66.0.0/28", "10.66.0.16/28")
+ACTIONS = (
+    *("enrol", "enrol", "enrol", "change", "register", "hear", "wait", "suspend", "resume"),
+    *("revoke", "delete", "pool", "snapshot", "step", "check"),
+)
+Step: TypeAlias = tuple[str, int, str, int, tuple[str, ...]]
+STEPS = st.tuples(
+    st.sampled_from(ACTIONS),
+    st.integers(0, 50),  # chooses the peer, the time or the pool
+    st.sampled_from(NAMES),
+    st.sampled_from(INSTANCES),
+    st.sampled_from([(), ("gold",), ("site=1",), ("gold", "site=2")]),
+)
+QUERIES = st.fixed_dictionaries(
+    {},
+    optional={
+        "instance": st.sampled_from(INSTANCES),
+        "state": st.sampled_from(["registered", "enrolled", "suspended", "revoked"]),
+        "online": st.booleans(),
+        "tag": st.sampled_from([("gold",), ("site",), ("gold", "site=2")]),
+        "search": st.sampled_from(["E-1", "gol", "10.66.0.2", "10.66.0.0/30"]),
+    },
+)
+
+
+class World:
+    """A state machine with its index, and the model's own record of when peers were heard."""
+
+    def __init__(self) -> None:
+        self.driver = Driver()
+        self.time = 0.0
+        self.heard_at: dict[int, float] = {}
+        self.presence = NO_PRESENCE
+        self.machine = self.driver.machine
+        for instance in INSTANCES:
+            self.driver.done(SetInstance(instance, ORIGIN, pool=(prefix(POOLS[0]),)))
+
+    def start(self) -> None:
+        self.fleet = Fleet(self.machine, lambda: self.presence)
+        log = ClusterLog(self.machine)
+        self.peers = Peers(self.machine, log, Executor("ms1", log).execute, self.fleet)
+
+    def take(self, step: Step) -> None:
+        action, choice, name, instance, tags = step
+        state = self.machine.state
+        if action == "enrol":
+            number = state.cluster.last_peer + 1  # It is also that of its key and its address.
+            spec = PeerSpec((prefix(f"10.66.0.{number}/32"),), tags=tags)
+            self.driver.apply(Enrol((NewPeer(name, instance, spec, key(number)),), ORIGIN))
+        elif action == "wait":
+            self.time += 4 * choice
+            self.driver.done(Expire(self.time, tuple(state.peers)))
+            self.fleet.step()  # The index notes when the replicated clock moves.
+        elif action == "pool":
+            self.driver.done(SetInstance(instance, ORIGIN, pool=(prefix(POOLS[choice % 2]),)))
+        elif action == "snapshot":
+            self.machine.restore(iter(list(self.machine.snapshot())))
+        elif action == "step":
+            self.fleet.step()
+        elif state.peers:
+            self.change(list(state.peers.values())[choice % len(state.peers)], step)
+
+    def change(self, peer: Peer, step: Step) -> None:
+        action, _, name, instance, tags = step
+        spec = replace(peer.spec, tags=tags)
+        registration = register(peer.number, 1, f"10.66.0.{peer.number}/32", ttl=1)
+        commands: dict[str, Command] = {
+            "change": SetPeer(peer.number, name, peer.control_key, spec, ORIGIN, move_to=instance),
+            "register": replace(registration, instance=peer.instance),
+            "suspend": SetSuspended(peer.name, peer.instance, True, ORIGIN),
+            "resume": SetSuspended(peer.name, peer.instance, False, ORIGIN),
+            "revoke": Revoke(peer.name, ORIGIN, instance=peer.instance),
+            "delete": DeletePeer(peer.name, peer.instance, ORIGIN),
+        }
+        if action in commands:
+            self.driver.apply(commands[action])
+        elif action == "hear":
+            self.heard_at[peer.number] = self.time
+            times = array("d", self.heard_at.values())
+            self.presence = Presence(array("q", self.heard_at).tobytes(), times.tobytes())
+
+    def is_online(self, peer: Peer) -> bool:
+        registration = self.machine.state.registrations.get(peer.number)
+        times = [self.heard_at.get(peer.number), registration.seen if registration else None]
+        return any(self.time - time < OFFLINE_AFTER_S for time in times if time is not None)
+
+    def matches(self, peer: Peer, query: dict[str, Any]) -> bool:
+        state = peer_state(self.machine.state, peer)
+        search = query.get("search", "").lower()
+        is_found = any(search in text.lower() for text in (peer.name, *peer.spec.tags))
+        if search.startswith("10."):
+            is_owner = not peer.revoked or "/" in search or query.get("state") == "revoked"
+            own = prefix_from_bytes(peer.spec.prefixes[0])
+            is_found = is_owner and ipaddress.ip_network(search).overlaps(own)
+        keys = [tag.partition("=")[0] for tag in peer.spec.tags]
+        return (
+            is_found
+            and query.get("instance") in (None, peer.instance)
+            and query.get("state") in (None, state)
+            and query.get("online") in (None, None if peer.revoked else self.is_online(peer))
+            and set(query.get("tag", ())) <= {*peer.spec.tags, *keys}
+        )
+
+    async def check(self, queries: Sequence[dict[str, Any]]) -> None:
+        await self.fleet.sweep()
+        state = self.machine.state
+        peers = sorted(state.peers.values(), key=lambda row: (NAMES.index(row.name), row.instance))
+        for query in ({}, {"online": True}, *queries):
+            expected = [
+                (peer.name, peer.instance, not peer.revoked and self.is_online(peer))
+                for peer in peers
+                if self.matches(peer, query)
+            ]
+            listed: list[tuple[str, int, bool]] = []
+            after: str | None = ""
+            while after is not None:
+                page = await self.peers.list_peers(**query, after=after, limit=2)
+                assert isinstance(page, Page)
+                assert page.total == len(expected), query
+                listed += [(row["name"], row["instance"], row["online"]) for row in page.rows]
+                after = page.after
+            assert listed == expected, query
+        for instance in INSTANCES:
+            pool = prefix_from_bytes(state.instances[instance].pool[0])
+            own = (peer for peer in peers if peer.instance == instance and not peer.revoked)
+            used = sum(pool.overlaps(prefix_from_bytes(peer.spec.prefixes[0])) for peer in own)
+            assert self.fleet.pool_usage(instance) == (instance, 14, max(0, 14 - used))
+
+
+@settings(max_examples=40)
+@given(st.lists(STEPS, min_size=20, max_size=50), st.lists(QUERIES, min_size=3, max_size=6))
+def test_the_index_agrees_with_a_scan_of_the_tables(
+    steps: list[Step], queries: list[dict[str, Any]]
+) -> None:
+    world = World()
+
+    async def play() -> None:
+        world.start()
+        for step in steps:
+            if step[0] == "check":
+                await world.check(queries)
+            else:
+                world.take(step)
+        await world.check(queries)
+
+    with patch.multiple(fleet, now=lambda: world.time, PEERS_PER_TURN=2, ENTRIES_PER_TURN=2):
+        asyncio.run(play())
+
+
+@given(st.lists(st.from_regex(r"[a-c]([a-c._-]|[1-9][0-9]{0,11}[a-c]){0,4}", fullmatch=True)))
+def test_numbers_in_names_are_ordered_by_their_values(names: list[str]) -> None:
+    def padded(name: str) -> str:
+        return re.sub("[0-9]+", lambda digits: digits[0].zfill(12), name)
+
+    assert sorted(names, key=lambda name: natural_order(name, 0)) == sorted(names, key=padded)
+
+
+async def test_a_peer_that_moves_away_during_a_search_is_not_shown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(fleet, "ENTRIES_PER_TURN", 1)
+    world = World()
+    world.start()
+    for name in ("cpe-1", "cpe-7"):
+        world.take(("enrol", 0, name, 2, ()))
+    search = asyncio.create_task(
+        world.peers.list_peers(search="cpe", limit=1, caller=Caller(Role.READ, 2))
+    )
+    await asyncio.sleep(0)  # It has found the first peer.
+    world.take(("change", 0, "web", 10, ()))
+    page = await search
+    assert isinstance(page, Page)
+    assert [row["name"] for row in page.rows] == ["cpe-7"]
+
+
+async def test_a_pool_is_reported_before_it_is_empty(tmp_path: Path) -> None:
+    cluster = await found(tmp_path / "unused.sock")
+    await cluster.apply(SetInstance(7, ORIGIN, pool=(prefix("10.66.0.0/29"),), name="acme"))
+    seen = []
+    for number in range(1, 7):
+        await cluster.apply(enrol(f"a{number}", number, f"10.66.0.{number}/32", instance=7))
+        status = cluster.api.status.show_status()
+        *_, low_pools = metrics._fleet_families(cluster.api.fleet)
+        seen += [
+            (number, warning["what"], sample.value)
+            for warning, sample in zip(status["warnings"], low_pools.samples, strict=True)
+        ]
+        assert status["health"]["state"] == "healthy"
+    assert seen == [
+        (5, "the pool of instance acme has 1 of 6 addresses left", 1),
+        (6, "the pool of instance acme is empty", 0),
+    ]

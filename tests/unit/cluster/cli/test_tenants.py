@@ -1,0 +1,195 @@
+"""`wgmap` for tenants: instances, tokens, `--server`, questions, and the words of errors."""
+
+import io
+import json
+import re
+import shlex
+from collections.abc import AsyncIterator
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from support.builders import state_machine, tls
+from support.builders.admin_cluster import STALENESS_S, Cluster, Ended, config, serving, wgmap
+from support.builders.tls_api import Opened, free_port, opening, section
+from support.fakes.cluster_log import ClusterLog
+from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.api.root import AdminApi
+from wgmap_cluster.admin.http.server import AdminServer
+
+KEY = str(PublicKey(state_machine.key(9)))
+NOBODY = "https://127.0.0.1:1"
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with serving(tmp_path / "admin.sock") as cluster:
+        await cluster.apply(state_machine.enrol("a1", 1, "10.66.1.1/32"))
+        yield cluster
+
+
+@pytest.fixture
+async def opened(tmp_path: Path) -> AsyncIterator[Opened]:
+    async with opening(tmp_path) as made:
+        await made.cluster.apply(state_machine.enrol("a1", 1, "10.66.1.1/32"))
+        yield made
+
+
+async def remote(folder: Path, token: str, servers: str, command: str) -> Ended:
+    """Run a command over TLS, and trust the certificate in ``folder``."""
+    options = "--server", servers, "--ca", str(folder / "tls.crt")
+    return await wgmap(None, *options, *command.split(), WGMAP_TOKEN=token)
+
+
+async def test_a_tenant_from_its_order_to_its_cancellation(opened: Opened, tmp_path: Path) -> None:
+    async def run(token: str, command: str) -> str:
+        ended = await remote(tmp_path, token, opened.url, command)
+        assert ended.code == 0, (command, ended.err)
+        return ended.out
+
+    admin = opened.tokens["admin"]
+    await run(admin, "instance add acme --overlay 10.66.0.0/16 --pool 10.66.0.0/24 --max-peers 5")
+    token = (await run(admin, "token create crm --role operate --instance acme --valid 2d")).strip()
+    assert re.search(r"crm +operate +acme +2", await run(admin, "token list"))
+    await run(token, f"peer add a1 --prefix 10.66.1.1/32 --control-key {KEY} --tag gold")
+    assert "give --instance" in (await remote(tmp_path, admin, opened.url, "peer show a1")).err
+    await run(token, "peer suspend a1")
+    _, row = (await run(token, "peer list --tag gold --offline --search A")).splitlines()
+    assert row.split()[:3] == ["a1", "acme", "suspended"]
+    assert "acme" in await run(token, "peer show 10.66.1.1")
+    trace = await remote(tmp_path, token, opened.url, "trace a1 --from a1")
+    assert "STOP enrolled: a1 is suspended" in trace.out
+    assert "one instance" in (await remote(tmp_path, token, opened.url, "status")).err
+    for command in ("peer resume a1", "invite --ephemeral", "peer delete a1"):
+        await run(token, command)
+    await run(admin, "token revoke crm")
+    await run(admin, "instance delete acme")
+    state = opened.cluster.machine.state
+    assert (list(state.peers), state.instances, state.invitations) == ([1], {}, {})
+
+
+async def test_the_next_page_has_the_namesakes_of_later_instances(cluster: Cluster) -> None:
+    await cluster.set_instance(7)
+    await cluster.apply(state_machine.enrol("a1", 2, "10.66.1.1/32", instance=7))
+    first = await wgmap(cluster, "peer", "list", "--limit", "1")
+    [cursor] = re.findall(r"--after (\S+), a filter", first.err)
+    second = await wgmap(cluster, "peer", "list", "--after", cursor, "--json")
+    assert [peer["instance"] for peer in json.loads(second.out)] == [7]
+
+
+async def test_a_request_goes_to_the_first_server_that_serves_it(
+    opened: Opened, tmp_path: Path
+) -> None:
+    """The second server has the same state, but its answers from the log get lost."""
+    cluster = opened.cluster
+    log = ClusterLog(cluster.machine)
+    log.commands = cluster.log.commands
+    log.loses_answers = True
+    api = AdminApi(config("ms2", STALENESS_S), cluster.machine, log, log, cluster.note)
+    port = free_port()
+    files = tls.Files(tmp_path / "tls.crt", tmp_path / "tls.key")
+    failing = AdminServer(api, tmp_path / "ms2.sock", section(files, port))
+    await failing.start()
+    token = opened.tokens["operate"]
+    bad = f"{NOBODY},https://127.0.0.1:{port}"
+    try:
+        changed = await remote(tmp_path, token, f"{bad},{opened.url}", "peer set a1 --limit 3")
+        failed = await remote(tmp_path, token, bad, "peer set a1 --limit 4")
+        deleted = await remote(tmp_path, token, f"{bad},{opened.url}", "peer delete a1")
+    finally:
+        await failing.stop()
+    assert (changed.code, failed.code, deleted.code) == (0, 1, 1)
+    assert re.search(f"{NOBODY}: Connection refused.*may yet take effect", failed.err)
+    assert "no peer named 'a1'; but this was a repetition" in deleted.err
+    assert not cluster.machine.state.peers
+
+
+async def test_errors_of_a_remote_call_say_what_to_do(opened: Opened, tmp_path: Path) -> None:
+    url = opened.url
+    good = opened.tokens["read"]
+    trust = f"--ca {tmp_path}/tls.crt"
+    for options, token, code, advice in (
+        (f"--server {url} {trust}", "", 2, "needs a token in $WGMAP_TOKEN"),
+        (f"--server {url} {trust}", good + "x", 1, "$WGMAP_TOKEN is refused"),
+        (f"--server {url}", good, 1, "--ca FILE"),
+        (f"--server {url} --ca {tmp_path}/tls.key", good, 2, "not a certificate"),
+        (f"--server {url} --ca {tmp_path}/none", good, 2, "No such file"),
+        (f"--server {NOBODY} {trust}", good, 1, "admin.listen"),
+        (f"--server http://127.0.0.1:{opened.port}", good, 2, "must be https://HOST:PORT"),
+        ("--server https://ms1:port", good, 2, "must be https://HOST:PORT"),
+        (f"--server {url} --socket x", good, 2, "not both"),
+    ):
+        ended = await wgmap(None, *options.split(), "peer", "list", WGMAP_TOKEN=token)
+        assert (ended.code, ended.out, ended.err.count("\n")) == (code, "", 1), options
+        assert advice in ended.err
+        assert good not in ended.err
+    assert "in a browser, open" in (await remote(tmp_path, good, url, "ui")).err
+    variables = {"WGMAP_SERVER": url, "WGMAP_CA": f"{tmp_path}/tls.crt", "WGMAP_TOKEN": good}
+    assert (await wgmap(None, "peer", "list", **variables)).code == 0
+
+
+class Keyboard(io.StringIO):
+    """Standard input on a terminal."""
+
+    def isatty(self) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("command", ["peer delete a1", "peer revoke a1", "instance delete 7"])
+@pytest.mark.parametrize(
+    ("stdin", "typed", "option", "is_asked", "is_done"),
+    [
+        (Keyboard, "y\n", "", True, True),
+        (Keyboard, "\n", "", True, False),
+        (Keyboard, "n\n", "--yes", False, True),
+        (io.StringIO, "n\n", "", False, True),
+        (None, "", "", False, True),  # It is closed.
+    ],
+)
+async def test_a_final_change_asks_first_only_on_a_terminal(
+    cluster: Cluster,
+    command: str,
+    stdin: type[io.StringIO] | None,
+    typed: str,
+    option: str,
+    *,
+    is_asked: bool,
+    is_done: bool,
+) -> None:
+    await cluster.set_instance(7)
+    before = cluster.machine.copies()
+    with patch("sys.stdin", stdin(typed) if stdin else None):
+        ended = await wgmap(cluster, *command.split(), *option.split())
+    assert ("[y/N]" in ended.err, ended.code) == (is_asked, 0 if is_done else 1)
+    assert (cluster.machine.copies() != before) == is_done
+
+
+ERRORS = {
+    f"peer add b1 --control-key {KEY}": "--prefix: is required",
+    "peer add b1 --prefix 10.66.2.0/24": "wgmap: give either --control-key or --control-address",
+    f"peer add b1 --prefix 10.66.2.1/24 --control-key {KEY}": "wgmap: --prefix: ",
+    f"peer add 'b 1' --prefix 10.66.2.0/24 --control-key {KEY}": "NAME: must be 1 to 63 letters",
+    "peer set a1 --lisp-auth md5": "--lisp-auth: must be 'sha256' or 'sha1'",
+    "peer set a1 --move-to 'a b'": "--move-to: ",
+    "peer set a1" + " --prefix 10.66.1.1" * 65: "--prefix: must have at most 64",
+    "peer list --tag 'a b'": "--tag: ",
+    "invite --valid 400d": "--valid: must be between 1 s and 366 d",
+    "invite --valid soon": "such as 90s",
+    "invite --uses 0": "--uses: must be",
+    "invite 'a b'": "{host}",
+    "instance add 7": "NAME: ",
+    "instance add acme --domain A_B": "--domain: must be a DNS name",
+    "instance add acme --max-peers -1": "--max-peers: must be",
+    "instance add acme --pool 10.0.0.0/24": "outside the overlay; add it with --overlay",
+    "token create a.b --role read": "NAME: ",
+    "audit --since soon": "yesterday",
+}
+
+
+async def test_errors_name_our_options_and_have_no_words_of_a_library(cluster: Cluster) -> None:
+    for command, text in ERRORS.items():
+        ended = await wgmap(cluster, *shlex.split(command))
+        assert (ended.code, text in ended.err) == (2, True), (command, ended.err)
+        foreign = "should|Field|Input|pattern|validation|the body|[a-z]_[a-z]"
+        assert not re.search(foreign, ended.err.replace(KEY, "")), ended.err
