@@ -28,7 +28,9 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
     with browser() as window, proxied(first.admin_socket) as proxy:
         window.open(proxy.address)
         window.says("#health", "healthy")
-        assert window.count(".server") == 3
+        window.says("h1", "4 of 4 peers online")
+        window.go("cluster")
+        window.until(lambda: window.count(".server") == 3, "three servers")
         for pid in last.pids.values():
             assert pid is not None
             os.kill(pid, signal.SIGKILL)
@@ -53,6 +55,8 @@ def test_a_server_dies_and_an_agent_is_revoked(own_lab: Lab) -> None:
         asked = wait_until(lambda: _notifier(own_lab), "a server has timed the notification")
         with proxied(asked.admin_socket) as other:
             window.open(other.address)
+            window.says("#health", "degraded")
+            window.go("cluster")
             window.wait_for(f'{contacts} .dots[d^="M"], {contacts} .line[d*="L"]')
             window.says(f"{contacts} footer", "top")
             chaos(own_lab.directory, "start-servers", last.name)
@@ -69,6 +73,6 @@ def _notifier(lab: Lab) -> ServerEntry | None:
 
 def _revoke(window: Browser, name: str) -> None:
     window.go("peers")
-    window.click(f'tr[data-key="{name}"]')
+    window.click(f'tr[data-key="{name},0"]')
     window.click("#revoke")
     window.type("#sure", f"{name}\ue007")

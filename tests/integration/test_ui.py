@@ -1,6 +1,7 @@
 """The web UI in a real browser, in front of an in-memory cluster."""
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,6 +14,8 @@ import pytest
 from support.processes.api_server import serving
 from support.processes.browser import Browser, browser, needs_browser
 from support.processes.ui_proxy import proxied
+from support.processes.ui_server import HOSTILE_TAG, LONG_NAME
+from wgmap.protocol import joining
 from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.state.rows import Role
 
@@ -23,13 +26,17 @@ return performance.getEntriesByType("resource")
   .filter((entry) => entry.name.includes("/v1/peers"))
   .map((entry) => entry.decodedBodySize);
 """
+REQUESTED_PATHS = """
+return performance.getEntriesByType("resource").map((entry) => new URL(entry.name).pathname);
+"""
+CLIPBOARD = ["clipboardReadWrite", "clipboardSanitizedWrite"]
 ESCAPE = "\ue00c"
 SEARCH = "input[type=search]"
 INSECURE = "--ignore-certificate-errors"  # The certificate is self-signed.
 SHUT_MEANWHILE = """
     const [how, name] = arguments;
     return import("./panel.js").then((panel) => {
-        const read = panel[how](name);
+        const read = panel[how]({ name, instance: 0 });
         panel.close();
         return read;
     });
@@ -44,16 +51,20 @@ class UiServer:
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
+        self.url = self._read_line()
 
-    def do(self, command: str) -> None:
+    def do(self, command: str) -> str:
+        """Send a command, and return its answer."""
         assert self._process.stdin is not None
         self._process.stdin.write(command + "\n")
         self._process.stdin.flush()
-        self.hear("done")
+        return self._read_line()
 
-    def hear(self, word: str) -> None:
+    def _read_line(self) -> str:
         assert self._process.stdout is not None
-        assert self._process.stdout.readline() == word + "\n"
+        line = self._process.stdout.readline()
+        assert line, "the server has ended"
+        return line.strip()
 
 
 def leave_search(window: Browser) -> None:
@@ -64,40 +75,44 @@ def leave_search(window: Browser) -> None:
 
 @contextmanager
 def ui_server(socket: Path, peers: int) -> Iterator[UiServer]:
-    command = [sys.executable, "-m", "support.processes.ui_server", str(socket), str(peers)]
+    command = [sys.executable, "-m", "support.processes.ui_server", str(socket.parent), str(peers)]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, text=True, env=environment, **pipes) as process:  # type: ignore[call-overload]
         try:
-            server = UiServer(process)
-            server.hear("serving")
-            yield server
+            yield UiServer(process)
         finally:
             process.kill()
 
 
 @pytest.fixture(scope="module")
 def window() -> Iterator[Browser]:
-    with browser() as window:
+    with browser(1280, 900, INSECURE) as window:
         yield window
 
 
 @contextmanager
-def opened(window: Browser, folder: Path, peers: int, *options: str) -> Iterator[UiServer]:
-    """Open the web UI, and assert on exit that the browser's console has no errors."""
+def opened(
+    window: Browser, folder: Path, peers: int, *options: str, refusals: tuple[int, ...] = ()
+) -> Iterator[UiServer]:
+    """Open the web UI, and assert on exit that the console's only errors are these statuses."""
     socket = folder / "admin.sock"
     with ui_server(socket, peers) as server, proxied(socket, *options) as proxy:
         try:
             window.troubles()
             window.open(proxy.address)
-            window.wait_for(".server")
             # The page loads past events after it has subscribed, so it misses no later change.
             window.wait_for(".timeline [data-event]")
             yield server
-            troubles = [each for each in window.troubles() if " 403 " not in each]
-            assert not troubles
+            assert_only_refusals(window, refusals)
         finally:
             window.open("about:blank")  # Its polling would log errors in the next test.
+
+
+def assert_only_refusals(window: Browser, statuses: tuple[int, ...]) -> None:
+    """Assert that the browser's console has no errors but answers with these statuses."""
+    expected = [f"status of {status} " for status in statuses]
+    assert not [line for line in window.troubles() if not any(text in line for text in expected)]
 
 
 def search(window: Browser, text: str) -> None:
@@ -118,9 +133,21 @@ def wait_for_value(window: Browser, selector: str, value: str) -> None:
     window.until(lambda: window.run(script, selector) == value, f"{selector}: {value}")
 
 
-def row(key: str) -> str:
-    """Return the selector of a table's row."""
-    return f'tr[data-key="{key}"]'
+def row(name: str, instance: int = 0) -> str:
+    """Return the selector of a peer's row, or of a contact's if ``name`` has two names."""
+    return f'tr[data-key="{name},{instance}"]'
+
+
+def wait_for_rows(window: Browser, *keys: str) -> None:
+    """Wait until the table has exactly these rows, in this order."""
+    window.until(lambda: tuple(window.attributes("tbody tr", "data-key")) == keys, f"rows {keys}")
+
+
+def submit(window: Browser, title: str) -> None:
+    """Submit the dialog, and close the one with this title that follows."""
+    window.click("#submit")
+    window.says("dialog h1", title)
+    window.click("#done")
 
 
 def open_berlin(window: Browser) -> None:
@@ -134,7 +161,7 @@ def open_berlin(window: Browser) -> None:
 
 def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, MANY) as server:
-        window.says('[data-chart="peer_notification_p99_s"] h3', "Peer notification, p99 and p50")
+        window.says("h1", "90,004 of 100,004 peers online")
         window.go("peers")
         wait_for_count(window, "100,005 peers")
         assert window.count("tbody tr") <= 200
@@ -148,7 +175,7 @@ def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
             wait_for_count(window, "100,005 peers")
         search(window, "xyz")
         wait_for_count(window, "0 peers")
-        window.says(".empty", "No peers like that")
+        window.says(".empty", "No peers to show")
         leave_search(window)
         window.go("mappings")
         search(window, "192.0.2.22")
@@ -170,16 +197,128 @@ def test_rows_come_as_one_scrolls(window: Browser, tmp_path: Path) -> None:
         assert names == sorted(set(names))
 
 
-def test_tags_are_shown_and_found(window: Browser, tmp_path: Path) -> None:
-    with opened(window, tmp_path, 5) as server:
-        window.go("peers")
-        wait_for_count(window, "10 peers")
+def test_filters_and_the_choice_of_a_tenant(window: Browser, tmp_path: Path) -> None:
+    with opened(window, tmp_path, 10) as server:
+        window.says("h1", "13 of 14 peers online")
+        window.click("[data-figure=offline]")
+        wait_for_rows(window, "cpe-000009,0")
+        window.choose("#online", "online or not")
+        window.choose("#state", "revoked")
+        wait_for_rows(window, "build-farm-7,0")
+        window.choose("#state", "any state")
         server.do("tag router-office site=berlin")
         window.type(SEARCH, "site=ber")
         wait_for_count(window, "1 peer")
         window.says(row("router-office"), "site=berlin")
         window.click(row("router-office"))
         window.says("#panel .facts", "site=berlin")
+        window.keys(ESCAPE)
+        window.fill(SEARCH, "10.66.100.7")
+        server.do("tenants")
+        wait_for_rows(window, "router-office,1", "router-office,2")
+        window.says(row("router-office", 2), "globex")
+        window.click(row("router-office", 2))
+        window.says("#panel .facts", "globex")
+        window.go("fleet")
+        window.says("#warnings", "The pool of instance globex")
+        window.click('#instances tr[data-key="1"]')
+        window.says("h1", "0 of 4 peers online")
+        assert not window.count("#warnings *")
+        window.click("[data-figure=offline]")
+        wait_for_rows(window, "cpe-9,1", "cpe-10,1", "router-office,1", f"{LONG_NAME},1")
+        window.type("#tag", LONG_NAME)
+        wait_for_rows(window, f"{LONG_NAME},1")
+        window.click(row(LONG_NAME, 1))
+        window.says("#panel .facts", HOSTILE_TAG)
+        assert HOSTILE_TAG in window.text("tbody")
+        assert not window.count("img")
+
+
+def test_an_edit_does_not_overwrite_that_of_another(window: Browser, tmp_path: Path) -> None:
+    with opened(window, tmp_path, 5, refusals=(409, 412)) as server:
+        open_berlin(window)
+        window.click("#edit")
+        window.fill("#name", "cpe-potsdam-01")
+        server.do("tag cpe-berlin-01 unpaid")
+        window.click("#submit")
+        window.says("dialog .outcome.bad", "somebody else has changed this peer")
+        window.click("dialog .actions button:first-child")
+        window.says("#panel .facts", "unpaid")
+        window.click("#edit")
+        window.fill("#name", "router-office")
+        window.click("#submit")
+        window.says("dialog .outcome.bad", "taken")
+        window.fill("#name", "cpe-potsdam-01")
+        window.type("#prefixes", "\n10.66.77.0/24")
+        window.type("#tags", " site=potsdam")
+        window.click("#submit")
+        window.says("#panel h1", "cpe-potsdam-01")
+        for text in ("10.66.1.0/24", "10.66.77.0/24", "unpaid", "site=potsdam"):
+            assert text in window.text("#panel .facts")
+
+
+def test_a_tenant_does_its_daily_work_and_sees_nothing_else(
+    window: Browser, tmp_path: Path
+) -> None:
+    with ui_server(tmp_path / "admin.sock", 5) as server:
+        try:
+            server.do("tenants")
+            window.troubles()
+            window.open(server.url)
+            window.type("dialog[open] #token", server.do("token operate 1") + "\ue007")
+            window.says("h1", "0 of 4 peers online")
+            window.says("#tenant", "acme")
+            _invite_and_withdraw(window)
+            _suspend_resume_and_delete(window)
+            window.go("audit")
+            window.says("tbody tr", "operate-1deleterouter-office")
+            views = window.attributes("nav a", "data-view")
+            assert views == ["fleet", "peers", "invitations", "audit", "activity", "mappings"]
+            for view in views:
+                window.go(view)
+                window.wait_for(".sheet tbody tr, .empty, .timeline li")
+                assert not re.search(r"globex|berlin|ms\d", window.text("body")), view
+            cluster_wide = {"/v1/status", "/v1/history", "/v1/contacts"}
+            assert not cluster_wide.intersection(window.run(REQUESTED_PATHS))
+            assert_only_refusals(window, (401,))
+        finally:
+            window.open("about:blank")
+
+
+def _invite_and_withdraw(window: Browser) -> None:
+    window.devtools("Browser.grantPermissions", {"permissions": CLIPBOARD})
+    window.go("invitations")
+    window.click("#invite")
+    window.type("#name", "cpe-11")
+    window.type("#tags", "plan=gold")
+    window.click("#submit")
+    window.click("#copy")
+    window.says("#copied", "Copied.")
+    secret = window.text("#secret")
+    assert joining.read(secret).servers
+    assert window.run("return navigator.clipboard.readText()") == secret
+    window.click("#done")
+    window.wait_for_no("#secret")
+    window.says("tbody tr", "plan=gold")
+    window.click("tbody .withdraw")
+    window.click("#submit")
+    window.says("tbody .chip", "withdrawn")
+
+
+def _suspend_resume_and_delete(window: Browser) -> None:
+    window.go("peers")
+    window.click(row("router-office", 1))
+    window.click("#suspend")
+    submit(window, "router-office is suspended")
+    window.says(row("router-office", 1), "suspended")
+    window.click("#resume")
+    submit(window, "router-office is resumed")
+    window.says("#panel .status", "enrolled")
+    window.click("#delete")
+    window.type("#sure", "router-office")
+    submit(window, "router-office is deleted")
+    wait_for_count(window, "3 peers")
+    assert not window.is_displayed("#panel")
 
 
 def test_a_click_is_not_lost_while_the_list_changes(window: Browser, tmp_path: Path) -> None:
@@ -196,7 +335,7 @@ def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path:
     with opened(window, tmp_path, 5) as server:
         window.go("peers")
         wait_for_count(window, "10 peers")
-        window.run("document.querySelector('tr[data-key=router-office]').focus()")
+        window.run("document.querySelector(arguments[0]).focus()", row("router-office"))
         server.do("enrol another-one 77")
         wait_for_count(window, "11 peers")
         window.wait_for_focus(row("router-office"))
@@ -213,8 +352,8 @@ def test_a_row_keeps_the_focus_while_the_list_changes(window: Browser, tmp_path:
         pair = window.attribute("tr[data-key]", "data-key")
         window.run("document.querySelector('tr[data-key]').focus()")
         server.do("tell one-more another-one acknowledged")
-        window.wait_for('tr[data-key="one-more another-one"]')
-        window.wait_for_focus(row(pair))
+        window.wait_for(row("one-more another-one"))
+        window.wait_for_focus(f'tr[data-key="{pair}"]')
         window.keys("k")
         window.wait_for_focus(row("one-more another-one"))  # The newest is above it.
 
@@ -223,6 +362,8 @@ def test_a_server_is_lost_and_found(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50) as server:
         window.says("#health", "healthy")
         server.do("lose ms3")
+        window.says("main a.outcome", "ms3 is unreachable")
+        window.click("main a.outcome")
         window.wait_for(".server.unreachable[data-server=ms3]")
         window.says("h1", "ms3 is unreachable; cluster tolerates no further failure.")
         window.wait_for('.timeline [data-event="unreachable"]')
@@ -239,6 +380,8 @@ def test_the_hour_is_asked_for_once_and_then_what_is_new(window: Browser, tmp_pa
     """
     line = '[data-chart="lookups_per_s"] .line'
     with opened(window, tmp_path, 5):
+        window.go("cluster")
+        window.says('[data-chart="peer_notification_p99_s"] h3', "Peer notification, p99 and p50")
         answers = window.until(lambda: window.run(sizes), "one more look")
         # A sample has about 300 bytes, and a slow machine collects several between two requests.
         assert max(answers) < 20_000, "some samples, not 720"
@@ -261,7 +404,7 @@ def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
         window.click("dialog .actions button:last-child")
         window.says("#panel .chip", "revoked")
         assert not window.count("#revoke")
-        for how in ("changed", "open"):
+        for how in ("refresh", "open"):
             window.run(SHUT_MEANWHILE, how, "cpe-berlin-01")
             assert not window.is_displayed("#panel"), "what is read does not open it again"
         window.wait_for_focus(row("cpe-berlin-01"))
@@ -269,7 +412,7 @@ def test_revoke_needs_the_name(window: Browser, tmp_path: Path) -> None:
         window.says("#panel .chip", "revoked")
         window.keys(ESCAPE)
         window.until(lambda: not window.is_displayed("#panel"), "the panel shuts")
-        window.says("tbody tr .chip", "revoked")
+        window.says("tbody tr .chip.bad", "revoked")
         window.go("activity")
         window.wait_for('.timeline [data-event="revoked"]')
         window.keys("t")
@@ -287,7 +430,7 @@ def test_contacts_are_a_live_map(window: Browser, tmp_path: Path) -> None:
         server.do("tell cpe-berlin-01 cpe-000044 acknowledged")
         server.do("tell cpe-000044 cpe-berlin-01 pending")
         window.wait_for(f"{pair}.new.pending")
-        window.says('tr[data-key="cpe-000044 cpe-berlin-01"]', "not acknowledged yet")
+        window.says(row("cpe-000044 cpe-berlin-01"), "not acknowledged yet")
         search(window, "cpe-berlin-01")
         window.wait_for_no('[data-peer="router-office"]')
         window.wait_for(pair)
@@ -299,7 +442,7 @@ def test_contacts_are_a_live_map(window: Browser, tmp_path: Path) -> None:
 def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 50):
         window.go("peers")
-        window.click('tr[data-key="router-office"]')
+        window.click(row("router-office"))
         window.click("#contacts")
         window.go("contacts")
         window.wait_for('.map [data-peer="router-office"]')
@@ -316,9 +459,8 @@ def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Pat
 def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)
-        window.click("#revoke")
-        window.type("#sure", "cpe-berlin-01\ue007")
-        window.says("dialog .outcome.bad", "needs the role operate")
+        assert window.attributes("#panel .actions button", "id") == ["contacts"]
+        assert not window.count("#invite")
 
 
 def test_the_link_works_once_and_the_tab_survives_a_reload(window: Browser, tmp_path: Path) -> None:
@@ -334,7 +476,7 @@ def test_the_link_works_once_and_the_tab_survives_a_reload(window: Browser, tmp_
             with window.new_tab():
                 window.open(proxy.address)
                 window.says("dialog[open]", "This link is no longer valid")
-                assert not window.count(".server")
+                assert not window.count(".figures")
         finally:
             window.open("about:blank")
 
@@ -360,58 +502,48 @@ def test_on_a_phone(tmp_path: Path) -> None:
     with browser(500, 900) as window:
         size = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
         window.devtools("Emulation.setDeviceMetricsOverride", size)
-        with opened(window, tmp_path, 500):
+        with opened(window, tmp_path, 500) as server:
+            server.do("tenants")
+            window.choose("#instance", "acme")
             for view, content in (
+                ("fleet", ".figures"),
+                ("peers", row(LONG_NAME, 1)),
+                ("audit", "tbody tr"),
+                ("activity", ".timeline"),
+            ):
+                _assert_fits_a_phone(window, view, content)
+            window.choose("#instance", "All instances")
+            for view, content in (
+                ("fleet", "tbody tr"),
                 ("cluster", ".line"),
-                ("peers", "tbody tr"),
                 ("mappings", "tbody tr"),
                 ("contacts", "tbody tr"),
-                ("activity", ".line"),
             ):
-                window.go(view)
-                window.wait_for(content)
-                wide = "return document.documentElement.scrollWidth"
-                assert window.run(wide) <= 390, view
+                _assert_fits_a_phone(window, view, content)
+
+
+def _assert_fits_a_phone(window: Browser, view: str, content: str) -> None:
+    window.go(view)
+    window.wait_for(content)
+    assert window.run("return document.documentElement.scrollWidth") <= 390, view
+    cut_off = "return [...document.querySelectorAll('.sheet')].some((e) => e.scrollWidth > 390)"
+    assert not window.run(cut_off), view
 
 
 def test_over_tls_a_token_is_asked_for(tmp_path: Path) -> None:
     with serving(tmp_path, Role.READ) as api, browser(1280, 900, INSECURE) as window:
         assert wgmap(["--socket", str(tmp_path / "admin.sock"), *ENROL]) == 0
-        window.open(api.url)
-        window.type("dialog[open] #token", ESCAPE)  # it is asked for again
-        window.type("dialog[open] #token", "wrong\ue007")
-        window.type("dialog[open] #token", api.token + "\ue007")
-        window.says("#health", "healthy")
-        window.wait_for(".server[data-server=ms1]")
-        window.go("peers")
-        window.click("tbody tr")
-        window.click("#revoke")
-        window.type("#sure", "a1\ue007")
-        window.says("dialog .outcome.bad", "needs the role operate")
-        assert api.token not in window.address()
-        assert api.token not in api.server.output()
-
-
-# Holds back the answers to one request until the test calls release().
-LATE = """
-const real = fetch, held = new Promise((resolve) => (window.release = resolve));
-window.fetch = async (path, options) => {
-  const answer = await real(path, options);
-  if (path === "/v1/status") await held;
-  return answer;
-};
-"""
-
-
-def test_a_lost_script_and_a_late_refusal_do_not_hinder_signing_in(tmp_path: Path) -> None:
-    with serving(tmp_path, Role.READ) as api, browser(1280, 900, INSECURE) as window:
-        assert wgmap(["--socket", str(tmp_path / "admin.sock"), *ENROL]) == 0
-        window.devtools("Page.addScriptToEvaluateOnNewDocument", {"source": LATE})
         window.devtools("Network.enable", {})
         window.devtools("Network.setBlockedURLs", {"urls": ["*/dom.js"]})
-        window.open(api.url)
+        window.open(api.url)  # The page loads itself again, because a script is missing.
         window.devtools("Network.setBlockedURLs", {"urls": []})
+        window.type("dialog[open] #token", ESCAPE)  # it is asked for again
+        window.type("dialog[open] #token", "wrong\ue007")
+        window.says("dialog .outcome.bad", "wrong, revoked or expired")
         window.type("dialog[open] #token", api.token + "\ue007")
-        window.run("release()")
         window.says("#health", "healthy")
-        assert not window.count("dialog[open]")
+        window.says("#caller", "with the role read")
+        window.go("peers")
+        window.wait_for(row("a1"))
+        assert api.token not in window.address()
+        assert api.token not in api.server.output()

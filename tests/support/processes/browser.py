@@ -16,6 +16,7 @@ from selenium.common.exceptions import WebDriverException
 from selenium.webdriver import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
+from selenium.webdriver.support.select import Select
 
 from support.waiting import wait_until
 
@@ -144,6 +145,15 @@ class Browser:
     def type(self, selector: str, text: str) -> None:
         """Wait until an element accepts keys, and type into it."""
         self._act(selector, lambda element: element.send_keys(text))
+
+    def fill(self, selector: str, text: str) -> None:
+        """Replace the text of a field."""
+        self._act(selector, WebElement.clear)
+        self.type(selector, text)
+
+    def choose(self, selector: str, text: str) -> None:
+        """Wait until a menu has an option with this text, and choose it."""
+        self._act(selector, lambda element: Select(element).select_by_visible_text(text))
 
     def _act(self, selector: str, action: Callable[[WebElement], None]) -> None:
         def attempt() -> bool:

@@ -1,8 +1,9 @@
-"""An in-memory cluster behind a real admin socket. Its arguments are SOCKET and PEERS.
+"""An in-memory cluster behind a real admin socket and TLS. Its arguments are FOLDER and PEERS.
 
-It reads commands from its standard input. ``lose NAME`` and ``hear NAME`` disconnect and reconnect
-a server, ``enrol NAME NUMBER`` enrols a peer, ``tag NAME TAG`` tags it, and
-``tell AGENT SUBJECT STATE`` records a notification.
+It prints its URL, and then answers each command of its standard input with one line. ``lose NAME``
+and ``hear NAME`` disconnect and reconnect a server, ``enrol NAME NUMBER`` enrols a peer,
+``tag NAME TAG`` tags it, and ``tell AGENT SUBJECT STATE`` records a notification. ``tenants`` adds
+the instances acme and globex, and ``token ROLE INSTANCE`` prints a new token.
 """
 
 import asyncio
@@ -16,17 +17,22 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from support.builders import state_machine
-from support.builders.admin_cluster import Cluster, serving
+from support.builders.admin_cluster import Cluster
+from support.builders.tls_api import issue, opening
 from support.fakes.contacts import Responders
 from wgmap_cluster.admin.api.history import SAMPLE_S, Sample
 from wgmap_cluster.state.commands import Revoke
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.rows import Locator, Mapping, Peer, Registration
+from wgmap_cluster.state.rows import Locator, Mapping, Peer, Registration, Role
 from wgmap_cluster.state.state import State
 
 FIRST = int(ipaddress.ip_address("10.64.0.0"))
 BY_HAND = ("cpe-berlin-01", "cpe-hamburg-02", "router-office", "backup-vault", "build-farm-7")
 MANY = len(BY_HAND) + 1  # the number of the first peer that is not one of these
+FAR_FUTURE_S = 1e9  # A peer that was seen then stays online, however long a test takes.
+# The API refuses such a tag. The page must not rely on that.
+HOSTILE_TAG = "<img/src=x/onerror=alert(1)>"
+LONG_NAME = "w" * 63
 
 
 def fill(state: State, count: int) -> None:
@@ -39,7 +45,7 @@ def fill(state: State, count: int) -> None:
         state.put(Peer(peer, f"cpe-{number:06d}", key, control, 0, PeerSpec((prefix,))))
         if number % 10 == 9:
             continue
-        state.put(Registration(peer, 1, b"", 0.0, 60, key))
+        state.put(Registration(peer, 1, b"", FAR_FUTURE_S, 60, key))
         place = Locator((0xC6120000 + number).to_bytes(4), 51820, 1, 100)
         state.put(Mapping(0, prefix, peer, key, (place,), 60, 1 + number % 7))
 
@@ -72,8 +78,33 @@ def past(minutes: int = 60) -> list[Sample]:
     return samples
 
 
-async def _obey(cluster: Cluster, line: str) -> None:
+async def add_tenants(cluster: Cluster) -> None:
+    """Add two instances whose peers share a name and an address. The pool of globex is empty."""
+    whole_pool = "10.66.100.4/30"
+    await cluster.apply(state_machine.set_instance(1, name="acme"))
+    pool = (state_machine.prefix(whole_pool),)
+    await cluster.apply(state_machine.set_instance(2, name="globex", pool=pool))
+    peers = (
+        (1, "router-office", "10.66.100.7/32"),
+        (2, "router-office", whole_pool),
+        (1, "cpe-10", "10.66.100.10/32"),
+        (1, "cpe-9", "10.66.100.9/32"),
+        (1, LONG_NAME, "fd66::1111:2222:3333:4444/128"),
+    )
+    for number, (instance, name, prefix) in enumerate(peers, 30):
+        await cluster.apply(state_machine.enrol(name, number, prefix, instance=instance))
+    state = cluster.machine.state
+    peer = state.peer(LONG_NAME, 1)
+    assert peer is not None
+    state.put(replace(peer, spec=replace(peer.spec, tags=(HOSTILE_TAG, LONG_NAME))))
+
+
+async def _obey(cluster: Cluster, line: str) -> str:
     match line.split():
+        case ["tenants"]:
+            await add_tenants(cluster)
+        case ["token", role, instance]:
+            return await issue(cluster, f"{role}-{instance}", Role[role.upper()], int(instance))
         case ["lose", name]:
             cluster.log.lose(name)
         case ["hear", name]:
@@ -84,10 +115,11 @@ async def _obey(cluster: Cluster, line: str) -> None:
         case ["tag", name, tag]:
             await cluster.apply(state_machine.set_peer(cluster.machine, name, tags=(tag,)))
         case ["tell", agent, subject, state]:
-            names = cluster.machine.state.names
+            names = cluster.machine.state.names[0]
             cluster.responders.tell(names[agent], names[subject], state=state)
         case _:
             raise ValueError(line)
+    return "done"
 
 
 def talk(responders: Responders) -> None:
@@ -101,9 +133,10 @@ def talk(responders: Responders) -> None:
         responders.tell(other, peer, age_s, "timed_out" if number == 20 else "acknowledged")
 
 
-async def run(socket: Path, count: int) -> None:
+async def run(folder: Path, count: int) -> None:
     """Serve until the standard input ends."""
-    async with serving(socket) as cluster:
+    async with opening(folder) as opened:
+        cluster = opened.cluster
         cluster.api.history._samples.extend(past())
         for number, name in enumerate(BY_HAND, 1):
             own = f"10.66.{number}.0/24"
@@ -111,16 +144,20 @@ async def run(socket: Path, count: int) -> None:
             await cluster.apply(state_machine.enrol(name, number, own, f"fd66::{number}/128"))
             await cluster.apply(state_machine.register(number, 1, own, at=at, data=100 + number))
         await cluster.apply(Revoke("build-farm-7", state_machine.ORIGIN))
-        fill(cluster.machine.state, count)
+        state = cluster.machine.state
+        for registration in list(state.registrations.values()):
+            state.put(replace(registration, seen=FAR_FUTURE_S))
+        fill(state, count)
+        cluster.api.fleet._start_again(state)  # No command has told the index of these rows.
+        await cluster.api.fleet.settle()
         talk(cluster.responders)
         cluster.log.hear("ms2", cluster.log.index, agents=4)
         cluster.log.hear("ms3", cluster.log.index, agents=4)
-        sys.stdout.write("serving\n")
+        sys.stdout.write(f"{opened.url}\n")
         sys.stdout.flush()
         loop = asyncio.get_running_loop()
         while line := await loop.run_in_executor(None, sys.stdin.readline):
-            await _obey(cluster, line)
-            sys.stdout.write("done\n")
+            sys.stdout.write(f"{await _obey(cluster, line)}\n")
             sys.stdout.flush()
 
 

@@ -10,7 +10,7 @@ export class Problem extends Error {
   }
 }
 
-let signIn = async () => false;
+let signIn = async () => {};
 
 export function onSignIn(callback) {
   signIn = callback;
@@ -35,7 +35,8 @@ export async function exchangeCode() {
 async function ask(path, options = {}) {
   const headers = { ...options.headers };
   const token = sessionStorage.getItem(TOKEN_KEY);
-  if (token) headers.Authorization = `Bearer ${token}`;
+  // fetch throws for a header that is not Latin-1, and the page would never ask for another token.
+  if (token) headers.Authorization = `Bearer ${token.replace(/[^!-~]/g, "?")}`;
   let response;
   try {
     response = await fetch(path, { ...options, headers, cache: "no-store" });
@@ -45,8 +46,7 @@ async function ask(path, options = {}) {
   }
   if (response.status === 401) {
     const needsLink = response.headers.get("WWW-Authenticate") === 'Bearer realm="ui"';
-    // The answer may be late, and about a token that has been replaced since.
-    if (sessionStorage.getItem(TOKEN_KEY) !== token || (await signIn(needsLink))) return ask(path, options);
+    await signIn(needsLink, Boolean(token));
   }
   if (!response.ok) throw await problem(response);
   return response;
@@ -65,9 +65,16 @@ export async function get(path, options) {
   return (await ask(path, options)).json();
 }
 
-export async function post(path, body = {}) {
+// Make a change. With a revision, the server refuses it (412) unless that is still the current one.
+export async function change(method, path, body = {}, revision = null) {
   const headers = { "Content-Type": "application/json" };
-  return (await ask(path, { method: "POST", headers, body: JSON.stringify(body) })).json();
+  if (revision !== null) headers["If-Match"] = `"${revision}"`;
+  return (await ask(path, { method, headers, body: JSON.stringify(body) })).json();
+}
+
+// Return the URL of a peer, or of an action on it. Names are unique only within an instance.
+export function peerPath({ name, instance }, action = "") {
+  return `/v1/peers/${encodeURIComponent(name)}${action}?instance=${instance}`;
 }
 
 // Fetch one page of a list: its rows, the total count, and the URL of the next page (or null).
@@ -91,12 +98,11 @@ export async function follow(each, connected) {
   for (;;) {
     try {
       const reader = (await ask("/v1/events?follow=1")).body.getReader();
-      connected(true);
+      connected();
       await lines(reader, (line) => each(JSON.parse(line)));
     } catch {
       // The loop reconnects below.
     }
-    connected(false);
     await new Promise((resolve) => setTimeout(resolve, 1000));
   }
 }

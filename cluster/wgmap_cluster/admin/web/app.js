@@ -1,83 +1,149 @@
 // The entry point of the web UI: navigation between views, polling, signing in, and the keyboard.
 
 import * as api from "./api.js";
+import { Audit } from "./audit.js";
 import * as charts from "./charts.js";
 import * as cluster from "./cluster.js";
 import { Contacts } from "./contacts.js";
-import { make } from "./dom.js";
+import * as dialogs from "./dialogs.js";
+import { make, options, update } from "./dom.js";
+import { Fleet } from "./fleet.js";
+import { Invitations } from "./invitations.js";
+import { Mappings } from "./mappings.js";
 import * as panel from "./panel.js";
-import { List } from "./tables.js";
+import { Peers } from "./peers.js";
+import * as session from "./session.js";
 import * as timeline from "./timeline.js";
 
 const STATUS_MS = 1000;
 const HISTORY_MS = 5000;
-const DEBOUNCE_MS = 400; // delay between an event and reloading the list: events come in bursts
+const REFRESH_MS = 5000; // without events: none says that a host has gone offline
+const MIN_REST_MS = 400; // between two refreshes, because events come in bursts
+const REST_FACTOR = 4; // A page rests this many times as long as its refresh took, to spare a busy server.
 const MAX_EVENTS = 1000; // events that are kept
 const HOUR_MS = 3_600_000; // of samples
-const CHANGES_ROWS = new Set(["enrolled", "changed", "revoked", "registered", "withdrawn", "expired", "snapshot installed", "restored"]);
 
-const view = document.getElementById("view");
+const main = document.getElementById("view");
 const chip = document.getElementById("health");
-const dialog = document.getElementById("dialog");
-const VIEWS = ["cluster", "peers", "mappings", "contacts", "activity"];
-const lists = {
-  peers: new List("peers", panel.open),
-  mappings: new List("mappings", panel.open),
-  contacts: new Contacts(panel.open),
-};
-const known = { status: null, samples: [], events: [] };
+const chooser = document.getElementById("instance");
+const known = { status: undefined, samples: [], events: [] }; // The status is null while the server does not answer.
 
-let drawn = "";
+// By name, in the order of the navigation. `show` returns a view's elements, `refresh` asks the server again, and
+// `draw` shows what is `known`. A view needs only the first.
+let views = null;
+let wake = () => {}; // ends the wait for the next refresh
+let areInstancesStale = false;
 
-function now() {
+function makeViews() {
+  const peers = new Peers(panel.open);
+  const fleet = new Fleet({ showPeers: (filters) => peers.filter(filters), choose });
+  const common = {
+    fleet: { show: () => fleet.show(), refresh: () => fleet.refresh(), draw: () => fleet.draw(trouble(), chosenEvents()) },
+    peers,
+    invitations: new Invitations(),
+    audit: new Audit(),
+    activity: drawnView(() => [make("div", { class: "heading spaced" }, make("h1", {}, "Activity")), timeline.show(chosenEvents(), 200)]),
+    mappings: new Mappings(panel.open),
+  };
+  return session.isTenant() ? common : { ...common, contacts: new Contacts(panel.open), cluster: drawnView(clusterParts) };
+}
+
+function drawnView(parts) {
+  return { show: () => [], draw: () => update(main, parts()) };
+}
+
+function clusterParts() {
+  if (known.status === undefined) return [];
+  return [
+    ...cluster.show(known.status),
+    make("h2", {}, "Failures and changes"),
+    timeline.show(known.events.filter((event) => event.instance === null), 6),
+    make("h2", {}, "This server, the last hour"),
+    charts.show(known.samples),
+  ];
+}
+
+function chosenEvents() {
+  return known.events.filter((event) => session.chosen === null || event.instance === session.chosen);
+}
+
+function trouble() {
+  if (known.status === undefined) return null;
+  const [kind, , sentence] = cluster.health(known.status);
+  return kind === "good" ? null : sentence;
+}
+
+function viewName() {
   const name = location.hash.slice(1);
-  return VIEWS.includes(name) ? name : "cluster";
+  return Object.hasOwn(views, name) ? name : "fleet";
 }
 
 function render() {
   for (const link of document.querySelectorAll("nav a")) {
-    if (link.dataset.view === now()) link.setAttribute("aria-current", "page");
+    if (link.dataset.view === viewName()) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
-  if (lists[now()]) view.replaceChildren(...lists[now()].show());
-  drawn = "";
-  refresh();
+  main.replaceChildren(...views[viewName()].show());
+  draw();
 }
 
-// Redraw the views that are not lists. They have no focus or scroll position to preserve.
-function refresh() {
-  const seen = JSON.stringify([now(), known.status, known.samples.at(-1), known.events.length]);
-  if (seen === drawn) return;
-  drawn = seen;
-  const [kind, word] = cluster.health(known.status);
-  chip.className = `chip ${kind}`;
-  chip.textContent = word;
-  if (now() === "cluster") {
-    const telling = known.events.filter((event) => !timeline.ROUTINE.has(event.event));
-    view.replaceChildren(
-      ...cluster.show(known.status),
-      make("h2", {}, "Failures and changes"),
-      timeline.show(telling, 6),
-      make("h2", {}, "This server, the last hour"),
-      charts.show(known.samples),
-    );
+function draw() {
+  if (known.status !== undefined) {
+    const [kind, word] = cluster.health(known.status);
+    chip.className = `chip ${kind}`;
+    if (chip.textContent !== word) chip.textContent = word; // A screen reader announces each assignment.
   }
-  if (now() === "activity") {
-    view.replaceChildren(
-      make("h1", {}, "Activity"),
-      make("h2", {}, "This server, the last hour"),
-      charts.show(known.samples),
-      make("h2", {}, "Events"),
-      timeline.show(known.events, 200),
-    );
+  if (!session.isTenant()) {
+    update(chooser, options([["", "All instances"], ...session.choices()]));
+    if (chooser.value !== String(session.chosen ?? "")) chooser.value = session.chosen ?? "";
+    chooser.hidden = session.instances.size < 2;
   }
+  views[viewName()].draw?.();
+}
+
+function choose(instance) {
+  session.choose(instance);
+  panel.close();
+  render();
+}
+
+// ----------------------------------------------------------------------------------- polling
+
+function pause(ms) {
+  return new Promise((resolve) => setTimeout(resolve, ms));
+}
+
+function changed() {
+  wake();
+}
+
+async function keepRefreshing() {
+  for (;;) {
+    const woken = new Promise((resolve) => (wake = resolve));
+    const start = performance.now();
+    if (!document.hidden) await refresh();
+    await pause(Math.max(MIN_REST_MS, Math.min(REFRESH_MS, REST_FACTOR * (performance.now() - start))));
+    await Promise.race([woken, pause(REFRESH_MS)]);
+  }
+}
+
+async function refresh() {
+  if (areInstancesStale) await loadInstances();
+  // A dialog may be renaming or deleting the panel's peer.
+  await Promise.all([views[viewName()].refresh?.(), dialogs.isOpen() || panel.refresh()]);
+  draw();
+}
+
+async function loadInstances() {
+  areInstancesStale = false;
+  await session.loadInstances().catch(() => (areInstancesStale = true));
 }
 
 async function keepAsking(ask, everyMs) {
   for (;;) {
     await ask();
-    refresh();
-    await new Promise((resolve) => setTimeout(resolve, everyMs));
+    draw();
+    await pause(everyMs);
   }
 }
 
@@ -95,78 +161,70 @@ async function askHistory() {
   known.samples = [...kept, ...more].filter((sample) => Date.parse(sample.time) >= from);
 }
 
-let calm = null;
-
-function happened(event) {
+function onEvent(event) {
+  if (event.event === "dropped") return; // The stream ends, and the next one starts with the recent events.
   known.events.push(event);
   if (known.events.length > MAX_EVENTS) known.events.shift();
-  if (CHANGES_ROWS.has(event.event)) {
-    clearTimeout(calm);
-    calm = setTimeout(() => {
-      panel.changed(event.subject);
-      // Reloading would lose the scroll position, so a scrolled list waits until it is shown again.
-      if (lists[now()] && window.scrollY < 200) lists[now()].load();
-    }, DEBOUNCE_MS);
-  }
-  refresh();
+  areInstancesStale ||= event.event.startsWith("instance ");
+  changed();
 }
 
-async function follow() {
-  await api.follow(happened, async (connected) => {
-    if (connected) known.events = await api.recent().catch(() => []);
-    refresh();
-  });
+async function onConnection() {
+  known.events = await api.recent().catch(() => []);
+  areInstancesStale = true;
+  changed();
 }
 
 // ------------------------------------------------------------------------------------- token
 
 let asking = null;
 
-function signIn(needsLink) {
-  asking ??= new Promise((resolve) => {
-    const input = make("input", { type: "password", id: "token", autocomplete: "off", "aria-label": "Token" });
-    const form = make(
-      "form",
-      { onsubmit: (event) => { event.preventDefault(); api.keep(input.value.trim()); dialog.close(); resolve(true); } },
-      make("h1", {}, "Token"),
-      make("p", { class: "soft" }, "Enter an API token; only this tab stores it. Create one with: wgmap token create"),
-      input,
-      make("div", { class: "actions" }, make("button", {}, "Sign in")),
-    );
-    const notice = [
-      make("h1", {}, "This link is no longer valid"),
-      make("p", { class: "soft" }, "A link works once, for one tab. Get a new one with: wgmap ui"),
-    ];
-    dialog.oncancel = () => resolve(false);
-    dialog.replaceChildren(...(needsLink ? notice : [form]));
-    dialog.showModal();
-  }).finally(() => (asking = dialog.oncancel = null));
+// Ask for a token, or for a new link. The promise is resolved when the dialog closes.
+function signIn(needsLink, wasRefused) {
+  if (asking) return asking;
+  const input = make("input", { type: "password", id: "token", autocomplete: "off", "aria-label": "Token" });
+  const onsubmit = (event) => {
+    event.preventDefault();
+    api.keep(input.value.trim());
+    dialogs.close();
+    if (views) location.reload(); // The new token may be another tenant's, so nothing of this page may stay.
+  };
+  const form = make(
+    "form",
+    { onsubmit },
+    dialogs.heading("Token"),
+    make("p", { class: "soft" }, "Enter an API token; only this tab stores it. Create one with: wgmap token create"),
+    input,
+    wasRefused ? dialogs.outcome("bad", "The last token is wrong, revoked or expired.") : null,
+    dialogs.actions(make("button", { class: "primary" }, "Sign in")),
+  );
+  const notice = [dialogs.heading("This link is no longer valid"), make("p", { class: "soft" }, "A link works once, for one tab. Get a new one with: wgmap ui")];
+  dialogs.show(...(needsLink ? notice : [form]));
+  asking = dialogs.closed().then(() => (asking = null));
   return asking;
 }
 
 // ---------------------------------------------------------------------------------- keyboard
 
-const KEYS = [
-  ["1 2 3 4 5", "Cluster, Peers, Mappings, Contacts, Activity"],
-  ["/", "search"],
-  ["j k, arrows", "next and previous row"],
-  ["Enter", "open a row"],
-  ["Esc", "close"],
-  ["t", "light or dark"],
-  ["?", "this"],
-];
-
 function help() {
-  const rows = KEYS.flatMap(([keys, what]) => [make("dt", {}, make("kbd", {}, keys)), make("dd", {}, what)]);
-  const done = make("button", {}, "Close");
-  dialog.replaceChildren(make("form", { method: "dialog" }, make("h1", {}, "Keys"), make("dl", { class: "facts" }, rows), make("div", { class: "actions" }, done)));
-  dialog.showModal();
+  const keys = [
+    [`1 to ${Object.keys(views).length}`, "the views, from left to right"],
+    ["/", "search"],
+    ["j k, arrows", "next and previous row"],
+    ["Enter", "open a row"],
+    ["Esc", "close"],
+    ["t", "light or dark"],
+    ["?", "this"],
+  ];
+  const rows = keys.flatMap(([key, what]) => [make("dt", {}, make("kbd", {}, key)), make("dd", {}, what)]);
+  dialogs.tell("Keys", make("dl", { class: "facts" }, rows));
 }
 
 function pressed(event) {
-  if (event.key === "Escape" && !dialog.open && panel.close()) return;
-  if (event.ctrlKey || event.metaKey || event.altKey || dialog.open || event.target.closest("input")) return;
-  if (VIEWS[event.key - 1]) location.hash = VIEWS[event.key - 1];
+  if (event.key === "Escape" && !dialogs.isOpen() && panel.close()) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || dialogs.isOpen() || event.target.closest("input, select")) return;
+  const numbered = Object.keys(views)[event.key - 1];
+  if (numbered) location.hash = numbered;
   else if (event.key === "t") theme();
   else if (event.key === "?") help();
   else if (event.key === "/") search();
@@ -175,8 +233,9 @@ function pressed(event) {
 }
 
 function search() {
-  if (!lists[now()]) location.hash = "peers";
-  setTimeout(() => lists[now()]?.input.focus());
+  if (views[viewName()].input) return views[viewName()].input.focus();
+  window.addEventListener("hashchange", () => views.peers.input.focus(), { once: true });
+  location.hash = "peers";
 }
 
 function theme() {
@@ -186,17 +245,60 @@ function theme() {
   localStorage.setItem("wgmap-theme", document.documentElement.dataset.theme);
 }
 
+// ------------------------------------------------------------------------------------- start
+
+// Nothing else is asked for until the caller's rights are known.
+async function startSession() {
+  for (;;) {
+    try {
+      return await session.start();
+    } catch (error) {
+      if (error.status === 401) continue; // The dialog has asked for another token.
+      main.replaceChildren(dialogs.outcome("bad", `${error.message}; trying again`));
+      await pause(STATUS_MS);
+    }
+  }
+}
+
+function showHeader() {
+  const links = Object.keys(views).map((name) => make("a", { href: `#${name}`, "data-view": name }, name[0].toUpperCase() + name.slice(1)));
+  document.querySelector("nav").replaceChildren(...links);
+  chooser.addEventListener("change", () => choose(chooser.value ? Number(chooser.value) : null));
+  if (session.isTenant()) chip.replaceWith(make("span", { class: "chip plain", id: "tenant" }, session.title(session.chosen)));
+}
+
+function onNavigation() {
+  panel.close();
+  render();
+  main.focus({ preventScroll: true });
+  window.scrollTo(0, 0);
+}
+
+function showContacts(peer) {
+  location.hash = "contacts";
+  views.contacts.around(peer);
+}
+
 const kept = localStorage.getItem("wgmap-theme");
 if (kept === "dark" || kept === "light") document.documentElement.dataset.theme = kept;
 document.getElementById("theme").addEventListener("click", theme);
 if (api.hasCode()) await api.exchangeCode();
 // A new link for the same port differs only in its fragment, so the browser does not load the page again.
 window.addEventListener("hashchange", () => api.hasCode() && location.reload());
-document.addEventListener("keydown", pressed);
-window.addEventListener("hashchange", () => { panel.close(); render(); view.focus({ preventScroll: true }); window.scrollTo(0, 0); });
-panel.onContacts((name) => { location.hash = "contacts"; panel.close(); lists.contacts.around(name); });
 api.onSignIn(signIn);
+await startSession();
+await loadInstances();
+views = makeViews();
+showHeader();
+panel.onContacts(showContacts);
+dialogs.onClose(changed); // The stream of events may be down.
+document.addEventListener("keydown", pressed);
+document.addEventListener("visibilitychange", changed);
+window.addEventListener("hashchange", onNavigation);
 render();
-keepAsking(askStatus, STATUS_MS);
-keepAsking(askHistory, HISTORY_MS);
-follow();
+pause(MIN_REST_MS).then(keepRefreshing);
+api.follow(onEvent, onConnection);
+if (!session.isTenant()) {
+  keepAsking(askStatus, STATUS_MS);
+  keepAsking(askHistory, HISTORY_MS);
+}

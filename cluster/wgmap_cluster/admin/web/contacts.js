@@ -3,8 +3,10 @@
 // The servers know which notifications they sent. A line is a pair of peers; recent lines are highlighted.
 
 import { get } from "./api.js";
-import { ago, chip, column, draw, make } from "./dom.js";
+import { ago, chip, draw, make } from "./dom.js";
 import { redraw, walked } from "./rows.js";
+import * as session from "./session.js";
+import { instanceColumn, tableOf, tableRow } from "./tables.js";
 
 const LIMIT = 300; // pairs in one request
 const NODES = 48; // peers that are drawn; the list has the others
@@ -22,20 +24,31 @@ export class Contacts {
     this.drawn = "";
     this.timer = null;
     this.asked = 0;
+    this.instance = null; // of the peer in the field, if its panel has put it there
     this.input = make("input", {
       type: "search",
-      placeholder: "Around one peer: its name  ( / )",
+      placeholder: "Around one peer: its name",
       "aria-label": "Around one peer: its name",
       autocomplete: "off",
       spellcheck: "false",
-      oninput: () => this.soon(),
+      oninput: () => {
+        this.instance = null;
+        this.soon();
+      },
     });
     this.count = make("span", { class: "soft", role: "status", id: "count" });
     this.picture = make("div", { class: "sheet map" });
     this.caption = make("p", { class: "soft", id: "sources" });
     this.body = make("tbody");
-    const head = ["Peer", "Notified about", "When", "By server"].map(column);
-    this.table = make("table", {}, make("thead", {}, make("tr", {}, head)), this.body);
+    this.columns = [
+      ["Peer", (contact) => contact.peer, "name"],
+      ...instanceColumn(),
+      ["Notified about", (contact) => contact.notified_about, "line"],
+      ["When", (contact) => ago(contact.notifications[0].age_s), "short"],
+      ["By server", (contact) => contact.notifications.map((notification) => notification.server).join(", ")],
+      ["State", (contact) => chip(...STATES[contact.notifications[0].state]), "bare"],
+    ];
+    this.table = tableOf(this.columns, this.body);
     walked(this.input, this.table, this.body);
   }
 
@@ -43,8 +56,8 @@ export class Contacts {
     this.drawn = "";
     this.load();
     return [
-      make("h1", {}, "Contacts"),
-      make("div", { class: "tools" }, make("label", {}, this.input), this.count),
+      make("div", { class: "heading" }, make("h1", {}, "Contacts"), this.count),
+      make("div", { class: "tools" }, make("label", {}, this.input)),
       this.picture,
       this.caption,
       make("h2", {}, "Peer notifications"),
@@ -52,7 +65,8 @@ export class Contacts {
     ];
   }
 
-  around(name) {
+  around({ name, instance }) {
+    this.instance = instance;
     this.input.value = name;
     this.load();
   }
@@ -68,10 +82,14 @@ export class Contacts {
     const asked = ++this.asked;
     const query = new URLSearchParams({ limit: LIMIT });
     const peer = this.input.value.trim();
+    const instance = session.chosen ?? this.instance;
     if (peer) query.set("peer", peer);
+    if (instance !== null) query.set("instance", instance);
     try {
       const view = await get(`/v1/contacts?${query}`);
-      if (asked === this.asked) this.draw(peer, view);
+      // The API uses the instance only to find the peer.
+      view.contacts = view.contacts.filter((contact) => instance === null || contact.instance === instance);
+      if (asked === this.asked) this.display(peer, view);
     } catch (error) {
       this.caption.textContent = error.message;
     }
@@ -79,13 +97,13 @@ export class Contacts {
     if (this.picture.isConnected) this.timer = setTimeout(() => this.load(), EVERY_MS);
   }
 
-  draw(peer, view) {
+  display(peer, view) {
     const pairs = joined(view.contacts);
     this.count.textContent = `${pairs.length} ${pairs.length === 1 ? "pair" : "pairs"} of peers`;
     this.caption.textContent = view.unreachable_servers.length
       ? `Incomplete: ${view.unreachable_servers.join(", ")} did not respond.`
       : `Sent by ${view.servers.join(", ")} within the TTL.`;
-    const seen = JSON.stringify([peer, view.contacts.map((contact) => [contact.peer, contact.notified_about, contact.notifications.map((notification) => notification.state), isNew(contact)])]);
+    const seen = JSON.stringify([peer, view.contacts.map((contact) => [contact.instance, contact.peer, contact.notified_about, contact.notifications.map((notification) => notification.state), isNew(contact)])]);
     if (seen !== this.drawn) {
       this.drawn = seen;
       this.picture.replaceChildren(this.map(peer, pairs));
@@ -94,40 +112,43 @@ export class Contacts {
   }
 
   row(contact) {
-    const [newest] = contact.notifications;
-    const [word, kind] = STATES[newest.state];
-    const open = () => this.open(contact.peer);
-    const cells = [contact.peer, contact.notified_about, ago(newest.age_s), make("span", {}, `${contact.notifications.map((notification) => notification.server).join(", ")} `, chip(word, kind))];
-    const labels = [null, "notified about", "when", "by"];
-    return make(
-      "tr",
-      { tabindex: 0, "data-key": `${contact.peer} ${contact.notified_about}`, onclick: open, onkeydown: (event) => event.key === "Enter" && open() },
-      cells.map((cell, index) => make("td", { "data-label": labels[index] }, cell)),
-    );
+    const key = `${contact.peer} ${contact.notified_about},${contact.instance}`;
+    return tableRow(this.columns, contact, key, () => this.open({ name: contact.peer, instance: contact.instance }));
   }
 
   map(peer, pairs) {
     if (!pairs.length) return make("div", { class: "empty" }, peer ? `No notifications to or about ${peer}.` : "No notifications yet.");
-    const places = placed(peer, pairs);
+    const places = placed(peer && nodeKey(peer, pairs[0].instance), pairs);
     const drawn = pairs.filter((pair) => places.has(pair.first) && places.has(pair.second));
     const label = `${drawn.length} pairs of ${places.size} peers that talk, or wanted to`;
     const picture = draw("svg", { viewBox: `0 0 ${SIZE} ${SIZE}`, role: "img", "aria-label": label });
     for (const pair of drawn) picture.append(edge(pair, places.get(pair.first), places.get(pair.second)));
-    for (const [name, place] of places) picture.append(this.node(name, place));
+    for (const [key, place] of places) picture.append(this.node(key, place));
     return picture;
   }
 
-  node(name, { x, y, turn }) {
+  node(key, { x, y, turn }) {
+    const { name, instance } = nodePeer(key);
     const left = turn > 90 && turn < 270;
     const text = draw(
       "text",
       { x: turn === null ? 0 : left ? -10 : 10, y: turn === null ? -14 : 4, "text-anchor": turn === null ? "middle" : left ? "end" : "start", transform: turn === null ? "" : `rotate(${left ? turn - 180 : turn})` },
       name.length > 22 ? `${name.slice(0, 21)}…` : name,
     );
-    const node = draw("g", { class: "node", transform: `translate(${x.toFixed(1)} ${y.toFixed(1)})`, "data-peer": name }, draw("circle", { r: turn === null ? 8 : 5 }), text, draw("title", {}, name));
-    node.addEventListener("click", () => this.open(name));
+    const node = draw("g", { class: "node", transform: `translate(${x.toFixed(1)} ${y.toFixed(1)})`, "data-peer": name }, draw("circle", { r: turn === null ? 8 : 5 }), text, draw("title", {}, `${name} of ${session.title(instance)}`));
+    node.addEventListener("click", () => this.open({ name, instance }));
     return node;
   }
+}
+
+// Two instances may have peers of the same name. Keys sort by instance first, so tenants are apart on the map.
+function nodeKey(name, instance) {
+  return `${instance},${name}`;
+}
+
+function nodePeer(key) {
+  const [instance, name] = key.split(",");
+  return { name, instance: Number(instance) };
 }
 
 function isNew(contact) {
@@ -139,9 +160,9 @@ function joined(contacts) {
   const pairs = new Map();
   const rank = { acknowledged: 0, pending: 1, timed_out: 2 };
   for (const contact of contacts) {
-    const [a, b] = [contact.peer, contact.notified_about].sort();
+    const [a, b] = [contact.peer, contact.notified_about].map((name) => nodeKey(name, contact.instance)).sort();
     const state = contact.notifications.map((notification) => notification.state).sort((x, y) => rank[x] - rank[y])[0];
-    const pair = pairs.get(`${a} ${b}`) ?? { first: a, second: b, age_s: Infinity, state };
+    const pair = pairs.get(`${a} ${b}`) ?? { first: a, second: b, instance: contact.instance, age_s: Infinity, state };
     pair.age_s = Math.min(pair.age_s, contact.notifications[0].age_s);
     if (rank[state] > rank[pair.state]) pair.state = state;
     pairs.set(`${a} ${b}`, pair);
@@ -172,6 +193,7 @@ function edge(pair, from, to) {
   const middle = SIZE / 2;
   const path = `M${from.x.toFixed(1)} ${from.y.toFixed(1)}Q${middle} ${middle} ${to.x.toFixed(1)} ${to.y.toFixed(1)}`;
   const kind = `edge ${pair.state} ${pair.age_s < NEW_S ? "new" : ""}`;
-  const caption = `${pair.first} and ${pair.second}, ${ago(pair.age_s)}, ${STATES[pair.state][0]}`;
-  return draw("path", { class: kind, d: path, "data-pair": `${pair.first} ${pair.second}` }, draw("title", {}, caption));
+  const names = [pair.first, pair.second].map((key) => nodePeer(key).name);
+  const caption = `${names.join(" and ")}, ${ago(pair.age_s)}, ${STATES[pair.state][0]}`;
+  return draw("path", { class: kind, d: path, "data-pair": names.join(" ") }, draw("title", {}, caption));
 }

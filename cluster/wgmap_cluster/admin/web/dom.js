@@ -12,6 +12,16 @@ export function make(name, attributes = {}, ...children) {
   return element;
 }
 
+// Give an element these children. It keeps those that look the same, with their focus, selection and listeners.
+export function update(parent, children) {
+  children.forEach((child, index) => {
+    const old = parent.children[index];
+    if (!old) parent.append(child);
+    else if (!old.isEqualNode(child)) old.replaceWith(child);
+  });
+  while (parent.children.length > children.length) parent.lastElementChild.remove();
+}
+
 export function draw(name, attributes = {}, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", name);
   for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
@@ -21,6 +31,30 @@ export function draw(name, attributes = {}, ...children) {
 
 export function chip(text, kind = "") {
   return make("span", { class: `chip ${kind}` }, text);
+}
+
+export function mono(text) {
+  return text ? make("span", { class: "mono" }, text) : null;
+}
+
+// Show up to `most` texts, each with the class `kind`. Returns null if there are none.
+export function words(texts, kind, most = Infinity) {
+  if (!texts.length) return null;
+  const rest = texts.length > most ? make("span", { class: "soft" }, `+${texts.length - most}`) : null;
+  return make("span", { class: "words" }, texts.slice(0, most).map((text) => make("span", { class: kind }, text)), rest);
+}
+
+export function splitWords(text) {
+  return text.split(/[\s,]+/).filter(Boolean);
+}
+
+// Make the options of a menu from pairs of a value and a text.
+export function options(pairs) {
+  return pairs.map(([value, text]) => make("option", { value }, text));
+}
+
+export function select(attributes, pairs) {
+  return make("select", attributes, options(pairs));
 }
 
 export function column(name) {
@@ -41,12 +75,24 @@ export function number(value) {
   return value === null || value === undefined ? "–" : SHORT.format(value);
 }
 
-export function ago(seconds) {
-  if (seconds === null || seconds === undefined) return "never";
+export function counted(count, noun) {
+  return `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+}
+
+export function duration(seconds) {
   for (const [unit, size] of [["d", 86400], ["h", 3600], ["min", 60]]) {
-    if (seconds >= 2 * size) return `${Math.round(seconds / size)} ${unit} ago`;
+    if (seconds >= 2 * size) return `${Math.round(seconds / size)} ${unit}`;
   }
-  return `${Math.round(seconds)} s ago`;
+  return `${Math.round(seconds)} s`;
+}
+
+export function ago(seconds) {
+  return seconds === null || seconds === undefined ? "never" : `${duration(seconds)} ago`;
+}
+
+// Format a time as 2026-12-28 09:30:00, which is the Swedish way, in the browser's time zone.
+export function dateAndTime(time) {
+  return time ? new Date(time).toLocaleString("sv-SE") : "–";
 }
 
 export function took(seconds) {

@@ -1,120 +1,117 @@
-// The side panel with a peer's details, and the dialog that revokes it.
+// The side panel with a peer's details. A peer is given as an object with `name` and `instance`.
 
-import { get, post } from "./api.js";
-import { ago, facts, make } from "./dom.js";
+import { get, peerPath } from "./api.js";
+import { outcome } from "./dialogs.js";
+import { ago, facts, make, mono, update, words } from "./dom.js";
+import { endpoints } from "./mappings.js";
+import { confirm, edit } from "./peer_changes.js";
+import { CONNECTIONS, presenceChip, stateChip } from "./peers.js";
 import { rowOf } from "./rows.js";
-import { endpoints, stateChip, stateOf } from "./tables.js";
+import * as session from "./session.js";
 
 const panel = document.getElementById("panel");
-const dialog = document.getElementById("dialog");
-let shown = null;
-let before = null;
-
-let contacts = () => {};
+let shown = null; // the peer that was asked for
+let details = null; // the last answer about it
+let asked = 0; // the number of requests; only the last one's answer is shown
+let opener = null; // the element that gets the focus back
+let showContacts = () => {};
 
 // Set the callback that shows the contacts of a peer.
 export function onContacts(callback) {
-  contacts = callback;
+  showContacts = callback;
 }
 
 export function close() {
   if (shown === null) return false; // A panel that is still loading counts as shown, and is cancelled.
   panel.hidden = true;
   shown = null;
-  (before?.isConnected ? before : rowOf(before?.dataset.key))?.focus();
+  (opener?.isConnected ? opener : rowOf(opener?.dataset.key))?.focus();
   return true;
 }
 
-export async function open(name) {
-  before = document.activeElement;
-  await show(name);
-  if (shown === name) panel.querySelector("button").focus();
+export async function open(peer) {
+  opener = document.activeElement;
+  shown = peer;
+  await refresh();
+  if (shown === peer) panel.querySelector("button")?.focus();
 }
 
-// Reload the panel if it shows the peer that changed.
-export async function changed(name) {
-  if (shown === name) await show(name);
-}
-
-async function show(name) {
-  shown = name;
-  const parts = await get(`/v1/peers/${encodeURIComponent(name)}`).then(content, (error) => failed(name, error));
-  if (shown !== name) return; // Meanwhile the panel was closed, or shows another peer.
-  panel.replaceChildren(...parts);
+export async function refresh() {
+  if (shown === null) return;
+  const request = ++asked;
+  const answer = await get(peerPath(shown)).catch((error) => error);
+  if (shown === null || request !== asked) return;
+  details = answer;
+  update(panel, answer instanceof Error ? [top(shown.name), outcome("bad", answer.message)] : content(answer));
   panel.hidden = false;
 }
 
-function failed(name, error) {
-  return [top(name, null), make("p", { class: "outcome bad" }, error.message)];
-}
-
-function top(name, state) {
+function top(name) {
   const shut = make("button", { class: "quiet", type: "button", "aria-label": "Close (Esc)", onclick: close }, "✕");
-  return make("div", { class: "top" }, make("div", {}, make("h1", {}, name), state), shut);
+  return make("div", { class: "top" }, make("h1", {}, name), shut);
 }
 
 function content(peer) {
-  const mono = (text) => (text ? make("span", { class: "mono" }, text) : null);
-  const pairs = [
-    ["seen", ago(peer.last_seen_s)],
-    ["instance", String(peer.instance)],
-    ["prefixes", mono(peer.prefixes.join(" "))],
-    ["tags", mono(peer.tags.join(" "))],
-    ["control address", mono(peer.control_address)],
-    ["control key", mono(peer.control_key)],
-    ["endpoints allowed", mono(peer.allowed_endpoints.join(" "))],
-    ["revision", String(peer.revision)],
+  const seen = make("span", { class: "soft" }, peer.last_seen_s === null ? "never seen" : `seen ${ago(peer.last_seen_s)}`);
+  const alarms = [peer.refusal && `Its host refuses the settings: ${peer.refusal}`, peer.cloned && `Two hosts use its keys: ${peer.cloned}`];
+  const unusual = [
+    ["offered routes", words(peer.offered_routes ?? [], "mono")],
+    ["allowed endpoints", words(peer.allowed_endpoints, "mono")],
+    ["ephemeral", peer.ephemeral ? "deleted when its host has gone" : null],
   ];
-  if (peer.revocation !== null) pairs.push(["revocation", String(peer.revocation)]);
-  const parts = [top(peer.name, stateChip(peer)), facts(pairs), make("h2", {}, "Mappings"), ...mappings(peer, mono)];
-  if (!peer.revoked) {
-    const ask = () => confirm(peer);
-    const talks = make("button", { type: "button", id: "contacts", onclick: () => contacts(peer.name) }, "Contacts");
-    const button = make("button", { class: "danger", type: "button", id: "revoke", onclick: ask }, "Revoke…");
-    parts.push(make("div", { class: "actions" }, talks, button));
+  return [
+    top(peer.name),
+    make("div", { class: "status" }, presenceChip(peer), stateChip(peer), seen),
+    make("div", { class: "actions" }, buttons(peer)),
+    make("div", { class: "notices" }, alarms.filter(Boolean).map((text) => outcome("bad", text))),
+    facts([
+      ["instance", session.label(peer.instance)],
+      ["prefixes", words(peer.prefixes, "mono")],
+      ["tags", words(peer.tags, "tag")],
+      ...unusual.filter(([, value]) => value !== null),
+      ["settings", settings(peer)],
+      ["agent", peer.version],
+      ["connection", CONNECTIONS[peer.connection]],
+      ["control address", mono(peer.control_address)],
+      ["control key", mono(peer.control_key)],
+    ]),
+    make("h2", {}, "Mappings"),
+    make("div", { class: "notices" }, mappings(peer)),
+  ];
+}
+
+function settings(peer) {
+  const state = peer.refusal ? "refused by its host" : { true: "applied by its host", false: "not yet applied" }[peer.applied];
+  return `revision ${peer.revision}${state ? `, ${state}` : ""}`;
+}
+
+// A button outlives a refresh, so it takes the peer from `details` when it is clicked.
+function buttons(peer) {
+  const button = (id, text, onclick, kind = null) => make("button", { type: "button", id, class: kind, onclick }, text);
+  const step = (action, text, kind) => button(action, text, () => confirm(action, details, action === "delete" ? close : changed), kind);
+  const list = [];
+  if (session.mayOperate()) {
+    if (!peer.revoked) {
+      list.push(button("edit", "Edit", () => edit(details, changed)));
+      list.push(peer.suspended ? step("resume", "Resume") : step("suspend", "Suspend"));
+      list.push(step("revoke", "Revoke", "danger"));
+    }
+    list.push(step("delete", "Delete", "danger"));
   }
-  return parts;
+  if (!session.isTenant() && !peer.revoked) list.push(button("contacts", "Contacts", () => showContacts(details)));
+  return list;
 }
 
-function mappings(peer, mono) {
-  if (!peer.mappings.length) return [make("p", { class: "soft" }, stateOf(peer) === "revoked" ? "None: the peer is revoked." : "None: its agent is not registered.")];
-  return peer.mappings.map((mapping) =>
-    make("div", { class: "card" }, facts([["prefix", mono(mapping.prefix)], ["endpoints", mono(endpoints(mapping.endpoints).join(" "))], ["key", mono(mapping.key)], ["version", String(mapping.version)]])),
-  );
+function changed(peer = shown) {
+  shown &&= peer; // It may have a new name.
+  refresh();
 }
 
-// Revoking is permanent: the peer's name must be typed once more.
-function confirm(peer) {
-  const input = make("input", { id: "sure", autocomplete: "off", spellcheck: "false", "aria-label": "Name of the peer" });
-  const button = make("button", { class: "danger sure", disabled: true }, "Revoke");
-  const outcome = make("div", { role: "status" });
-  input.addEventListener("input", () => (button.disabled = input.value !== peer.name));
-  const form = make(
-    "form",
-    { onsubmit: (event) => revoke(event, peer, button, outcome) },
-    make("h1", {}, `Revoke ${peer.name}?`),
-    make("p", { class: "soft" }, "Revokes the peer permanently. Connected agents drop its tunnels at once; agents that are offline do so when they reconnect. The name, key and address cannot be used again."),
-    make("label", {}, "Type the peer's name to confirm", input),
-    outcome,
-    make("div", { class: "actions" }, make("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), button),
-  );
-  dialog.replaceChildren(form);
-  dialog.showModal();
-  input.focus();
-}
-
-async function revoke(event, peer, button, outcome) {
-  event.preventDefault();
-  button.disabled = true;
-  try {
-    const done = await post(`/v1/peers/${encodeURIComponent(peer.name)}/revoke`);
-    const missing = done.unconfirmed.length ? `; not yet confirmed by ${done.unconfirmed.join(", ")}` : "";
-    const kind = missing ? "warn" : "good";
-    outcome.replaceChildren(make("p", { class: `outcome ${kind}` }, `Revoked: confirmed by ${done.confirmed.join(", ")}${missing}.`));
-    button.replaceWith(make("button", { type: "button", onclick: () => dialog.close() }, "Done"));
-    changed(peer.name);
-  } catch (error) {
-    outcome.replaceChildren(make("p", { class: "outcome bad" }, error.message));
-    button.disabled = false;
-  }
+function mappings(peer) {
+  const reason = peer.revoked || peer.suspended ? `the peer is ${peer.state}` : "its agent is not registered";
+  if (!peer.mappings.length) return [make("p", { class: "soft" }, `None: ${reason}.`)];
+  return peer.mappings.map((mapping) => {
+    const pairs = [["prefix", mono(mapping.prefix)], ["endpoints", endpoints(mapping)], ["key", mono(mapping.key)], ["version", String(mapping.version)]];
+    return make("div", { class: "card" }, facts(pairs));
+  });
 }

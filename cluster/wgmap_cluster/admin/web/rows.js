@@ -16,7 +16,8 @@ export function redraw(body, rows) {
     if (old) updateCells(old, row);
     return old ?? row;
   });
-  for (const row of [...body.children]) if (!wanted.includes(row)) row.remove();
+  const kept = new Set(wanted);
+  for (const row of [...body.children]) if (!kept.has(row)) row.remove();
   wanted.forEach((row, index) => {
     if (body.children[index] !== row) body.insertBefore(row, body.children[index] ?? null);
   });

@@ -1,95 +1,78 @@
-// The lists of peers and mappings. The server does the searching, and returns one page at a time.
+// A table that is loaded from the API, with its heading, its filters and a button for more rows.
 
 import { page } from "./api.js";
-import { ago, chip, column, make, number } from "./dom.js";
+import { column, counted, make } from "./dom.js";
 import { redraw, walked } from "./rows.js";
+import * as session from "./session.js";
 
-const LIMIT = 60;
+const PAGE_SIZE = 60;
+const MAX_PAGE_SIZE = 1000; // of the API
 const WAIT_MS = 200; // after the last key, before the server is asked
 
-const STATES = ["", "registered", "enrolled", "revoked"];
-
-export function stateOf(peer) {
-  return peer.revoked ? "revoked" : peer.registered ? "registered" : "enrolled";
+// A column is [heading, function from a row to its cell, optional class]. A tenant needs no column of instances.
+export function instanceColumn(instanceOf = (row) => row.instance) {
+  const cell = (row) => (instanceOf(row) === null ? null : session.label(instanceOf(row)));
+  return session.isTenant() ? [] : [["Instance", cell, "instance"]];
 }
 
-export function stateChip(peer) {
-  const state = stateOf(peer);
-  return chip(state, { registered: "good", revoked: "bad" }[state] ?? "warn");
+export function tableOf(columns, body) {
+  return make("table", {}, make("thead", {}, make("tr", {}, columns.map(([heading]) => column(heading)))), body);
 }
 
-export function endpoints(locators) {
-  return locators.map((locator) => (locator.address.includes(":") ? `[${locator.address}]:${locator.port}` : `${locator.address}:${locator.port}`));
+// Make a row. With `open`, it can be chosen by mouse and keyboard.
+export function tableRow(columns, row, key, open = null) {
+  const cells = columns.map(([heading, cell, kind]) => make("td", { "data-label": heading, class: kind }, cell(row)));
+  const choosable = open && { tabindex: 0, onclick: open, onkeydown: (event) => event.key === "Enter" && open() };
+  return make("tr", { "data-key": key, ...choosable }, cells);
 }
 
-const KINDS = {
-  peers: {
-    path: "/v1/peers",
-    what: "peers",
-    hint: "Search by name, tag, address, prefix or key",
-    head: ["Name", "State", "Prefixes", "Tags", "Seen"],
-    key: (row) => row.name,
-    cells: (row) => [row.name, stateChip(row), mono(row.prefixes.join(" ")), row.tags.join(" ") || "–", ago(row.last_seen_s)],
-    peer: (row) => row.name,
-    states: true,
-  },
-  mappings: {
-    path: "/v1/mappings",
-    what: "mappings",
-    hint: "Search by peer, address, prefix, endpoint or key",
-    head: ["Prefix", "Peer", "Endpoints", "Version"],
-    key: (row) => `${row.instance},${row.prefix},${row.peer}`, // A kept row opens the peer that it was made for.
-    cells: (row) => [mono(row.prefix), row.peer, mono(endpoints(row.endpoints).join(" ")), row.version],
-    peer: (row) => row.peer,
-  },
-};
-
-function mono(text) {
-  return make("span", { class: "mono" }, text);
-}
-
-// A list of one kind; ``open`` is called with the name of the peer of a chosen row.
+// The base of the lists. A subclass has `key(row)`, and `path(limit)` or its own `fetchRows`.
 export class List {
-  constructor(name, open) {
-    this.kind = KINDS[name];
+  // `noun` names one row. `open` is called with a chosen row, as it was when it first appeared.
+  constructor({ title, noun, hint, columns, open = null }) {
+    this.title = title;
+    this.noun = noun;
+    this.columns = columns;
     this.open = open;
-    this.state = "";
     this.next = null;
-    this.asked = null;
+    this.request = null;
+    this.timer = null;
     this.input = make("input", {
       type: "search",
-      placeholder: `${this.kind.hint}  ( / )`,
-      "aria-label": this.kind.hint,
+      placeholder: hint,
+      "aria-label": hint,
+      maxlength: 100,
       autocomplete: "off",
       spellcheck: "false",
       oninput: () => this.soon(),
     });
     this.count = make("span", { class: "soft", role: "status", id: "count" });
     this.body = make("tbody");
-    this.table = make("table", {}, make("thead", {}, make("tr", {}, this.kind.head.map(column))), this.body);
+    this.table = tableOf(columns, this.body);
     walked(this.input, this.table, this.body);
     this.foot = make("div");
     this.watcher = new IntersectionObserver((seen) => seen.some((entry) => entry.isIntersecting) && this.more());
   }
 
+  // Return the controls beside the search field.
+  filters() {
+    return [];
+  }
+
+  // Return the button beside the heading, or null.
+  action() {
+    return null;
+  }
+
   show() {
-    const tools = make("div", { class: "tools" }, make("label", {}, this.input), this.states(), this.count);
+    // The old rows may be those of another instance.
+    for (const part of [this.body, this.count, this.foot]) part.replaceChildren();
     this.load();
-    return [make("h1", {}, this.kind.what[0].toUpperCase() + this.kind.what.slice(1)), tools, make("div", { class: "sheet" }, this.table, this.foot)];
-  }
-
-  states() {
-    if (!this.kind.states) return null;
-    const buttons = STATES.map((state) =>
-      make("button", { type: "button", "aria-pressed": String(state === this.state), onclick: (event) => this.choose(event, state) }, state || "all"),
-    );
-    return make("div", { class: "segments", role: "group", "aria-label": "State" }, buttons);
-  }
-
-  choose(event, state) {
-    this.state = state;
-    for (const button of event.target.parentElement.children) button.setAttribute("aria-pressed", String(button === event.target));
-    this.load();
+    return [
+      make("div", { class: "heading" }, make("h1", {}, this.title), this.count, this.action()),
+      make("div", { class: "tools" }, make("label", {}, this.input), this.filters()),
+      make("div", { class: "sheet" }, this.table, this.foot),
+    ];
   }
 
   soon() {
@@ -97,48 +80,55 @@ export class List {
     this.timer = setTimeout(() => this.load(), WAIT_MS);
   }
 
-  // Reload the first page. The old rows stay visible until the response arrives.
-  async load() {
-    const query = new URLSearchParams({ limit: LIMIT });
-    if (this.input.value.trim()) query.set("search", this.input.value.trim());
-    if (this.state) query.set("state", this.state);
-    const loaded = await this.ask(`${this.kind.path}?${query}`);
+  // Return { rows, total, next } as `api.page` does.
+  fetchRows(limit, signal) {
+    return page(this.path(limit), { signal });
+  }
+
+  // Load the first rows. The old ones stay visible until the response arrives.
+  async load(limit = PAGE_SIZE) {
+    const loaded = await this.ask((signal) => this.fetchRows(limit, signal));
     if (!loaded) return;
     redraw(this.body, loaded.rows.map((row) => this.row(row)));
     this.summarize(loaded);
   }
 
+  // Load as many rows as are shown, so that the scroll position stays.
+  async refresh() {
+    const shown = this.body.children.length;
+    if (!this.request && shown <= MAX_PAGE_SIZE) await this.load(Math.max(shown, PAGE_SIZE));
+  }
+
   async more() {
-    if (!this.next) return;
-    const path = this.next;
-    this.next = null;
-    const loaded = await this.ask(path);
+    if (!this.next || this.request) return; // `summarize` watches the foot again after that request.
+    const loaded = await this.ask((signal) => page(this.next, { signal }));
     if (!loaded) return;
     this.body.append(...loaded.rows.map((row) => this.row(row)));
     this.summarize(loaded);
   }
 
-  // Fetch a page. Returns null if the request fails, or if a newer request has replaced it.
-  async ask(path) {
-    this.asked?.abort();
-    const asked = (this.asked = new AbortController());
-    try {
-      return await page(path, { signal: asked.signal });
-    } catch (error) {
-      if (error.name !== "AbortError" && asked === this.asked) {
-        this.foot.replaceChildren(make("div", { class: "empty" }, error.message));
-      }
-      return null;
-    }
+  // Make a request. Returns null if it fails, or if a newer request has replaced it.
+  async ask(send) {
+    this.request?.abort();
+    const request = (this.request = new AbortController());
+    const answer = await send(request.signal).catch((error) => error);
+    if (request !== this.request) return null;
+    this.request = null;
+    if (!(answer instanceof Error)) return answer;
+    this.next = null;
+    this.body.replaceChildren(); // The old rows would pass for the answer.
+    this.count.replaceChildren();
+    this.foot.replaceChildren(make("div", { class: "empty" }, answer.message));
+    return null;
   }
 
   // Show the total, and offer the next page.
   summarize({ total, next }) {
     this.next = next;
-    this.count.textContent = `${number(total)} ${total === 1 ? this.kind.what.slice(0, -1) : this.kind.what}`;
+    this.count.textContent = counted(total, this.noun);
     this.watcher.disconnect();
     this.foot.replaceChildren();
-    if (!this.body.children.length) this.foot.append(make("div", { class: "empty" }, `No ${this.kind.what} like that.`));
+    if (!this.body.children.length) this.foot.append(make("div", { class: "empty" }, `No ${this.noun}s to show.`));
     if (next) {
       this.foot.append(make("button", { class: "more", type: "button", onclick: () => this.more() }, "more"));
       this.watcher.observe(this.foot);
@@ -146,14 +136,11 @@ export class List {
   }
 
   row(row) {
-    const cells = this.kind.cells(row).map((cell, index) =>
-      make("td", { "data-label": index > 1 ? this.kind.head[index] : null }, cell),
-    );
-    const open = () => this.open(this.kind.peer(row));
-    return make(
-      "tr",
-      { tabindex: 0, "data-key": this.kind.key(row), onclick: open, onkeydown: (event) => event.key === "Enter" && open() },
-      cells,
-    );
+    return tableRow(this.columns, row, this.key(row), this.open && (() => this.open(row)));
+  }
+
+  // Return whether one of these texts has the search text, for lists that the API cannot search.
+  matches(...texts) {
+    return texts.join(" ").toLowerCase().includes(this.input.value.trim().toLowerCase());
   }
 }

@@ -2,6 +2,7 @@
 
 import { clock } from "./charts.js";
 import { make } from "./dom.js";
+import * as session from "./session.js";
 
 const KINDS = {
   "leader elected": "good",
@@ -10,6 +11,9 @@ const KINDS = {
   "leader lost": "bad",
   unreachable: "bad",
   revoked: "bad",
+  deleted: "bad",
+  suspended: "warn",
+  resumed: "good",
   expired: "warn",
   withdrawn: "warn",
   "server removed": "warn",
@@ -24,11 +28,13 @@ export function show(events, most) {
 }
 
 function item(event) {
+  const isAmbiguous = event.instance !== null && session.chosen === null && session.instances.size > 1;
   return make(
     "li",
     { class: KINDS[event.event] ?? "", "data-event": event.event },
     make("time", { datetime: event.time }, clock(event.time)),
     make("span", { class: "what" }, event.event),
     make("span", { class: "detail" }, make("b", {}, event.subject), event.detail ? ` ${event.detail}` : ""),
+    isAmbiguous ? make("span", { class: "soft instance" }, session.title(event.instance)) : null,
   );
 }

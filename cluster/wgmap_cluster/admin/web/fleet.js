@@ -1,0 +1,121 @@
+// The first page: how many peers are online, what needs an operator, and the instances.
+
+import { get } from "./api.js";
+import { outcome } from "./dialogs.js";
+import { counted, facts, make, number, update, words } from "./dom.js";
+import { inviteButton } from "./invitations.js";
+import { redraw } from "./rows.js";
+import * as session from "./session.js";
+import { tableOf, tableRow } from "./tables.js";
+import * as timeline from "./timeline.js";
+
+const MAX_INSTANCES = 200; // in the table; the header's menu has all
+const MAX_CHANGES = 6;
+const FIGURES = [
+  ["online", { online: "true" }],
+  ["offline", { online: "false" }],
+  ["suspended", { state: "suspended" }],
+  ["revoked", { state: "revoked" }],
+];
+const COLUMNS = [
+  ["Instance", (row) => session.label(row.instance), "name line"],
+  ["Peers", peers, "short"],
+  ["Online", (row) => number(row.online), "short"],
+  ["Pool", (row) => words(pool(row), "mono", 3), "line"],
+  ["Free addresses", freeAddresses, "line"],
+];
+
+export class Fleet {
+  // `showPeers` is called with the filters of a figure, and `choose` with an instance.
+  constructor({ showPeers, choose }) {
+    this.showPeers = showPeers;
+    this.choose = choose;
+    this.asked = 0;
+    this.headline = make("h1");
+    this.cluster = make("div", { class: "notices" });
+    this.summary = make("div");
+    this.body = make("tbody");
+    this.instances = make("section", { id: "instances" });
+    this.table = make("div", { class: "sheet" }, tableOf(COLUMNS, this.body));
+    this.changes = make("section");
+  }
+
+  show() {
+    this.headline.textContent = "Fleet";
+    this.summary.replaceChildren();
+    this.instances.replaceChildren();
+    this.refresh();
+    const { name, role } = session.rights;
+    const scope = session.chosen === null ? "All instances" : `Instance ${session.label(session.chosen)}`;
+    return [
+      make("div", { class: "heading" }, this.headline, inviteButton()),
+      make("p", { class: "soft", id: "caller" }, `${scope}. You are ${name}, with the role ${role}.`),
+      this.cluster,
+      this.summary,
+      this.instances,
+      this.changes,
+    ];
+  }
+
+  async refresh() {
+    const asked = ++this.asked;
+    const answer = await Promise.all([get(`/v1/fleet?${session.query()}`), session.loadInstances()]).catch((error) => error);
+    if (asked !== this.asked) return;
+    if (answer instanceof Error) {
+      this.headline.textContent = "Fleet";
+      this.summary.replaceChildren(make("div", { class: "notices" }, outcome("bad", answer.message)));
+      this.instances.replaceChildren();
+      return;
+    }
+    const [fleet] = answer;
+    this.headline.textContent = fleet.peers ? `${number(fleet.online)} of ${counted(fleet.peers, "peer")} online` : "No peers yet";
+    const figures = FIGURES.map(([name, filters]) =>
+      make("a", { href: "#peers", "data-figure": name, onclick: () => this.showPeers(filters) }, make("b", {}, number(fleet[name])), make("span", { class: "soft" }, name)),
+    );
+    update(this.summary, [make("div", { class: "notices", id: "warnings" }, fleet.warnings.map(warning)), make("div", { class: "figures" }, figures)]);
+    update(this.instances, session.chosen === null ? this.allInstances() : oneInstance(session.instances.get(session.chosen)));
+  }
+
+  // Show what the page follows anyway. `trouble` is a sentence about an unhealthy cluster, or null.
+  draw(trouble, events) {
+    update(this.cluster, trouble ? [make("a", { class: "outcome bad", href: "#cluster" }, `Cluster: ${trouble}`)] : []);
+    const changes = events.filter((event) => event.instance !== null && !timeline.ROUTINE.has(event.event));
+    update(this.changes, [make("h2", {}, "Recent changes"), timeline.show(changes, MAX_CHANGES)]);
+  }
+
+  allInstances() {
+    const shown = session.choices().slice(0, MAX_INSTANCES);
+    redraw(this.body, shown.map(([instance]) => tableRow(COLUMNS, session.instances.get(instance), instance, () => this.choose(instance))));
+    const all = session.instances.size;
+    return [make("h2", {}, all > shown.length ? `The first ${shown.length} of ${number(all)} instances` : "Instances"), this.table];
+  }
+}
+
+function warning({ what, fix }) {
+  const advice = session.isTenant() ? "Ask the cluster's operator for more." : `To do: ${fix}`;
+  return outcome("warn", [make("b", {}, `${what[0].toUpperCase()}${what.slice(1)}. `), advice]);
+}
+
+function oneInstance(row) {
+  if (!row) return [];
+  const pairs = [
+    ["peers", peers(row)],
+    ["overlay", words(row.overlay, "mono")],
+    ["pool", words(pool(row), "mono")],
+    ["free addresses", freeAddresses(row)],
+    ["domain", row.domain ?? "wgmap"],
+  ];
+  return [make("h2", {}, "Instance"), make("div", { class: "card" }, facts(pairs))];
+}
+
+function peers(row) {
+  return row.max_peers ? `${number(row.peers)} of at most ${number(row.max_peers)}` : number(row.peers);
+}
+
+function pool(row) {
+  return row.pool.length ? row.pool : row.overlay;
+}
+
+function freeAddresses(row) {
+  return row.pool_free > 1e9 ? "over a billion" : `${number(row.pool_free)} of ${number(row.pool_size)}`;
+}

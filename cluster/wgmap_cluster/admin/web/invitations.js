@@ -1,0 +1,120 @@
+// The list of invitations, and the dialogs that make and withdraw one.
+
+import { change, get } from "./api.js";
+import { ask, close, field, outcome, tell, textInput } from "./dialogs.js";
+import { chip, counted, duration, make, mono, select, splitWords, words } from "./dom.js";
+import * as session from "./session.js";
+import { List, instanceColumn } from "./tables.js";
+
+const VALIDITIES = [[3600, "1 hour"], [86400, "1 day"], [7 * 86400, "7 days"], [30 * 86400, "30 days"]];
+
+export class Invitations extends List {
+  constructor() {
+    const withdrawal = (row) => (row.state === "open" ? make("button", { type: "button", class: "small withdraw", onclick: () => withdraw(row) }, "Withdraw") : null);
+    const columns = [
+      ["For", (row) => (row.for_server ? `server ${row.name}` : row.name), "name"],
+      ...instanceColumn((row) => (row.for_server ? null : row.instance)),
+      ["State", (row) => chip(row.state, row.state === "open" ? "good" : ""), "bare"],
+      ["ID", (row) => mono(row.id), "short"],
+      ["Gives", (row) => words([...row.prefixes, ...row.tags, ...(row.ephemeral ? ["(ephemeral)"] : [])], "tag"), "bare line"],
+      ["Joined", (row) => (row.state === "withdrawn" ? row.joined : `${row.joined} of ${row.uses}`), "short"],
+      ["Last host", (row) => row.last],
+      ["Expires", (row) => (row.expires_s === null ? null : `in ${duration(row.expires_s)}`), "short"],
+      ...(session.mayOperate() ? [["", withdrawal, "bare line"]] : []),
+    ];
+    super({ title: "Invitations", noun: "invitation", hint: "Search by name, tag or ID", columns });
+  }
+
+  action() {
+    return inviteButton();
+  }
+
+  key(row) {
+    return row.id;
+  }
+
+  async fetchRows(_limit, signal) {
+    const all = await get(`/v1/invitations?${session.query()}`, { signal });
+    const rows = all.filter((row) => this.matches(row.id, row.name, row.last, ...row.tags)).reverse();
+    rows.sort((a, b) => (b.state === "open") - (a.state === "open"));
+    return { rows, total: rows.length, next: null };
+  }
+}
+
+// Return the button that invites a host, or null if the caller may not.
+export function inviteButton() {
+  return session.mayOperate() ? make("button", { type: "button", id: "invite", class: "primary", onclick: invite }, "Invite") : null;
+}
+
+function invite() {
+  const hasChoice = session.instances.size > 1;
+  // With several tenants there is no default: a host in the wrong one would reach that tenant's hosts.
+  const instance = select({ id: "into", required: true }, [["", "Choose…"], ...session.choices()]);
+  instance.value = session.chosen ?? "";
+  const name = textInput("name", { placeholder: "{host}" });
+  const tags = textInput("tags", { placeholder: "site=berlin" });
+  const prefixes = textInput("prefixes", { placeholder: "from the pool" });
+  const uses = make("input", { id: "uses", type: "number", min: 1, value: 1, required: true });
+  const validity = select({ id: "valid" }, VALIDITIES);
+  const ephemeral = make("input", { id: "ephemeral", type: "checkbox" });
+  ask({
+    title: "Invite a host",
+    parts: [
+      hasChoice ? field("Instance", instance) : null,
+      field("Name", name, "{host} stands for its host name, and {n} for the number in its addresses."),
+      make("div", { class: "pair" }, field("Tags", tags), field("Prefixes", prefixes)),
+      make("div", { class: "pair" }, field("Number of hosts", uses), field("Valid for", validity)),
+      make("label", { class: "check" }, ephemeral, "Ephemeral: delete the peer when its host has gone"),
+    ],
+    verb: "Invite",
+    submit: async () => {
+      const body = {
+        instance: hasChoice ? Number(instance.value) : session.chosen,
+        name: name.value.trim() || "{host}",
+        tags: splitWords(tags.value),
+        prefixes: splitWords(prefixes.value),
+        uses: Number(uses.value),
+        valid_s: Number(validity.value),
+        ephemeral: ephemeral.checked,
+      };
+      const created = await change("POST", "/v1/invitations", body);
+      reveal(created, `${counted(body.uses, "host")} can join with it, within ${validity.selectedOptions[0].text}.`);
+    },
+  });
+}
+
+function reveal({ id, invitation }, terms) {
+  const secret = make("textarea", { id: "secret", class: "mono", rows: 6, readonly: true, "aria-label": "The invitation", onfocus: () => secret.select() }, invitation);
+  const result = make("span", { class: "soft", role: "status", id: "copied" });
+
+  async function copy() {
+    try {
+      await navigator.clipboard.writeText(invitation);
+      result.textContent = "Copied.";
+    } catch {
+      secret.select();
+      result.textContent = "The browser refused. Copy the selected text yourself.";
+    }
+  }
+
+  tell(
+    `Invitation ${id}`,
+    make("p", {}, `${terms} On the host, run `, make("code", {}, "sudo wgmap-agent join"), " and paste this:"),
+    secret,
+    make("div", { class: "status" }, make("button", { type: "button", id: "copy", class: "primary", onclick: copy }, "Copy"), result),
+    outcome("warn", "It is shown only this once. Whoever has it can join, so send it as you would a password."),
+  );
+}
+
+function withdraw(row) {
+  ask({
+    title: `Withdraw the invitation for ${row.name}?`,
+    parts: [make("p", { class: "soft" }, `Nobody can join with ${row.id} any more. Hosts that have joined with it stay.`)],
+    verb: "Withdraw",
+    isDangerous: true,
+    submit: async () => {
+      await change("DELETE", `/v1/invitations/${encodeURIComponent(row.id)}`);
+      close();
+    },
+  });
+}

@@ -1,0 +1,97 @@
+// The dialogs that change a peer. Each request names the revision that the operator saw.
+//
+// The texts follow the table in state/life_cycle.py.
+
+import { change, peerPath } from "./api.js";
+import { ask, close, field, outcome, tell, textInput } from "./dialogs.js";
+import { make, splitWords } from "./dom.js";
+import * as session from "./session.js";
+
+const CUT_OFF = "Connected agents drop its tunnels at once, and the others when they reconnect.";
+const STEPS = {
+  suspend: {
+    verb: "Suspend",
+    past: "suspended",
+    effects: () => [CUT_OFF, "It keeps its name, its addresses and its key, and you can resume it."],
+  },
+  resume: {
+    verb: "Resume",
+    past: "resumed",
+    effects: () => ["Its host takes part again, with the same name and addresses. It needs no new invitation."],
+  },
+  revoke: {
+    verb: "Revoke",
+    past: "revoked",
+    isFinal: true,
+    effects: () => [
+      CUT_OFF,
+      "Its key is barred. This cannot be undone, and is meant for a host that was stolen or broken into.",
+      "Its name and addresses become free for other hosts. Open invitations for its name are withdrawn.",
+    ],
+  },
+  delete: {
+    verb: "Delete",
+    past: "deleted",
+    isFinal: true,
+    effects: (peer) =>
+      peer.revoked
+        ? ["It disappears from the list of peers. Its key stays barred."]
+        : [
+            CUT_OFF,
+            "Its settings are lost, and its name and addresses become free for other hosts. Open invitations for its name are withdrawn.",
+            "Its key is not barred: the host can join again with an invitation. If it was stolen, revoke it instead.",
+          ],
+  },
+};
+
+function fullName(peer) {
+  return session.instances.size > 1 ? `${peer.name} in instance ${session.label(peer.instance)}` : peer.name;
+}
+
+// Ask whether to suspend, resume, revoke or delete a peer, and call `done` after the change.
+export function confirm(action, peer, done) {
+  const { verb, past, effects, isFinal = false } = STEPS[action];
+  const [method, path] = action === "delete" ? ["DELETE", peerPath(peer)] : ["POST", peerPath(peer, `/${action}`)];
+  ask({
+    title: `${verb} ${fullName(peer)}?`,
+    parts: effects(peer).map((text) => make("p", { class: "soft" }, text)),
+    verb,
+    isDangerous: isFinal,
+    confirmation: isFinal ? peer.name : null,
+    submit: async () => {
+      const answer = await change(method, path, {}, peer.revision);
+      tell(`${peer.name} is ${past}`, confirmations(answer));
+      done();
+    },
+  });
+}
+
+function confirmations({ confirmed, unconfirmed }) {
+  const kind = unconfirmed.length ? "warn" : "good";
+  if (session.isTenant()) return outcome(kind, unconfirmed.length ? "Not all servers have confirmed it yet." : "All servers have confirmed it.");
+  const missing = unconfirmed.length ? `; not yet confirmed by ${unconfirmed.join(", ")}` : "";
+  return outcome(kind, `It is confirmed by ${confirmed.join(", ") || "no server"}${missing}.`);
+}
+
+// Offer a peer's name, prefixes and tags for editing, and call `done` with the changed peer.
+export function edit(peer, done) {
+  const name = textInput("name", { value: peer.name, required: true });
+  const prefixes = make("textarea", { id: "prefixes", class: "mono", rows: 3, required: true, spellcheck: "false" }, peer.prefixes.join("\n"));
+  const tags = textInput("tags", { value: peer.tags.join(" ") });
+  const offered = peer.offered_routes?.length ? ` It offers ${peer.offered_routes.join(", ")}.` : "";
+  ask({
+    title: `Edit ${fullName(peer)}`,
+    parts: [
+      field("Name", name),
+      field("Prefixes", prefixes, `Its addresses, and the networks that it routes. A host routes only networks that it has offered, unless it joined with --managed-routes.${offered}`),
+      field("Tags", tags, "WORD or KEY=VALUE, with spaces between them."),
+    ],
+    verb: "Save",
+    submit: async () => {
+      const body = { name: name.value.trim(), prefixes: splitWords(prefixes.value), tags: splitWords(tags.value) };
+      const answer = await change("PATCH", peerPath(peer), body, peer.revision);
+      close();
+      done(answer.peer);
+    },
+  });
+}

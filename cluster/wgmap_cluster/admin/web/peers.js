@@ -1,0 +1,69 @@
+// The list of peers. The server filters and sorts it, and returns one page at a time.
+
+import { textInput } from "./dialogs.js";
+import { ago, chip, make, select, splitWords, words } from "./dom.js";
+import { inviteButton } from "./invitations.js";
+import * as session from "./session.js";
+import { List, instanceColumn } from "./tables.js";
+
+const MAX_WORDS = 4; // prefixes or tags in a row; the panel has all
+const STATES = ["registered", "enrolled", "suspended", "revoked"];
+export const CONNECTIONS = { direct: "direct", nat: "behind NAT", relay: "relayed" };
+
+export function presenceChip(peer) {
+  if (peer.revoked) return null;
+  return peer.online ? chip("online", "good") : chip("offline");
+}
+
+export function stateChip(peer) {
+  return chip(peer.state, { suspended: "warn", revoked: "bad" }[peer.state] ?? "plain");
+}
+
+export class Peers extends List {
+  // `open` is called with a chosen peer.
+  constructor(open) {
+    const columns = [
+      ["Name", (peer) => peer.name, "name"],
+      ...instanceColumn(),
+      ["Host", presenceChip, "bare"],
+      ["State", stateChip, "bare"],
+      ["Prefixes", (peer) => words(peer.prefixes, "mono", MAX_WORDS), "bare line"],
+      ["Tags", (peer) => words(peer.tags, "tag", MAX_WORDS), "bare line"],
+      ["Agent", (peer) => words([peer.version, CONNECTIONS[peer.connection]].filter(Boolean), "soft")],
+      ["Seen", (peer) => ago(peer.last_seen_s), "short"],
+    ];
+    super({ title: "Peers", noun: "peer", hint: "Search by name, tag, address or key", columns, open });
+    const onchange = () => this.load();
+    this.online = select({ id: "online", "aria-label": "Online or offline", onchange }, [["", "online or not"], ["true", "online"], ["false", "offline"]]);
+    this.state = select({ id: "state", "aria-label": "State", onchange }, [["", "any state"], ...STATES.map((state) => [state, state])]);
+    this.tags = textInput("tag", { placeholder: "With tags", "aria-label": "With all of these tags", oninput: () => this.soon() });
+  }
+
+  filters() {
+    return [this.online, this.state, this.tags];
+  }
+
+  action() {
+    return inviteButton();
+  }
+
+  // Replace all filters, for the next time that the list is shown.
+  filter({ online = "", state = "" }) {
+    this.online.value = online;
+    this.state.value = state;
+    this.input.value = "";
+    this.tags.value = "";
+  }
+
+  key(peer) {
+    return `${peer.name},${peer.instance}`;
+  }
+
+  path(limit) {
+    const filters = { limit, search: this.input.value.trim(), online: this.online.value, state: this.state.value };
+    const query = session.query(Object.fromEntries(Object.entries(filters).filter(([, value]) => value)));
+    // "site=" is on the way to "site=berlin", and the API would refuse it.
+    for (const tag of splitWords(this.tags.value)) query.append("tag", tag.replace(/=$/, ""));
+    return `/v1/peers?${query}`;
+  }
+}
