@@ -17,6 +17,6 @@ async def test_only_the_replaced_state_is_freed() -> None:
     assert machine.state is replaced, "loading changes nothing"
     assert replaced.peers
     install()
-    await eventually(lambda: not replaced.peers and not replaced.names)
+    await eventually(lambda: not replaced.peers and not replaced.names[0])
     assert machine.state.peer("a1") is not None
     task.cancel()
