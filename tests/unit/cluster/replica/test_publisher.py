@@ -151,9 +151,11 @@ async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: 
         await bench.do(commands.Expire(clock))
         client.link.send(Cloned(1, ipaddress.ip_address("192.0.2.11").packed))
         await client.barrier(number)  # the clock is stopped until it has arrived
-        await eventually(lambda: "a1" in audit.clones(state, publisher.CLONE_REPORT_INTERVAL_S))
+        await eventually(
+            lambda: (0, "a1") in audit.clones(state, publisher.CLONE_REPORT_INTERVAL_S)
+        )
     assert clocks() == [1.0, 602.0]
-    assert audit.clones(state) == {"a1": "two hosts have its keys: 192.0.2.11 and 192.0.2.13"}
+    assert audit.clones(state) == {(0, "a1"): "two hosts have its keys: 192.0.2.11 and 192.0.2.13"}
     await bench.do(commands.Expire(602.0 + audit.CLONE_SHOWN_S))
     assert not audit.clones(state)
 
@@ -164,7 +166,7 @@ async def test_a_clone_is_named_every_ten_minutes_at_most(bench: Bench, client: 
 async def test_a_copy_and_then_changes(bench: Bench, client: Client) -> None:
     assert same_tables(bench, client)
     for number in range(2, 40):
-        await bench.do(enrol(f"p{number}", number, f"10.67.{number}.0/24"))
+        await bench.do(enrol(f"p{number}", number, f"10.66.{number}.0/24"))
     await client.until(lambda: same_tables(bench, client))
     assert client.copies == 1
     assert client.index == bench.machine.index
@@ -251,15 +253,21 @@ async def test_changes_during_a_copy_are_neither_lost_nor_undone(
 ) -> None:
     monkeypatch.setattr(publisher, "FRAME_ROWS", 1)
     for number in range(2, 30):
-        await bench.do(enrol(f"p{number}", number, f"10.67.{number}.0/24"))
+        await bench.do(enrol(f"p{number}", number, f"10.66.{number}.0/24"))
     late = await Client.attach(bench.path)
     await bench.do(commands.RemoveServer("ms3", ORIGIN))
     for number in reversed(range(2, 30)):  # the walk goes the other way
         await bench.do(set_peer(bench.machine, f"p{number}", new_name=f"q{number}"))
-        await bench.do(enrol(f"r{number}", 100 + number, f"10.68.{number}.0/24"))
+        await bench.do(enrol(f"r{number}", 100 + number, f"10.66.{100 + number}.0/24"))
+        if number % 2:  # Its key and its address go to a new peer.
+            await bench.do(commands.DeletePeer(f"q{number}", 0, ORIGIN))
+            await bench.do(enrol(f"p{number}", number, f"10.66.{number}.0/24"))
         await asyncio.sleep(0)
     await late.until(lambda: late.copies and late.index == bench.machine.index)
     assert same_tables(bench, late)
+    state = bench.machine.state
+    assert (late.state.names, late.state.keys) == (state.names, state.keys)
+    assert late.state.enrolled_prefixes(0) == state.enrolled_prefixes(0)
     await late.close()
 
 
@@ -308,7 +316,7 @@ async def test_many_commits_at_once_reach_a_responder_in_small_frames(bench: Ben
     link = await connect(bench.path)
     link.send(Attach(bench.machine.index, bench.machine.state.cluster.id))
     for number in range(2, 102):
-        command = commands.encode(enrol(f"p{number}", number, f"10.67.{number}.0/24"))
+        command = commands.encode(enrol(f"p{number}", number, f"10.66.{number}.0/24"))
         bench.machine.apply(bench.machine.index + 1, command)
     frames: list[Frame] = []
     while not frames or frames[-1].index < bench.machine.index:

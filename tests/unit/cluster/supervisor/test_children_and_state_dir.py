@@ -123,7 +123,7 @@ def test_a_state_that_does_not_fit_the_configuration_is_named(tmp_path: Path) ->
 # --------------------------------------------------------------------------------- reload
 
 FREE = '[control]\ninsecure_listen = "127.0.0.1:4342"\n'
-ADMIN = '[admin]\nlisten = "[::1]:1"\ncertificate = "{0}"\nkey = "{0}"\ntokens = "{0}"\n'
+ADMIN = '[admin]\nlisten = "[::1]:1"\ncertificate = "{0}"\nkey = "{0}"\n'
 
 
 def written(state: Path, text: str) -> Path:
