@@ -1,7 +1,7 @@
 """The agent's configuration file (TOML), and the identity file that a host gets when it joins.
 
 The configuration file belongs to the operator. It is optional once the host has joined, and its
-values override those of the identity.
+values override those of the identity, which the agent keeps equal to the servers' settings.
 """
 
 import ipaddress
@@ -28,7 +28,8 @@ from wgmap.config import (
     read,
 )
 from wgmap.errors import ConfigError
-from wgmap_agent.core.prefixes import is_inside
+from wgmap.protocol.following import MAX_ROUTES
+from wgmap_agent.core.prefixes import is_covered, is_inside
 from wgmap_agent.core.types import ClusterKeyField, ServerInfo
 from wgmap_agent.paths import SOCKET
 
@@ -37,6 +38,7 @@ SERVER_PORT = 51822  # the default of a map server's control.port
 # The ranges that a map server may route into tunnels without the operator's consent: private IPv4
 # addresses, and unique local IPv6 addresses (RFC 4193).
 PRIVATE_RANGES: tuple[IPNetwork, ...] = (*PRIVATE, ipaddress.IPv6Network("fc00::/7"))
+_SHARED_SECTIONS = "agent", "names", "control"  # Their keys may come from either file.
 Port = Annotated[int, Field(gt=0, lt=65536)]
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 DomainField = Annotated[str, Field(max_length=180, pattern=rf"^{_LABEL}(\.{_LABEL})*$")]
@@ -53,6 +55,16 @@ def _check_pattern(text: str) -> str:
 PatternField = Annotated[str, Field(max_length=1024), AfterValidator(_check_pattern)]
 
 
+def check_route(network: IPNetwork) -> IPNetwork:
+    """Return a network that a host may offer. Raises ValueError."""
+    if network.num_addresses == 1:
+        raise ValueError(f"{network} is a single address; give a network, such as 192.168.1.0/24")
+    return network
+
+
+RouteField = Annotated[NetworkField, AfterValidator(check_route)]
+
+
 class AgentSection(DocumentedSection):
     """``[agent]``: the agent's identity, prefixes and timeouts."""
 
@@ -64,6 +76,11 @@ class AgentSection(DocumentedSection):
     """Overlay prefixes of this host, as enrolled."""
     overlay: tuple[NetworkField, ...] = Field(min_length=1, max_length=64)
     """Prefixes whose packets go through tunnels."""
+    routes: tuple[RouteField, ...] = Field(default=(), max_length=MAX_ROUTES)
+    """Networks behind this host that it offers. A joined host forwards to those parts of them that
+    an operator approves, with `wgmap peer set --route`."""
+    managed_routes: bool = False
+    """Forward to any network that the map servers give this host, offered or not."""
     state_dir: Path = Path("/var/lib/wgmap-agent")
     """Directory for the private keys and the agent's saved state."""
     socket: Path = SOCKET
@@ -82,6 +99,10 @@ class AgentSection(DocumentedSection):
     control_port: Port | None = None
     """Reach all map servers at this UDP port, their `control.also_port`: for a network that allows
     only one port, such as 443. Peers then reach this host through a relay if they must."""
+
+    def accepts(self, prefix: IPNetwork) -> bool:
+        """Return whether the map servers may assign a prefix: an address, or an offered network."""
+        return prefix.num_addresses == 1 or self.managed_routes or is_covered(prefix, self.routes)
 
 
 class TunSection(DocumentedSection):
@@ -242,10 +263,17 @@ class IdentityControl(Section):
     cluster_key: ClusterKeyField | None = None
 
 
+class IdentityNames(Section):
+    """The ``[names]`` section of an identity."""
+
+    domain: DomainField
+
+
 class Identity(Section):
     """The settings that a map server gives a joining host. No other settings are accepted."""
 
     agent: IdentityAgent
+    names: IdentityNames | None = None
     control: IdentityControl
     server: tuple[ServerEntry, ...] = Field(min_length=1, max_length=32)
 
@@ -258,23 +286,59 @@ class Place(NamedTuple):
     control_interface: str
 
 
+class Files(NamedTuple):
+    """The contents of the configuration file and of the identity, not yet validated."""
+
+    path: Path  # of the configuration file
+    own: dict[str, Any]
+    identity: dict[str, Any] | None  # None if the host was configured without joining
+
+    @classmethod
+    def read(cls, path: Path) -> Self:
+        """Read the configuration file and the host's identity, if any. Raises ConfigError."""
+        own = _read_operator_file(path)
+        identity_path = _place(own).state_dir / IDENTITY
+        if identity_path.exists():
+            return cls(path, own, read(identity_path))
+        if not path.exists():
+            advice = "wgmap-agent join"
+            raise ConfigError(f"{path}: no such file, and this host has not joined: {advice}")
+        return cls(path, own, None)
+
+    def sets(self, section: str, key: str) -> bool:
+        """Return whether the configuration file overrides a key of the identity."""
+        return key in self.own.get(section, {})
+
+    def combine(self) -> AgentConfig:
+        """Return the configuration on top of the identity. Raises ConfigError."""
+        if self.identity is None:
+            return check(self.own, AgentConfig, str(self.path))
+        identity = check(self.identity, Identity, str(_place(self.own).state_dir / IDENTITY))
+        if not self.sets("agent", "overlay"):
+            _check_private(identity.agent.overlay, "agent.overlay", self.path)
+        if not self.sets("control", "prefix"):
+            _check_private((identity.control.prefix,), "control.prefix", self.path)
+        values = {"server": self.identity["server"], **self.own}
+        for name in _SHARED_SECTIONS:
+            values[name] = {**self.identity.get(name, {}), **self.own.get(name, {})}
+        config = check(values, AgentConfig, str(self.path))
+        return config if self.sets("agent", "prefixes") else _without_unoffered(config)
+
+
 def load(path: Path) -> AgentConfig:
     """Load the configuration file on top of the host's identity, if any. Raises ConfigError."""
-    values = _read_operator_file(path)
-    identity_path = _place(values).state_dir / IDENTITY
-    if identity_path.exists():
-        identity_values = read(identity_path)
-        identity = check(identity_values, Identity, str(identity_path))
-        if "overlay" not in values.get("agent", {}):
-            _check_private(identity.agent.overlay, "agent.overlay", path)
-        if "prefix" not in values.get("control", {}):
-            _check_private((identity.control.prefix,), "control.prefix", path)
-        for name in ("agent", "control"):
-            values[name] = {**identity_values[name], **values.get(name, {})}
-        values.setdefault("server", identity_values["server"])
-    elif not path.exists():
-        raise ConfigError(f"{path}: no such file, and this host has not joined: wgmap-agent join")
-    return check(values, AgentConfig, str(path))
+    return Files.read(path).combine()
+
+
+def _without_unoffered(config: AgentConfig) -> AgentConfig:
+    """Leave out the networks that the host does not offer. Raises ConfigError if none is left."""
+    agent = config.agent
+    prefixes = tuple(filter(agent.accepts, agent.prefixes))
+    if not prefixes:
+        network = agent.prefixes[0]
+        advice = f"If it is behind this host: wgmap-agent join --route {network}"
+        raise ConfigError(f"the map servers give this host only the network {network}. {advice}")
+    return config.model_copy(update={"agent": agent.model_copy(update={"prefixes": prefixes})})
 
 
 def _check_private(prefixes: Iterable[IPNetwork], key: str, path: Path) -> None:
@@ -307,7 +371,7 @@ def control_port(path: Path) -> int | None:
 def _read_operator_file(path: Path) -> dict[str, Any]:
     """Read the configuration file, which may be absent, without validation. Raises ConfigError."""
     values = read(path) if path.exists() else {}
-    for name in ("agent", "control"):
+    for name in _SHARED_SECTIONS:
         if not isinstance(values.get(name, {}), dict):
             raise ConfigError(f"{path}: {name}: expected a section")
     return values

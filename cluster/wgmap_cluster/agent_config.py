@@ -1,13 +1,15 @@
 """Renders an agent's configuration (TOML) from the cluster's state.
 
 ``wgmap peer add`` prints it with explanatory comments. A host that joins with an invitation
-receives the same settings, without the comments, as its identity file.
+receives the same settings, without the comments, as its identity file. From then on it follows
+its ``assignment``.
 """
 
 from ipaddress import ip_address
 
 from wgmap.config import to_toml
 from wgmap.protocol.cluster_key import ClusterKey
+from wgmap.protocol.following import Assignment
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.state.prefixes import is_covered, text
@@ -39,11 +41,33 @@ def render(peer: Peer, state: State) -> str:
     return comment
 
 
-def render_identity(peer: Peer, state: State) -> str:
-    """Return the settings that the cluster decides: an agent's name, addresses and map servers."""
+def assignment(peer: Peer, state: State) -> Assignment:
+    """Return the settings that a running agent follows."""
     overlay = state.overlay(peer.instance)
     # An agent accepts packets only for its overlay, which must therefore include its own prefixes.
     outside_overlay = [prefix for prefix in peer.spec.prefixes if not is_covered(prefix, overlay)]
+    instance = state.instance(peer.instance)
+    return Assignment(
+        name=peer.name,
+        instance=peer.instance,
+        peer_id=peer.id,
+        suspended=peer.suspended,
+        prefixes=peer.spec.prefixes,
+        overlay=(*overlay, *outside_overlay),
+        domain=instance.domain if instance else "",
+    )
+
+
+def is_outdated(peer: Peer, state: State) -> bool:
+    """Return whether a peer's agent has reported, but not yet about its current assignment."""
+    if peer.report is None or peer.revoked:
+        return False
+    return peer.report.digest != assignment(peer, state).digest()
+
+
+def render_identity(peer: Peer, state: State) -> str:
+    """Return the settings that the cluster decides: an agent's name, addresses and map servers."""
+    assigned = assignment(peer, state)
     control = {"prefix": text(state.cluster.control_prefix)}
     if key := usable_key(state):  # Otherwise the agent learns it from the first server it reaches.
         control["cluster_key"] = str(ClusterKey(key.number, key.public))
@@ -53,8 +77,9 @@ def render_identity(peer: Peer, state: State) -> str:
                 "name": peer.name,
                 "instance": peer.instance,
                 "prefixes": [text(prefix) for prefix in peer.spec.prefixes],
-                "overlay": [text(prefix) for prefix in (*overlay, *outside_overlay)],
+                "overlay": [text(prefix) for prefix in assigned.overlay],
             },
+            **({"names": {"domain": assigned.domain}} if assigned.domain else {}),
             "control": control,
             "server": [_server_table(server) for server in _sorted_servers(state)],
         }

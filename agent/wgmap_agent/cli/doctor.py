@@ -36,7 +36,7 @@ from wgmap.protocol.dns import DNS_PORT, DOMAIN
 from wgmap.protocol.nat_probe import Reflection
 from wgmap_agent.cli import formatting
 from wgmap_agent.config import AgentConfig, ServerEntry, load
-from wgmap_agent.core.servers import BLOCKED
+from wgmap_agent.core.servers import BLOCKED, SHUT_OUT
 from wgmap_agent.core.types import ServerInfo
 from wgmap_agent.host import control_client, desired
 from wgmap_agent.host.dns import LISTEN
@@ -63,13 +63,13 @@ def check(path: Path) -> list[Finding]:
     except WgmapError as error:
         advice = "`wgmap invite` on a map server, and `wgmap-agent join` here"
         return [failed("configuration", str(error), advice)]
-    findings = [*_check_ipv6(config), *_check_agent(config)]
     own_lookup = {"op": "resolve", "eid": str(config.agent.prefixes[0].network_address)}
     try:
         control_client.request(config.agent.socket, own_lookup, TUNNEL_TIMEOUT_S)
         is_connected = True
     except WgmapError:
         is_connected = False
+    findings = [*_check_ipv6(config), *_check_agent(config, is_connected=is_connected)]
     # A connected agent uses the servers that it has learned. Otherwise it also tries the configured
     # servers, and those are probed, because the user can correct them.
     learned = learned_servers(config.agent.state_dir) if is_connected else ()
@@ -82,7 +82,7 @@ def check(path: Path) -> list[Finding]:
             *_check_names(config),
         ]
     elif exit_code(findings) is ExitCode.OK:
-        detail = "the map servers do not know the key of this host: it was revoked or not enrolled"
+        detail = "the map servers do not know the key of this host: it was revoked or deleted"
         findings.append(failed("identity", detail, "on a map server: wgmap peer list"))
     return findings
 
@@ -95,7 +95,7 @@ def _check_ipv6(config: AgentConfig) -> Iterator[Finding]:
             yield failed("IPv6", detail, f"sysctl -w net.ipv6.conf.{name}.disable_ipv6=0")
 
 
-def _check_agent(config: AgentConfig) -> Iterator[Finding]:
+def _check_agent(config: AgentConfig, *, is_connected: bool) -> Iterator[Finding]:
     """Report the problems that the running agent knows about, and any relayed traffic."""
     try:
         status = control_client.request(config.agent.socket, {"op": "status"})
@@ -105,9 +105,9 @@ def _check_agent(config: AgentConfig) -> Iterator[Finding]:
         return
     for problem in status["problems"]:
         # The probes report why the map servers are blocked.
-        if problem["peer"] is None and not problem["what"].startswith(BLOCKED):
+        if problem["peer"] is None and not problem["what"].startswith((BLOCKED, SHUT_OUT)):
             yield failed("agent", problem["what"], problem["fix"])
-    if status["registered"]:
+    if status["registered"] and is_connected:  # A revoked host has an old acknowledgement.
         yield passed("agent", f"it runs as {config.agent.name} and is registered")
     for problem in formatting.summarize_peer_problems(status):  # A peer may be switched off.
         yield warned("peers", problem["what"], problem["fix"])

@@ -17,11 +17,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from wgmap.addresses import parse_network
 from wgmap.cli import join_client, unit
 from wgmap.cli.progress import Progress
 from wgmap.clock import now
 from wgmap.config import parse
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
+from wgmap.protocol.following import MAX_ROUTES
 from wgmap.protocol.joining import MAX_HOST, Answer, Invitation, Request, Status
 from wgmap.wg import keyfile
 from wgmap_agent import config
@@ -64,22 +66,46 @@ def set_control_port(path: Path, port: int) -> None:
     """Write ``agent.control_port`` into a configuration file. Raises ConfigError."""
     if not 1 <= port <= 65535:
         raise ConfigError(f"--control-port must be 1 to 65535, not {port}")
+    _set_option(path, "control_port", port)
+
+
+def offer_routes(path: Path, routes: Iterable[str], *, is_managed: bool) -> None:
+    """Write ``agent.routes`` and ``agent.managed_routes``, if given. Raises ConfigError."""
     try:
-        old = re.sub(r"(?m)^ *control_port *=.*\n?", "", path.read_text()) if path.exists() else ""
-        new, has_section = re.subn(r"(?m)^ *\[agent\].*", rf"\g<0>\ncontrol_port = {port}", old)
+        networks = [str(config.check_route(parse_network(route))) for route in routes]
+    except ValueError as error:
+        raise ConfigError(f"--route: {error}") from error
+    if len(networks) > MAX_ROUTES:
+        raise ConfigError(f"--route: a host can offer {MAX_ROUTES} networks; give wider ones")
+    if networks:
+        _set_option(path, "routes", networks)
+    if is_managed:
+        _set_option(path, "managed_routes", is_managed)
+
+
+def _set_option(path: Path, key: str, value: int | list[str]) -> None:
+    """Write a key of ``[agent]`` into a configuration file, and keep the file's comments."""
+    line = f"{key} = {json.dumps(value)}"
+    try:
+        old = path.read_text() if path.exists() else ""
+        old = re.sub(rf"(?m)^ *{key} *= *(\[[^\]]*\])?.*\n?", "", old)
+        new, has_section = re.subn(r"(?m)^ *\[agent\].*", rf"\g<0>\n{line}", old)
         if not has_section:
-            new = f"{old}\n[agent]\ncontrol_port = {port}\n".lstrip()
+            new = f"{old}\n[agent]\n{line}\n".lstrip()
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(new)
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error
 
 
-def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -> Iterator[str]:
+def join(
+    invitation: Invitation, path: Path, *, new: bool, progress: Progress, restart: bool = False
+) -> Iterator[str]:
     """Enrol this host and start its agent, yielding a message for the user after each step.
 
     ``path`` is the agent's configuration file, which need not exist. With ``new``, the host joins
-    under a new key and discards its old identity. Raises WgmapError.
+    under a new key and discards its old identity. With ``restart``, an agent that runs is restarted
+    even if its identity stays. Raises WgmapError.
     """
     if invitation.server:
         raise ConfigError(
@@ -118,10 +144,13 @@ def join(invitation: Invitation, path: Path, *, new: bool, progress: Progress) -
     addresses = _list_in_words(
         prefix if prefix.num_addresses > 1 else prefix.network_address for prefix in agent.prefixes
     )
-    if answer.text == old_identity and _is_registered(place):
+    if answer.text == old_identity and not restart and _is_registered(place):
         yield f"This host is {agent.name} already: {addresses}."
         return
     yield f"This host is {agent.name}: {addresses}."
+    for prefix in parse(answer.text.encode(), Identity, "the answer").agent.prefixes:
+        if prefix not in agent.prefixes and not agent.accepts(prefix):
+            yield f"It does not forward to {prefix}, unless you join again with --route {prefix}."
     progress.say("waiting until the agent is registered")
     yield _start_agent(path, place)
     families = {prefix.version for prefix in agent.prefixes}

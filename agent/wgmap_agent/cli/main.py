@@ -79,6 +79,20 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int) -> None:
     help="Reach the servers on this UDP port, if the network blocks the usual port. It is saved as"
     " agent.control_port.",
 )
+@click.option(
+    "--route",
+    "routes",
+    multiple=True,
+    metavar="PREFIX",
+    help="Offer a network behind this host, for an operator to approve. Repeatable. It is saved as"
+    " agent.routes.",
+)
+@click.option(
+    "--managed-routes",
+    is_flag=True,
+    help="Forward to any network that the servers give this host. It is saved as"
+    " agent.managed_routes.",
+)
 @config_option
 @click.option(
     "--state-dir",
@@ -86,7 +100,14 @@ def run_agent(config: Path, verbose: bool, max_log_bytes: int) -> None:
     metavar="DIR",
     help="Keep the state, agent.toml and the socket in this directory. Excludes --config.",
 )
-def join_cluster(new: bool, control_port: int | None, config: Path, state_dir: Path | None) -> None:
+def join_cluster(
+    new: bool,
+    control_port: int | None,
+    routes: tuple[str, ...],
+    managed_routes: bool,
+    config: Path,
+    state_dir: Path | None,
+) -> None:
     """Join a cluster with an invitation from standard input."""
     from wgmap.cli import join_client  # noqa: PLC0415  # slow to import
     from wgmap_agent.cli import join  # noqa: PLC0415
@@ -98,8 +119,10 @@ def join_cluster(new: bool, control_port: int | None, config: Path, state_dir: P
     invitation = join_client.read_invitation("wgmap invite")
     if control_port is not None:
         join.set_control_port(config, control_port)
+    join.offer_routes(config, routes, is_managed=managed_routes)
+    restart = bool(routes) or managed_routes
     with Progress("wgmap-agent") as progress:
-        for message in join.join(invitation, config, new=new, progress=progress):
+        for message in join.join(invitation, config, new=new, progress=progress, restart=restart):
             if not wants_json():
                 progress.stop()  # The message needs the line for itself.
                 echo(message)

@@ -4,8 +4,8 @@ The host part calls a handler with ``now``, in seconds of a monotonic clock. It 
 once, applies the effects when no input is left to read, and calls ``on_timer`` at ``deadline``.
 
 ``Agent`` connects the components: those that talk to map servers (``servers``, ``discovery``,
-``registration``, ``lookups``, ``subscriptions``), and those that talk to peers (``tunnels``,
-``peer_protocol``). Invalid input is counted and dropped. An exception is a bug.
+``registration``, ``reports``, ``lookups``, ``subscriptions``), and those that talk to peers
+(``tunnels``, ``peer_protocol``). Invalid input is counted and dropped. An exception is a bug.
 """
 
 from collections import ChainMap, abc, deque
@@ -15,7 +15,7 @@ from ipaddress import IPv6Address
 
 from wgmap.addresses import Endpoint, IPAddress, host_prefix
 from wgmap.lisp.messages import MapReply
-from wgmap.protocol import nat_probe, search
+from wgmap.protocol import following, nat_probe, search
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip
@@ -37,6 +37,7 @@ from wgmap_agent.core.peer_protocol import OPENER, PeerProtocol
 from wgmap_agent.core.reconcile import Reconciler
 from wgmap_agent.core.records import MappingUpdate, RecordReader, is_confirmed
 from wgmap_agent.core.registration import Registration
+from wgmap_agent.core.reports import Reports
 from wgmap_agent.core.schedule import NEVER
 from wgmap_agent.core.server_search import ServerSearch
 from wgmap_agent.core.servers import Server, Servers, ServersChanged, ServerSilent
@@ -98,6 +99,7 @@ class Agent:
         self._registration = Registration(
             context, identity, saved, attachment, self._servers, self._discovery
         )
+        self._reports = Reports(context, self._servers)
         self._tunnels = Tunnels(context, identity, attachment, lambda: self._servers.is_alone)
         self._secrets = Secrets(secret)
         self._nonces = Nonces(context.epoch, context.rng)
@@ -185,6 +187,10 @@ class Agent:
 
     def on_server_message(self, now: float, source: IPv6Address, data: bytes) -> None:
         """Process a LISP message (RFC 9301) from port 4342, received on the control interface."""
+        if data.startswith(following.MESSAGE):
+            if decoded := self._servers.received_following(now, source, data):
+                self._reports.on_message(now, *decoded)
+            return
         received = self._servers.received(now, source, data)
         if received is None:
             return
@@ -247,6 +253,18 @@ class Agent:
         self._secrets.add(secret)
         self._records.add_own_key(secret.public)
         self._registration.switch_key(now, secret.public)
+
+    def report(self, now: float, report: following.Report) -> None:
+        """Send a report until the servers have recorded it. ``Effects.answers`` has the answers."""
+        self._reports.set(now, report)
+
+    def start_over(self, now: float) -> None:
+        """Forget all peers and register again, because the servers have ended our peer ID."""
+        for tunnel in self._tunnels.all():
+            self._tunnels.on(Event.WITHDRAWN, now, tunnel)
+        self._known_peers.clear()
+        self._saved_at = -NEVER  # Save at once, or a crash could bring these peers back.
+        self._registration.register_again(now)
 
     def trace(
         self, now: float, eid: IPAddress, purpose: Purpose = Purpose.REFRESH
@@ -359,8 +377,11 @@ class Agent:
                     self._subscriptions.on_servers_changed(now, lost)
                     self._discovery.on_servers_changed(now)
                     self._search.on_servers_changed(now)
+                    if lost is None:
+                        self._reports.on_server_available(now)
                 case Reconnected():  # It may be another cluster, restored from a backup.
                     self._registration.renew_soon(now)
+                    self._reports.repeat(now)
                 case ServerSilent(server):
                     self._discovery.on_server_silent(server)
                 case EndpointsDiscovered():

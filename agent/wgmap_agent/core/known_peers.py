@@ -69,6 +69,10 @@ class KnownPeers:
         )
         self._saved.peers = (entry, *self._saved.peers)[: self._settings.max_known_peers]
 
+    def clear(self) -> None:
+        """Remove all peers."""
+        self._saved.peers = ()
+
     def remove_key(self, key: PublicKey) -> None:
         """Remove the peer with a data key."""
         self._remove(lambda peer: peer.key == key)

@@ -120,6 +120,10 @@ class Registration:
     def switch_key(self, now: float, key: PublicKey) -> None:
         """Register another data key."""
         self._next_key = key
+        self.register_again(now)
+
+    def register_again(self, now: float) -> None:
+        """Register under a new nonce. The host counts as unregistered until that is answered."""
         if not self._discovery.is_discovering:
             self._change(now)
 

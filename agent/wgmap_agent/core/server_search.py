@@ -105,4 +105,4 @@ class ServerSearch:
             self._context.problems.add(now, FORK_FIX, str(error), FORK_FIX, DISTRUST_S)
             return
         if found is not None and now >= self._distrusted_until:
-            self._servers.adopt(found)
+            self._servers.adopt(now, found)

@@ -42,6 +42,7 @@ from wgmap.lisp.sync_token import (
     SyncToken,
     marked,
 )
+from wgmap.protocol import following
 from wgmap.protocol.cluster_key import MAX_NUMBER, ClusterKey
 from wgmap.protocol.joining import InvitedServer
 from wgmap.protocol.search import Found
@@ -85,6 +86,12 @@ BLOCKED_FIX = (
     "log in if this network has a login page, or ask its owner to allow outgoing UDP to there;"
     " if only port 443 is open, set control_port = 443 in [agent]; wgmap-agent doctor tests that"
 )
+SHUT_OUT = "the map servers run, but do not let this host in: it was probably revoked or deleted"
+SHUT_OUT_FIX = (
+    "look for it with `wgmap peer list`, and if it is gone, join again: wgmap-agent join --new;"
+    " otherwise check the clock, and whether a firewall blocks WireGuard"
+)
+SHUT_OUT_MEMORY_S = 2 * SELDOM_S  # The search, whose result is the evidence, is repeated in this.
 UNRESOLVED_FIX = "these names cannot be resolved: check DNS on this host, with `getent hosts NAME`"
 SERVER_LIST = PublicKey(bytes(KEY_BYTES))  # The list is one more mapping that we subscribe to.
 
@@ -152,6 +159,7 @@ class Servers:
         self._counters = context.counters
         self._timers = context.timers
         self.is_alone = False
+        self._shut_out_until = -NEVER
         self.all: list[Server] = []
         self._timers.call_at(0.0, self._poll_device)
         # A fleet that starts at one moment must not repeat its handshakes at one moment.
@@ -174,9 +182,8 @@ class Servers:
 
         Returns the sender and the message, or None if it is rejected or answers a ping.
         """
-        server = next((known for known in self.all if known.info.control_address == source), None)
+        server = self._sender(source)
         if server is None:
-            self._counters["datagram_unknown_source"] += 1
             return None
         try:
             message = codec.decode(data)
@@ -194,6 +201,28 @@ class Servers:
         elif message.nonce == server.ping_nonce:
             return None
         return server, message
+
+    def received_following(
+        self, now: float, source: IPv6Address, data: bytes
+    ) -> tuple[Server, following.ToAgent] | None:
+        """Decode a message of ``following``; return it with its sender, or None if rejected."""
+        server = self._sender(source)
+        if server is None:
+            return None
+        try:
+            message = following.decode_to_agent(data)
+        except ValueError:
+            self._counters["datagram_malformed"] += 1
+            return None
+        if isinstance(message, following.Notice):  # A suspended host hears nothing else.
+            self._on_heard(now, server)
+        return server, message
+
+    def _sender(self, source: IPv6Address) -> Server | None:
+        server = next((known for known in self.all if known.info.control_address == source), None)
+        if server is None:
+            self._counters["datagram_unknown_source"] += 1
+        return server
 
     def ask(self, now: float, server: Server, request: bytes, nonce: int) -> None:
         """Send a request that the server answers without the others, so silence is its fault."""
@@ -336,6 +365,7 @@ class Servers:
         if self.is_alone:
             self._context.events.append(Reconnected())
         self._context.problems.remove(BLOCKED)
+        self._shut_out_until = -NEVER
         server.heard_at = now
         server.unresponsive = False
         self.is_alone = False
@@ -349,7 +379,10 @@ class Servers:
         self._timers.call_at(now + BLOCKED_AFTER_S, self._report_if_blocked)
 
     def _report_if_blocked(self, now: float) -> None:
-        if self.is_alone:
+        if self.is_alone and now < self._shut_out_until:
+            self._context.problems.add(now, BLOCKED, SHUT_OUT, SHUT_OUT_FIX)
+            self._timers.call_at(self._shut_out_until, self._report_if_blocked)
+        elif self.is_alone:
             places = (server.endpoint or server.info.endpoints[0] for server in self.all)
             problem = f"{BLOCKED} at {', '.join(map(str, places))} (UDP)"
             has_address = any(server.endpoint for server in self.all)
@@ -477,12 +510,15 @@ class Servers:
         infos = map(self._with_port, (*self._saved.servers, *self._identity.servers))
         return [endpoint for info in infos for endpoint in info.endpoints]
 
-    def adopt(self, found: Found) -> None:
+    def adopt(self, now: float, found: Found) -> None:
         """Use the servers that a search has found, whose key follows from ``cluster_key``."""
         infos = tuple(map(self._read_found_server, found.servers))
         if self._apply_list(infos, found.key):
             self._counters["server_list_found"] += 1
             self._context.events.append(Reconnected())
+        else:  # The servers that we know answer outside of the tunnels, and not inside.
+            self._shut_out_until = now + SHUT_OUT_MEMORY_S
+            self._report_if_blocked(now)
 
     def listed(self, now: float, records: tuple[Record, ...]) -> Mapping | None:
         """Apply the list of servers, and return the mapping that stands for it.

@@ -314,9 +314,10 @@ class Tunnels:
             return tunnel
         claimed = self._claim_prefixes(mapping, tunnel, overrides=overrides)
         if not claimed or self._is_key_taken(mapping.key, tunnel):
-            if tunnel is None or not is_authoritative:
+            ended = self._former_self(mapping) if overrides and tunnel is None else tunnel
+            if ended is None or not is_authoritative:
                 return tunnel
-            self.on(Event.WITHDRAWN, now, tunnel)
+            self.on(Event.WITHDRAWN, now, ended)
             return None
         kept = {} if tunnel is None or overrides else _kept_prefixes(now, tunnel.mapping, mapping)
         if tunnel is None:
@@ -374,6 +375,17 @@ class Tunnels:
         """Return whether a message names one of a tunnel's prefixes with an older Map-Version."""
         owned = tunnel.mapping.prefixes
         return any(is_newer(owned.get(prefix, 0), version) for prefix, version in prefixes.items())
+
+    def _former_self(self, mapping: Mapping) -> Tunnel | None:
+        """Return the tunnel that has a mapping's key and one of its prefixes, under another ID.
+
+        Its peer was suspended and resumed, and we have missed the revocation of the former ID.
+        The next packet sets up the new tunnel, after the device has dropped the old session.
+        """
+        holder = self._by_key.get(mapping.key)
+        if holder is None or holder.mapping.prefixes.keys().isdisjoint(mapping.prefixes):
+            return None
+        return holder
 
     def _is_key_taken(self, key: PublicKey, tunnel: Tunnel | None) -> bool:
         """Return whether the tunnel to another peer has a key.

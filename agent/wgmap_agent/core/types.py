@@ -23,6 +23,7 @@ from wgmap.config import (
 )
 from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.protocol.cluster_key import ClusterKey
+from wgmap.protocol.following import Answer
 from wgmap.wg.keys import PublicKey
 from wgmap_agent.core.problems import Problem
 
@@ -211,6 +212,7 @@ class Effects:
     save: Saved | None = None
     poll: dict[Interface, None] = field(default_factory=dict)  # the devices to dump
     resolve: set[str] = field(default_factory=set)  # DNS names to look up in the background
+    answers: list[Answer] = field(default_factory=list)  # with settings for the host part to judge
 
 
 @dataclass(slots=True)

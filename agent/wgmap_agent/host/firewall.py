@@ -2,8 +2,8 @@
 
 It decides which packets go to WireGuard and which to the agent, keeps the overlay's packets off
 other interfaces in both directions and the tunnels' packets out of the overlay, and limits the rate
-of messages from each sender. It accepts nothing that another table drops, and tracks no
-connections.
+of messages from each sender. From the tunnels it admits only packets for this host's prefixes. It
+accepts nothing that another table drops, and tracks no connections.
 
 Interfaces are matched by name, so a ruleset that was saved with this table loads without them.
 """
@@ -125,6 +125,26 @@ def source_chains(
         "chain sources {",
         "type filter hook prerouting priority raw; policy accept;",
         *_address_rules("saddr", overlay, "goto forgeries"),
+        "}",
+    ]
+    return "\n".join(("", *lines, ""))
+
+
+def destination_chains(data: str, own_prefixes: Collection[IPNetwork]) -> str:
+    """Return the chains that drop packets from the tunnels unless they are for ``own_prefixes``.
+
+    WireGuard checks only the source. A router would forward a peer's packets to all its networks,
+    and any host would accept them for its other addresses. The check precedes NAT, so a published
+    port of a container and the answers to masqueraded packets pass.
+    """
+    lines = [
+        "chain tunnelled {",
+        *_address_rules("daddr", own_prefixes, "accept"),
+        "drop",
+        "}",
+        "chain destinations {",
+        "type filter hook prerouting priority raw; policy accept;",
+        f'iifname "{data}" goto tunnelled',
         "}",
     ]
     return "\n".join(("", *lines, ""))

@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 from enum import IntEnum
 from typing import Any, Final
 
+from wgmap.addresses import IPNetwork
 from wgmap.net import netlink, sysctl
 from wgmap.net.errors import NetworkError
 from wgmap.net.iproute import ChangeListener, Network, route_protocol
@@ -205,9 +206,10 @@ async def open_kernel(names: Mapping[Interface, str], table: int) -> AsyncIterat
 
 
 def order_changes(changes: list[StateChange]) -> list[StateChange]:
-    """Reorder the core's changes, so that new policy rules are in place before the old ones go.
+    """Reorder the core's changes, so that new entries are in place before the old ones go.
 
-    Otherwise the overlay would have no route while its rules move to other priorities. A rule is
+    Otherwise the overlay would have no route while its rules move to other priorities, or while it
+    grows. Addresses go last, because Linux removes the routes whose source they are. A rule is
     added after the rules that make exceptions from it, and removed before them.
     """
 
@@ -215,9 +217,17 @@ def order_changes(changes: list[StateChange]) -> list[StateChange]:
         rule: Rule = change.name
         return rule.action != Action.NOP, rule.priority  # A GOTO needs its target.
 
+    def is_late(change: StateChange) -> bool:
+        if change.new is not None:
+            return False
+        if change.kind is Kind.ADDRESS:  # With a foreign length, it could be in the way of ours.
+            return isinstance(change.name[1], IPNetwork)
+        return change.kind is Kind.ROUTE
+
     rules = sorted((change for change in changes if change.kind is Kind.RULE), key=rule_rank)
     return [
-        *(change for change in changes if change.kind is not Kind.RULE),
+        *(change for change in changes if change.kind is not Kind.RULE and not is_late(change)),
         *(change for change in rules if change.new),
         *(change for change in reversed(rules) if not change.new),
+        *filter(is_late, changes),
     ]

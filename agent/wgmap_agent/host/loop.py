@@ -20,7 +20,7 @@ from functools import lru_cache, partial
 from ipaddress import IPv6Address
 from typing import Any, NoReturn, TypeVar
 
-from wgmap.addresses import Endpoint, IPNetwork
+from wgmap.addresses import Endpoint, IPNetwork, host_prefix
 from wgmap.clock import now
 from wgmap.daemon import tcp_listener
 from wgmap.daemon.log import Log
@@ -29,6 +29,7 @@ from wgmap.lisp.messages import LISP_PORT
 from wgmap.net import udp
 from wgmap.net.errors import NetworkError
 from wgmap.net.resolver import Addresses, Resolver
+from wgmap.protocol.following import Answer
 from wgmap.wg import probe
 from wgmap.wg.device import DeviceError, DeviceState
 from wgmap.wg.keys import PrivateKey
@@ -71,8 +72,14 @@ class End(Enum):
 class Loop:
     """Runs one instance of the core on this host. A reload replaces it with a new one."""
 
-    def __init__(self, config: AgentConfig, store: Store, tun: Tun) -> None:
-        """``tun`` outlives the loop, so that the kernel queues packets between two loops."""
+    def __init__(
+        self, config: AgentConfig, store: Store, tun: Tun, on_answer: Callable[[Answer], None]
+    ) -> None:
+        """``tun`` outlives the loop, so that the kernel queues packets between two loops.
+
+        ``on_answer`` gets the servers' answers to ``Agent.report``.
+        """
+        self._on_answer = on_answer
         self._config = config
         self._store = store
         self.tun = tun
@@ -85,6 +92,7 @@ class Loop:
         self._slow_lock = asyncio.Lock()
         self._slow_changes: dict[Entry, StateChange] = {}  # in order; the newest of each entry
         self._local_networks: dict[IPNetwork, str] = {}  # inside the overlay, with their interfaces
+        self._connected_networks: Collection[IPNetwork] = ()  # inside the overlay or not
         self._changed = Changed.NOTHING  # by other programs, since the last scan
         self._last_scan_at = 0.0
         self._next_full_read_at = now() + FULL_READ_INTERVAL_S
@@ -118,6 +126,7 @@ class Loop:
         underlay, self._base = await self._compute_base()
         self._underlay = underlay.addresses
         self._local_networks = desired.local_networks(config, underlay)
+        self._connected_networks = underlay.networks
         self._servers = (
             saved.servers,
             saved.resolved,
@@ -216,6 +225,12 @@ class Loop:
         self._wireguard.keys[secret.public] = secret
         self.agent.rotate_key(now(), secret)
         self.flush()
+
+    def underlay_networks(self) -> list[IPNetwork]:
+        """Return the directly connected networks, and the addresses of the map servers."""
+        servers = self.agent.ordered_servers(now())
+        endpoints = (endpoint for server in servers for endpoint in server.candidates)
+        return [*self._connected_networks, *(host_prefix(each.address) for each in endpoints)]
 
     def _control_addresses(self) -> list[IPv6Address]:
         return [server.info.control_address for server in self.agent.ordered_servers(now())]
@@ -376,6 +391,7 @@ class Loop:
         try:
             underlay, base = await self._compute_base()
             self._local_networks = desired.local_networks(self._config, underlay)
+            self._connected_networks = underlay.networks
             if underlay.addresses != self._underlay:
                 log.info("underlay", addresses=",".join(map(str, underlay.addresses)) or "none")
                 self._underlay = underlay.addresses
@@ -454,6 +470,7 @@ class Loop:
                 self._store.save(effects.save)
             for name in effects.resolve:
                 self._resolver.request(name)
+            self._pass_answers(effects.answers)
             # Each server needs a relay address and route, and the way to it ranks our addresses.
             if self._servers != (self._saved.servers, self._saved.resolved):
                 self._servers = self._saved.servers, self._saved.resolved
@@ -467,6 +484,11 @@ class Loop:
                     self.flush()
                     if interface is Interface.DATA:
                         self._report_hidden_peers(state)
+
+    def _pass_answers(self, answers: list[Answer]) -> None:
+        for answer in answers:
+            if not self._end.done():  # Otherwise the next loop asks again.
+                self._on_answer(answer)
 
     def _send_syncs(self, syncs: list[tuple[Endpoint, bytes]]) -> None:
         for endpoint, sync in syncs:

@@ -1,5 +1,7 @@
 """The agent's lifecycle: start a ``Loop``, and replace it after a reload or a lost interface.
 
+New settings from the map servers are applied in the same way as a reload.
+
 Only an invalid configuration is fatal. Anything else that is missing, such as a key, WireGuard or
 the correct time, may appear later. The service waits for it, and ``wgmap-agent status`` names it.
 """
@@ -12,13 +14,16 @@ from operator import attrgetter
 from pathlib import Path
 
 from wgmap.clock import now
+from wgmap.config import to_toml
 from wgmap.daemon.log import Log
 from wgmap.daemon.systemd import notify, watchdog_interval_s
 from wgmap.errors import ConfigError, UnavailableError, WgmapError
+from wgmap.protocol.following import Answer, Assignment
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.config import load
+from wgmap_agent.config import Files
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Interface, Status
+from wgmap_agent.host import following
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.packets import Tun
 from wgmap_agent.host.store import DATA_KEY, STATE, Store, wall_time
@@ -36,6 +41,10 @@ RESTART_ONLY = (  # A reload cannot change these settings.
     "metrics.listen",
     *(f"{interface}.interface" for interface in Interface),
 )
+REFUSED = "this host has not taken all its settings from the map servers"
+REFUSED_FIX = "change them with `wgmap peer set`, or change this host's file and reload the agent"
+SUSPENDED = "this host is suspended, and reaches no peer"
+SUSPENDED_FIX = "ask the network's operator, who can run: wgmap peer resume"
 
 log = Log("agent")
 
@@ -48,8 +57,11 @@ class Service:
 
         Raises ConfigError, ConflictError or UnavailableError.
         """
-        self.config = load(path)
+        self._files = Files.read(path)
+        self.config = self._files.combine()
         self._path = path
+        self._newest = following.NewestAnswer()
+        self._report = following.make_report(self.config)
         self.problems = Problems()
         self.store = Store(self.config.agent.state_dir, self.problems)
         self.loop: Loop | None = None  # while it is running
@@ -73,6 +85,7 @@ class Service:
                     continue
                 self.loop = loop
                 self.problems.remove(self)
+                loop.agent.report(now(), self._report)
                 end = await loop.run()
                 self.loop = None
             if end is not End.RELOADED:
@@ -92,7 +105,8 @@ class Service:
     def reload(self) -> None:
         """Apply the configuration file, unless it is invalid or needs a restart."""
         try:
-            new = load(self._path)
+            files = Files.read(self._path)
+            new = files.combine()
         except ConfigError as error:
             log.warning("reload failed", reason=error)
             return
@@ -104,9 +118,52 @@ class Service:
             log.warning("reload failed", reason=f"{self._path}: {reason}")
             return
         log.info("reloading")
+        self._files = files
         self.config = new
+        # The next loop asks for the settings, because the new file may accept more or less.
+        self._report = following.make_report(new)
         if self._latest_loop is not None:
             self._latest_loop.end(End.RELOADED)
+
+    def _on_answer(self, answer: Answer) -> None:
+        """Follow the settings in a map server's answer, unless they are old or known."""
+        loop = self.running()
+        last = self._newest.answer
+        assigned = answer.assignment
+        if not self._newest.accept(now(), answer) or assigned.digest() == self._report.digest:
+            return
+        is_same_cluster = last is not None and last.cluster == answer.cluster
+        has_new_id = last and is_same_cluster and last.assignment.peer_id != assigned.peer_id
+        if has_new_id or assigned.suspended or assigned.instance != self.config.agent.instance:
+            loop.agent.start_over(now())
+        before = self.config
+        self._follow(assigned, loop)
+        if self.config == before:
+            loop.agent.report(now(), self._report)
+        else:
+            loop.end(End.RELOADED)  # The next loop reports, once it has changed the kernel.
+        loop.flush()
+
+    def _follow(self, assigned: Assignment, loop: Loop) -> None:
+        """Take the acceptable part of an assignment, save it, and name the rest."""
+        decision = following.decide(self._files, self.config, assigned, loop.underlay_networks())
+        identity = decision.files.identity
+        if identity is not None and identity != self._files.identity:
+            self.store.save_identity(to_toml(identity))
+        if decision.config != self.config:
+            agent = decision.config.agent
+            prefixes = ",".join(map(str, agent.prefixes))
+            log.info("new settings", name=agent.name, instance=agent.instance, prefixes=prefixes)
+        self._files = decision.files
+        self.config = decision.config
+        reasons = (*decision.refusals, *decision.overrides)
+        self._report = following.make_report(self.config, assigned.digest(), reasons)
+        self.problems.remove(SUSPENDED)
+        self.problems.remove(REFUSED)
+        if assigned.suspended:
+            self.problems.add(now(), SUSPENDED, SUSPENDED, SUSPENDED_FIX)
+        if decision.refusals:
+            self.problems.add(now(), REFUSED, f"{REFUSED}: {self._report.refusal}", REFUSED_FIX)
 
     def status(self) -> Status:
         """Return the agent's status. Until it has started, that has only its problems."""
@@ -177,7 +234,7 @@ class Service:
             raise UnavailableError(f"the clock is behind the previous run, which was at {when}")
         if self._tun is None or self._tun.closed:
             self._tun = Tun(self.config.tun.interface)
-        loop = Loop(self.config, self.store, self._tun)
+        loop = Loop(self.config, self.store, self._tun, self._on_answer)
         self._latest_loop = loop
         await loop.open(stack)
         return loop

@@ -11,7 +11,7 @@ import json
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from wgmap.errors import ConfigError, ConflictError, UnavailableError
 from wgmap.protocol.cluster_key import ClusterKey
 from wgmap.wg import keyfile
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_agent.config import IDENTITY
 from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.types import Saved, ServerInfo
 
@@ -65,6 +66,8 @@ class Store:
         self._owner = ""  # the control key and instance to which the state belongs
         self._latest: Saved | None = None  # It may be newer than the file.
         self._written: Saved | None = None  # the state that is in the file
+        self._identity = ""  # the text of the identity file, if the servers have changed it
+        self._written_identity = ""
         self._fallback_key = PrivateKey.generate()  # the data key if the disk has none
         self._device_key: PublicKey | None = None  # the data key that WireGuard uses
         self._writer = ThreadPoolExecutor(1)  # A slow disk must not delay packets.
@@ -137,21 +140,36 @@ class Store:
     def load(self, owner: str) -> Saved:
         """Return the saved state of ``owner``, which names a control key and an instance.
 
-        The state of another owner is ignored, and an invalid file is moved aside.
+        The state of another key is ignored, and an invalid file is moved aside. After a move to
+        another instance, the host keeps what it knows of the servers.
         """
         if self._latest is not None and owner == self._owner:
             return self._latest
-        self._owner = owner
+        former, saved = self._read() if self._latest is None else (self._owner, self._latest)
         self._latest = None
+        self._owner = owner
+        if former == owner:
+            return saved
+        if former.partition(" ")[0] == owner.partition(" ")[0]:
+            return replace(saved, peers=(), revocation=None, early=False)
+        return Saved()
+
+    def _read(self) -> tuple[str, Saved]:
+        """Return the owner and the state in the file."""
         path = self._directory / STATE
         try:
             document = json.loads(path.read_bytes())
-            return READER.validate_python(document) if document["owner"] == owner else Saved()
+            return str(document["owner"]), READER.validate_python(document)
         except FileNotFoundError:
-            return Saved()
+            return "", Saved()
         except (OSError, ValueError, KeyError, TypeError) as error:
             _move_aside(path, error)
-            return Saved()
+            return "", Saved()
+
+    def save_identity(self, text: str) -> None:
+        """Replace the identity file in the background."""
+        self._identity = text
+        self.flush()
 
     def save(self, saved: Saved) -> None:
         """Write the state in the background."""
@@ -168,16 +186,14 @@ class Store:
     def _write(self) -> None:
         path = self._directory / STATE
         saved = self._latest
+        identity = self._identity
         try:
             keyfile.load_or_create(self._directory / DATA_KEY, self._fallback_key)
+            if identity != self._written_identity:
+                _replace_file(self._directory / IDENTITY, identity)
+                self._written_identity = identity
             if saved is not None and saved is not self._written:
-                temporary = path.with_suffix(".new")
-                temporary.touch(mode=0o600)
-                with temporary.open("w", encoding="ascii") as file:
-                    json.dump({"owner": self._owner, **_to_json(saved)}, file)
-                    file.flush()
-                    os.fsync(file.fileno())
-                temporary.replace(path)
+                _replace_file(path, json.dumps({"owner": self._owner, **_to_json(saved)}))
                 self._written = saved
             elif path.exists():
                 os.utime(path)
@@ -186,6 +202,17 @@ class Store:
             self.problems.add(now(), self, f"state is not saved: {error}", fix)
         else:
             self.problems.remove(self)
+
+
+def _replace_file(path: Path, text: str) -> None:
+    """Write a file atomically. Raises OSError."""
+    temporary = path.with_suffix(".new")
+    temporary.touch(mode=0o600)
+    with temporary.open("w", encoding="utf-8") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path)
 
 
 def _move_aside(path: Path, error: Exception) -> None:

@@ -6,7 +6,9 @@ import platform
 import shutil
 import socket
 import stat
+import struct
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,6 +18,7 @@ from wgmap.cli.checks import Finding, failed, passed, warned
 from wgmap.config import load
 from wgmap.errors import ConfigError, WgmapError
 from wgmap.lisp.messages import LISP_PORT
+from wgmap.net import unix
 from wgmap.wg import keyfile
 from wgmap_cluster import membership_file
 from wgmap_cluster.cli.client import Client
@@ -30,6 +33,7 @@ EARLIEST_VALID_TIME = datetime(2026, 1, 1, tzinfo=UTC)  # before this program wa
 STA_UNSYNC = 0x40  # linux/timex.h
 MIN_FREE_BYTES = 1 << 30  # enough for the log and two snapshots of a large cluster
 CERTIFICATE_WARNING = timedelta(days=14)  # before it expires
+_CREDENTIALS = struct.Struct("3i")  # struct ucred of unix(7): process, user and group
 
 
 def check_host() -> Iterator[Finding]:
@@ -104,15 +108,17 @@ def check_server(config_path: Path) -> Iterator[Finding]:
     yield _check_state_dir(state_dir)
     yield _check_disk_space(state_dir)
     control = config.control
+    network = _network_of_server(config.server.admin_socket)
     if not control.insecure_listen:
         yield _check_secret_file(CONTROL_KEY, state_dir / CONTROL_KEY, keyfile.load)
-        yield _check_interface(control.interface, control.port)
+        yield _check_interface(network, control.interface, control.port)
         yield _check_secret_file(MESH_KEY, state_dir / MESH_KEY, keyfile.load)
         if config.etcd is None:
-            yield _check_interface(config.mesh.interface, config.mesh.port)
+            yield _check_interface(network, config.mesh.interface, config.mesh.port)
     if config.etcd is not None:
         yield _check_etcd_settings(config.etcd)
-    yield _check_map_service(control.insecure_listen.port if control.insecure_listen else LISP_PORT)
+    port = control.insecure_listen.port if control.insecure_listen else LISP_PORT
+    yield _check_map_service(network, port)
     if config.admin.certificate is not None:
         yield _check_certificate(config.admin.certificate)
 
@@ -156,11 +162,28 @@ def _check_disk_space(path: Path) -> Finding:
     return passed("disk", detail)
 
 
-def _check_interface(name: str, port: int) -> Finding:
-    if name not in {interface for _, interface in socket.if_nameindex()}:
+def _network_of_server(admin_socket: Path) -> Path:
+    """Return the ``net`` directory in /proc of the running server, or else of this process.
+
+    A server in a lab or a container has a network namespace of its own.
+    """
+    with suppress(OSError, WgmapError), unix.connect(admin_socket, 1.0) as connection:
+        credentials = connection.getsockopt(
+            socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size
+        )
+        pid, _, _ = _CREDENTIALS.unpack(credentials)
+        network = Path(f"/proc/{pid}/net")
+        if network.exists():
+            return network
+    return Path("/proc/net")
+
+
+def _check_interface(network: Path, name: str, port: int) -> Finding:
+    lines = (network / "dev").read_text().splitlines()
+    if name not in {line.partition(":")[0].strip() for line in lines}:
         advice = "the server creates it when it starts: systemctl status wgmap-server"
         return failed(name, "no such interface", advice)
-    if port not in _bound_udp_ports():
+    if port not in _bound_udp_ports(network):
         return failed(name, f"nobody listens on UDP {port}", "systemctl restart wgmap-server")
     forwarding = Path(f"/proc/sys/net/ipv6/conf/{name}/forwarding")
     if forwarding.exists() and forwarding.read_text().strip() == "1":
@@ -169,16 +192,16 @@ def _check_interface(name: str, port: int) -> Finding:
     return passed(name, f"UDP {port}")
 
 
-def _check_map_service(port: int) -> Finding:
-    if port not in _bound_udp_ports():
+def _check_map_service(network: Path, port: int) -> Finding:
+    if port not in _bound_udp_ports(network):
         advice = "systemctl status wgmap-server; its log says why"
         return failed("map service", f"nobody listens on UDP {port}", advice)
     return passed("map service", f"UDP {port}")
 
 
-def _bound_udp_ports() -> set[int]:
+def _bound_udp_ports(network: Path) -> set[int]:
     ports = set()
-    for table in (Path("/proc/net/udp"), Path("/proc/net/udp6")):
+    for table in (network / "udp", network / "udp6"):
         if not table.exists():
             continue
         for line in table.read_text().splitlines()[1:]:

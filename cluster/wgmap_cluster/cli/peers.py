@@ -41,6 +41,7 @@ LIST_COLUMNS = {
     "online": "online",
     "seen": "last_seen_s",
     "connection": "connection",
+    "version": "version",
     "prefixes": "prefixes",
     "tags": "tags",
 }
@@ -50,10 +51,13 @@ DETAIL_FIELDS = {
     "online": "online",
     "last seen": "last_seen_s",
     "connection": "connection",
+    "version": "version",
     "instance": "instance",
     "control key": "control_key",
     "control address": "control_address",
     "prefixes": "prefixes",
+    "offered routes": "offered_routes",
+    "applied": "applied",
     "tags": "tags",
     "ephemeral": "ephemeral",
     "endpoints allowed": "allowed_endpoints",
@@ -162,6 +166,14 @@ def add_peer(client: Client, **options: Any) -> Report:
 @click.argument("current_name", metavar="NAME", help="Name of the peer.")
 @click.option("--name", metavar="NEW", help="Rename the peer.")
 @all_settings
+@click.option(
+    "--route",
+    "routes",
+    multiple=True,
+    metavar="PREFIX",
+    help="Network behind the peer; its addresses stay. Its host must offer it. Repeatable.",
+)
+@click.option("--no-routes", is_flag=True, help="Remove all networks behind the peer.")
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
 @click.option("--no-tags", is_flag=True, help="Remove all tags.")
 @click.option("--move-to", metavar="INSTANCE", help="Move the peer to another instance.")
@@ -183,7 +195,10 @@ def set_peer(
     the peer registers again.
     """
     path = _peer_path(current_name, instance)
+    no_routes = options.pop("no_routes")
     changes = _request_body(client, options)
+    if no_routes:
+        clear_list(changes, "routes", "--no-routes")
     if no_allowed_endpoints:
         clear_list(changes, "allowed_endpoints", "--no-allowed-endpoints")
     if no_tags:
@@ -381,6 +396,8 @@ def _row(view: "PeerView") -> dict[str, Any]:
 
 def _format_peer(view: "PeerDetailView") -> str:
     paragraphs = [format_fields(_row(view), DETAIL_FIELDS)]
+    if view["refusal"]:
+        paragraphs.append(bad(f"its host says: {view['refusal']}"))
     if view["cloned"]:
         paragraphs.append(bad(view["cloned"]))
     if view["mappings"]:

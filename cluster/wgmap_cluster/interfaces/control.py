@@ -73,19 +73,23 @@ class ControlPlan:
 
     def put(self, row: Peer | Invitation, now: float = 0.0) -> None:
         """Apply a new or changed row."""
-        self.remove(row.key)
         tunnels: dict[PublicKey, tuple[IPNetwork, ...]] = {}
         if isinstance(row, Invitation):
             if row.joined:
                 self._joined_at[row.id] = now
             for key, address in zip(row.keys, row.addresses, strict=True):
                 tunnels[PublicKey(key)] = (host_prefix(IPv6Address(address)),)
-            self._invitation_keys.update(tunnels)
         elif row.control_key and not row.revoked:  # Plain LISP clients have no control key.
             addresses = [IPv6Address(row.control_address)]
             if self._relay and not row.suspended:
                 addresses.append(relay_address(self._relay, addresses[0], row.instance))
             tunnels[PublicKey(row.control_key)] = tuple(map(host_prefix, addresses))
+        former = {key: self._allowed_ips.get(key) for key in self._keys_by_row.get(row.key, ())}
+        if isinstance(row, Peer) and tunnels == former:
+            return  # Setting the same allowed IPs again could drop a relayed packet.
+        self.remove(row.key)
+        if isinstance(row, Invitation):
+            self._invitation_keys.update(tunnels)
         if tunnels:
             self._keys_by_row[row.key] = tuple(tunnels)
             self._allowed_ips |= tunnels

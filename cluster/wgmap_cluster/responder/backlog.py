@@ -26,6 +26,7 @@ from wgmap.lisp.codec import (
     TYPE_MAP_REGISTER,
     TYPE_MAP_REQUEST,
 )
+from wgmap.protocol import following
 from wgmap_cluster.stream.messages import Source
 
 MAX_QUEUED = 4096  # datagrams in one class; further ones are shed and counted
@@ -149,10 +150,10 @@ class Backlog:
 
 
 def is_deferrable(data: bytes) -> bool:
-    """Return whether a datagram is a Map-Register or a refresh, judging by its first bytes."""
+    """Return whether a datagram is a Map-Register, a refresh or a report, by its first bytes."""
     message_type = data[0] >> _TYPE_SHIFT if data else 0
     is_refresh = message_type == TYPE_MAP_REQUEST and len(data) > 1 and data[1] & _REFRESH_BIT
-    return message_type == TYPE_MAP_REGISTER or bool(is_refresh)
+    return message_type == TYPE_MAP_REGISTER or bool(is_refresh) or data[:2] == following.MESSAGE
 
 
 def is_lookup(data: bytes) -> bool:

@@ -13,6 +13,7 @@ from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import (
+    Instance,
     Mapping,
     Peer,
     Place,
@@ -40,6 +41,9 @@ class Effects:
     added: list[Mapping] = field(default_factory=list)
     revocations: dict[int, Revocation] = field(default_factory=dict)  # new ones, by number
     removed_peers: dict[int, None] = field(default_factory=dict)  # inactive, deleted or moved
+    # Peers, and whole instances, whose agents may have an outdated assignment now.
+    reassigned_peers: dict[int, None] = field(default_factory=dict)
+    reassigned_instances: set[int] = field(default_factory=set)
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
@@ -54,6 +58,10 @@ def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
             effects.revocations[number] = revocation
         case Peer() as peer:
             _collect_peer_effects(tables, peer.number, None if deleted else peer, effects)
+        case Instance(number) as instance if not deleted:
+            old = tables.instance(number)
+            if old and (old.overlay, old.domain) != (instance.overlay, instance.domain):
+                effects.reassigned_instances.add(number)
         case _:
             pass
 
@@ -75,6 +83,8 @@ def _collect_mapping_effects(
 
 def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects: Effects) -> None:
     old = tables.peers.get(number)
+    if new is not None and new.report is not None:
+        effects.reassigned_peers[number] = None
     if new is None or not new.is_active or (old and old.instance != new.instance):
         effects.removed_peers[number] = None
     elif _is_renamed(old, new):

@@ -21,6 +21,9 @@ WIDE_PREFIX_PRICE = 16
 PACKET_BYTES = 1232  # the UDP payload of one packet in a control tunnel, whose route has 1,280
 MAX_REQUEST_BYTES = 1500  # of a Map-Request; 32 IPv6 records with an instance ID take 1,024
 MAX_JOIN_BYTES = 1024  # of a join request; that of a server has up to 620
+MAX_REPORT_BYTES = 1024  # of an agent's report, which has up to 700
+# In typical registrations. A report may be written to the log, and its answer has up to 3 packets.
+REPORT_PRICE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +70,7 @@ class Budget:
         notifications: The notifications that its lookups cause, with their retransmissions. A
             destination that never acknowledges makes a lookup cost eight of them. While this
             account is empty, lookups are answered, but their destinations are not notified.
-        registers: Its Map-Registers, in typical registrations. Each may become a Raft log entry.
+        registers: Its Map-Registers and reports, in typical registrations. Each may reach the log.
         acks: Its Map-Notify-Acks and its catch-up on revocations. Other peers determine their
             number and size. While this account is empty, acknowledgements are dropped, and the
             notifications are retransmitted at their originators' cost.

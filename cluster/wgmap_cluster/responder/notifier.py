@@ -15,6 +15,9 @@ A revocation goes to the revoked peer's subscribers before anything else, becaus
 tunnel to it. A broadcast to the other agents of the instance follows; one broadcast runs at a time.
 It is paced, and takes turns with the changes, so that a large fleet costs no more in each second
 than a small one, and delays nobody's move.
+
+An agent whose own settings have changed gets a notice (``wgmap.protocol.following``): at once if
+the change concerns only its peer, and in the same paced broadcast if it concerns its instance.
 """
 
 import random
@@ -26,6 +29,7 @@ from itertools import chain, islice
 from wgmap.addresses import host_prefix, prefix_from_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
+from wgmap.lisp.sync_token import NOTHING_HELD
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
@@ -64,10 +68,11 @@ class PendingChange:
 
 @dataclass(slots=True)
 class Broadcast:
-    """New revocations on their way to all agents of the affected instances."""
+    """New revocations and settings on their way to all agents of the affected instances."""
 
-    since: int  # the number of the last revocation before them
-    instances: set[int] = field(default_factory=set)
+    since: int = NOTHING_HELD  # the number of the last revocation before the new ones
+    instances: set[int] = field(default_factory=set)  # those with new revocations
+    reassigned: set[int] = field(default_factory=set)  # instances with new settings
     notified: Collection[int] = ()  # agents that already got the newest ones, as subscribers
     remaining: Iterator[int] | None = None  # agents; None until the broadcast starts
 
@@ -172,6 +177,8 @@ class Notifier:
             self.outboxes.discard(peer)
         if effects.revocations:
             self._queue_revocations(list(effects.revocations.values()), now)
+        if effects.reassigned_instances:
+            self._waiting_broadcast().reassigned |= effects.reassigned_instances
         for subject in effects.changed:
             self._pending_changes.setdefault(subject, PendingChange())
         for mapping in effects.withdrawn:
@@ -180,7 +187,10 @@ class Notifier:
             expires_at = now + 60 * mapping.ttl_minutes
             for agent in self._negative_subscribers(mapping.key, now) - {mapping.peer}:
                 self._subscriptions.add(mapping.peer, agent, now, expires_at)
-        return self._publish(now, self._per_turn)
+        actions = self._publish(now, self._per_turn)
+        for reassigned in filter(None, map(self._tables.peers.get, effects.reassigned_peers)):
+            actions += self.outboxes.ask_for_report(reassigned, now)
+        return actions
 
     def _queue_revocations(self, revocations: list[Revocation], now: float) -> None:
         """Queue revocations for the revoked peers' subscribers, and for the next broadcast."""
@@ -192,11 +202,16 @@ class Notifier:
             for agent in self._subscriptions.subscribers(revocation.peer, now)
         }
         self._revocation_queue.extend((agent, since) for agent in subscribers)
-        if not self._broadcasts or self._broadcasts[-1].remaining is not None:
-            self._broadcasts.append(Broadcast(since))
-        broadcast = self._broadcasts[-1]
+        broadcast = self._waiting_broadcast()
+        broadcast.since = min(broadcast.since, since)
         broadcast.instances.update(revocation.instance for revocation in revocations)
         broadcast.notified = subscribers
+
+    def _waiting_broadcast(self) -> Broadcast:
+        """Return the broadcast that has not started yet, and add one if necessary."""
+        if not self._broadcasts or self._broadcasts[-1].remaining is not None:
+            self._broadcasts.append(Broadcast())
+        return self._broadcasts[-1]
 
     def announce(self) -> None:
         """Start telling all registered agents that this responder has none of their subscriptions.
@@ -246,7 +261,7 @@ class Notifier:
         return bool(self._broadcasts) and now >= self._broadcast_resumes_at
 
     def _step_broadcast(self, broadcast: Broadcast, now: float) -> list[Action]:
-        """Notify the next agent of a broadcast, if the revocations concern it."""
+        """Notify the next agent of a broadcast, if the broadcast concerns it."""
         if broadcast.remaining is None:
             broadcast.remaining = self._tables.peer_numbers()
         agent = next(broadcast.remaining, None)
@@ -254,14 +269,20 @@ class Notifier:
             self._broadcasts.popleft()
             return []
         peer = self._tables.peers.get(agent)
-        if peer is None or peer.instance not in broadcast.instances or agent in broadcast.notified:
+        if peer is None:
             return []
-        if agent not in self._tables.peer_mappings:  # It is not registered.
+        actions: list[Action] = []
+        if peer.instance in broadcast.reassigned:  # A host that refuses may not be registered.
+            actions += self.outboxes.ask_for_report(peer, now)
+        is_due = peer.instance in broadcast.instances and agent not in broadcast.notified
+        if is_due and agent in self._tables.peer_mappings:  # Otherwise it is not registered.
+            actions += self._send_revocations(agent, broadcast.since, now)
+        if not actions:
             return []
-        self._broadcast_limit.charge(None, now, 1)
+        self._broadcast_limit.charge(None, now, len(actions))
         if self._broadcast_limit.debt_s(None, now):
             self._broadcast_resumes_at = now + BROADCAST_PAUSE_S
-        return self._send_revocations(agent, broadcast.since, now)
+        return actions
 
     def _step_change(self, now: float) -> list[Action]:
         """Notify one subscriber of a change. The subjects take turns."""
@@ -360,6 +381,7 @@ class Notifier:
                 peer = self._tables.peers.get(self._unannounced.popleft())
                 if peer is not None and peer.is_active and self._tables.supports_keys(peer):
                     actions += self.outboxes.announce(peer.number, now)
+                    actions += self.outboxes.ask_for_report(peer, now)
         return actions + self._publish(now, max(self._per_turn - len(actions), 1))
 
     def next_due(self, now: float) -> float:

@@ -1,10 +1,10 @@
 """Delivers Map-Notifies reliably: encoding, retransmission and acknowledgement (RFC 9301, 5.7).
 
 An agent's outbox is not a queue of messages. It is the set of *subjects* that the agent must hear
-about: peers, the set of map servers, or the revocations after some number. Each transmission is
-encoded from the current tables, and is repeated after 50 ms, 100 ms and so on until a
-Map-Notify-Ack matches the latest one. However often a subject changes, there is one message about
-it, and that message is never out of date.
+about: peers, the set of map servers, the revocations after some number, or its own assignment.
+Each transmission is encoded from the current tables, and is repeated after 50 ms, 100 ms and so on
+until a Map-Notify-Ack matches the latest one. However often a subject changes, there is one message
+about it, and that message is never out of date.
 
 An agent that acknowledges nothing counts as *unreachable*. Its changes are parked, without a timer,
 until any message arrives from it; meanwhile each new change is sent only once. A notification of a
@@ -23,6 +23,8 @@ from wgmap.daemon.metrics.histogram import Histogram
 from wgmap.lisp.codec import encode, map_notify_header
 from wgmap.lisp.messages import BEGINS, LISP_PORT, MapNotify
 from wgmap.lisp.sync_token import NOTHING_HELD, SYNC_TOKEN_BYTES, Report, SyncToken
+from wgmap.protocol import following
+from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import (
     encode_revocation,
@@ -36,6 +38,7 @@ from wgmap_cluster.state.rows import Mapping, Peer
 from wgmap_cluster.stream.messages import Source
 
 REVOCATIONS = -1  # the subject that stands for the list of revocations
+ASSIGNMENT = -2  # the subject that stands for the agent's own settings
 MAX_REVOCATION_RECORDS = 24  # This fits into 4 KiB. The acknowledgement triggers the next batch.
 MAX_SCANNED_REVOCATIONS = 1024  # for one message; most of them may belong to other instances
 MAX_CACHED_BATCHES = 64  # of revocations, because many agents get the same batch
@@ -163,6 +166,8 @@ class NotifyEncoder:
     def encode(self, notification: Notification, now: float) -> Send | None:
         """Return the Map-Notify, or None if its recipient or its content no longer exists."""
         agent = self._follower.tables.peers.get(notification.agent)
+        if agent is not None and notification.subject == ASSIGNMENT:
+            return self.encode_notice(agent)
         if agent is None or not agent.is_active:
             return None
         has_token = notification.subject == REVOCATIONS
@@ -180,6 +185,13 @@ class NotifyEncoder:
         header = map_notify_header(nonce, record_count, identified=has_token)
         return Send((format_control_address(agent), LISP_PORT), header + body)
 
+    def encode_notice(self, agent: Peer) -> Send | None:
+        """Return the request for a report, or None if the agent's last report is up to date."""
+        if not is_outdated(agent, self._follower.tables):
+            return None
+        destination = format_control_address(agent), LISP_PORT
+        return Send(destination, following.encode(following.Notice()))
+
     def _subject_records(self, notification: Notification, instance: int) -> list[bytes]:
         answers = self._follower.answers
         if notification.subject == SERVER_SET:
@@ -192,7 +204,7 @@ class NotifyEncoder:
         if not records:
             # The peer may still have mappings, if other peers' prefixes cover them entirely.
             last = next(iter(tables.mappings_of(notification.subject)), notification.withdrawn)
-            return [answers.encode_withdrawal(last)] if last else []
+            return [answers.encode_withdrawal(last)] if last and last.instance == instance else []
         # The P (partial) bit makes an agent keep its earlier records of this peer. A change gets
         # no P bit, because those records may be wrong now.
         return mark_partial(records) if truncated and not notification.is_change else records
@@ -330,6 +342,24 @@ class Outboxes:
         notification.attempts_left = ANNOUNCEMENT_ATTEMPTS
         notification.retry_interval_s = ANNOUNCEMENT_RETRY_S
         self._counters["notification.catch_up"] += 1
+        return self._transmit(notification, now)
+
+    def ask_for_report(self, agent: Peer, now: float) -> list[Action]:
+        """Send an agent a notice if its assignment has changed since its last report.
+
+        The notice has no acknowledgement. It is repeated like an announcement, until the log has
+        the new report.
+        """
+        if self._encoder.encode_notice(agent) is None:
+            return []
+        notification = self.get_or_add(agent.number, ASSIGNMENT)
+        outbox = self._outboxes[agent.number]
+        outbox.parked.pop(ASSIGNMENT, None)
+        outbox.in_flight[ASSIGNMENT] = notification
+        notification.is_change = True
+        notification.is_announcement = True
+        notification.attempts_left = ANNOUNCEMENT_ATTEMPTS
+        notification.retry_interval_s = ANNOUNCEMENT_RETRY_S
         return self._transmit(notification, now)
 
     def discard(self, agent: int) -> int:
@@ -473,7 +503,7 @@ class Outboxes:
         is_first_attempt = notification.attempts_left == CHANGE_ATTEMPTS
         if notification.lookup_at is not None:
             self._budget.notifications.charge(subject, now, price)
-        elif is_first_attempt and subject not in (REVOCATIONS, SERVER_SET):
+        elif is_first_attempt and subject not in (ASSIGNMENT, REVOCATIONS, SERVER_SET):
             self._budget.fan_out.charge(subject, now, price)
         notification.expected_ack = hash(_acknowledged_part(message.datagram))
         notification.attempts_left -= 1

@@ -21,16 +21,24 @@ from wgmap.lisp.codec import (
 )
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
+from wgmap.protocol import following
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.joining import Joining
-from wgmap_cluster.responder.limits import Budget, Settings, packet_count, register_price
+from wgmap_cluster.responder.limits import (
+    REPORT_PRICE,
+    Budget,
+    Settings,
+    packet_count,
+    register_price,
+)
 from wgmap_cluster.responder.lookups import Lookups, Refreshes
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import XTR_ID_BIT
 from wgmap_cluster.responder.registrations import Registrations
+from wgmap_cluster.responder.reports import Reports
 from wgmap_cluster.responder.searches import Searches
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.stream.messages import (
@@ -75,6 +83,7 @@ class Service:
         self._registrations = Registrations(self.follower, cookies, self.counters, self.budget)
         self.searches = Searches(self.follower, self.counters)
         self._joining = Joining(self.follower, self.counters)
+        self._reports = Reports(self.follower)
         self._join_limit = RateLimiter(*settings.joins)
         self._next_note_at = 0.0
         self._heard_this_period: set[int] = set()
@@ -92,7 +101,7 @@ class Service:
         if self.follower.is_removed:
             self.counters["rejected.server_removed"] += 1
             return False
-        peer = self.follower.tables.peer_at(source[0])
+        peer = self._find_sender(data, source)
         if peer is None:
             is_invited = self.follower.tables.invitation_at(source[0]) is not None
             if is_invited and self._join_limit.allows(source[0], now):
@@ -105,6 +114,8 @@ class Service:
             counter = "rejected.registration_limited"
             price = register_price(data, len(self.follower.tables.mappings_of(peer.number)))
             is_allowed = self.budget.registers.allows(peer.number, now, price)
+        elif data.startswith(following.MESSAGE):
+            is_allowed = self.budget.registers.allows(peer.number, now, REPORT_PRICE)
         elif message_type == TYPE_MAP_NOTIFY_ACK:
             is_allowed = self.budget.acks.allows(peer.number, now, packet_count(len(data)))
         else:
@@ -112,6 +123,15 @@ class Service:
         if not is_allowed:
             self.counters[counter] += 1
         return is_allowed
+
+    def _find_sender(self, data: bytes, source: Source) -> Peer | None:
+        """Return the sender if it is an active peer, or a suspended one whose agent reports."""
+        tables = self.follower.tables
+        peer = tables.peer_at(source[0])
+        if peer is not None:
+            return peer
+        peer = tables.suspended_agent_at(source[0])
+        return peer if peer and (peer.report or data.startswith(following.MESSAGE)) else None
 
     def serve(
         self, data: bytes, source: Source, now: float, deadline: float | None = None
@@ -131,12 +151,21 @@ class Service:
     def _dispatch(
         self, data: bytes, source: Source, now: float, deadline: float | None
     ) -> Iterable[Action]:
-        peer = self.follower.tables.peer_at(source[0])
+        peer = self._find_sender(data, source)
         if peer is None:
             invitation = self.follower.tables.invitation_at(source[0])
             if invitation is None:  # The sender was revoked while its datagram was queued.
                 raise RefusedError("unknown_source")
             return self._joining.serve(invitation, data, source, now)
+        if data.startswith(following.MESSAGE):
+            return self._reports.serve(peer, data, source, now)
+        if peer.suspended:
+            return self._reports.answer_suspended(peer, source)
+        return self._dispatch_lisp(peer, data, source, now, deadline)
+
+    def _dispatch_lisp(
+        self, peer: Peer, data: bytes, source: Source, now: float, deadline: float | None
+    ) -> Iterable[Action]:
         if now >= self._period_ends_at:
             self._start_period(now)
         self._heard_this_period.add(peer.number)
@@ -168,6 +197,9 @@ class Service:
         )
         token = data[-SYNC_TOKEN_BYTES:] if has_token else b""
         yield from self._notifier.outboxes.on_agent_message(peer, token, now)
+        # This repairs any notice that was lost. It comes first, because a host with outdated
+        # prefixes is refused below.
+        yield from self._notifier.outboxes.ask_for_report(peer, now)
         yield from self._registrations.serve(peer, data, source, now)
 
     # -------------------------------------------------------------------------- the replica
@@ -240,6 +272,7 @@ class Service:
         actions += self._notifier.tick(now)
         actions += self._refreshes.tick(now)
         actions += self._registrations.tick(now)
+        actions += self._reports.tick(now)
         if self.follower.is_attached and now >= self._next_note_at:
             self._next_note_at = now + NOTE_EVERY_S
             actions.append(self._build_note(now))
@@ -251,6 +284,7 @@ class Service:
             self._notifier.next_due(now),
             self._refreshes.next_due(),
             self._registrations.next_due(),
+            self._reports.next_due(),
             now if self.follower.has_retired else inf,
             self._next_note_at if self.follower.is_attached else inf,
         )

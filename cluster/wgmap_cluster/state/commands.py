@@ -28,6 +28,7 @@ from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefix, Prefixes, is_pref
 from wgmap_cluster.state.rows import (
     MAX_LOCATORS,
     Address,
+    HostReport,
     Key,
     Locator,
     Long,
@@ -48,6 +49,7 @@ VERSION = 1  # the newest that this server reads
 MAX_SERVERS = 32
 MAX_ENROLLED = 500  # peers in one command: a few ms to apply
 MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it at the same time
+MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
 MAX_BATCH = 2048  # peers in one Renew or Expire
 
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -229,6 +231,16 @@ class Renew(Command, frozen=True, tag=6):
     """Record that these peers, by number, have repeated their registration since the last batch."""
 
     peers: Annotated[tuple[Long, ...], Meta(max_length=MAX_BATCH)]
+
+
+class RecordReports(Command, frozen=True, tag=41):
+    """Store the reports of agents, each with the control address from which it came."""
+
+    reports: Annotated[tuple[tuple[Address, HostReport], ...], Meta(max_length=MAX_REPORTS)]
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for a malformed field."""
+        check(prefixes=(route for _, report in self.reports for route in report.routes))
 
 
 class Expire(Command, frozen=True, tag=7):

@@ -54,6 +54,7 @@ RULES: Mapping[type, Callable[..., Applied]] = {
     commands.RevokeToken: tokens.revoke_token,
     commands.Enrol: peers.enrol,
     commands.SetPeer: peers.set_peer,
+    commands.RecordReports: peers.record_reports,
     commands.Revoke: life_cycle.revoke,
     commands.SetSuspended: life_cycle.set_suspended,
     commands.DeletePeer: life_cycle.delete_peer,

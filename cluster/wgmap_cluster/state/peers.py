@@ -146,7 +146,9 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
         if not (old.control_key and command.control_key):
             raise RefusedError(Reason.INVALID, "a peer enrolled by its address has no key")
         control_address = derive_address(state, command.control_key)
-        new = replace(new, control_key=command.control_key, control_address=control_address)
+        new = replace(
+            new, control_key=command.control_key, control_address=control_address, report=None
+        )
     if new == old:
         return Applied(subjects=0)
     new = replace(new, revision=old.revision + 1)
@@ -164,6 +166,16 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
         rows.append(tombstone(state.registrations[old.number]))
     entry = "set", old.name, _describe_change(old, new), new.instance
     return Applied((*rows, *record(state, command.origin, entry)))
+
+
+def record_reports(state: State, command: commands.RecordReports) -> Applied:
+    """Store the reports of agents. Those of peers that have lost their tunnel are skipped."""
+    rows = []
+    for address, report in dict(command.reports).items():
+        peer = state.peers.get(state.addresses.get(address, 0))
+        if peer is not None and not peer.revoked and peer.report != report:
+            rows.append(replace(peer, report=report))
+    return Applied(tuple(rows), len(rows))
 
 
 def _move(state: State, old: Peer, new: Peer, origin: commands.Origin) -> list[Row]:

@@ -141,6 +141,7 @@ def _check(row: Row) -> None:
     match row:
         case Peer():
             check(addresses=(row.control_address,), keys=(row.control_key,))
+            check(prefixes=row.report.routes if row.report else ())
             row.spec.validate()
         case Mapping():
             check((locator.address for locator in row.locators), (row.prefix,), (row.data_key,))

@@ -92,6 +92,15 @@ class Server(Base, frozen=True, tag=1):
     key = property(attrgetter("name"))
 
 
+class HostReport(Struct, frozen=True, gc=False, array_like=True):
+    """What a peer's agent has said about itself (``wgmap.protocol.following``). It may be a lie."""
+
+    version: Annotated[str, Meta(max_length=32)]  # the agent's release
+    routes: Prefixes  # the networks to which it offers to forward
+    digest: Annotated[bytes, Meta(max_length=16)]  # of the last assignment that it has received
+    refusal: Annotated[str, Meta(max_length=300)]  # why it has not applied all of that
+
+
 class Peer(Base, frozen=True, tag=2):
     """An enrolled host. Its name is unique in its instance, whatever the case.
 
@@ -109,6 +118,7 @@ class Peer(Base, frozen=True, tag=2):
     id: Long = 0  # identifies it to agents; unlike its number, it is unique among all clusters
     suspended: bool = False  # It keeps its name and addresses, but has no mappings.
     enrolled_at: float = 0.0  # replicated clock; set again by resuming, moving and a new key
+    report: HostReport | None = None  # A new report does not change the revision.
 
     @property
     def is_active(self) -> bool:

@@ -4,7 +4,7 @@ It speaks LISP on port 4342 of a real WireGuard control interface in a namespace
 registrations and answers lookups with all prefixes of a peer. It notifies the destination of a
 lookup if the nonce asks for that, and subscribers of changes, until they acknowledge. Like a real
 server it rejects foreign prefixes and old nonces. It answers probes, but accepts every endpoint, as
-if an operator had allowed them all.
+if an operator had allowed them all. It ignores reports, and so assigns no settings.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ from wgmap.lisp.messages import (
     Record,
 )
 from wgmap.net import rawport, udp
-from wgmap.protocol import nat_probe
+from wgmap.protocol import following, nat_probe
 from wgmap.wg.keys import PrivateKey, PublicKey
 
 CONTROL_PREFIX = ipaddress.IPv6Network("fd77:676d:6170::/64")
@@ -143,7 +143,7 @@ class MapServer:
             except (BlockingIOError, ConnectionError):
                 return
             peer = self.peers.get(IPv6Address(sender[0]))
-            if peer is not None and not self.silent:
+            if peer is not None and not self.silent and not data.startswith(following.MESSAGE):
                 self._handle(peer, codec.decode(data))
 
     def _handle(self, peer: Enrolled, message: Message) -> None:

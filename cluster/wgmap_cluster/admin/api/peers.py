@@ -209,6 +209,20 @@ class PeerChange(SettingsWithKeys):
 
     name: NameField | None = None
     move_to: InstanceRef | None = None  # another instance
+    routes: Prefixes | None = None  # They replace the prefixes that are wider than one address.
+
+    def merge_into(self, spec: PeerSpec) -> PeerSpec:
+        """Merge the routes as well; raises ConfigError."""
+        spec = super().merge_into(spec)
+        if self.routes is None:
+            return spec
+        routes = pack_prefixes(self.routes)
+        if any(map(is_host, routes)):
+            raise ConfigError("routes: must be networks; a single address is one of the prefixes")
+        prefixes = (*filter(is_host, spec.prefixes), *routes)
+        if not 0 < len(prefixes) <= MAX_PREFIXES:
+            raise ConfigError(f"routes: a peer must have 1 to {MAX_PREFIXES} addresses and routes")
+        return replace(spec, prefixes=prefixes)
 
     def check_rights(self, caller: Caller) -> None:
         """Refuse a move as well, because it concerns two instances."""
@@ -274,6 +288,7 @@ class PeerView(SettingsView):
     online: bool  # whether a server has heard from its host lately; it follows within 3 minutes
     last_seen_s: float | None  # null if it was never seen
     connection: Literal["direct", "nat", "relay"] | None  # as registered; null without a mapping
+    version: str | None  # the release of its agent; null until that has reported
 
 
 class PeerDetailView(PeerView):
@@ -283,6 +298,9 @@ class PeerDetailView(PeerView):
     revision: int  # rises with every change by an operator
     revocation: int | None  # the number of its revocation
     cloned: str | None  # if two hosts use its keys, a description of both
+    applied: bool | None  # whether its host has all these settings; null until that has reported
+    refusal: str | None  # the host's reason for not applying some of them
+    offered_routes: list[str]  # the networks to which its host is willing to forward
     mappings: list[MappingView]
 
 
@@ -449,12 +467,18 @@ class Peers:
         self._fleet.step()
         state = self._machine.state
         peer = caller.find_peer(state, name, instance)
+        report = None if peer.revoked else peer.report
+        # An outdated refusal may be about another instance, from which the peer was moved.
+        current = None if agent_config.is_outdated(peer, state) else report
         return {
             **self._view(peer),
             "lisp_auth": LISP_AUTH_NAMES[peer.spec.lisp_auth] if peer.spec.lisp_key else None,
             "revision": peer.revision,
             "revocation": _revocation_number(peer, state),
             "cloned": clones(state).get((peer.instance, peer.name)),
+            "applied": None if report is None else current is not None and not current.refusal,
+            "refusal": (current.refusal or None) if current else None,
+            "offered_routes": format_prefixes(report.routes if report else ()),
             "mappings": [mapping_view(row, state) for row in sorted_mappings(state, peer.number)],
         }
 
@@ -539,4 +563,5 @@ class Peers:
             "online": self._fleet.is_online(peer),
             "last_seen_s": None if last_seen_s is None else round(last_seen_s, 3),
             "connection": _connection(peer, state),
+            "version": peer.report.version if peer.report else None,
         }

@@ -179,7 +179,7 @@ async def test_doctor_only_warns_of_an_unreachable_peer(
     path = tmp_path / "agent.toml"
     path.write_text(CONFIG.replace("[agent]", f'[agent]\nsocket = "{socket}"'))
     async with agent(socket):
-        findings = await asyncio.to_thread(list, doctor._check_agent(load(path)))
+        findings = await asyncio.to_thread(list, doctor._check_agent(load(path), is_connected=True))
     verdicts = {finding.detail: finding.verdict for finding in findings}
     assert verdicts["laptop cannot be reached"] == "warn"
     assert verdicts["port 51820 is in use"] == "fail"

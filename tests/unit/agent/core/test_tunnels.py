@@ -276,3 +276,17 @@ def test_a_new_peer_takes_the_place_of_an_unused_one() -> None:
     table.on(Event.SESSION, 0.0, tunnel)
     assert take(table, THIRD, n10_66_4_1x32=1) is not None
     assert (tunnel.phase, other.phase) == (Phase.UP, Phase.CLOSED)
+
+
+def test_a_peer_that_returns_under_a_new_id_displaces_its_former_self() -> None:
+    """It was suspended and resumed, and its revocation has not arrived."""
+    table = tunnels()
+    take(table, ONE, n10_66_2_1x32=1)
+    thief = replace(mapping(ONE, {"10.66.3.1/32": 1}), peer_id=8)
+    assert table.apply_mapping(0.0, thief, may_create=True, overrides=True) is None
+    resumed = replace(mapping(ONE, {"10.66.2.1/32": 2}), peer_id=9)
+    assert table.apply_mapping(0.0, resumed, may_create=True) is None
+    assert table.by_peer_id(1) is not None
+    table.apply_mapping(0.0, resumed, may_create=True, overrides=True)
+    assert table.all() == ()
+    assert table.apply_mapping(0.0, resumed, may_create=True) is table.by_peer_id(9) is not None

@@ -7,7 +7,7 @@ import pytest
 from wgmap.net.routes import LOCAL_TABLE, MAIN_TABLE, Action, Rule
 from wgmap.wg.device import PeerState
 from wgmap.wg.keys import PrivateKey
-from wgmap_agent.core.types import Kind, StateChange
+from wgmap_agent.core.types import Interface, Kind, RouteEntry, StateChange
 from wgmap_agent.host.kernel import order_changes
 from wgmap_agent.host.routing import FIRST_PRIORITY, first_priority, hidden_peers
 
@@ -62,3 +62,17 @@ def test_a_local_network_hides_peers_but_not_its_router(
     peer = PeerState(PrivateKey.generate().public, None, allowed_ips, 0, None, 0, 0)
     result = hidden_peers([peer], [ip_network("10.66.2.0/24")])
     assert [str(prefix) for prefix, _ in result] == hidden
+
+
+def test_old_routes_and_addresses_go_after_the_new_ones_have_come() -> None:
+    old, new = (ip_network(f"10.66.0.{number}") for number in (1, 2))
+    route = RouteEntry(Interface.DATA, new.network_address)
+    removals = [
+        StateChange(Kind.ROUTE, ip_network("10.66.0.0/16"), route, None),
+        StateChange(Kind.ADDRESS, (Interface.DATA, old), True, None),
+    ]
+    additions = [
+        StateChange(Kind.ADDRESS, (Interface.DATA, new), None, True),
+        StateChange(Kind.ROUTE, ip_network("10.64.0.0/14"), None, route),
+    ]
+    assert order_changes([*removals, *additions]) == [*additions, *removals]

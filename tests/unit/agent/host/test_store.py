@@ -202,3 +202,10 @@ async def test_a_folder_that_cannot_be_had_may_come(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(UnavailableError, match="Not a directory"):
         Store(tmp_path / "file" / "state", Problems())
+
+
+async def test_a_host_that_is_moved_keeps_its_servers_and_no_peer(opened: Store) -> None:
+    opened.load("key 0")
+    opened.save(SAVED)
+    moved = opened.load("key 7")
+    assert (moved.servers, moved.peers, moved.revocation) == (SAVED.servers, (), None)

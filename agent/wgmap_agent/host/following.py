@@ -1,0 +1,190 @@
+"""Decides which of the settings that the map servers assign this host takes (ADR 23).
+
+An operator's token may be stolen, so the servers get no say about the host's other networks:
+
+- The overlay must be private, and must not take a part of a directly connected network. Otherwise
+  the host keeps its whole identity.
+- An address must not lie in a directly connected network, or be that of a map server.
+- A routed network must be one that the host offers.
+
+A refused address or network is left out, and the others are used. Nothing here does I/O.
+"""
+
+from collections.abc import Collection, Iterator
+from math import inf
+from typing import Any, NamedTuple
+
+from wgmap import __version__
+from wgmap.addresses import IPNetwork, prefix_from_bytes, prefix_to_bytes
+from wgmap.errors import ConfigError
+from wgmap.protocol.following import MAX_REFUSAL, Answer, Assignment, Report
+from wgmap_agent.config import AgentConfig, Files
+from wgmap_agent.core.prefixes import is_covered, is_inside
+
+# A server with a lease lags by the staleness limit at most, which is under this. After this time a
+# lower index therefore means that the whole log was set back.
+ORDER_MEMORY_S = 120.0
+
+
+class Decision(NamedTuple):
+    """The settings that a host uses after an assignment."""
+
+    files: Files
+    config: AgentConfig
+    refusals: list[str]  # problems of this host
+    overrides: list[str]  # harmless differences that its operator has chosen
+
+
+class NewestAnswer:
+    """Keeps the newest answer, because a server may answer from a slightly older state."""
+
+    def __init__(self) -> None:
+        self.answer: Answer | None = None
+        self._received_at = -inf
+
+    def accept(self, now: float, answer: Answer) -> bool:
+        """Keep an answer unless it is older, and return whether it was kept.
+
+        The answers of a restored cluster have another cluster ID, and count as newer.
+        """
+        last = self.answer
+        is_behind = last and last.cluster == answer.cluster and answer.index < last.index
+        if is_behind and now < self._received_at + ORDER_MEMORY_S:
+            return False
+        self.answer = answer
+        self._received_at = now
+        return True
+
+
+def decide(
+    files: Files, config: AgentConfig, assigned: Assignment, local: Collection[IPNetwork]
+) -> Decision:
+    """Return the settings to use in place of ``files`` and ``config``.
+
+    ``local`` has the directly connected networks, and the addresses of the map servers.
+    """
+    try:
+        prefixes = tuple(map(prefix_from_bytes, assigned.prefixes))
+        overlay = tuple(map(prefix_from_bytes, assigned.overlay))
+    except ValueError as error:
+        return Decision(files, config, [f"the map servers sent an invalid prefix: {error}"], [])
+    refusals: list[str] = []
+    allowed = _allowed_prefixes(files, config, prefixes, local, refusals)
+    if files.identity is not None and allowed:
+        try:
+            _check_overlay(files, config, overlay, allowed, local)
+            new = files._replace(identity=_identity(files.identity, assigned, allowed, overlay))
+            config = new.combine()
+        except ConfigError as error:
+            refusals.append(f"it keeps its former settings: {error}")
+        else:
+            files = new
+    overrides: list[str] = []
+    for key, is_harmless in _overridden(files, config, assigned, prefixes, overlay):
+        text = f"{files.path} sets {key} to another value"
+        (overrides if is_harmless else refusals).append(text)
+    return Decision(files, config, refusals, overrides)
+
+
+def _allowed_prefixes(
+    files: Files,
+    config: AgentConfig,
+    prefixes: tuple[IPNetwork, ...],
+    local: Collection[IPNetwork],
+    refusals: list[str],
+) -> tuple[IPNetwork, ...]:
+    """Return the prefixes that the host takes, and add a refusal for each of the others."""
+    if files.identity is None or files.sets("agent", "prefixes"):
+        return config.agent.prefixes
+    agent = config.agent
+    allowed = []
+    for prefix in prefixes:
+        is_new_address = prefix.num_addresses == 1 and prefix not in agent.prefixes
+        if not agent.accepts(prefix):
+            refusals.append(f"the network {prefix} is not one that it offers (agent.routes)")
+        elif files.sets("agent", "overlay") and not is_covered(prefix, agent.overlay):
+            refusals.append(f"{prefix} is outside of agent.overlay in {files.path}")
+        elif is_new_address and (network := _invaded_network(config, prefix, local)):
+            refusals.append(f"the address {prefix} is in {network}, which it uses without wgmap")
+        else:
+            allowed.append(prefix)
+    return tuple(allowed)
+
+
+def _check_overlay(
+    files: Files,
+    config: AgentConfig,
+    overlay: tuple[IPNetwork, ...],
+    prefixes: tuple[IPNetwork, ...],
+    local: Collection[IPNetwork],
+) -> None:
+    """Raise ConfigError if an overlay would route a part of a local network into the tunnels.
+
+    A local network that lies wholly inside the overlay stays local (``routing``).
+    """
+    if files.sets("agent", "overlay"):
+        return
+    for prefix in overlay:
+        wider = [network for network in local if network != prefix]
+        network = _invaded_network(config, prefix, wider)
+        if network and not is_covered(prefix, prefixes):
+            raise ConfigError(f"the overlay {prefix} is a part of the local network {network}")
+
+
+def _invaded_network(
+    config: AgentConfig, prefix: IPNetwork, local: Collection[IPNetwork]
+) -> IPNetwork | None:
+    """Return the local network that contains a prefix, unless the overlay has that part already."""
+    for network in local:
+        ceded = (
+            part for part in config.agent.overlay if part != network and is_inside(part, network)
+        )
+        if is_inside(prefix, network) and not is_covered(prefix, ceded):
+            return network
+    return None
+
+
+def _identity(
+    old: dict[str, Any],
+    assigned: Assignment,
+    prefixes: tuple[IPNetwork, ...],
+    overlay: tuple[IPNetwork, ...],
+) -> dict[str, Any]:
+    """Return the content of the identity file. The servers in it stay as they were at the join."""
+    agent = {
+        "name": assigned.name,
+        "instance": assigned.instance,
+        "prefixes": list(map(str, prefixes)),
+        "overlay": list(map(str, overlay)),
+    }
+    names = {"names": {"domain": assigned.domain}} if assigned.domain else {}
+    return {"agent": agent, **names, "control": old["control"], "server": old["server"]}
+
+
+def _overridden(
+    files: Files,
+    config: AgentConfig,
+    assigned: Assignment,
+    prefixes: tuple[IPNetwork, ...],
+    overlay: tuple[IPNetwork, ...],
+) -> Iterator[tuple[str, bool]]:
+    """Yield each key that the operator's file keeps different, and whether the host still works."""
+    agent = config.agent
+    can_register = all(is_covered(prefix, prefixes) for prefix in agent.prefixes)
+    comparisons = (
+        ("agent", "name", agent.name == assigned.name, True),
+        ("agent", "instance", agent.instance == assigned.instance, False),
+        ("agent", "prefixes", set(agent.prefixes) == set(prefixes), can_register),
+        ("agent", "overlay", set(agent.overlay) == set(overlay), True),
+        ("names", "domain", assigned.domain in {"", config.names.domain}, True),
+    )
+    for section, key, is_equal, is_harmless in comparisons:
+        if not is_equal and (files.identity is None or files.sets(section, key)):
+            yield f"{section}.{key}", is_harmless
+
+
+def make_report(config: AgentConfig, digest: bytes = b"", reasons: Collection[str] = ()) -> Report:
+    """Return the report about the assignment with a digest, of which ``reasons`` refuse a part."""
+    refusal = "".join(char if " " <= char <= "~" else "?" for char in "; ".join(reasons))
+    routes = tuple(map(prefix_to_bytes, config.agent.routes))
+    return Report(0, __version__, routes, digest, refusal[:MAX_REFUSAL])

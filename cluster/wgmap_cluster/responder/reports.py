@@ -1,0 +1,73 @@
+"""Serves the reports of agents: answers with their assignments, and records what they report.
+
+``wgmap.protocol.following`` defines the messages. A report is written to the log only if it is
+about the current assignment and differs from the recorded one, and then in a batch with others.
+Nothing waits for that commit, because the agent repeats its report until an answer shows it.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+from math import inf
+
+from wgmap.protocol.following import Answer, Notice, decode_report, encode
+from wgmap_cluster.agent_config import assignment, is_outdated
+from wgmap_cluster.responder.actions import Action, RefusedError, Send
+from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.limits import MAX_REPORT_BYTES
+from wgmap_cluster.state.commands import MAX_REPORTS, RecordReports
+from wgmap_cluster.state.prefixes import is_prefix
+from wgmap_cluster.state.rows import HostReport, Peer
+from wgmap_cluster.stream.messages import Propose, Source
+
+BATCH_INTERVAL_S = 0.1
+MAX_WAITING = 8 * MAX_REPORTS  # for the next batches; further reports are recorded when repeated
+_UNAWAITED = 0  # the number of a proposal whose result is ignored
+
+
+class Reports:
+    """Answers reports, and proposes those that are new."""
+
+    def __init__(self, follower: Follower) -> None:
+        self._follower = follower
+        self._waiting: dict[bytes, HostReport] = {}  # by control address
+        self._next_batch_at = 0.0
+
+    def serve(self, peer: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
+        """Answer the report of a peer, which may be suspended. Raises RefusedError."""
+        if len(data) > MAX_REPORT_BYTES or not peer.control_key:
+            raise RefusedError("malformed")
+        try:
+            report = decode_report(data)
+        except ValueError as error:
+            raise RefusedError("malformed") from error
+        if not all(map(is_prefix, report.routes)):
+            raise RefusedError("malformed")
+        if not self._follower.is_authoritative(now):
+            raise RefusedError("report_no_lease", peer.name)
+        tables = self._follower.tables
+        assigned = assignment(peer, tables)
+        row = HostReport(report.version, report.routes, report.digest, report.refusal)
+        is_current = report.digest == assigned.digest()
+        is_recorded = is_current and row == peer.report
+        if is_current and not is_recorded and len(self._waiting) < MAX_WAITING:
+            self._waiting[peer.control_address] = row
+        answer = Answer(report.nonce, tables.cluster.id, tables.index, assigned, is_recorded)
+        yield Send(source, encode(answer))
+
+    def answer_suspended(self, peer: Peer, source: Source) -> list[Action]:
+        """Answer any other datagram of a suspended agent, which thus keeps its control tunnel."""
+        return [Send(source, encode(Notice(is_outdated(peer, self._follower.tables))))]
+
+    def tick(self, now: float) -> Iterator[Action]:
+        """Propose the reports that wait, if their batch is due."""
+        if now < self.next_due():
+            return
+        self._next_batch_at = now + BATCH_INTERVAL_S
+        waiting = iter(self._waiting.items())
+        self._waiting = {}
+        while batch := tuple(islice(waiting, MAX_REPORTS)):
+            yield Propose(_UNAWAITED, RecordReports(batch))
+
+    def next_due(self) -> float:
+        """Return the time at which ``tick`` has work to do, or infinity."""
+        return self._next_batch_at if self._waiting and self._follower.is_attached else inf

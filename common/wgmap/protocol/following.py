@@ -1,0 +1,93 @@
+"""The messages with which a host follows the settings that the map servers assign to it (ADR 23).
+
+An agent sends a ``Report`` of what it has, and gets an ``Answer`` with what it should have. It
+repeats the report until an answer says that the log has recorded it. A server that finds a recorded
+report out of date sends a ``Notice``, which only makes the agent report again.
+
+All three are shared extension messages (type 15, RFC 9304; sub-type 1902 is ours) that contain a
+msgpack array. Prefixes are bytes as ``wgmap.addresses.prefix_to_bytes`` writes them.
+"""
+
+from hashlib import sha256
+from typing import Annotated, TypeAlias, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+MESSAGE = (15 << 12 | 1902).to_bytes(2)  # the type and sub-type, which start each message
+MAX_ROUTES = 16  # that a host offers
+MAX_REFUSAL = 300  # characters
+DIGEST_BYTES = 16
+_Prefix = Annotated[bytes, Meta(min_length=5, max_length=17)]
+_Unsigned = Annotated[int, Meta(ge=0)]
+
+
+class Assignment(Struct, frozen=True, array_like=True):
+    """The settings of a host that the log decides."""
+
+    name: str
+    instance: int
+    peer_id: int  # It changes when the peer is resumed or moved.
+    suspended: bool
+    prefixes: Annotated[tuple[_Prefix, ...], Meta(max_length=64)]  # addresses and routed networks
+    overlay: Annotated[tuple[_Prefix, ...], Meta(max_length=128)]
+    domain: str  # empty: the default
+
+    def digest(self) -> bytes:
+        """Return the hash by which a report names this assignment."""
+        return sha256(msgspec.msgpack.encode(self)).digest()[:DIGEST_BYTES]
+
+
+class Report(Struct, frozen=True, array_like=True, tag=1):
+    """A host's description of itself. Operators read it, so its texts are printable ASCII."""
+
+    nonce: _Unsigned
+    version: Annotated[str, Meta(pattern=r"\A[0-9A-Za-z.+~_-]{1,32}\Z")]  # the agent's release
+    routes: Annotated[tuple[_Prefix, ...], Meta(max_length=MAX_ROUTES)] = ()  # that it offers
+    digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)] = b""  # of its last assignment, if any
+    # Why it has not applied all of that assignment; empty if it has.
+    refusal: Annotated[str, Meta(max_length=MAX_REFUSAL, pattern=r"\A[ -~]*\Z")] = ""
+
+
+class Answer(Struct, frozen=True, array_like=True, tag=2):
+    """The answer to a report. Only a server that holds a lease sends one."""
+
+    nonce: _Unsigned
+    cluster: bytes  # the cluster's ID, which a restore changes
+    index: _Unsigned  # of the log; it orders the answers of one cluster
+    assignment: Assignment
+    is_recorded: bool  # The log has the report, and the report is about this assignment.
+
+
+class Notice(Struct, frozen=True, array_like=True, tag=3):
+    """A request for a report. A suspended host also gets it in place of all other answers."""
+
+    is_outdated: bool = True  # If False, the notice only shows that the server is alive.
+
+
+ToAgent: TypeAlias = Answer | Notice
+MessageT = TypeVar("MessageT")
+_REPORT = msgspec.msgpack.Decoder(Report)
+_TO_AGENT: msgspec.msgpack.Decoder[ToAgent] = msgspec.msgpack.Decoder(ToAgent)
+
+
+def encode(message: Report | ToAgent) -> bytes:
+    """Encode a message."""
+    return MESSAGE + msgspec.msgpack.encode(message)
+
+
+def decode_report(data: bytes) -> Report:
+    """Decode an agent's datagram that starts with MESSAGE. Raises ValueError."""
+    return _decode(_REPORT, data)
+
+
+def decode_to_agent(data: bytes) -> ToAgent:
+    """Decode a server's datagram that starts with MESSAGE. Raises ValueError."""
+    return _decode(_TO_AGENT, data)
+
+
+def _decode(decoder: "msgspec.msgpack.Decoder[MessageT]", data: bytes) -> MessageT:
+    try:
+        return decoder.decode(data[len(MESSAGE) :])
+    except RecursionError as error:  # An unknown field is skipped, but can be deeply nested.
+        raise ValueError("nested too deeply") from error
