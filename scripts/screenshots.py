@@ -3,10 +3,9 @@
     sudo PYTHONPATH=tests .venv/bin/python scripts/screenshots.py
 
 It needs Chromium (``scripts/setup.sh browser``). Everything in the pictures has happened: hosts
-join by invitation and exchange packets, a peer is revoked, and a server is killed.
+of two tenants join by invitation and exchange packets, a peer is suspended, and a server is killed.
 """
 
-import itertools
 import os
 import signal
 import subprocess
@@ -25,11 +24,13 @@ from wgmap_chaos.lab.inventory import Inventory
 
 PICTURES = Path(__file__).resolve().parents[1] / "docs/pictures"
 PROGRAMS = Path(sys.executable).parent
-CUSTOMERS = {
-    "cpe-berlin-01": ["customer=acme", "site=berlin"],
-    "cpe-hamburg-02": ["customer=acme", "site=hamburg"],
-    "cpe-munich-03": ["customer=globex", "site=munich"],
-}
+POOLS = {"acme": "10.66.8.0/24", "globex": "10.66.8.0/30"}  # Two hosts exhaust the second.
+CUSTOMERS = (
+    ("acme", "cpe-berlin-01", ["plan=gold", "site=berlin"]),
+    ("acme", "cpe-hamburg-02", ["plan=basic", "site=hamburg"]),
+    ("globex", "cpe-munich-01", ["site=munich"]),
+    ("globex", "cpe-vienna-02", ["site=vienna"]),
+)
 PHONE = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
 
 
@@ -52,52 +53,68 @@ def running_lab() -> Iterator[Inventory]:
 
 
 def join_customers(lab: Inventory) -> None:
-    """Invite each customer's host, and let it join."""
+    """Add the tenants, invite each customer's host, and let it join."""
     wgmap = [PROGRAMS / "wgmap", "--socket", lab.servers[0].admin_socket]
-    for host, (name, tags) in zip(lab.hosts, CUSTOMERS.items(), strict=True):
-        invitation = run(*wgmap, "invite", name, *(f"--tag={tag}" for tag in tags))
+    for tenant, pool in POOLS.items():
+        run(*wgmap, "instance", "add", tenant, "--pool", pool)
+    for host, (tenant, name, tags) in zip(lab.hosts, CUSTOMERS, strict=True):
+        options = [f"--instance={tenant}", *(f"--tag={tag}" for tag in tags)]
+        invitation = run(*wgmap, "invite", name, *options)
         join = [PROGRAMS / "wgmap-agent", "join", "--state-dir", host.state_dir]
         run("ip", "netns", "exec", host.netns, *join, stdin=invitation)
 
 
 def exchange_packets(lab: Inventory) -> None:
-    """Let every customer reach two of the agents."""
-    agents = itertools.cycle(lab.agents)
-    for host in (*lab.hosts, *lab.hosts):
-        run("ip", "netns", "exec", host.netns, "ping", "-c3", str(next(agents).eids[0]))
+    """Let the first agent reach the other agents, and each tenant's second host its first."""
+    pings = [(lab.agents[0].netns, str(agent.eids[0])) for agent in lab.agents[1:]]
+    pings += [(host.netns, "10.66.8.1") for host in lab.hosts[1::2]]
+    for netns, address in pings:
+        run("ip", "netns", "exec", netns, "ping", "-c3", address)
 
 
-def photograph_healthy_cluster(window: Browser) -> None:
-    """Take the cluster view, also as a phone shows it, and the contacts."""
+def photograph_fleet(window: Browser) -> None:
+    """Take the first page, the contacts, and the dialog that invites a host."""
     window.says("#health", "healthy")
+    window.says("h1", "8 of 8 peers online")
     window.wait_for(".timeline [data-event]")
-    window.shot(PICTURES / "cluster.png")
-    window.devtools("Emulation.setDeviceMetricsOverride", PHONE)
-    window.shot(PICTURES / "phone-cluster.png")
-    window.devtools("Emulation.clearDeviceMetricsOverride", {})
+    window.shot(PICTURES / "fleet.png")
     window.go("contacts")
     window.wait_for('.map [data-peer="cpe-berlin-01"]')
     window.shot(PICTURES / "contacts.png")
+    window.go("invitations")
+    window.click("#invite")
+    window.choose("#into", "acme")
+    window.type("#name", "cpe-bremen-03")
+    window.type("#tags", "plan=gold")
+    window.shot(PICTURES / "invite.png")
+    window.keys(Keys.ESCAPE)
 
 
-def photograph_revocation(window: Browser, name: str) -> None:
-    """Take a peer's panel, its revocation, and the activity that results."""
+def photograph_suspension(window: Browser, name: str) -> None:
+    """Take a peer's panel, and after its suspension the peers and the audit trail."""
+    row = f'tr[data-key^="{name},"]'
     window.go("peers")
-    window.click(f'tr[data-key="{name}"]')
+    window.click(row)
     window.says("#panel h1", name)
     window.shot(PICTURES / "peer.png")
-    window.click("#revoke")
-    window.type("#sure", name)
-    window.shot(PICTURES / "revoke.png")
-    window.click("dialog button.sure")
-    window.says("dialog .outcome", "confirmed by")
-    window.click("dialog .actions button:last-child")
+    window.click("#suspend")
+    window.click("#submit")
+    window.click("#done")
     window.keys(Keys.ESCAPE)
-    window.go("activity")
-    window.wait_for('.timeline [data-event="revoked"]')
+    window.says(row, "suspended")
+    window.run("document.activeElement.blur()")
+    window.shot(PICTURES / "peers.png")
+    window.devtools("Emulation.setDeviceMetricsOverride", PHONE)
+    window.choose("#instance", "acme")
+    window.says("#count", "2 peers")
+    window.shot(PICTURES / "phone-peers.png")
+    window.choose("#instance", "All instances")
+    window.devtools("Emulation.clearDeviceMetricsOverride", {})
+    window.go("audit")
+    window.says("tbody tr", "suspend")
     window.keys("t")
     window.wait_for('html[data-theme="dark"]')
-    window.shot(PICTURES / "activity-dark.png")
+    window.shot(PICTURES / "audit-dark.png")
     window.keys("t")
 
 
@@ -119,8 +136,8 @@ def main() -> None:
         exchange_packets(lab)
         with proxied(lab.servers[0].admin_socket) as ui, browser() as window:
             window.open(ui.address)
-            photograph_healthy_cluster(window)
-            photograph_revocation(window, "cpe-berlin-01")
+            photograph_fleet(window)
+            photograph_suspension(window, "cpe-hamburg-02")
             photograph_dead_server(window, lab)
 
 

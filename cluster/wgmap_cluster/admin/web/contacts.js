@@ -14,7 +14,7 @@ const LISTED = 100;
 const EVERY_MS = 2000;
 const NEW_S = 15;
 const SIZE = 640;
-const RADIUS = 225;
+const RADIUS = 190; // The rest is for the names.
 
 const STATES = { acknowledged: ["acknowledged", "good"], pending: ["not acknowledged yet", "warn"], timed_out: ["timed out", "bad"] };
 
@@ -133,7 +133,7 @@ export class Contacts {
     const text = draw(
       "text",
       { x: turn === null ? 0 : left ? -10 : 10, y: turn === null ? -14 : 4, "text-anchor": turn === null ? "middle" : left ? "end" : "start", transform: turn === null ? "" : `rotate(${left ? turn - 180 : turn})` },
-      name.length > 22 ? `${name.slice(0, 21)}…` : name,
+      name.length > 18 ? `${name.slice(0, 17)}…` : name,
     );
     const node = draw("g", { class: "node", transform: `translate(${x.toFixed(1)} ${y.toFixed(1)})`, "data-peer": name }, draw("circle", { r: turn === null ? 8 : 5 }), text, draw("title", {}, `${name} of ${session.title(instance)}`));
     node.addEventListener("click", () => this.open({ name, instance }));
