@@ -179,10 +179,12 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
             "suspended": False,
             "online": True,
             "connection": "direct",
+            "version": None,
         }
     ]
     head, row = (await wgmap(cluster, "peer", "list")).out.splitlines()
-    assert " ".join(head.split()) == "NAME INSTANCE STATE ONLINE SEEN CONNECTION PREFIXES TAGS"
+    titles = "NAME INSTANCE STATE ONLINE SEEN CONNECTION VERSION PREFIXES TAGS"
+    assert " ".join(head.split()) == titles
     assert row.startswith("a1 ")
     assert "registered" in row
 
