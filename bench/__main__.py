@@ -28,6 +28,7 @@ NAMES = (
     "agent_scale",
     "server_scale",
     "growth",
+    "fleet_pages",
     "engines",
 )
 

@@ -1,0 +1,121 @@
+"""The time for one page of the list of peers, in a small and in a large fleet.
+
+Two admin servers run in this process, each with its own copy of the tables and without a log. The
+client asks them in turn over their unix sockets, and does not decode the JSON.
+"""
+
+import asyncio
+import gc
+import math
+from array import array
+from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from ipaddress import IPv4Address
+from pathlib import Path
+
+from bench.runner import Benchmark, Run
+from bench.samples import Sample, Target
+from wgmap.clock import now
+from wgmap.errors import WgmapError
+from wgmap_cluster.admin.api.root import AdminApi
+from wgmap_cluster.admin.http.server import AdminServer
+from wgmap_cluster.admin.replica import Replica
+from wgmap_cluster.config import ServerConfig, ServerSection
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.prefixes import host
+from wgmap_cluster.state.rows import Cluster, Instance, Locator, Mapping, Peer, Registration, Row
+from wgmap_cluster.stream.messages import Presence
+
+SIZES = (1000, 100_000)
+TENANTS = 10
+FIRST_ADDRESS = IPv4Address("10.64.0.0")
+CLOCK_S = 1000.0  # The registrations are this old, so only the presence makes a peer online.
+# Each query fills a page of 100 peers in both fleets, except the last two, which find one peer.
+QUERIES = {
+    "no filter": "",
+    "late cursor": "after=cpe-{late}",
+    "instance": "instance=3",
+    "tag": "tag=gold",
+    "online": "online=true",
+    "two filters": "tag=gold&online=true",
+    "common text": "search=cpe-1",
+    "rare text": "search=c777x",
+    "address": f"search={FIRST_ADDRESS + 777}",
+}
+
+
+def measure(run: Run) -> Iterator[Sample]:
+    """Time each query in both fleets."""
+    with run.directory() as directory:
+        sizes = run.size(SIZES, short=(1000, 2000))
+        yield from asyncio.run(_ask_all(directory, sizes, run.size(25, short=1)))
+
+
+async def _ask_all(directory: Path, sizes: tuple[int, ...], rounds: int) -> list[Sample]:
+    samples = []
+    async with AsyncExitStack() as stack:
+        gc.disable()  # as in the admin process, which collects only between requests
+        stack.callback(gc.enable)
+        for size in sizes:
+            api = _make_api(directory, size)
+            await api.fleet.settle()
+            server = AdminServer(api, directory / f"{size}.sock")
+            await server.start()
+            stack.push_async_callback(server.stop)
+        for name, query in QUERIES.items():
+            for size in sizes * rounds:
+                target = f"/v1/peers?limit=100&{query.format(late=size - 150)}"
+                time_ms = 1e3 * await _time_request(directory / f"{size}.sock", target)
+                samples.append(Sample(f"{name}/{size:,} peers", "page", time_ms, "ms"))
+    return samples
+
+
+def _make_api(directory: Path, size: int) -> AdminApi:
+    """Return an API whose fleet has ``size`` peers, of which two thirds are online."""
+    replica = Replica(directory / "unused.sock")
+    replica.machine.put(1, tuple(_rows(size)), begins=True, ends=True)
+    online = array("q", (number for number in range(1, size + 1) if number % 3))
+    presence = Presence(online.tobytes(), (array("d", [math.inf]) * len(online)).tobytes())
+    config = ServerConfig(server=ServerSection(name="ms1", state_dir=directory))
+    return AdminApi(
+        config, replica.machine, replica, replica, replica.note, presence=lambda: presence
+    )
+
+
+def _rows(size: int) -> Iterator[Row]:
+    yield Cluster(bytes(16), overlay=(bytes((10,)) + FIRST_ADDRESS.packed,), clock=CLOCK_S)
+    for instance in range(1, TENANTS + 1):
+        yield Instance(instance, name=f"tenant-{instance}")
+    locators = (Locator(IPv4Address("192.0.2.1").packed, 51820, 1, 100),)
+    for number in range(1, size + 1):
+        instance = 1 + number % TENANTS
+        prefix = host((FIRST_ADDRESS + number).packed)
+        key = number.to_bytes(32)
+        spec = PeerSpec((prefix,), tags=(f"customer=c{number}x", "basic" if number % 4 else "gold"))
+        yield Peer(number, f"cpe-{number}", key, b"\xfd" + key[-15:], instance, spec)
+        yield Registration(number, 1, b"", 0.0, 60, key)
+        yield Mapping(instance, prefix, number, key, locators, 60, 1)
+
+
+async def _time_request(socket: Path, target: str) -> float:
+    """Return the seconds from a request to the end of its answer. Raises WgmapError."""
+    reader, writer = await asyncio.open_unix_connection(socket)
+    started_at = now()
+    writer.write(f"GET {target} HTTP/1.0\r\n\r\n".encode())
+    answer = await reader.read()
+    time_s = now() - started_at
+    writer.close()
+    await writer.wait_closed()
+    if answer.count(b'"name": "cpe-') not in (1, 100):
+        raise WgmapError(f"{target}: neither a full page nor one peer: {answer[:200]!r}")
+    return time_s
+
+
+BENCHMARK = Benchmark(
+    "A page of the list of peers, at 1,000 and at 100,000 peers",
+    cases={"pages": measure},
+    targets=[
+        Target(f"pages/{name}/100,000 peers", f"pages/{name}/1,000 peers", "page", 3.0)
+        for name in QUERIES
+    ],
+)
