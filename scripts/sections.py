@@ -178,6 +178,16 @@ def _growth() -> str:
     return results.table(("cost", "with", "first", "second", "ratio"), rows)
 
 
+def _fleet_pages() -> str:
+    results = _Results("fleet_pages", "pages/")
+    sizes = ("1,000 peers", "100,000 peers")
+    rows = []
+    for query in results.groups:
+        small, large = (results.median(f"{query}/{size}", "page") for size in sizes)
+        rows.append((query, f"{small:.1f} ms", f"{large:.1f} ms", f"{large / small:.2f}"))
+    return results.table(("query", *sizes, "ratio"), rows)
+
+
 def _engines() -> str:
     results = _Results("engines")
     embedded, etcd = (
@@ -290,6 +300,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "protocols": _protocols,
     "hostile": _hostile,
     "growth": _growth,
+    "fleet-pages": _fleet_pages,
     "engines": _engines,
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
