@@ -196,7 +196,7 @@ async def test_two_who_restore_the_same_at_once(trio: Trio, other: Trio) -> None
     views = await asyncio.gather(*(other.apis[n].backups.restore(body(backup), WHO) for n in names))
     assert [view["peers"] for view in views] == [1000, 1000]
     await other.agree()
-    actions = [row["action"] for row in other.apis[names[0]].audit_trail.list_audit(None, 2)]
+    actions = [row["action"] for row in other.apis[names[0]].audit_trail.list_audit(limit=2)]
     assert actions == ["backup", "restore"], "it is restored once"
 
 
