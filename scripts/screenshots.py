@@ -44,7 +44,7 @@ def run(*argv: str | Path, stdin: str | None = None) -> str:
 def running_lab() -> Iterator[Inventory]:
     """Run three servers and four agents, with a bare host for each customer."""
     with tempfile.TemporaryDirectory() as directory:
-        lab = [PROGRAMS / "wgmap-chaos", "lab"]
+        lab: list[str | Path] = [PROGRAMS / "wgmap-chaos", "lab"]
         run(*lab, "up", "--dir", directory, "--agents=4", f"--hosts={len(CUSTOMERS)}", "--delay=20")
         try:
             yield inventory.read(Path(directory, "lab.json"))
@@ -54,13 +54,13 @@ def running_lab() -> Iterator[Inventory]:
 
 def join_customers(lab: Inventory) -> None:
     """Add the tenants, invite each customer's host, and let it join."""
-    wgmap = [PROGRAMS / "wgmap", "--socket", lab.servers[0].admin_socket]
+    wgmap: list[str | Path] = [PROGRAMS / "wgmap", "--socket", lab.servers[0].admin_socket]
     for tenant, pool in POOLS.items():
         run(*wgmap, "instance", "add", tenant, "--pool", pool)
     for host, (tenant, name, tags) in zip(lab.hosts, CUSTOMERS, strict=True):
         options = [f"--instance={tenant}", *(f"--tag={tag}" for tag in tags)]
         invitation = run(*wgmap, "invite", name, *options)
-        join = [PROGRAMS / "wgmap-agent", "join", "--state-dir", host.state_dir]
+        join: list[str | Path] = [PROGRAMS / "wgmap-agent", "join", "--state-dir", host.state_dir]
         run("ip", "netns", "exec", host.netns, *join, stdin=invitation)
 
 
