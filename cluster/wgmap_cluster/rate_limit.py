@@ -1,12 +1,16 @@
-"""Rate limiting for many senders, with one token bucket each."""
+"""Rate limiting for many senders, with one token bucket each, and tenants' room in queues."""
 
-from collections.abc import Hashable
+import time
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
 from math import inf
 
 MIN_SWEEP_INTERVAL_S = 1.0  # A sweep takes milliseconds, and may free nothing.
 # Debt is capped because others wait for it too: a peer's subscribers, and an operator who takes its
 # prefixes away.
 MAX_DEBT_S = 10.0
+RESERVE_DIVISOR = 16  # Beyond the capacity of a full queue, an instance may hold this part of it.
+_MICROSECONDS = 1_000_000  # in a second
 
 
 class RateLimiter:
@@ -72,3 +76,32 @@ class Unlimited(RateLimiter):
 
     def charge(self, key: Hashable, now: float, cost: int) -> None:
         """Do nothing."""
+
+
+class ProcessorBudget(RateLimiter):
+    """Limits processor time, for work whose price depends on a state that its sender can shape.
+
+    Do the work inside ``measure``, and only while ``debt_s`` is 0.
+    """
+
+    def __init__(self, share: float, burst_s: float) -> None:
+        """Each key may use ``share`` of a processor, and ``burst_s`` seconds of it at once."""
+        super().__init__(share * _MICROSECONDS, round(burst_s * _MICROSECONDS))
+
+    @contextmanager
+    def measure(self, key: Hashable, now: float) -> Iterator[None]:
+        """Charge the processor time of a block, which must not wait."""
+        started_at = time.thread_time()
+        try:
+            yield
+        finally:
+            self.charge(key, now, round((time.thread_time() - started_at) * _MICROSECONDS))
+
+
+def has_room(capacity: int, total: int, of_instance: int) -> bool:
+    """Return whether a queue with ``total`` entries takes another from an instance.
+
+    A limit for each peer does not protect tenants from each other, because a tenant can enrol many
+    peers. So a full queue still takes entries from instances that have few, up to twice its size.
+    """
+    return total < capacity or (total < 2 * capacity and of_instance < capacity // RESERVE_DIVISOR)

@@ -47,7 +47,10 @@ settings = combine(
         help="Range of the overlay from which joining hosts get their addresses. Repeatable.",
     ),
     click.option(
-        "--max-peers", type=int, metavar="N", help="Maximum number of peers. 0 means no limit."
+        "--max-peers",
+        type=int,
+        metavar="N",
+        help="Maximum number of peers. 0 means 10,000, or no limit in instance 0.",
     ),
     click.option(
         "--max-mappings",

@@ -8,15 +8,16 @@ There are three classes:
 - Acknowledgements alternate with the second class. One change of a popular peer brings an
   acknowledgement from each subscriber, and no lookup should wait for thousands of them.
 
-Within a class, the sources are served round-robin. A source that sends a thousand datagrams waits
-for its own, and a source that sends one waits for at most one of each other source.
+Within a class, the instances are served round-robin, and so are the sources of each instance. A
+source that sends a thousand datagrams waits for its own, and a tenant with a thousand sources gets
+no more turns than a tenant with one.
 
 A datagram that has waited too long is shed. Its sender has retried or asked another server by then,
 and a server that spends its time on stale requests answers none in time.
 """
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 
@@ -27,6 +28,7 @@ from wgmap.lisp.codec import (
     TYPE_MAP_REQUEST,
 )
 from wgmap.protocol import following
+from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.stream.messages import Source
 
 MAX_QUEUED = 4096  # datagrams in one class; further ones are shed and counted
@@ -47,35 +49,43 @@ class QueuedDatagram(Struct, frozen=True):
 
 
 class FairQueue:
-    """The datagrams of one class: a FIFO queue for each source address, served round-robin."""
+    """The datagrams of one class: a FIFO queue for each source address, grouped by instance."""
 
     def __init__(self, capacity: int) -> None:
         self._capacity = capacity
-        self._queues: OrderedDict[str, deque[QueuedDatagram]] = OrderedDict()
+        self._instances: OrderedDict[int, OrderedDict[str, deque[QueuedDatagram]]] = OrderedDict()
+        self._size_by_instance = Counter[int]()
         self.size = 0
 
-    def add(self, datagram: QueuedDatagram) -> bool:
+    def add(self, datagram: QueuedDatagram, instance: int) -> bool:
         """Append a datagram, and return False if there is no room.
 
         A requeued datagram is always accepted, because it was admitted once already.
         """
         address = datagram.source[0]
+        queues = self._instances.get(instance) or OrderedDict()
         is_full = (
-            self.size >= self._capacity
-            or len(self._queues.get(address, ())) >= MAX_QUEUED_PER_SOURCE
+            not has_room(self._capacity, self.size, self._size_by_instance[instance])
+            or len(queues.get(address, ())) >= MAX_QUEUED_PER_SOURCE
         )
         if is_full and datagram.deadline is None:
             return False
-        self._queues.setdefault(address, deque()).append(datagram)
+        queues.setdefault(address, deque()).append(datagram)
+        self._instances[instance] = queues
+        self._size_by_instance[instance] += 1
         self.size += 1
         return True
 
     def pop(self) -> QueuedDatagram:
         """Remove and return the oldest datagram of the next source. Raises KeyError if empty."""
-        address, queue = self._queues.popitem(last=False)
+        instance, queues = self._instances.popitem(last=False)
+        address, queue = queues.popitem(last=False)
         datagram = queue.popleft()
         if queue:
-            self._queues[address] = queue
+            queues[address] = queue
+        if queues:
+            self._instances[instance] = queues
+        self._size_by_instance[instance] -= 1
         self.size -= 1
         return datagram
 
@@ -87,8 +97,11 @@ class Backlog:
     ``shed.ack`` if their queue was full, and as ``shed.late`` if they waited too long.
     """
 
-    def __init__(self, counters: Counter[str], capacity: int = MAX_QUEUED) -> None:
-        """``capacity`` is the number of datagrams that each class can hold."""
+    def __init__(
+        self, counters: Counter[str], instance_at: Callable[[str], int], capacity: int = MAX_QUEUED
+    ) -> None:
+        """``instance_at`` maps a source address to its instance. ``capacity`` is for each class."""
+        self._instance_at = instance_at
         self._counters = counters
         self._lookups = FairQueue(capacity)
         self._deferred = FairQueue(capacity)
@@ -116,7 +129,8 @@ class Backlog:
         else:
             queue = self._lookups
             counter = "shed.lookup"
-        if not queue.add(QueuedDatagram(data, source, received_at, deadline)):
+        datagram = QueuedDatagram(data, source, received_at, deadline)
+        if not queue.add(datagram, self._instance_at(source[0])):
             self._counters[counter] += 1
 
     def drain(self) -> Iterator[QueuedDatagram]:

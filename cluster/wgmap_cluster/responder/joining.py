@@ -14,6 +14,7 @@ from typing import NamedTuple
 from wgmap.protocol.joining import Answer, Request, ServerRequest, Status, decode, encode
 from wgmap_cluster import agent_config
 from wgmap_cluster.membership_file import SavedMembership
+from wgmap_cluster.rate_limit import ProcessorBudget, has_room
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_JOIN_BYTES
@@ -25,6 +26,9 @@ from wgmap_cluster.stream.messages import Propose, ProposeResult, Source
 
 MAX_IN_FLIGHT = 256  # joins that are being committed; further requests are dropped and counted
 MAX_IN_FLIGHT_PER_INVITATION = MAX_IN_FLIGHT // 4
+# The part of a processor, and the burst in seconds, for deciding the joins of one instance. The
+# search for an address in a crowded pool costs as much as a thousand other joins.
+INSTANCE_PROCESSOR = (0.1, 1.0)
 PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter, unless disks are slow.
 MAX_NAME_LENGTH = 40  # This leaves room for a number that makes the name unique.
 _PLACEHOLDER_ORIGIN = Origin("replica", "", "")  # The replica fills in the origin and the time.
@@ -36,6 +40,7 @@ class PendingJoin(NamedTuple):
     command: Join | JoinServer
     source: Source  # of the host's latest request
     proposed_at: float
+    instance: int
 
 
 class Joining:
@@ -45,6 +50,7 @@ class Joining:
         self._follower = follower
         self._counters = counters
         self._pending: dict[int, PendingJoin] = {}  # by proposal number
+        self._processor = ProcessorBudget(*INSTANCE_PROCESSOR)
         self._last_number = 0  # It counts down, because registrations use the positive numbers.
 
     def serve(self, invitation: str, data: bytes, source: Source, now: float) -> Iterator[Action]:
@@ -56,7 +62,12 @@ class Joining:
             command = self._decode(invitation, data)
         except ValueError as error:
             raise RefusedError("malformed") from error
-        if (answer := self._answer_from_tables(command)) is not None:
+        instance = self._follower.tables.invitations[invitation].instance
+        if self._processor.debt_s(instance, now):
+            raise RefusedError("join_limited")
+        with self._processor.measure(instance, now):
+            answer = self._answer_from_tables(command)
+        if answer is not None:
             yield Send(source, encode(answer))
             return
         if not self._follower.is_attached:
@@ -75,10 +86,12 @@ class Joining:
         invitation_joins = sum(
             pending.command.invitation == invitation for pending in self._pending.values()
         )
-        if len(self._pending) >= MAX_IN_FLIGHT or invitation_joins >= MAX_IN_FLIGHT_PER_INVITATION:
+        instance_joins = sum(pending.instance == instance for pending in self._pending.values())
+        is_full = not has_room(MAX_IN_FLIGHT, len(self._pending), instance_joins)
+        if is_full or invitation_joins >= MAX_IN_FLIGHT_PER_INVITATION:
             raise RefusedError("join_overload")
         self._last_number -= 1
-        self._pending[self._last_number] = PendingJoin(command, source, now)
+        self._pending[self._last_number] = PendingJoin(command, source, now, instance)
         yield Propose(self._last_number, command)
 
     def _decode(self, invitation: str, data: bytes) -> Join | JoinServer:

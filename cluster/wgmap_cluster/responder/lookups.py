@@ -19,6 +19,7 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import Encapsulated, MapRequest
 from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
+from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import Action, RefusedError, Requeue, Send
 from wgmap_cluster.responder.answers import encode_mapping, join_records, without_key
 from wgmap_cluster.responder.follower import Follower
@@ -68,7 +69,7 @@ _INSTANCE_LCAF_BYTES = 12  # up to the AFI of the address inside
 _REPLY_HEADERS = [bytes((0x20, 0, 0, count)) for count in range(MAX_REPLY_RECORDS + 1)]
 _TRACED = TRACED.to_bytes(4)  # in bytes 16 to 19 of a sync token
 
-_Datagrams: TypeAlias = list[tuple[bytes, Source]]
+_Datagrams: TypeAlias = list[tuple[bytes, Source, int]]  # each with its instance
 
 
 class Request(Struct, frozen=True):
@@ -175,19 +176,22 @@ class Refreshes:
         # By barrier number, oldest first: the time of the request, and the waiting refreshes.
         self._barriers: dict[int, tuple[float, _Datagrams]] = {}
         self._count_by_address: Counter[str] = Counter()
+        self._count_by_instance: Counter[int] = Counter()
 
     def __len__(self) -> int:
         return len(self._next_batch) + sum(len(batch) for _, batch in self._barriers.values())
 
-    def add(self, data: bytes, source: Source, now: float) -> list[Action]:
+    def add(self, data: bytes, source: Source, instance: int, now: float) -> list[Action]:
         """Queue a refresh, and request a barrier if possible. Raises RefusedError."""
         if not self._follower.is_attached:
             raise RefusedError("refresh_no_replica")
         address = source[0]
-        if len(self) >= MAX_REFRESHES or self._count_by_address[address] >= MAX_REFRESHES_PER_PEER:
+        is_full = not has_room(MAX_REFRESHES, len(self), self._count_by_instance[instance])
+        if is_full or self._count_by_address[address] >= MAX_REFRESHES_PER_PEER:
             raise RefusedError("refresh_too_many")
         self._counters["refresh.received"] += 1
-        self._next_batch.append((data, source))
+        self._next_batch.append((data, source, instance))
+        self._count_by_instance[instance] += 1
         self._count_by_address[address] += 1
         return self._request_barrier(now)
 
@@ -207,11 +211,12 @@ class Refreshes:
             self._counters["refresh.rejected"] += len(batch)
             batch = []
         deadline = requested_at + self._timeout_s
-        requeued = [Requeue(data, source, deadline) for data, source in batch]
+        requeued = [Requeue(data, source, deadline) for data, source, _ in batch]
         return [*requeued, *self._request_barrier(now)]
 
     def _release_quota(self, batch: _Datagrams) -> None:
-        for _, (address, _) in batch:
+        for _, (address, _), instance in batch:
+            self._count_by_instance[instance] -= 1
             self._count_by_address[address] -= 1
             if not self._count_by_address[address]:
                 del self._count_by_address[address]
@@ -221,6 +226,7 @@ class Refreshes:
         self._counters["refresh.lost"] += len(self)
         self._barriers.clear()
         self._count_by_address.clear()
+        self._count_by_instance.clear()
         self._next_batch = []
 
     def tick(self, now: float) -> list[Action]:
@@ -268,7 +274,7 @@ class Lookups:
             self._counters["lookup.received"] += 1
             if request.is_refresh:
                 self._budget.requests.charge(peer.number, now, 1)  # for its second pass
-                return self._refreshes.add(data, source, now)
+                return self._refreshes.add(data, source, peer.instance, now)
         elif now >= deadline:
             self._counters["refresh.timed_out"] += 1
             return ()

@@ -37,7 +37,7 @@ from wgmap.lisp.messages import MAX_TTL_MINUTES, AuthAlgorithm, Eid, MapRegister
 from wgmap.lisp.records import encode_record
 from wgmap.lisp.sync_token import CLONED, SyncToken
 from wgmap.protocol import nat_probe
-from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.rate_limit import RateLimiter, has_room
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.answers import encode_mapping
 from wgmap_cluster.responder.cookies import Cookies
@@ -240,6 +240,7 @@ class Registrations:
         self._budget = budget
         self._renewal_cache = RenewalCache()
         self._in_flight: dict[Hashable, ValidRegistration] = {}  # by lane: see _lane_of()
+        self._lanes_by_instance = Counter[int]()  # of those in flight
         self._queued: dict[Hashable, ValidRegistration] = {}  # the next one of each lane
         self._clone_limit = RateLimiter(1 / 60, 2)  # One peer must not flood the audit trail.
         self._last_number = 0
@@ -332,10 +333,12 @@ class Registrations:
         if not self._follower.is_attached:
             raise RefusedError("registration_no_replica", valid.peer.name)
         if in_flight is None:
-            if len(self._in_flight) >= MAX_IN_FLIGHT:
+            own_lanes = self._lanes_by_instance[valid.command.instance]
+            if not has_room(MAX_IN_FLIGHT, len(self._in_flight), own_lanes):
                 raise RefusedError("register_overload", valid.peer.name)
             self._counters["registration.endpoints_rejected"] += valid.dropped_locators
             self._in_flight[lane] = valid
+            self._lanes_by_instance[valid.command.instance] += 1
             yield self._propose(lane, valid.command, valid.started_at)
             return
         self._counters["registration.coalesced"] += 1
@@ -365,6 +368,7 @@ class Registrations:
         queued = self._queued.pop(context, None)
         if valid is None:
             return
+        self._lanes_by_instance[valid.command.instance] -= 1
         is_enrolled = valid.peer.number in self._follower.tables.registrations
         if result.applied and is_enrolled and self._follower.is_up_to_date:
             self._counters["registration.committed"] += 1
@@ -447,6 +451,7 @@ class Registrations:
         """Drop all proposed registrations, which agents repeat. Keep the renewals for a retry."""
         self._counters["registration.not_committed"] += len(self._in_flight)
         self._in_flight.clear()
+        self._lanes_by_instance.clear()
         self._queued.clear()
         for _, context in self._proposals.values():
             if isinstance(context, Renew):

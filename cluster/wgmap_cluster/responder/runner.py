@@ -43,7 +43,7 @@ class Responder:
         """Take over a bound, non-blocking UDP socket. The replica listens in ``state_dir``."""
         self._service = service
         self._udp = UdpEndpoint(udp, self._on_datagram, READS_PER_TURN, after=self._on_batch_read)
-        self._backlog = Backlog(service.counters)
+        self._backlog = Backlog(service.counters, service.instance_at)
         self._replica_socket = state_dir / SOCKET_NAME
         self._link: Link[ToReplica, ToFollower] | None = None
         self._is_reading = False  # True once the first snapshot has arrived

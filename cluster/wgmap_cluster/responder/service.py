@@ -133,6 +133,10 @@ class Service:
         peer = tables.suspended_agent_at(source[0])
         return peer if peer and (peer.report or data.startswith(following.MESSAGE)) else None
 
+    def instance_at(self, address: str) -> int:
+        """Return the instance of the sender at a control address, or 0 if there is none."""
+        return self.follower.tables.instance_at(address)
+
     def serve(
         self, data: bytes, source: Source, now: float, deadline: float | None = None
     ) -> Iterator[Action]:

@@ -177,6 +177,14 @@ class Tables(State):
         """Return the ID of the invitation that has a tunnel with this control address."""
         return self.invited.get(_pack_address(address))
 
+    def instance_at(self, address: str) -> int:
+        """Return the instance of the peer or invitation with this control address, or else 0."""
+        packed = _pack_address(address)
+        if peer := self.peers.get(self.addresses.get(packed, 0)):
+            return peer.instance
+        invitation = self.invitations.get(self.invited.get(packed, ""))
+        return invitation.instance if invitation else 0
+
     def mappings_of(self, peer: int) -> Collection[Mapping]:
         """Return the mappings that a peer has registered."""
         return self.peer_mappings.get(peer, {}).values()

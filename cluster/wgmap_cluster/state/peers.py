@@ -6,7 +6,7 @@ Like all rules, they only read the state. They return the rows that change, or r
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from itertools import chain, islice
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -32,6 +32,9 @@ from wgmap_cluster.state.state import State
 
 # Of each instance. An agent that has missed more learns of the rest when it looks its peers up.
 MAX_REVOCATIONS = 10_000
+# The default limit of each instance but 0. All instances share the servers' WireGuard devices.
+INSTANCE_PEERS = 10_000
+MAX_SPARE_FLOORS = 100_000  # of each instance: version floors beyond its number of prefixes
 
 
 def enrol(state: State, command: commands.Enrol) -> Applied:
@@ -105,9 +108,10 @@ def _enrolment_entry(peer: Peer) -> Entry:
 def check_room(state: State, instance: int, new_peers: int = 1) -> None:
     """Raise RefusedError unless an instance exists, and has room for so many more peers."""
     row = require_instance(state, instance)
-    if row.max_peers and state.members[instance] + new_peers > row.max_peers:
+    limit = row.max_peers or (INSTANCE_PEERS if instance else None)
+    if limit is not None and state.members[instance] + new_peers > limit:
         advice = "delete some, or have its --max-peers raised"
-        detail = f"instance {row.label} is limited to {row.max_peers} peers; {advice}"
+        detail = f"instance {row.label} is limited to {limit} peers; {advice}"
         raise RefusedError(Reason.LIMIT, detail)
 
 
@@ -162,6 +166,7 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
     mappings = state.peer_mappings.get(old.number, {}).values()
     lost = [mapping for mapping in mappings if has_new_key or not _will_own(state, new, mapping)]
     rows += [*withdraw(state, [*lost, *_displaced_by(state, new)]), new]
+    rows += _forget_spare_floors(state, old, new)
     if has_new_key and old.number in state.registrations:
         rows.append(tombstone(state.registrations[old.number]))
     entry = "set", old.name, _describe_change(old, new), new.instance
@@ -243,6 +248,18 @@ def _forget_old_revocations(state: State, instance: int) -> Iterator[Row]:
                 yield tombstone(floor)
 
 
+def _forget_spare_floors(state: State, old: Peer, new: Peer) -> list[Row]:
+    """Return tombstones for the floors of the prefixes that a peer gives up, if there are many.
+
+    No revocation would ever remove them, so endless renumbering would grow the state.
+    """
+    spare = state.floor_counts[old.instance] - len(state.enrolled_prefixes(old.instance))
+    if spare < MAX_SPARE_FLOORS:
+        return []
+    given_up = (prefix for prefix in old.spec.prefixes if prefix not in new.spec.prefixes)
+    return [tombstone(VersionFloor(old.instance, prefix, 1)) for prefix in given_up]
+
+
 def check_revision(peer: Peer, if_match: int | None) -> None:
     """Raise RefusedError if a revision is given, and is not the peer's."""
     if if_match not in {None, peer.revision}:
@@ -311,9 +328,8 @@ def _check_prefixes(state: State, peer: Peer) -> None:
                 " would send to it; extend that first, with wgmap instance set --overlay"
             )
             raise RefusedError(Reason.PREFIX_RESERVED, detail)
-        place = (peer.instance, prefix)
-        enrolled, owner = state.owner(place)
-        if enrolled == place and owner not in {0, peer.number}:
+        owner = state.enrolled_prefixes(peer.instance).get(prefix, peer.number)
+        if owner != peer.number:
             detail = f"{text(prefix)} by peer {state.peers[owner].name}"
             raise RefusedError(Reason.PREFIX_TAKEN, detail)
 
@@ -349,10 +365,15 @@ def _will_own(state: State, peer: Peer, mapping: Mapping) -> bool:
 def _displaced_by(state: State, peer: Peer) -> list[Mapping]:
     """Return the mappings of other peers inside the prefixes that a peer is about to own.
 
-    Enrolling a more-specific prefix takes it from the peer that has the wider one.
+    Enrolling a more-specific prefix takes it from its present owner. Peers with still wider
+    prefixes can have no mapping there, and to visit them all would let a tenant stall the log.
     """
-    places = ((peer.instance, prefix) for prefix in peer.spec.prefixes)
-    covering = chain.from_iterable(map(state.owners, places))
-    others = dict.fromkeys(owner for _, owner in covering if owner != peer.number)
-    mappings = chain.from_iterable(state.peer_mappings.get(other, {}).values() for other in others)
-    return [mapping for mapping in mappings if _will_own(state, peer, mapping)]
+    displaced: dict[Place, Mapping] = {}
+    for prefix in peer.spec.prefixes:
+        _, owner = state.owner((peer.instance, prefix))
+        if owner == peer.number:
+            continue
+        for place, mapping in state.peer_mappings.get(owner, {}).items():
+            if place not in displaced and covers(prefix, mapping.prefix):
+                displaced[place] = mapping
+    return [mapping for mapping in displaced.values() if _will_own(state, peer, mapping)]

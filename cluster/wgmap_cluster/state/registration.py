@@ -39,8 +39,8 @@ def find_peer(state: State, command: commands.Register) -> Peer:
     """Validate a registration and return the peer that sent it; raises RefusedError.
 
     A prefix belongs to the peer with the longest enrolled prefix that covers it. A data key belongs
-    to the peer that registered it first, because agents identify WireGuard peers by their keys. The
-    responder calls this too, so that it proposes no registration that would be refused.
+    to the peer of the instance that registered it first, because agents identify WireGuard peers by
+    their keys. The responder calls this too, so that it proposes nothing that would be refused.
     """
     peer = state.peers.get(state.addresses.get(command.control_address, 0))
     if peer is None:
@@ -56,7 +56,8 @@ def find_peer(state: State, command: commands.Register) -> Peer:
         raise RefusedError(Reason.INVALID, f"{peer.name}: no data key")
     if keyless and not all(offer.locators for offer in keyless):  # It cannot be relayed either.
         raise RefusedError(Reason.INVALID, f"{peer.name}: a mapping without endpoints")
-    if state.data_keys.get(command.data_key, peer.number) != peer.number:
+    holders = filter(None, map(state.peers.get, state.data_keys.get(command.data_key, ())))
+    if any(other.instance == peer.instance and other.number != peer.number for other in holders):
         raise RefusedError(Reason.DATA_KEY_TAKEN, peer.name)
     for offer in command.offers:
         if state.owner((command.instance, offer.prefix))[1] != peer.number:

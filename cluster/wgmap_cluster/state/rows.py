@@ -220,7 +220,7 @@ class Instance(Base, frozen=True, tag=8):
     early_packets: bool = True
     pool: Prefixes = ()  # the ranges for hosts that join, in the order of use; see ``pools``
     name: str = ""  # empty if it was made by its number
-    max_peers: Word = 0  # 0: no limit
+    max_peers: Word = 0  # 0: the default (``peers.INSTANCE_PEERS``)
     domain: str = ""  # of its peers' names; empty: "wgmap"
     first_audit: Long = 0  # Earlier audit rows belong to a deleted instance of this number.
 

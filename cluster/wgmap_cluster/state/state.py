@@ -138,10 +138,12 @@ class State:
         self.keys: dict[bytes, int] = {}  # peer numbers by control key
         self.addresses: dict[bytes, int] = {}  # peer numbers by control address
         self.invited: dict[bytes, str] = {}  # invitation IDs by control address
-        self.data_keys: dict[bytes, int] = {}  # peer numbers by their last registered data key
+        # Peer numbers by their last registered data key. They are all of different instances.
+        self.data_keys: dict[bytes, tuple[int, ...]] = {}
         self.peer_mappings: dict[int, dict[Place, Mapping]] = {}  # by peer number
         self.members: Counter[int] = Counter()  # by instance: the peers that are not revoked
         self.sizes: Counter[int] = Counter()  # by instance: the number of mappings
+        self.floor_counts: Counter[int] = Counter()  # by instance: the number of version floors
         self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
         self._enrolled_lengths = PrefixLengths()
@@ -187,6 +189,7 @@ class State:
             self._index_revocation(old, new)
         elif kind is VersionFloor and (old is None) != (new is None):
             self._floor_lengths.count(key, 1 if new else -1)
+            self.floor_counts[key[0]] += 1 if new else -1
 
     def free_peers(self) -> None:
         """Empty the large tables and indexes of a state that is no longer used, entry by entry.
@@ -215,9 +218,11 @@ class State:
 
     def _index_data_key(self, peer: int, before: bytes, after: bytes) -> None:
         if before != after:
-            self.data_keys.pop(before, None)
+            holders = self.data_keys.pop(before, ())
+            if others := tuple(holder for holder in holders if holder != peer):
+                self.data_keys[before] = others
             if after:
-                self.data_keys[after] = peer
+                self.data_keys[after] = tuple(sorted((*self.data_keys.get(after, ()), peer)))
 
     def _index_invitation(self, old: Invitation | None, new: Invitation | None) -> None:
         for address in old.addresses if old else ():

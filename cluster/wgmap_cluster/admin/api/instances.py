@@ -55,7 +55,7 @@ class InstanceChange(Section):
     """Changes to an instance. Absent fields keep their values; empty or 0 selects the default.
 
     The defaults are the cluster's overlay, the overlay's first prefix of each family as the pool,
-    no limit on peers, and the domain "wgmap".
+    10,000 peers at most (no limit in instance 0), and the domain "wgmap".
     """
 
     name: Name | None = None
@@ -97,7 +97,7 @@ class InstanceView(TypedDict):
     own_overlay: bool  # false if it uses the cluster's overlay
     peers: int
     online: int
-    max_peers: int | None
+    max_peers: int | None  # null for the default
     mappings: int
     max_mappings: int
     early_packets: bool

@@ -3,8 +3,11 @@
 The guard only finds the caller's rights. ``routing`` decides whether they are enough.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
 from http import HTTPStatus
+from types import coroutine
+from typing import Any
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -15,11 +18,14 @@ from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.http import tokens, ui_files
 from wgmap_cluster.admin.http.connections import MAX_PER_TOKEN, Connections, source_of
 from wgmap_cluster.admin.http.routing import AUTHORIZE, CALLER, OPERATOR, problem
-from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.rate_limit import ProcessorBudget, RateLimiter
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Token
 
 REQUESTS = (50.0, 200)  # per second and burst, for each token
+# The part of a processor, and the burst in seconds, for all requests of one tenant. One request for
+# a long list can cost as much as a thousand others.
+TENANT_PROCESSOR = (0.25, 5.0)
 FAILURES = (0.5, 10)  # likewise for each source's requests without a valid token; then 429
 # A server without a quorum cannot know that a token is still valid, and shows only its own plight.
 DIAGNOSTIC_PATHS = frozenset(
@@ -38,6 +44,7 @@ class Guard:
         self._is_current = is_current
         self._connections = connections
         self._requests = RateLimiter(*REQUESTS)
+        self._processor = ProcessorBudget(*TENANT_PROCESSOR)
         self._failures = RateLimiter(*FAILURES)
 
     @web.middleware
@@ -50,15 +57,46 @@ class Guard:
             return self._unauthorized(request, "needs a valid bearer token")
         if tokens.has_expired(holder):
             return self._unauthorized(request, "the token has expired; ask for a new one")
-        if not self._requests.allows(holder.name, now()):
-            return _too_many("too many requests with this token")
-        if not self._connections.claim(request.protocol, holder):
-            return _too_many(f"this token has {MAX_PER_TOKEN} connections already")
+        if refusal := self._check_limits(request, holder):
+            return _too_many(refusal)
         request[OPERATOR] = holder.operator
         request[CALLER] = Caller(holder.role, holder.instance)
         request[AUTHORIZE] = lambda: self._authorize(holder, request.path)
         with self._connections.serving(request.protocol):
-            return await handler(request)
+            if holder.instance is None:
+                return await handler(request)
+            return await self._charge(holder.instance, handler(request))
+
+    def _check_limits(self, request: web.Request, holder: Token) -> str | None:
+        """Count a request against its token's limits, and return why it is refused, or None."""
+        if not self._requests.allows(holder.name, now()):
+            return "too many requests with this token"
+        if self._processor.debt_s(holder.instance, now()):
+            return "this instance's requests cause too much work; ask for fewer rows"
+        if not self._connections.claim(request.protocol, holder):
+            return f"this token has {MAX_PER_TOKEN} connections already"
+        return None
+
+    @coroutine
+    def _charge(
+        self, instance: int, work: Awaitable[web.StreamResponse]
+    ) -> Generator[Any, None, web.StreamResponse]:
+        """Await ``work``, and charge an instance for each step between two of its waits."""
+        steps = work.__await__()
+        resume = partial(steps.send, None)
+        while True:
+            try:
+                with self._processor.measure(instance, now()):
+                    awaited = resume()
+            except StopIteration as end:
+                response: web.StreamResponse = end.value
+                return response
+            try:
+                yield awaited
+            except BaseException as error:  # noqa: BLE001  # A cancellation belongs to the work.
+                resume = partial(steps.throw, error)
+            else:
+                resume = partial(steps.send, None)
 
     async def _authorize(self, holder: Token, path: str) -> None:
         """Check the token again once the whole request is here, which its sender can delay."""

@@ -24,7 +24,7 @@ REGISTER = encode(MapRegister(5, ()))
 
 def backlog(capacity: int = 8) -> tuple[Backlog, Counter[str]]:
     counters: Counter[str] = Counter()
-    return Backlog(counters, capacity), counters
+    return Backlog(counters, lambda _address: 0, capacity), counters
 
 
 def test_what_comes_first() -> None:

@@ -227,7 +227,7 @@ def test_a_data_key_belongs_to_one_peer(driver: Driver) -> None:
     driver.registered(register(1, 2, "fd66::1/128", data=43))
     driver.registered(stolen)
     driver.done(Revoke("thief", ORIGIN))
-    assert driver.machine.state.data_keys == {key(43): 1}
+    assert driver.machine.state.data_keys == {key(43): (1,)}
 
 
 def test_nonces_greater_equal_older(driver: Driver) -> None:

@@ -560,7 +560,7 @@ class Registry(RuleBasedStateMachine):
         for number, peer in state.peers.items():
             assert state.addresses[peer.control_address] == state.names[0][peer.name] == number
         registered = state.registrations.items()
-        assert state.data_keys == {last.data_key: number for number, last in registered}
+        assert state.data_keys == {last.data_key: (number,) for number, last in registered}
 
 
 def _cases() -> Iterator[Any]:

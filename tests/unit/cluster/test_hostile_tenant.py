@@ -1,0 +1,173 @@
+"""A tenant with a token and a hostile host cannot take what the other tenants need."""
+
+import itertools
+import time
+from collections import Counter
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders import tables
+from support.builders.state_machine import Driver, enrol, prefix, register, set_instance, set_peer
+from support.builders.tls_api import issue, opening
+from wgmap.protocol.joining import Request, encode
+from wgmap_cluster.admin.http import auth
+from wgmap_cluster.responder import joining, lookups
+from wgmap_cluster.responder.actions import RefusedError
+from wgmap_cluster.responder.backlog import MAX_QUEUED, Backlog
+from wgmap_cluster.state import peers, prefixes
+from wgmap_cluster.state.commands import Reason
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.rows import Instance, Invitation, Role
+
+HOSTILE = 1
+VICTIM = 2
+# The control addresses of invitations: eight of the hostile tenant, and one of its victim.
+HOSTILE_TUNNELS = [f"fd77:676d:6170::a{number}" for number in range(8)]
+VICTIM_TUNNEL = "fd77:676d:6170::b0"
+
+
+@pytest.fixture
+def driver() -> Driver:
+    made = Driver()
+    made.done(set_instance(HOSTILE))
+    made.done(set_instance(VICTIM))
+    return made
+
+
+@pytest.fixture
+def network() -> tables.Network:
+    instances = dict.fromkeys(HOSTILE_TUNNELS, HOSTILE) | {VICTIM_TUNNEL: VICTIM}
+    template = Invitation("", "{host}", 0, PeerSpec(), (), (), 3600.0, 1000, replaces=0)
+    invitations = [
+        replace(
+            template,
+            id=address[-2:],
+            instance=instance,
+            keys=(tables.key(address),),
+            addresses=(tables.packed(address),),
+        )
+        for address, instance in instances.items()
+    ]
+    return tables.Network(tables.server("ms1"), Instance(HOSTILE), Instance(VICTIM), *invitations)
+
+
+def join(network: tables.Network, tunnel: str, host: str) -> bool:
+    """Send a join request, and return whether the responder acts on it."""
+    data = encode(Request(tables.key(host), "web"))
+    return bool(list(network.service.serve(data, (tunnel, 40000), network.now)))
+
+
+def make_work_cost(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Let each piece of measured work take this much processor time."""
+    monkeypatch.setattr(time, "thread_time", itertools.count(step=seconds).__next__)
+
+
+def test_a_former_neighbour_cannot_lock_a_moved_host_out(driver: Driver) -> None:
+    driver.done(enrol("thief", 1, "10.66.0.1/32", instance=HOSTILE))
+    driver.done(enrol("host", 2, "10.66.0.2/32", instance=HOSTILE))
+    driver.done(register(2, 1, "10.66.0.2/32", data=50, instance=HOSTILE))
+    driver.done(set_peer(driver.machine, "host", instance=HOSTILE, move_to=VICTIM))
+    driver.done(register(1, 1, "10.66.0.1/32", data=50, instance=HOSTILE))
+    driver.done(register(2, 2, "10.66.0.2/32", data=50, instance=VICTIM))
+
+    # The key stays the host's own in its new instance when the thief gives it up.
+    driver.done(register(1, 2, "10.66.0.1/32", data=51, instance=HOSTILE))
+    driver.done(enrol("other", 3, "10.66.0.3/32", instance=VICTIM))
+    copy = register(3, 1, "10.66.0.3/32", data=50, instance=VICTIM)
+    assert driver.refused(copy) is Reason.DATA_KEY_TAKEN
+
+
+def test_a_tenant_has_a_limit_on_peers_by_default(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peers, "INSTANCE_PEERS", 1)
+    driver.done(enrol("a1", 1, "10.66.0.1/32", instance=HOSTILE))
+    second = enrol("a2", 2, "10.66.0.2/32", instance=HOSTILE)
+    assert driver.refused(second) is Reason.LIMIT
+    driver.done(set_instance(HOSTILE, max_peers=2))
+    driver.done(second)
+
+
+def test_endless_renumbering_does_not_grow_the_state(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peers, "MAX_SPARE_FLOORS", 5)
+    driver.done(enrol("a1", 1, "10.66.0.1/32", instance=HOSTILE))
+    for number in range(1, 30):
+        driver.done(register(1, number, f"10.66.0.{number}/32", instance=HOSTILE))
+        following = (prefix(f"10.66.0.{number + 1}/32"),)
+        driver.done(set_peer(driver.machine, "a1", instance=HOSTILE, prefixes=following))
+    assert len(driver.machine.state.version_floors) == 6
+
+
+def test_nested_prefixes_do_not_multiply_the_work_of_an_enrolment(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mappings_each = 8
+    for length in range(65, 100):
+        driver.done(enrol(f"a{length}", length, f"fd66::/{length}", instance=HOSTILE))
+        upper_half = (0xFD66 << 112) + (1 << (127 - length))
+        hosts = (prefixes.host((upper_half + each).to_bytes(16)) for each in range(mappings_each))
+        driver.done(register(length, 1, *map(prefixes.text, hosts), instance=HOSTILE))
+    covers = Mock(wraps=prefixes.covers)
+    monkeypatch.setattr(peers, "covers", covers)
+    driver.done(enrol("innermost", 1, "fd66::1/128", instance=HOSTILE))
+    assert covers.call_count <= mappings_each
+
+
+def test_costly_joins_stop_only_the_joins_of_their_tenant(
+    network: tables.Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_work_cost(monkeypatch, 0.6)  # as a search through a large pool that is full
+    served = [join(network, tunnel, tunnel) for tunnel in HOSTILE_TUNNELS]
+    assert served == 2 * [True] + 6 * [False]
+    assert join(network, VICTIM_TUNNEL, "victim")
+
+
+def test_many_invitations_leave_room_for_the_joins_of_another_tenant(
+    network: tables.Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_work_cost(monkeypatch, 0.0)
+    attempts = itertools.product(HOSTILE_TUNNELS, range(joining.MAX_IN_FLIGHT_PER_INVITATION))
+    served = [join(network, tunnel, f"{tunnel} {number}") for tunnel, number in attempts]
+    assert sum(served) == joining.MAX_IN_FLIGHT
+    assert join(network, VICTIM_TUNNEL, "victim")
+
+
+def test_many_senders_get_one_turn_in_the_backlog(network: tables.Network) -> None:
+    backlog = Backlog(Counter(), network.service.instance_at)
+    lookup = tables.request("10.66.0.1/32")
+    for address in itertools.islice(itertools.cycle(HOSTILE_TUNNELS), MAX_QUEUED):
+        backlog.add(lookup, (address, 4342), 0.0)
+    backlog.add(lookup, (VICTIM_TUNNEL, 4342), 0.0)
+    assert [queued.source[0] for queued in backlog.drain()].index(VICTIM_TUNNEL) == 1
+
+
+def test_many_senders_leave_room_for_the_refreshes_of_another_tenant(
+    network: tables.Network,
+) -> None:
+    refreshes = lookups.Refreshes(network.service.follower, 1.0, Counter())
+    for address in itertools.islice(itertools.cycle(HOSTILE_TUNNELS), lookups.MAX_REFRESHES):
+        refreshes.add(b"", (address, 4342), HOSTILE, 0.0)
+    with pytest.raises(RefusedError):
+        refreshes.add(b"", (HOSTILE_TUNNELS[0], 4342), HOSTILE, 0.0)
+    refreshes.add(b"", (VICTIM_TUNNEL, 4342), VICTIM, 0.0)
+    assert len(refreshes) == lookups.MAX_REFRESHES + 1
+
+
+async def test_costly_requests_stop_only_the_requests_of_their_tenant(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(auth, "now", lambda: 0.0)
+    async with opening(tmp_path) as opened:
+        await opened.cluster.apply(set_instance(HOSTILE))
+        await opened.cluster.apply(set_instance(VICTIM))
+        hostile = await issue(opened.cluster, "hostile", Role.READ, HOSTILE)
+        victim = await issue(opened.cluster, "victim", Role.READ, VICTIM)
+        make_work_cost(monkeypatch, 10.0)
+        callers = hostile, hostile, victim, opened.tokens["read"]
+        statuses = [(await opened.ask("GET", "/v1/peers", token))[0] for token in callers]
+    assert statuses == [200, 429, 200, 200]
