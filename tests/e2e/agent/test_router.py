@@ -1,14 +1,16 @@
 """An agent routes for a network, also if the overlay covers addresses of the underlay."""
 
 import asyncio
+import socket
 from pathlib import Path
 
 import pytest
 
-from support.flows import exchange
+from support.flows import PORT, exchange
 from support.lanes import slow
 from support.processes.agents import OVERLAY, AgentHost, Sections
 from support.processes.fleet import Fleet, fleet
+from support.waiting import TIMEOUT_S, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 
@@ -97,3 +99,39 @@ async def test_another_table_replaces_the_old_one(tmp_path: Path) -> None:
         routes = host.namespace.ip("route", "show", "table", "all", "10.66.0.0/16").splitlines()
         assert ["table 5000" in route for route in routes] == [True]
         await all_ways(bed)
+
+
+@pytest.mark.slow
+async def test_a_peer_reaches_no_other_network_behind_a_router(tmp_path: Path) -> None:
+    """The sender has no agent, and makes its WireGuard carry packets for a private network."""
+    private = "203.0.113.9"
+    async with fleet(tmp_path, 0) as bed:
+        sender, router = bed.a1, bed.a2
+        public = router.lan_hosts[0]
+        router.lan.ip("address", "add", private, "dev", "lo")
+        router.namespace.ip("route", "add", private, "via", public)
+        await exchange(sender.namespace, router.lan, public, 5)
+        await eventually(lambda: [peer["state"] for peer in router.status()["peers"]] == ["up"])
+        await eventually(lambda: [peer["state"] for peer in sender.status()["peers"]] == ["up"])
+        for agent in bed.agents:  # Their tunnel and their rules stay.
+            await asyncio.to_thread(agent.terminate)
+        key = sender.namespace.run("wg", "show", sender.data, "peers").strip()
+        sender.namespace.run("wg", "set", sender.data, "peer", key, "allowed-ips", "0.0.0.0/0")
+        sender.namespace.run("nft", "flush", "ruleset")
+        sender.namespace.ip("route", "add", private, "dev", sender.data, "src", sender.eids[0])
+        with router.lan.entered():
+            listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        with sender.namespace.entered():
+            client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+
+        async def first_to_arrive() -> str:
+            for address in (private, public):
+                client.sendto(address.encode(), (address, PORT))
+            return (await asyncio.to_thread(listener.recv, 64)).decode()
+
+        with listener, client:
+            listener.settimeout(TIMEOUT_S)
+            listener.bind(("", PORT))
+            assert await first_to_arrive() == public
+            router.namespace.run("nft", "flush", "ruleset")
+            assert await first_to_arrive() == private, "only the router's rules were in the way"
