@@ -19,6 +19,7 @@ from wgmap_cluster.state.prefixes import covers, is_covered, problem, text
 from wgmap_cluster.state.rows import (
     Cause,
     Cluster,
+    Instance,
     Mapping,
     Peer,
     Place,
@@ -105,10 +106,15 @@ def _enrolment_entry(peer: Peer) -> Entry:
     return "enrol", peer.name, detail, peer.instance
 
 
+def peer_limit(instance: Instance) -> int | None:
+    """Return how many peers an instance may have, or None if there is no limit."""
+    return instance.max_peers or (INSTANCE_PEERS if instance.number else None)
+
+
 def check_room(state: State, instance: int, new_peers: int = 1) -> None:
     """Raise RefusedError unless an instance exists, and has room for so many more peers."""
     row = require_instance(state, instance)
-    limit = row.max_peers or (INSTANCE_PEERS if instance else None)
+    limit = peer_limit(row)
     if limit is not None and state.members[instance] + new_peers > limit:
         advice = "delete some, or have its --max-peers raised"
         detail = f"instance {row.label} is limited to {limit} peers; {advice}"

@@ -23,6 +23,7 @@ from wgmap_cluster.admin.fleet import ONLINE, Fleet
 from wgmap_cluster.state.commands import DeleteInstance, Origin, SetInstance
 from wgmap_cluster.state.instances import tag
 from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peers import peer_limit
 from wgmap_cluster.state.registration import instance_limit
 from wgmap_cluster.state.rows import Instance, Role
 
@@ -97,7 +98,7 @@ class InstanceView(TypedDict):
     own_overlay: bool  # false if it uses the cluster's overlay
     peers: int
     online: int
-    max_peers: int | None  # null for the default
+    max_peers: int | None  # null if there is no limit
     mappings: int
     max_mappings: int
     early_packets: bool
@@ -182,7 +183,7 @@ class Instances:
             "own_overlay": bool(row.overlay),
             "peers": state.members[number],
             "online": self._fleet.count(ONLINE, number),
-            "max_peers": row.max_peers or None,
+            "max_peers": peer_limit(row),
             "mappings": state.sizes[number],
             "max_mappings": instance_limit(state, number),
             "early_packets": row.early_packets,
