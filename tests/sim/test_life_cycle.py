@@ -1,5 +1,7 @@
 """Real agents and responders, while an operator suspends, resumes and deletes peers."""
 
+from ipaddress import ip_address
+
 from support.builders.state_machine import ORIGIN
 from support.sim.agents.cluster import Cluster
 from support.sim.agents.host import Host
@@ -50,3 +52,14 @@ def test_the_address_of_a_deleted_peer_leads_to_its_next_owner() -> None:
     assert lab.time_answer(alice, [ping]) < 0.5, lab.trace()
     assert ping in carol.app.received
     assert bob.data_key not in alice.data.peers
+
+
+def test_a_new_address_is_reached_although_it_was_unknown_a_moment_ago() -> None:
+    lab = start_with_tunnel()
+    alice = lab.hosts[0]
+    address = ip_address("10.66.200.1")
+    alice.app.ping(address)
+    lab.run(0.2)
+    lab.start_host(3, f"{address}/32")
+    lab.run(1)
+    assert lab.time_answer(alice, [alice.app.ping(address)]) < 0.5, lab.trace()

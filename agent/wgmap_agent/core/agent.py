@@ -504,6 +504,7 @@ class Agent:
         self._close_ended(now, update)
         purpose = purpose_of(nonce)
         for mapping in update.mappings:
+            self._lookups.forget_refusals(mapping)
             is_authoritative = mapping.confirmed is not None
             if is_authoritative and purpose is not Purpose.CONTACT:  # No first packet is waiting.
                 self._known_peers.remove_outdated(mapping)

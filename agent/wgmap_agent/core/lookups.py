@@ -176,6 +176,11 @@ class Lookups:
         """Return the ICMP error for an address that got a negative reply a moment ago."""
         return self._negative_cache.get(address)
 
+    def forget_refusals(self, mapping: Mapping) -> None:
+        """End the negative replies for a peer's addresses. Those for its networks expire soon."""
+        for prefix in mapping.prefixes if self._negative_cache else ():
+            self._negative_cache.pop(prefix.network_address, None)
+
     def on_reply(self, now: float, server: Server, reply: MapReply) -> None:
         """Handle a Map-Reply (RFC 9301, section 5.4)."""
         lookup = self._by_nonce.get(reply.nonce)
