@@ -34,9 +34,12 @@ class Member:
     def pid(self) -> int | None:
         """Its process, frozen or not; None if there is none."""
         with suppress(FileNotFoundError, psutil.Error):
-            pid = int(self._pid_file.read_text())
-            if str(self.data) in psutil.Process(pid).cmdline():  # The pid may have been reused.
-                return pid
+            process = psutil.Process(int(self._pid_file.read_text()))
+            arguments = process.cmdline()
+            # The arguments tell a reused pid. There are none while `ip netns exec` becomes etcd.
+            is_starting = not arguments and process.status() != psutil.STATUS_ZOMBIE
+            if is_starting or str(self.data) in arguments:
+                return process.pid
         return None
 
     def spawn(self, argv: Sequence[str]) -> None:
