@@ -12,7 +12,9 @@ from wgmap_chaos.lab.ping import REPLY, first_reply_ms, ping
 TIMEOUT_S = 12.0
 INTERVAL_MS = 100.0
 COLD_PING_TIMEOUT_S = 3.0
-LOSS_THRESHOLD = 5  # a packet counts as lost once this many later ones were answered
+# A packet counts as lost once this many later ones were answered. After a slow setup, an agent
+# waits over a second for an acknowledgement before it repeats a packet through the tunnel.
+LOSS_THRESHOLD = 30
 # Inside the overlay but not assigned, so that no agent has them in its cache. IPv4, then IPv6.
 UNKNOWN_EIDS = ("10.66.250.1", "fd66::fa")
 _UNREACHABLE = re.compile(r"(Host|Address) [Uu]nreachable")
