@@ -82,9 +82,9 @@ def test_who_asks_once_does_not_wait_for_a_flood_of_another(
     sent = 4000
     with paused(server.pids()["responder"]):
         for _ in range(sent):
-            sources.send(flood, request("10.0.0.7/32"))
+            sources.send(flood, request(prefix(7)))
         for sender in honest:
-            sources.send(sender, request("10.0.0.7/32"))
+            sources.send(sender, request(prefix(7)))
 
     def all_are_answered_or_counted(answers: Answers) -> bool:
         counters = counted(server)
@@ -139,7 +139,7 @@ def datagram(kind: str, number: int, again: int) -> bytes:
         return register(number, 2 + again, ttl=60 + again)
     refresh = kind == "refresh"
     nonce = (1 << 62 if refresh else 0) | number << 8 | again
-    return request("10.0.0.7/32", nonce=nonce, refresh=refresh)
+    return request(prefix(7), nonce=nonce, refresh=refresh)
 
 
 def test_every_class_counts_what_it_sheds(server: Server, sources: Sources) -> None:
@@ -150,7 +150,7 @@ def test_every_class_counts_what_it_sheds(server: Server, sources: Sources) -> N
             sources.send(flood, datagram("refresh", 5, again % 256))
             sources.send(flood, register(5, 1))  # a renewal of a known registration
             sources.send(flood, register(5, 2 + again))
-        sources.send(address(6), request("10.0.0.7/32"))
+        sources.send(address(6), request(prefix(7)))
 
     def all_are_served_or_counted() -> bool:
         counters = counted(server)

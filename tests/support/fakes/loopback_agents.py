@@ -90,5 +90,5 @@ def write_peers(path: Path, count: int) -> Path:
 
 
 def prefix(number: int) -> str:
-    """Return the prefix of an agent."""
-    return f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}/32"
+    """Return the prefix of an agent, up to number 65,535. It lies in the default overlay."""
+    return f"10.66.{number >> 8}.{number & 255}/32"
