@@ -8,6 +8,7 @@ from support.lab import Lab
 from support.waiting import eventually, wait_until
 from wgmap_agent.host.store import learned_servers
 from wgmap_chaos.faults.hosts import SPARE_ADDRESS, renumber_server
+from wgmap_chaos.faults.packet_loss import Loss, losing
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
 NEW = "192.0.2.99"
@@ -40,13 +41,15 @@ def test_agents_find_a_server_at_its_new_address(lab: Lab) -> None:
         in_use = lab.run(agent.netns, "wg", "show", agent.control_interface, "endpoints").split()
         return any(str(endpoint) in in_use for info in moved for endpoint in info.endpoints)
 
-    move(old, NEW)
-    try:
-        wait_until(lambda: known() == (old, NEW), "its new address is observed, and no more")
-        wait_until(is_asked_there, "an agent asks it there")
-    finally:
-        move(NEW, old)
-    wait_until(lambda: known() == (old, None), "it is seen at its endpoint again")
+    # The mesh may run over IPv6, where nobody would see the new IPv4 address.
+    with losing(Loss(server.netns, port, "meta protocol ip6 meta l4proto udp", count=1_000_000)):
+        move(old, NEW)
+        try:
+            wait_until(lambda: known() == (old, NEW), "its new address is observed, and no more")
+            wait_until(is_asked_there, "an agent asks it there")
+        finally:
+            move(NEW, old)
+        wait_until(lambda: known() == (old, None), "it is seen at its endpoint again")
 
 
 @pytest.mark.slow
