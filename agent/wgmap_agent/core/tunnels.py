@@ -355,13 +355,17 @@ class Tunnels:
         self._remove_prefix(now, prefix)
 
     def _remove_prefix(self, now: float, prefix: IPNetwork) -> None:
-        """Remove a prefix from the tunnel that has it, and close a tunnel that has no other."""
+        """Remove a prefix from the tunnel that has it, and close a tunnel that has no other.
+
+        A tunnel without a peer ID is closed too. No revocation can name it, so this may be all that
+        we ever learn of one. If its peer still exists, the next packet sets it up again.
+        """
         tunnel = self._owners.get(prefix)
         if tunnel is None:
             return
         remaining = dict(tunnel.mapping.prefixes)
         del remaining[prefix]
-        if not remaining:
+        if not (remaining and tunnel.mapping.peer_id):
             self.on(Event.WITHDRAWN, now, tunnel)
             return
         self._set_mapping(now, tunnel, replace(tunnel.mapping, prefixes=remaining))

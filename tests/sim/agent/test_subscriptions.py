@@ -1,5 +1,7 @@
 """A change reaches the agents that use a mapping, whichever server has died just before it."""
 
+from dataclasses import replace
+
 import pytest
 
 from support.sim.agents.host import Host
@@ -54,3 +56,28 @@ def test_a_single_server_is_not_asked_twice() -> None:
     lab.run(20)
     assert alice.counter("mapping_refreshed") == refreshed
     assert alice.counter("now.peers_subscriptions_1") == 1
+
+
+def test_a_peer_that_was_revoked_while_the_agent_was_dead_goes_with_one_answer() -> None:
+    """The agent finds it only on the device, so no revocation names it. Then the servers die."""
+    lab = Lab(delay=0.02, agents=1)
+    (alice,) = lab.hosts
+    router = lab.add_host(2, subnets=[f"10.66.{100 + number}.0/24" for number in range(20)])
+    lab.start()
+    lab.time_ping(alice, router)
+    lab.wait_until(lab.is_up, 5)
+    alice.stop()
+    alice.saved = replace(alice.saved, peers=())
+    del lab.log.enrolled[router.control_address]
+    for prefix in router.prefixes:
+        del lab.log.mappings[prefix]
+
+    def held_prefixes() -> int:
+        return sum(len(peer.eids) for peer in alice.status().peers)
+
+    alice.start()
+    assert held_prefixes() == len(router.prefixes)
+    lab.wait_until(lambda: held_prefixes() < len(router.prefixes), 10)
+    lab.kill_servers()
+    lab.run(1)
+    assert not alice.data.peers
