@@ -55,6 +55,7 @@ def assignment(peer: Peer, state: State) -> Assignment:
         prefixes=peer.spec.prefixes,
         overlay=(*overlay, *outside_overlay),
         domain=instance.domain if instance else "",
+        was_moved=peer.was_moved,
     )
 
 

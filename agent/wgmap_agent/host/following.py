@@ -6,6 +6,7 @@ An operator's token may be stolen, so the servers get no say about the host's ot
   the host keeps its whole identity.
 - An address must not lie in a directly connected network, or be that of a map server.
 - A routed network must be one that the host offers.
+- The instance changes only by a move. Any tenant can enrol a key that has become free.
 
 A refused address or network is left out, and the others are used. Nothing here does I/O.
 """
@@ -63,6 +64,10 @@ def decide(
 
     ``local`` has the directly connected networks, and the addresses of the map servers.
     """
+    is_foreign = assigned.instance != config.agent.instance and not assigned.was_moved
+    if is_foreign and files.identity is not None:
+        refusal = "its key was enrolled in another instance; to go there, it must join again"
+        return Decision(files, config, [refusal], [])
     try:
         prefixes = tuple(map(prefix_from_bytes, assigned.prefixes))
         overlay = tuple(map(prefix_from_bytes, assigned.overlay))

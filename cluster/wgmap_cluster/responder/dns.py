@@ -20,6 +20,7 @@ from dns.rdatatype import AAAA, OPT, PTR, A
 from wgmap.clock import now
 from wgmap.net.udp import SocketAddress, UdpEndpoint
 from wgmap.protocol.dns import DOMAIN, MAX_ADDRESSES, MAX_BYTES
+from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import Budget, packet_count
 from wgmap_cluster.state.prefixes import host, is_host
@@ -28,6 +29,7 @@ from wgmap_cluster.state.rows import Peer
 TTL_S = 30  # After this time, the name of a revoked or renamed peer has left all caches.
 QUERIES_PER_TURN = 1  # Then the event loop serves lookups again.
 QUERY_PRICE = 10  # in lookups (see ``limits``), because each query takes a turn of the event loop
+TENANT_QUERIES = (2000.0, 4000)  # per second and burst, for all peers of an instance other than 0
 MAX_LABEL_BYTES = 63  # RFC 1035, section 2.3.4. A greater length byte starts a pointer.
 MAX_NAME_BYTES = 255
 _ADDRESS_BYTES: dict[int, int] = {A: 4, AAAA: 16}  # by record type
@@ -104,6 +106,7 @@ class DnsServer:
         self._follower = follower
         self._counters = counters
         self._budget = budget
+        self._tenant_limit = RateLimiter(*TENANT_QUERIES)
         self._udp = UdpEndpoint(udp, self._on_datagram, QUERIES_PER_TURN)
         self.start = self._udp.start
 
@@ -119,12 +122,11 @@ class DnsServer:
         this server was removed.
         """
         sender = self._follower.tables.peer_at(source)
-        price = QUERY_PRICE * packet_count(len(data))
         if self._follower.is_removed:
             self._counters["rejected.server_removed"] += 1
         elif sender is None:
             self._counters["rejected.unknown_source"] += 1
-        elif not self._budget.requests.allows(sender.number, now, price):
+        elif not self._admit(sender, len(data), now):
             self._counters["rejected.names_limited"] += 1
         else:
             try:
@@ -135,6 +137,12 @@ class DnsServer:
                 self._counters["names.received"] += 1
                 return response
         return None
+
+    def _admit(self, sender: Peer, size: int, now: float) -> bool:
+        """Charge a query to its sender, and then to its tenant, which may have many senders."""
+        if not self._budget.requests.allows(sender.number, now, QUERY_PRICE * packet_count(size)):
+            return False
+        return not sender.instance or self._tenant_limit.allows(sender.instance, now)
 
     def _resolve(self, sender: Peer, query: Query) -> bytes:
         """Return the response. Raises ValueError unless the name is ours or a reverse name."""

@@ -133,7 +133,8 @@ class Notifier:
         """
         if requester.number == destination:
             return []
-        self._subscriptions.add(destination, requester.number, now, now + 60 * ttl_minutes)
+        expires_at = now + 60 * ttl_minutes
+        self._subscriptions.add(destination, requester.number, now, expires_at, requester.instance)
         if not (nonce & NOTIFIES and self._tables.mappings_of(requester.number)):
             return []
         peer = self._tables.peers.get(destination)
@@ -159,7 +160,7 @@ class Notifier:
         """Subscribe an agent to an EID without a mapping, for the TTL of the negative answer."""
         if self._negative_limit.allows(agent, now):  # One agent must not fill the table.
             expires_at = now + 60 * UNKNOWN_TTL_MINUTES
-            self._negative_subscriptions.add(_eid_number(*eid), agent, now, expires_at)
+            self._negative_subscriptions.add(_eid_number(*eid), agent, now, expires_at, eid[0])
 
     def on_server_lookup(self, agent: int, now: float) -> None:
         """Subscribe an agent to the set of map servers."""
@@ -186,7 +187,7 @@ class Notifier:
         for mapping in effects.added:
             expires_at = now + 60 * mapping.ttl_minutes
             for agent in self._negative_subscribers(mapping.key, now) - {mapping.peer}:
-                self._subscriptions.add(mapping.peer, agent, now, expires_at)
+                self._subscriptions.add(mapping.peer, agent, now, expires_at, mapping.instance)
         actions = self._publish(now, self._per_turn)
         for reassigned in filter(None, map(self._tables.peers.get, effects.reassigned_peers)):
             actions += self.outboxes.ask_for_report(reassigned, now)
@@ -346,7 +347,8 @@ class Notifier:
         mappings = self._tables.mappings_of(subject)
         ttl_minutes = max((mapping.ttl_minutes for mapping in mappings), default=0)
         if ttl_minutes:
-            self._subscriptions.add(subject, agent, now, now + 60 * ttl_minutes)
+            instance = self._tables.peers[subject].instance
+            self._subscriptions.add(subject, agent, now, now + 60 * ttl_minutes, instance)
 
     def _send_smrs(self, client: Peer, mappings: Iterable[Mapping]) -> list[Action]:
         """Send Solicit-Map-Requests, which make a client look mappings up again (RFC 9301, 6.1).

@@ -54,6 +54,8 @@ from wgmap_cluster.stream.messages import Cloned, Propose, ProposeResult, Source
 
 MAX_CACHED_RENEWALS = 1 << 17  # of about 600 bytes each; then the oldest is evicted
 MAX_IN_FLIGHT = 4096  # registrations being committed; further ones are dropped and counted
+# Of each instance but 0. Others wait behind these in the log, however many peers the tenant has.
+MAX_TENANT_IN_FLIGHT = 256
 PROPOSAL_TIMEOUT_S = 2.0  # The replica's own timeout is shorter, unless disks are slow.
 RENEW_INTERVAL_S = 5.0  # between two batches of renewals in the Raft log
 WITHDRAWAL_TTL = 0
@@ -334,7 +336,8 @@ class Registrations:
             raise RefusedError("registration_no_replica", valid.peer.name)
         if in_flight is None:
             own_lanes = self._lanes_by_instance[valid.command.instance]
-            if not has_room(MAX_IN_FLIGHT, len(self._in_flight), own_lanes):
+            has_its_share = valid.command.instance and own_lanes >= MAX_TENANT_IN_FLIGHT
+            if has_its_share or not has_room(MAX_IN_FLIGHT, len(self._in_flight), own_lanes):
                 raise RefusedError("register_overload", valid.peer.name)
             self._counters["registration.endpoints_rejected"] += valid.dropped_locators
             self._in_flight[lane] = valid

@@ -5,12 +5,14 @@ about the current assignment and differs from the recorded one, and then in a ba
 Nothing waits for that commit, because the agent repeats its report until an answer shows it.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 from math import inf
 
 from wgmap.protocol.following import Answer, Notice, decode_report, encode
 from wgmap_cluster.agent_config import assignment, is_outdated
+from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import Action, RefusedError, Send
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_REPORT_BYTES
@@ -30,6 +32,7 @@ class Reports:
     def __init__(self, follower: Follower) -> None:
         self._follower = follower
         self._waiting: dict[bytes, HostReport] = {}  # by control address
+        self._waiting_by_instance = Counter[int]()
         self._next_batch_at = 0.0
 
     def serve(self, peer: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
@@ -49,7 +52,10 @@ class Reports:
         row = HostReport(report.version, report.routes, report.digest, report.refusal)
         is_current = report.digest == assigned.digest()
         is_recorded = is_current and row == peer.report
-        if is_current and not is_recorded and len(self._waiting) < MAX_WAITING:
+        own_reports = self._waiting_by_instance[peer.instance]
+        fits = has_room(MAX_WAITING, len(self._waiting), own_reports)
+        if is_current and not is_recorded and fits:
+            self._waiting_by_instance[peer.instance] += peer.control_address not in self._waiting
             self._waiting[peer.control_address] = row
         answer = Answer(report.nonce, tables.cluster.id, tables.index, assigned, is_recorded)
         yield Send(source, encode(answer))
@@ -65,6 +71,7 @@ class Reports:
         self._next_batch_at = now + BATCH_INTERVAL_S
         waiting = iter(self._waiting.items())
         self._waiting = {}
+        self._waiting_by_instance.clear()
         while batch := tuple(islice(waiting, MAX_REPORTS)):
             yield Propose(_UNAWAITED, RecordReports(batch))
 

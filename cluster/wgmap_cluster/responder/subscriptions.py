@@ -19,6 +19,7 @@ from wgmap_cluster.responder.follower import SERVER_SET
 EXPIRY_SLACK_S = 0.5  # A subscription may last this much longer, so a quick renewal costs nothing.
 TIMESTAMP_PRECISION_S = 0.01
 COMPACTION_STEPS = 4  # entries that each addition checks while the age queue is too long
+TENANT_SHARE = 4  # A tenant may hold a quarter of the table.
 MAX_RECENT = 4096  # subscriptions to peers that are listed for operators
 
 
@@ -29,6 +30,7 @@ class Subscription(Struct, frozen=True, gc=False):
     agent: int
     started_at: float
     expires_at: float
+    tenant: int = 0  # the agent's instance
 
 
 _ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
@@ -38,13 +40,14 @@ class Subscriptions:
     """The subscribers of each subject, in bounded memory.
 
     Beyond ``max_per_subject`` or ``max_total``, the oldest subscription is evicted. An agent with
-    ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody else's.
+    ``max_per_agent`` subscriptions gets no more, so that it cannot evict everybody else's. Nor does
+    an instance other than 0 that has its share of ``max_total``.
 
     Attributes:
         max_total: The room in the table. It may be changed.
         evicted: The number of evictions.
         evicted_at: The time of the last one.
-        refused: The number of subscriptions beyond ``max_per_agent``.
+        refused: The number of subscriptions beyond the limit of their agent or its instance.
     """
 
     def __init__(
@@ -56,6 +59,7 @@ class Subscriptions:
         self._by_subject: dict[int, Subscription | _ByAgent] = {}
         self._count = 0
         self._count_by_agent: Counter[int] = Counter()
+        self._count_by_tenant: Counter[int] = Counter()
         # Oldest first. Replaced and removed subscriptions stay here until a sweep drops them.
         self._age_queue: deque[Subscription] = deque()
         self._recent: deque[Subscription] = deque(maxlen=MAX_RECENT)
@@ -68,7 +72,7 @@ class Subscriptions:
     def __len__(self) -> int:
         return self._count
 
-    def add(self, subject: int, agent: int, now: float, expires_at: float) -> None:
+    def add(self, subject: int, agent: int, now: float, expires_at: float, tenant: int = 0) -> None:
         """Subscribe an agent, or extend its subscription, until at least ``expires_at``."""
         entry = self._by_subject.get(subject)
         existing = entry.get(agent) if isinstance(entry, dict) else entry
@@ -76,7 +80,9 @@ class Subscriptions:
             if existing.expires_at >= expires_at:
                 return
             self._remove(existing)
-        elif self._count_by_agent[agent] >= self._max_per_agent:
+        elif self._count_by_agent[agent] >= self._max_per_agent or (
+            tenant and TENANT_SHARE * self._count_by_tenant[tenant] >= self.max_total
+        ):
             self.refused += 1
             return
         elif isinstance(entry, dict) and len(entry) >= self._max_per_subject:
@@ -91,7 +97,7 @@ class Subscriptions:
             self._shared_start = now
         if not expires_at <= self._shared_expiry < expires_at + EXPIRY_SLACK_S:
             self._shared_expiry = expires_at + EXPIRY_SLACK_S
-        self._insert(Subscription(subject, agent, self._shared_start, self._shared_expiry))
+        self._insert(Subscription(subject, agent, self._shared_start, self._shared_expiry, tenant))
 
     def subscribers(self, subject: int, now: float) -> list[int]:
         """Remove a subject's expired subscriptions, and return the agents of the others."""
@@ -155,6 +161,7 @@ class Subscriptions:
             self._by_subject[subject] = {entry.agent: entry, subscription.agent: subscription}
         self._count += 1
         self._count_by_agent[subscription.agent] += 1
+        self._count_by_tenant[subscription.tenant] += 1
         self._age_queue.append(subscription)
         if subject != SERVER_SET:
             self._recent.append(subscription)
@@ -177,6 +184,7 @@ class Subscriptions:
         if not isinstance(entry, dict) or not entry:
             del self._by_subject[subscription.subject]
         self._count -= 1
+        self._count_by_tenant[subscription.tenant] -= 1
         self._count_by_agent[subscription.agent] -= 1
         if not self._count_by_agent[subscription.agent]:
             del self._count_by_agent[subscription.agent]

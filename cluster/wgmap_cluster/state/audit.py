@@ -12,6 +12,7 @@ from wgmap_cluster.state.rows import Audit, Cluster, Row, tombstone
 from wgmap_cluster.state.state import State
 
 MAX_ROWS = 50_000  # about 10 MB; it affects the state, so all servers need the same value
+MAX_DETAIL = 500  # characters; a peer's prefixes and tags could take 7 KB
 CLONED = "cloned"  # the action recorded when an agent reports that two hosts have its keys
 # A clone is shown for this long after its report. A clone that remains is detected at each renewal
 # (300 s), and recorded again.
@@ -34,12 +35,20 @@ def record(
     cluster = cluster or state.cluster
     last = cluster.last_audit
     added = [
-        Audit(number, cluster.clock, origin.wall, origin.server, origin.operator, *entry)
+        _shortened(
+            Audit(number, cluster.clock, origin.wall, origin.server, origin.operator, *entry)
+        )
         for number, entry in enumerate(entries, last + 1)
     ]
     yield from added
     yield from (tombstone(state.audit[number]) for number in _surplus(state, added))
     yield replace(cluster, last_audit=last + len(entries))
+
+
+def _shortened(row: Audit) -> Audit:
+    if len(row.detail) <= MAX_DETAIL:
+        return row
+    return replace(row, detail=f"{row.detail[:MAX_DETAIL]}...")
 
 
 def _surplus(state: State, added: list[Audit]) -> Iterator[int]:

@@ -206,6 +206,8 @@ def join(state: State, command: commands.Join) -> Applied:
     invitation = state.invitations.get(command.invitation)
     if invitation is None or invitation.for_server:
         raise RefusedError(Reason.NO_INVITATION, command.invitation)
+    if not invitation.uses:  # It may have been stolen, so it tells nothing about any key.
+        raise RefusedError(Reason.WITHDRAWN)
     if known := state.peers.get(state.keys.get(command.control_key, 0)):
         # Anybody may know a public key, so it must reveal nothing about another instance.
         if known.instance != invitation.instance:

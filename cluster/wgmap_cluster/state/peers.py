@@ -193,7 +193,8 @@ def _move(state: State, old: Peer, new: Peer, origin: commands.Origin) -> list[R
     """Return the rows that move a peer. Neither instance's audit trail names the other."""
     check_room(state, new.instance)
     rows, cluster = cut_off(state, old, Cause.MOVED)
-    rows += [*withdraw(state, _displaced_by(state, new)), with_new_id(state, new)]
+    moved = with_new_id(state, replace(new, was_moved=True))
+    rows += [*withdraw(state, _displaced_by(state, new)), moved]
     left = "move away", old.name, f"number {cluster.last_revocation}", old.instance
     return [*rows, *record(state, origin, left, _enrolment_entry(new), cluster=cluster)]
 

@@ -12,6 +12,9 @@ from wgmap_cluster.state.rows import Allocation, Place
 from wgmap_cluster.state.state import State
 
 MAX_SEARCH_STEPS = 1 << 18  # for a free address; a step skips one address or one enrolled prefix
+# A tenant could fill its pool with 64 addresses for each peer, and stall the log with each search.
+TENANT_STEPS = 4096
+TENANT_STEPS_PER_PEER = 2  # one address of each family
 MAX_HOSTS = 1 << 53  # so that JSON and the rows hold every host number exactly
 
 
@@ -59,7 +62,10 @@ def find_free_addresses(state: State, instance: int) -> tuple[Prefixes, int]:
     capacity = pool.capacity
     start = state.allocations.get(instance, Allocation(instance, 0)).last
     skipped = 0
-    for _ in range(MAX_SEARCH_STEPS):
+    steps = MAX_SEARCH_STEPS
+    if instance:
+        steps = min(steps, TENANT_STEPS + TENANT_STEPS_PER_PEER * state.members[instance])
+    for _ in range(steps):
         if skipped >= capacity:
             break
         number = (start + skipped) % capacity + 1

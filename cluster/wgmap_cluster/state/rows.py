@@ -119,6 +119,7 @@ class Peer(Base, frozen=True, tag=2):
     suspended: bool = False  # It keeps its name and addresses, but has no mappings.
     enrolled_at: float = 0.0  # replicated clock; set again by resuming, moving and a new key
     report: HostReport | None = None  # A new report does not change the revision.
+    was_moved: bool = False  # to another instance, which only the cluster's operators can do
 
     @property
     def is_active(self) -> bool:

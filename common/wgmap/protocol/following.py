@@ -32,6 +32,7 @@ class Assignment(Struct, frozen=True, array_like=True):
     prefixes: Annotated[tuple[_Prefix, ...], Meta(max_length=64)]  # addresses and routed networks
     overlay: Annotated[tuple[_Prefix, ...], Meta(max_length=128)]
     domain: str  # empty: the default
+    was_moved: bool = False  # Only then may ``instance`` differ from the one that the host joined.
 
     def digest(self) -> bytes:
         """Return the hash by which a report names this assignment."""

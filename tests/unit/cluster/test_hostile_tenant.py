@@ -7,20 +7,35 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from dns.message import make_query
 from msgspec.structs import replace
 
 from support.builders import tables
-from support.builders.state_machine import Driver, enrol, prefix, register, set_instance, set_peer
+from support.builders.state_machine import (
+    ORIGIN,
+    Driver,
+    enrol,
+    prefix,
+    register,
+    set_instance,
+    set_peer,
+)
 from support.builders.tls_api import issue, opening
+from support.fakes.responder import map_register
+from wgmap.protocol import following
 from wgmap.protocol.joining import Request, encode
+from wgmap_cluster.admin.api import revocations
 from wgmap_cluster.admin.http import auth
-from wgmap_cluster.responder import joining, lookups
+from wgmap_cluster.agent_config import assignment
+from wgmap_cluster.responder import dns, joining, lookups, registrations, reports
 from wgmap_cluster.responder.actions import RefusedError
 from wgmap_cluster.responder.backlog import MAX_QUEUED, Backlog
-from wgmap_cluster.state import peers, prefixes
-from wgmap_cluster.state.commands import Reason
+from wgmap_cluster.responder.subscriptions import TENANT_SHARE, Subscriptions
+from wgmap_cluster.state import audit, commands, peers, pools, prefixes
+from wgmap_cluster.state.commands import DeletePeer, Reason, RecordReports
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Instance, Invitation, Role
+from wgmap_cluster.stream.messages import Propose
 
 HOSTILE = 1
 VICTIM = 2
@@ -171,3 +186,102 @@ async def test_costly_requests_stop_only_the_requests_of_their_tenant(
         callers = hostile, hostile, victim, opened.tokens["read"]
         statuses = [(await opened.ask("GET", "/v1/peers", token))[0] for token in callers]
     assert statuses == [200, 429, 200, 200]
+
+
+def test_only_a_move_lets_a_host_follow_into_another_instance(driver: Driver) -> None:
+    state = driver.machine.state
+    driver.done(enrol("host", 2, "10.66.0.2/32", instance=VICTIM))
+    driver.done(DeletePeer("host", VICTIM, ORIGIN))
+    driver.done(enrol("host", 2, "10.66.0.2/32", instance=HOSTILE))
+    assert [assignment(peer, state).was_moved for peer in state.peers.values()] == [False]
+    driver.done(set_peer(driver.machine, "host", instance=HOSTILE, move_to=VICTIM))
+    assert [assignment(peer, state).was_moved for peer in state.peers.values()] == [True]
+
+
+def test_many_subscribers_evict_no_subscription_of_another_tenant() -> None:
+    subscriptions = Subscriptions(max_total=100)
+    subscriptions.add(1, 2, 0.0, 60.0, VICTIM)
+    for agent in range(10, 1000):
+        subscriptions.add(3, agent, 0.0, 60.0, HOSTILE)
+    assert subscriptions.subscribers(1, 0.0) == [2]
+    assert len(subscriptions.subscribers(3, 0.0)) == 100 // TENANT_SHARE
+
+
+def crowd(size: int) -> tuple[tables.Network, list[str], str]:
+    """Return a network, the names of the hostile tenant's peers, and that of its victim's peer."""
+    names = [f"a{number}" for number in range(1, size + 2)]
+    rows = (
+        tables.enrolled(name, own_address(name), instance=VICTIM if name == "a1" else HOSTILE)
+        for name in names
+    )
+    return tables.Network(Instance(HOSTILE), Instance(VICTIM), *rows), names[1:], names[0]
+
+
+def own_address(name: str) -> str:
+    return f"fd66::{tables.number(name)}/128"
+
+
+def test_many_senders_get_a_share_of_the_commits() -> None:
+    network, hostile, victim = crowd(registrations.MAX_TENANT_IN_FLIGHT + 10)
+
+    def proposals(name: str, instance: int) -> int:
+        data = map_register(1, own_address(name), data=tables.number(name), instance=instance)
+        return len(tables.told(network.send(name, data)))
+
+    assert sum(proposals(name, HOSTILE) for name in hostile) == registrations.MAX_TENANT_IN_FLIGHT
+    assert proposals(victim, VICTIM) == 1
+
+
+def test_many_senders_leave_room_for_the_report_of_another_tenant() -> None:
+    network, hostile, victim = crowd(reports.MAX_WAITING + 10)
+    state = network.service.follower.tables
+    for name in (*hostile, victim):
+        digest = assignment(state.peers[tables.number(name)], state).digest()
+        network.send(name, following.encode(following.Report(1, "1.0", digest=digest)))
+    recorded = [
+        address
+        for action in network.tick(1.0)
+        if isinstance(action, Propose) and isinstance(action.command, RecordReports)
+        for address, _ in action.command.reports
+    ]
+    assert len(recorded) == reports.MAX_WAITING + 1
+    assert recorded[-1] == tables.packed(tables.control(victim))
+
+
+def test_many_senders_share_one_rate_of_dns_queries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dns, "TENANT_QUERIES", (1.0, 5))
+    network, hostile, victim = crowd(10)
+    service = network.service
+    server = dns.DnsServer(Mock(), service.follower, service.counters, service.budget)
+    query = make_query("a1.wgmap", "A").to_wire()
+    answers = [server.answer(query, tables.control(name), 0.0) for name in (*hostile, victim)]
+    assert [answer is not None for answer in answers] == 5 * [True] + 5 * [False] + [True]
+
+
+def test_the_search_for_an_address_grows_with_the_peers_and_not_their_prefixes(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pools, "TENANT_STEPS", 8)
+    driver.done(enrol("a1", 1, *(f"10.66.0.{host}/32" for host in range(1, 60)), instance=HOSTILE))
+    with pytest.raises(commands.RefusedError, match="add a range"):
+        pools.find_free_addresses(driver.machine.state, HOSTILE)
+
+
+def test_an_audit_row_is_short_whatever_a_peer_has(driver: Driver) -> None:
+    driver.done(enrol("a1", 1, *(f"fd66::{host}:1/128" for host in range(64)), instance=HOSTILE))
+    (row,) = driver.machine.state.audit_trail(instance=HOSTILE).last(1)
+    assert row.detail[audit.MAX_DETAIL :] == "..."
+
+
+async def test_a_tenant_cannot_use_up_the_numbers_of_revocations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(revocations, "TENANT_RATE", (0.001, 1))
+    async with opening(tmp_path) as opened:
+        await opened.cluster.apply(set_instance(HOSTILE))
+        await opened.cluster.apply(enrol("cpe", 77, "10.66.0.1/32", instance=HOSTILE))
+        hostile = await issue(opened.cluster, "hostile", Role.OPERATE, HOSTILE)
+        callers = hostile, hostile, opened.tokens["operate"]
+        path = "/v1/peers/cpe/suspend"
+        statuses = [(await opened.ask("POST", path, token))[0] for token in callers]
+    assert statuses == [200, 503, 200]

@@ -6,19 +6,24 @@ from typing import Annotated, TypeAlias
 from pydantic import Field
 from typing_extensions import TypedDict
 
+from wgmap.clock import now
 from wgmap.config import NameField
-from wgmap.errors import NotFoundError
+from wgmap.errors import NotFoundError, UnavailableError
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
 from wgmap_cluster.admin.api.executor import catch_up
 from wgmap_cluster.admin.api.fields import InstanceRef, Number, format_key, format_prefixes
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state.commands import DeletePeer, Origin, Revoke, SetSuspended
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Peer, Revocation, Role
 
 MAX_REVOCATIONS = 1000  # in one response
+# Per second and burst, for each tenant at each server. All agents of the cluster follow the numbers
+# of revocations, which have 32 bits.
+TENANT_RATE = (1.0, 20_000)
 RevocationLimit: TypeAlias = Annotated[int, Field(ge=1, le=MAX_REVOCATIONS)]
 
 
@@ -48,6 +53,7 @@ class Revocations:
         self._machine = machine
         self._log = log
         self._confirmations = confirmations
+        self._tenant_limit = RateLimiter(*TENANT_RATE)
 
     def routes(self) -> list[Route]:
         """Return the routes of this resource."""
@@ -116,6 +122,11 @@ class Revocations:
         return await self._confirmations.execute(command, peer.name, for_agents=True)
 
     async def _find(self, caller: Caller, name: str, instance: int | str | None) -> Peer:
+        """Charge a tenant for a request, and return the peer that it names."""
+        if caller.is_tenant and not self._tenant_limit.allows(caller.instance, now()):
+            raise UnavailableError(
+                "not done: this instance suspends and deletes peers too often; try again later"
+            )
         try:
             return caller.find_peer(self._machine.state, name, instance)
         except NotFoundError:  # Another server may just have enrolled it.

@@ -46,7 +46,7 @@ def prefixes_of(decision: Decision) -> str:
 
 
 def test_a_host_takes_all_its_settings() -> None:
-    moved = assignment("172.16.0.9/32", "172.16.0.0/16")
+    moved = replace(assignment("172.16.0.9/32", "172.16.0.0/16"), was_moved=True)
     decision = follow(replace(moved, name="cpe", instance=7, domain="acme.example"))
     config = decision.config
     assert (config.agent.name, config.agent.instance) == ("cpe", 7)
@@ -54,6 +54,14 @@ def test_a_host_takes_all_its_settings() -> None:
     assert (decision.refusals, decision.overrides) == ([], [])
     assert decision.files.combine() == config
     assert follow(assignment()).files.identity == IDENTITY
+
+
+def test_a_tenant_that_enrols_a_former_key_of_another_does_not_get_the_host() -> None:
+    decision = follow(replace(assignment("10.66.0.3/32"), instance=7))
+    assert decision.files.identity == IDENTITY
+    assert decision.config.agent.instance == 0
+    (refusal,) = decision.refusals
+    assert "another instance" in refusal
 
 
 @pytest.mark.parametrize(
