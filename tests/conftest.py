@@ -1,9 +1,10 @@
 """Settings for all tests: containment, scheduling, priorities and failure reports."""
 
 import fcntl
+import logging
 import os
 import signal
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -28,6 +29,20 @@ def pytest_configure(config: pytest.Config) -> None:
     if not _is_worker(config):
         with suppress(PermissionError):  # An earlier run as root owns the file.
             FAILURES.unlink(missing_ok=True)
+
+
+@pytest.fixture(autouse=True)
+def _restore_logging() -> Iterator[None]:
+    """Undo a program's ``log.setup``, whose handler would write to this test's closed stderr."""
+    root = logging.getLogger()
+    ours = logging.getLogger("wgmap")
+    handlers = root.handlers[:]
+    root_level = root.level
+    our_level = ours.level
+    yield
+    root.handlers[:] = handlers
+    root.setLevel(root_level)
+    ours.setLevel(our_level)
 
 
 FAILURES = Path(__file__).parent.parent / "build/failures.txt"
