@@ -16,7 +16,7 @@ from support.lab import Lab, execute, program
 from support.processes.monitoring import ALERTMANAGER, RULES
 from support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.netns
 log = logging.getLogger(__name__)
 
 

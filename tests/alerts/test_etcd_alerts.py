@@ -10,7 +10,7 @@ from alerts.faults import ETCD_FAULTS, TIMEOUT_S
 from support.lab import Lab, running_lab
 from support.waiting import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.netns
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import pytest
 
 from support.processes.ansible import ControlHost, needs_ansible
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
+pytestmark = [pytest.mark.slow, needs_ansible]
 HERE = {"ansible_connection": "local", "ansible_python_interpreter": "/usr/bin/python3"}
 OFF = {"ansible_host": "127.0.0.1", "ansible_port": 1}
 

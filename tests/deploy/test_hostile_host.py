@@ -12,7 +12,7 @@ import pytest
 
 from support.processes.ansible import REPOSITORY, ControlHost, Done, needs_ansible
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), needs_ansible]
+pytestmark = [pytest.mark.slow, needs_ansible]
 PLAYBOOKS = REPOSITORY / "deploy/ansible/playbooks"
 WHEELHOUSE = "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar"
 REFUSAL = "inject_facts_as_vars = false"

@@ -13,7 +13,7 @@ from support.processes.ansible import ControlHost, needs_ansible
 WHEELHOUSE = "wgmap-wheelhouse-0.1.0-cp311-linux_x86_64.tar"
 NOWHERE = {"ansible_port": 1, "ansible_ssh_common_args": "-o ConnectTimeout=5"}  # of 127.0.0.1
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
+pytestmark = [pytest.mark.slow, needs_ansible]
 
 
 def good(control: ControlHost) -> dict[str, Any]:

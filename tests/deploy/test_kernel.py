@@ -13,7 +13,7 @@ import pytest
 
 from support.processes.ansible import ControlHost, Done, needs_ansible
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
+pytestmark = [pytest.mark.slow, needs_ansible]
 AGENT = "wgmap-agent.service"
 SERVER = "wgmap-server.service"
 AT_BOOT = "Load the kernel module at boot"

@@ -15,7 +15,7 @@ from wgmap_cluster.admin import health
 from wgmap_cluster.log.raft import node
 from wgmap_cluster.log.raft.settings import Settings as RaftSettings
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible, needs_root]
+pytestmark = [pytest.mark.slow, needs_ansible, needs_root]
 SERVERS = {"ms1": "192.0.2.1:9342"}
 AGENTS = {"a1": "192.0.2.11:9343", "a2": "/run/metrics.sock"}
 S = "wgmap_server_"

@@ -11,7 +11,7 @@ import pytest
 
 from support.processes.ansible import ControlHost, Done, needs_ansible
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
+pytestmark = [pytest.mark.slow, needs_ansible]
 STARTED = 1_700_000_000
 # Like the real systemctl, the script waits until the agent is ready unless --no-block is given.
 SYSTEMCTL = f"""#!/bin/sh

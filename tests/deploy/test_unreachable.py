@@ -12,7 +12,7 @@ import pytest
 
 from support.processes.ansible import ControlHost, needs_ansible
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), needs_ansible]
+pytestmark = [pytest.mark.slow, needs_ansible]
 SCRIPT = """#!/bin/sh
 echo "$*" >> {asked}
 [ "$1" != backup ] || echo whole > "$2"

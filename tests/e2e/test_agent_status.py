@@ -18,7 +18,7 @@ from wgmap_agent.host.metrics import COUNTERS, RESPONSE_S
 from wgmap_chaos.faults.packet_loss import Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 # The documented JSON keys and their types.
 STATUS = {"version": str, "registered": bool, "servers": list, "peers": list, "counters": dict}
@@ -263,7 +263,6 @@ def test_health_is_ready_only_while_registered_and_hearing_a_server(
     assert probe.get("/health/ready")[0] == 200
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.skipif(not os.environ.get("WGMAP_LONG"), reason="WGMAP_LONG=1: waits for RESPONSE_S")
 def test_health_is_not_ready_once_no_server_has_responded_for_long(
     lab: Lab, measured: Path

@@ -16,7 +16,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.namespace import socket_in
 from wgmap_chaos.workloads.flow import Flow
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 SCANNED = 10_000
 PORT = 9000

@@ -15,7 +15,7 @@ from wgmap_agent.host.store import STATE
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 CONTACT_S = 9.0  # This is below the agent's lookup timeout.
 

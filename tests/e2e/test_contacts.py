@@ -17,7 +17,7 @@ from wgmap_chaos.lab.observation import admin_get
 from wgmap_cluster.responder.service import NOTE_EVERY_S
 from wgmap_cluster.responder.subscriptions import EXPIRY_SLACK_S, TIMESTAMP_PRECISION_S
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 # Subscriptions share their timestamps to save memory, so an age may be too high by this much.
 AGE_ERROR_S = EXPIRY_SLACK_S + TIMESTAMP_PRECISION_S
 

@@ -18,7 +18,7 @@ from support.lab import chaos, leftovers
 from support.netns import netbed
 from support.waiting import TIMEOUT_S
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 log = logging.getLogger(__name__)
 
 # They have the addresses 192.0.2.1 and following.

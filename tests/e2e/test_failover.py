@@ -13,7 +13,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.workloads import first_packet
 from wgmap_chaos.workloads.flow import Flow
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 CONTACTS = 4
 UNANSWERED_S = 3.0

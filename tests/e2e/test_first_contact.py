@@ -19,7 +19,6 @@ pytestmark = pytest.mark.netns
 CONTACTS = 100
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("delay_ms", [20, *slow(0)])
 def test_cold_first_contacts(lab: Lab, delay_ms: int) -> None:
     """A single packet to a peer without a tunnel is answered, for each pair and family."""

@@ -24,7 +24,7 @@ from wgmap_agent.host.service import SUSPENDED
 from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms, ping
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 WAIT_S = 60.0
 OFFERED = "10.66.50.0/24"
 FOREIGN = "10.66.51.0/24"

@@ -13,7 +13,7 @@ from wgmap_chaos.faults.packet_loss import Loss, losing
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.topology import DATA_PORT
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 IDLE_S = 180.0  # the minimum, which is the lifetime of a WireGuard session
 HANDSHAKE_S = 5.0

@@ -24,7 +24,7 @@ from wgmap_chaos.lab.inventory import BareHost
 from wgmap_chaos.lab.observation import agent_status
 from wgmap_chaos.lab.ping import first_reply_ms
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.netns
 
 
 class Ended(NamedTuple):

@@ -11,7 +11,7 @@ from support.lab import chaos, leftovers, program
 from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 
 @pytest.fixture

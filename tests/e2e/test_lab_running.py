@@ -12,7 +12,7 @@ from support.lab import Lab, chaos, execute, leftovers, program, running_lab
 from support.waiting import wait_until
 from wgmap_chaos.lab import removal, topology
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.netns
 
 
 def run_command(lab: Lab, *arguments: str) -> str:

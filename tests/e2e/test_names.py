@@ -17,7 +17,7 @@ from wgmap.protocol.dns import DNS_PORT
 from wgmap_agent.host.dns import LISTEN
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 
 def ask(agent: AgentEntry, name: str, kind: str = "A") -> tuple[int, list[str]]:

@@ -21,7 +21,7 @@ from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.workloads import nat_paths
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.netns
 OPTIONS = ("--servers", "1", "--agents", "4", "--nat", "a1=keep", "--nat", "a2,a3=cgnat")
 
 

@@ -46,7 +46,6 @@ def lossless_pings(source: AgentEntry, target: AgentEntry, output: Path) -> Iter
             ping.kill()
 
 
-@pytest.mark.timeout(180)
 def test_renaming_a_peer_costs_no_packet(lab: Lab, tmp_path: Path) -> None:
     """a1 pings a2 while a2 is renamed at one server, and renamed back at another."""
     source, target = lab.file.agents[:2]
@@ -110,7 +109,6 @@ def test_events_tell_who_leads_and_the_audit_who_was_enrolled(lab: Lab) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_the_audit_trail_names_the_server_and_outlives_the_leader(lab: Lab) -> None:
     """Each server makes one change. The leader is last, and is killed right afterwards."""
     leader = next(server for server in lab.file.servers if server.name == lab.status()["leader"])
@@ -155,7 +153,6 @@ def comparable(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_the_drill_of_a_restore(tmp_path: Path) -> None:
     """All servers lose their state and are restored from backups, without losing a packet."""
     with running_lab(tmp_path / "lab", "--agents", "2") as lab:

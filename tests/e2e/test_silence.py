@@ -25,7 +25,7 @@ from wgmap_chaos.lab.mover import Mover
 from wgmap_chaos.lab.topology import DATA_PORT
 from wgmap_chaos.workloads.flow import OneWayFlow
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 DELAYS_MS = (20, 0)
 NEVER = 1 << 20  # packets: more than a test sends

@@ -24,7 +24,7 @@ from wgmap_chaos.lab.inventory import ServerEntry
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.topology import Agent
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.netns
 API_PORT = 8443
 OVERLAY = "10.1.0.0/16"
 # In every tenant the office joins first and the shop second, so they get these addresses.

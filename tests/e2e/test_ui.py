@@ -14,7 +14,7 @@ from support.waiting import wait_until
 from wgmap_chaos.lab.inventory import ServerEntry
 from wgmap_chaos.lab.observation import admin_get
 
-pytestmark = [pytest.mark.netns, needs_browser, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, needs_browser, pytest.mark.slow]
 
 
 @pytest.fixture

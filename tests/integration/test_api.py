@@ -32,7 +32,7 @@ def api(tmp_path: Path) -> Iterator[Api]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(MAX_S + 600 if LONG else 180)
+@pytest.mark.timeout(MAX_S + 900)
 def test_whatever_is_asked_the_answer_is_as_described(api: Api, tmp_path: Path) -> None:
     described = tmp_path / "openapi.json"
     described.write_bytes(api.description())

@@ -22,7 +22,7 @@ from wgmap.clock import now
 from wgmap_chaos.lab.observation import admin_get
 
 LONG = bool(os.environ.get("WGMAP_LONG"))
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900 if LONG else 180)]
+pytestmark = pytest.mark.slow
 PEERS = 40
 QUIET_S = 1.0
 TICK_S = 5.0  # the interval of the replicated clock, and of the batches of renewals

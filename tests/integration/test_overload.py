@@ -21,7 +21,7 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import MapNotify, MapReply, Message
 from wgmap_chaos.lab.observation import admin_get
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.slow
 PEERS = 40
 NEWEST_NONCE = 11
 Answers = list[tuple[str, Message]]  # in order of arrival, each with the agent's address

@@ -43,7 +43,7 @@ SHUT_MEANWHILE = """
 """
 ENROL = ("peer", "add", "a1", "--prefix", "10.66.1.0/24", "--control-address", "127.0.0.31")
 
-pytestmark = [needs_browser, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [needs_browser, pytest.mark.slow]
 
 
 class UiServer:

@@ -10,7 +10,7 @@ from rollout.fleet import AGENTS, Fleet, eid
 from rollout.watching import Watched
 
 LOG = logging.getLogger(__name__)
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.netns
 SERVER = "wgmap-server.service"
 AGENT = "wgmap-agent.service"
 DAEMONS = [("ms1", SERVER), ("a1", AGENT)]

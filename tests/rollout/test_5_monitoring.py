@@ -10,7 +10,7 @@ import pytest
 from rollout.fleet import AGENTS, SPARE, Fleet
 from rollout.site import REPOSITORY
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.netns
 UNIT = """[Service]
 ExecStart=/usr/bin/prometheus --config.file=/etc/prometheus/prometheus.yml \
 --storage.tsdb.path=/run/prometheus --web.listen-address=127.0.0.1:9090

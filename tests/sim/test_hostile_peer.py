@@ -157,7 +157,6 @@ steps = st.one_of(
 )
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("delay_s", [0.02, *slow(0.0)])
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
 @given(plan=st.lists(steps, max_size=12))

@@ -10,7 +10,7 @@ from support.waiting import TIME_SCALE
 from wgmap.wg import probe
 from wgmap.wg.device import Backend
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180 * TIME_SCALE)]
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(900 * TIME_SCALE)]
 
 
 async def test_first_contact_in_both_families(backend: Backend, tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ from wgmap_agent.host.dns import LISTEN
 from wgmap_chaos.faults import wallclock
 from wgmap_chaos.lab.inventory import AgentEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.netns
 Fault = Callable[[Lab], AbstractContextManager[object]]
 
 

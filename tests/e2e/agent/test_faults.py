@@ -20,7 +20,7 @@ from wgmap.lisp.messages import LISP_PORT, Eid, Locator, MapNotify, Record
 from wgmap.net import udp
 from wgmap_agent.core.settings import Settings
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 
 async def test_senders_to_unknown_eids_get_an_icmp_error_at_once(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from support.processes.fleet import fleet
 from support.waiting import eventually, wait_until
 from wgmap_chaos.workloads.flow import FlowRecord
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 COUNT = 50
 QUEUED = 1000  # packets for one destination

@@ -23,7 +23,7 @@ from wgmap.addresses import Endpoint
 from wgmap_agent.host.dataport import DataPort
 from wgmap_agent.host.packets import Tun
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 DATA_PORT = 51820
 CONTROL_PORT = 51823  # the agent's

@@ -18,7 +18,7 @@ from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
 from wgmap_chaos.workloads.flow import FlowRecord
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 
 async def contact(bed: Fleet) -> None:

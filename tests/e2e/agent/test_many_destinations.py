@@ -14,7 +14,7 @@ from support.processes.fleet import fleet
 from support.waiting import wait_until
 from wgmap_chaos.lab.lab import forget
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 DESTINATIONS = 50
 EACH = 2

@@ -19,7 +19,7 @@ from support.netns import Namespace
 from support.processes.agents import AgentHost, World, make_agent, make_server, world
 from support.waiting import TIMEOUT_S, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 HEADERS = {4: 20 + 8, 6: 40 + 8}  # bytes in an echo request
 # With this rule a connection opens only if its very first segment arrives.

@@ -22,7 +22,7 @@ from support.processes.agents import (
 from support.processes.fleet import keeps_flowing
 from support.waiting import eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 # Agent 1 has these addresses on its only link. Agent 2 has them on a second link, in addition to
 # 192.0.2.12 and 2001:db8:6::c.

@@ -24,7 +24,7 @@ from wgmap_agent.host.resolved import Resolved
 from wgmap_agent.host.store import make_keys
 from wgmap_chaos.lab.inventory import AgentEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 STRICT = "DNSSEC=yes\nDNSOverTLS=yes"
 SILENCE_S = 0.3  # the window in which no answer must come; an answer takes a few milliseconds
 

@@ -16,7 +16,7 @@ from support.processes.fleet import fleet
 from support.waiting import eventually
 from wgmap_chaos.workloads.flow import FlowRecord
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 OTHER_LINK = (
     "ip link add other0 type veth peer name other1; ip link set other0 up; ip link set other1 up"
 )

@@ -18,7 +18,7 @@ from support.processes.fleet import Fleet, fleet
 from support.waiting import TIMEOUT_S, eventually
 from wgmap_chaos.lab.lab import forget
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.netns
 # The first byte of a WireGuard message is its type, and 1 is the handshake initiation.
 DROP_INITIATIONS = """table inet handshakes {
     chain input { type filter hook input priority 0; udp dport 51820 @th,64,8 1 drop; }

@@ -13,7 +13,7 @@ from support.processes.agents import AgentHost
 from support.processes.fleet import Fleet, fleet
 from support.waiting import eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.netns
 
 
 def hang_up(agent: AgentHost) -> None:

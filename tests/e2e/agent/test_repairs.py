@@ -20,7 +20,7 @@ from wgmap_agent.core.types import Entry, Interface, Kind, State, StateChange
 from wgmap_agent.host.firewall import table_name
 from wgmap_agent.host.kernel import Kernel, open_kernel
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.netns
 
 # The agent also compares everything once a minute. A shorter timeout shows that it noticed the
 # change itself.

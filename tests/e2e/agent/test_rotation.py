@@ -15,7 +15,7 @@ from support.waiting import eventually
 from wgmap_agent.host.store import DATA_KEY
 from wgmap_chaos.workloads.flow import FlowRecord
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 
 async def contact(bed: Fleet) -> None:

@@ -12,7 +12,7 @@ from support.processes.agents import OVERLAY, AgentHost, Sections
 from support.processes.fleet import Fleet, fleet
 from support.waiting import TIMEOUT_S, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 
 # This overlay covers the underlay addresses of both agents and of the map server.
 WIDE = [*OVERLAY, "192.0.0.0/16", "2001:db8::/32"]

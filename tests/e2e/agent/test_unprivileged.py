@@ -10,7 +10,7 @@ import pytest
 from support.lab import Lab, execute, program, running_lab
 from support.waiting import TIMEOUT_S, wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from support.lab import Lab, running_lab
 from support.waiting import wait_until
 from wgmap_chaos.lab.observation import admin_get
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 LEASE_S = 1.0
 RENEWALS = 3

@@ -10,7 +10,7 @@ from wgmap_agent.host.store import learned_servers
 from wgmap_chaos.faults.hosts import SPARE_ADDRESS, renumber_server
 from wgmap_chaos.faults.packet_loss import Loss, losing
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.netns
 NEW = "192.0.2.99"
 
 

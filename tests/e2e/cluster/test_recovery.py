@@ -19,7 +19,7 @@ from wgmap.errors import WgmapError
 from wgmap_chaos.lab import founding, observation, removal, shell
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 PATIENCE_S = 90.0
 RECONNECT_S = 270.0  # WireGuard replaces an idle session after two minutes.

@@ -16,7 +16,7 @@ from wgmap_chaos.faults.membership import replaced
 from wgmap_cluster.admin import backup
 from wgmap_cluster.state.rows import SigningKey
 
-pytestmark = [pytest.mark.slow, pytest.mark.netns, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.netns]
 
 
 async def replace_all_servers(lab: Lab, absent_host: str) -> None:

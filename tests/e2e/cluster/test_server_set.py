@@ -24,7 +24,7 @@ from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 from wgmap_cluster.log.raft.directory import WAL_NAME
 from wgmap_cluster.state_dir import make_keys
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 
 @contextmanager

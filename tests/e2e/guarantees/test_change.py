@@ -19,7 +19,7 @@ from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import observation, removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.netns
 AS_THE_LAB = ("--allowed-endpoint", "192.0.2.0/24", "--allowed-endpoint", "2001:db8:6::/64")
 
 

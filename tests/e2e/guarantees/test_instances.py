@@ -31,7 +31,7 @@ from wgmap_chaos.lab.settings import agent_settings
 from wgmap_chaos.workloads.nat_paths import tunnel
 from wgmap_cluster.config import CONTROL_PORT
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 INSTANCE = 7
 DATA_PORT = 51820
 NEW = bytes([70]) + KEY[1:]

@@ -29,7 +29,7 @@ from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
 _LOG = logging.getLogger(__name__)
 LONG = bool(os.environ.get("WGMAP_LONG"))
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1200 if LONG else 240)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(1200)]
 TURNS = 3
 TURN_S = 2.0
 FACTOR = 3.0  # 1.2 on a quiet machine

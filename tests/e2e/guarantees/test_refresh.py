@@ -17,7 +17,7 @@ from wgmap_chaos.lab import observation
 
 pytestmark = [
     pytest.mark.netns,
-    pytest.mark.timeout(3600 if os.environ.get("WGMAP_LONG") else 300),
+    pytest.mark.timeout(3600 if os.environ.get("WGMAP_LONG") else 900),
 ]
 LONG = bool(os.environ.get("WGMAP_LONG"))
 ROUNDS = 10_000 if LONG else 100

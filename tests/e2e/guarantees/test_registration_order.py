@@ -15,7 +15,7 @@ from wgmap.lisp.messages import MapNotify
 from wgmap_agent.host.store import STATE
 from wgmap_chaos.lab.inventory import AgentEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.netns
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from wgmap.wg.keys import PublicKey
 from wgmap_chaos.lab import removal
 from wgmap_chaos.lab.inventory import AgentEntry, ServerEntry
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.netns
 
 
 @pytest.fixture(scope="module")

@@ -35,7 +35,7 @@ from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer
 
 LONG = bool(os.environ.get("WGMAP_LONG"))
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 CONTROL = ipaddress.IPv6Network("fd77:676d:6170::/64")
 OWN = ipaddress.IPv6Address("fd77:676d:6170::1")

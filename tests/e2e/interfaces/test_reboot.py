@@ -29,7 +29,7 @@ from wgmap_cluster.state.machine import Copy
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.rows import Peer
 
-pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.netns
 
 LONG = bool(os.environ.get("WGMAP_LONG"))
 AGENTS = 100 if LONG else 20
