@@ -13,11 +13,7 @@ from wgmap_chaos.run import runner
 from wgmap_chaos.run.cli import text
 from wgmap_chaos.run.scenario import FaultsSection, LoadSection, RunSection, Scenario
 
-pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.slow,
-    pytest.mark.timeout(500),
-]
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 MAIN = (
     *("kill the leader", "kill all servers", "the power goes", "stop the leader"),
     *("kill a responder", "cut the leader off", "kill an agent", "both ends move"),
@@ -30,7 +26,7 @@ def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
     scenario = Scenario(
         run=RunSection(seed=1, minutes=1.5),
         load=LoadSection(clients=60, askers=8, probes=10, rotations=0.1),
-        faults=FaultsSection(kinds=MAIN, hold_s=(1.0, 3.0), calm_s=(0.5, 1.5)),
+        faults=FaultsSection(kinds=MAIN, hold_s=(1.0, 3.0), calm_s=(0.5, 1.5), at_least=LEAST),
     )
     history = file.read(runner.run(scenario, tmp_path / "out", "tests/e2e/test_chaos.py"))
     results = checkers.check(history)

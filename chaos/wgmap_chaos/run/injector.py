@@ -33,11 +33,16 @@ class Injector:
         self._on_rekey = on_rekey
 
     async def run(self, seconds: float) -> None:
-        """Start faults for this long, and return when the last one is healed; raises LabError."""
+        """Start faults for this long, and return when the last one is healed; raises LabError.
+
+        It takes longer if the machine is too slow for the scenario's minimum number of faults.
+        """
         end = now() + seconds
+        count = 0
         for together in catalogue.order(self._kinds, self._rng, self._section.together):
-            if now() >= end:
+            if now() >= end and count >= self._section.at_least:
                 return
+            count += len(together)
             hold_s = self._rng.uniform(*self._section.hold_s)
             async with asyncio.TaskGroup() as tasks:
                 for kind in together:

@@ -77,6 +77,7 @@ class FaultsSection(Section):
     hold_s: tuple[Seconds, Seconds] = (1.0, 8.0)
     calm_s: tuple[Seconds, Seconds] = (1.0, 5.0)
     together: Share = 0.25  # the probability of a second, simultaneous fault
+    at_least: Annotated[int, Field(ge=0)] = 0  # faults; the run goes on until it has had them
 
     @model_validator(mode="after")
     def _check_ranges(self) -> Self:

@@ -36,6 +36,7 @@ SUBNETS4: Sequence[IPNetwork] = list(ip_network("10.66.64.0/18").subnets(new_pre
 SUBNETS6: Sequence[IPNetwork] = list(ip_network("fd66::bad:0:0/106").subnets(new_prefix=112))
 FIRST_LIFE_S = 4.0  # one revocation falls into the warm-up, where no fault excuses a delay
 LIFE_S = (5.0, 30.0)
+CONNECT_ROUNDS = 10  # for the last peer, so that faults cannot leave a run without any session
 CONNECT_TRIES = 4
 CONNECT_INTERVAL_S = 0.55  # a tunnel initiates at most twice a second
 DUMP_INTERVAL_S = 1.0
@@ -114,6 +115,7 @@ class HostilePeers:
         self._devices: dict[str, ServerEndpoint] = {}  # of the agents, by name
         self._key_owners: dict[bytes, str] = {}
         self._subnet_owners: dict[IPNetwork, str] = {}
+        self._connected: set[str] = set()  # the peers that an agent has had a session with
         self._stopped = asyncio.Event()
 
     def set_servers(self, servers: Sequence[ServerEndpoint]) -> None:
@@ -193,9 +195,12 @@ class HostilePeers:
         end = now() + life_s
         while now() < end and not self._stopped.is_set():
             await client.send(attacker.attack() if client.accepted else attacker.introduce(), rate)
-        await client.send(attacker.introduce(), rate)
-        await self._connect(client, rng)
-        await self._dump_all()
+        for _ in range(CONNECT_ROUNDS):
+            await client.send(attacker.introduce(), rate)
+            await self._connect(client, rng)
+            await self._dump_all()
+            if self._connected or not self._stopped.is_set():
+                break
         await client.send(attacker.hide(), rate)
         await self._change(rng, Op.REVOKE, name, f"/v1/peers/{name}/revoke", {})
         await client.send(attacker.introduce(), rate)  # a revoked peer does not stop by itself
@@ -246,6 +251,7 @@ class HostilePeers:
             prefix_counts = self._count_prefixes(peers)
             keys = [PublicKey.parse(peer[0]) for peer in peers if peer[LAST_HANDSHAKE] != "0"]
             sessions = tuple(self._key_owners[key] for key in keys if key in self._key_owners)
+            self._connected.update(sessions)
             self._record(
                 DeviceDump(agent=agent.name, at=at, prefixes=prefix_counts, sessions=sessions)
             )
