@@ -56,6 +56,7 @@ def assignment(peer: Peer, state: State) -> Assignment:
         overlay=(*overlay, *outside_overlay),
         domain=instance.domain if instance else "",
         was_moved=peer.was_moved,
+        has_policy=peer.instance in state.policies,
     )
 
 

@@ -6,6 +6,8 @@ once, applies the effects when no input is left to read, and calls ``on_timer`` 
 ``Agent`` connects the components: those that talk to map servers (``servers``, ``discovery``,
 ``registration``, ``reports``, ``lookups``, ``subscriptions``), and those that talk to peers
 (``tunnels``, ``peer_protocol``). Invalid input is counted and dropped. An exception is a bug.
+
+The host's packet filter must have ``access`` before a packet is delivered or an effect is applied.
 """
 
 from collections import ChainMap, abc, deque
@@ -13,12 +15,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from ipaddress import IPv6Address
 
-from wgmap.addresses import Endpoint, IPAddress, host_prefix
+from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.messages import MapReply
 from wgmap.protocol import following, nat_probe, search
 from wgmap.wg.device import DeviceState
-from wgmap.wg.keys import PrivateKey
+from wgmap.wg.keys import PrivateKey, PublicKey
 from wgmap_agent.core import packet as ip
+from wgmap_agent.core.access import AccessList
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.discovery import Discovery, EndpointsDiscovered
 from wgmap_agent.core.early_crypto import Secrets
@@ -100,7 +103,10 @@ class Agent:
             context, identity, saved, attachment, self._servers, self._discovery
         )
         self._reports = Reports(context, self._servers)
-        self._tunnels = Tunnels(context, identity, attachment, lambda: self._servers.is_alone)
+        self.access = AccessList(saved)
+        self._tunnels = Tunnels(
+            context, identity, attachment, self.access, lambda: self._servers.is_alone
+        )
         self._secrets = Secrets(secret)
         self._nonces = Nonces(context.epoch, context.rng)
         self._peers = PeerProtocol(
@@ -128,18 +134,21 @@ class Agent:
         devices: abc.Mapping[Interface, DeviceState],
         underlay: tuple[IPAddress, ...],
         key_since: float = 0.0,
+        grants: abc.Mapping[IPNetwork, str] | None = None,
     ) -> None:
         """Take over the state of the kernel and the devices. This must be the first input.
 
         ``underlay`` has the host's own addresses, the best first. ``key_since`` is the wall time at
-        which our data key was installed.
+        which our data key was installed. ``grants`` are those in the packet filter, if any.
         """
         self.attachment.underlay = underlay
         self._keep_nat_open(now)
         self._reconciler.start(kernel_state, devices)
         self._servers.on_device_dump(now, devices[Interface.CONTROL], is_first=True)
         known_peers = self._known_peers.all(now)
-        self._tunnels.adopt(now, devices[Interface.DATA], known_peers, kernel_state, key_since)
+        self._tunnels.adopt(
+            now, devices[Interface.DATA], known_peers, kernel_state, key_since, grants
+        )
         if self._tunnels.all() and self._saved.revocation is None:
             # The former run may have ended before it learned that one of these peers is revoked.
             self._saved.revocation = 0
@@ -265,6 +274,23 @@ class Agent:
         self._known_peers.clear()
         self._saved_at = -NEVER  # Save at once, or a crash could bring these peers back.
         self._registration.register_again(now)
+
+    def set_policy(self, now: float, *, has_policy: bool) -> None:
+        """Process the map servers' word on whether the instance has access rules."""
+        if has_policy == self._saved.has_policy:
+            return
+        self._saved.has_policy = has_policy
+        # The notifications about these peers should be on their way, but may have been lost.
+        mappings = (tunnel.mapping for tunnel in self._tunnels.all())
+        outdated = [each.key for each in mappings if (each.grants is None) == has_policy]
+        self._subscriptions.void(now, outdated)
+
+    def set_isolated(self, now: float, *, is_isolated: bool) -> None:
+        """Close all tunnels and set up none, while the host cannot enforce ``access``."""
+        self._tunnels.is_isolated = is_isolated
+        if is_isolated:
+            for tunnel in self._tunnels.all():
+                self._tunnels.on(Event.WITHDRAWN, now, tunnel)
 
     def trace(
         self, now: float, eid: IPAddress, purpose: Purpose = Purpose.REFRESH
@@ -430,7 +456,7 @@ class Agent:
             self._tunnels.on(Event.MOVED, now, tunnel)
         if self.attachment.underlay:
             active = (tunnel for tunnel in self._tunnels.all() if tunnel.phase is Phase.UP)
-            self._subscriptions.on_moved(now, [tunnel.mapping.key for tunnel in active])
+            self._subscriptions.void(now, [tunnel.mapping.key for tunnel in active])
 
     def _switch_key(self, now: float) -> None:
         """Use the new key that a map server has acknowledged. The device must drain first."""
@@ -509,7 +535,8 @@ class Agent:
             if is_authoritative and purpose is not Purpose.CONTACT:  # No first packet is waiting.
                 self._known_peers.remove_outdated(mapping)
             existing = self._tunnels.find(mapping)
-            former_key = existing.mapping.key if existing else mapping.key
+            held = existing.mapping if existing else None
+            former_key = (held or mapping).key
             # Without a contact, a new peer matters only if it has a part of a tunnel's prefix.
             owners = (
                 self._tunnels.by_address(prefix.network_address) for prefix in mapping.prefixes
@@ -517,12 +544,14 @@ class Agent:
             is_contact = purpose in (Purpose.CONTACT, Purpose.REVALIDATE)
             tunnel = self._tunnels.apply_mapping(
                 now,
-                mapping,
+                self.access.trusted(mapping, held),
                 may_create=is_contact or (existing is None and any(owners)),
                 overrides=is_reply and is_authoritative and purpose is Purpose.REVALIDATE,
             )
             if tunnel is None:
                 continue
+            if held is not None and held.grants != tunnel.mapping.grants:
+                self._save_grants(former_key, tunnel.mapping.grants)
             if former_key != tunnel.mapping.key:
                 self._subscriptions.unsubscribe(former_key)  # The peer has rotated its key.
             is_up = tunnel.phase is Phase.UP
@@ -534,13 +563,18 @@ class Agent:
             elif self._flows.assign(tunnel):
                 self._tunnels.on(Event.PACKET, now, tunnel)
 
+    def _save_grants(self, key: PublicKey, grants: abc.Mapping[IPNetwork, str] | None) -> None:
+        """Change a known peer's grants at once, or a reboot could bring the old ones back."""
+        self._known_peers.set_grants(key, grants)
+        self._saved_at = -NEVER
+
     def _close_ended(self, now: float, update: MappingUpdate) -> None:
-        """Close the tunnels to peers that are revoked, or have no usable mapping left."""
-        if not (update.withdrawals or update.revoked):
+        """Close the tunnels to peers that are revoked or denied, or have no usable mapping."""
+        if not (update.withdrawals or update.revoked or update.denied):
             return
         self._known_peers.remove_ended(update)
         self._saved_at = -NEVER  # Save at once, or a crash could bring these peers back.
-        for peer_id in update.revoked:
+        for peer_id in update.revoked | update.denied:
             if tunnel := self._tunnels.by_peer_id(peer_id):
                 self._tunnels.on(Event.WITHDRAWN, now, tunnel)
         for withdrawal in update.withdrawals:
@@ -569,6 +603,8 @@ class Agent:
         if tunnel.phase is Phase.CLOSED:
             self._subscriptions.unsubscribe(tunnel.mapping.key)
             self._peers.contacts.close(tunnel)
+            if tunnel.mapping.grants:
+                self._save_grants(tunnel.mapping.key, {})
             self._reject(now, self._flows.give_up(tunnel), Refusal.UNREACHABLE)
             return
         if Action.LOOK_UP in actions:

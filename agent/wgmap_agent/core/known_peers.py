@@ -3,8 +3,11 @@
 The cache is part of the saved state. It answers lookups while no map server does, and tells a
 restarted agent which peers it had. An entry is never authoritative, and expires
 ``Settings.unconfirmed_s`` after a server last confirmed it.
+
+An entry has grants only while its peer has a tunnel, because only then do we hear of their change.
 """
 
+from collections import abc
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -69,6 +72,12 @@ class KnownPeers:
         )
         self._saved.peers = (entry, *self._saved.peers)[: self._settings.max_known_peers]
 
+    def set_grants(self, key: PublicKey, grants: abc.Mapping[IPNetwork, str] | None) -> None:
+        """Replace the grants of the peer with a data key, if it is known."""
+        self._saved.peers = tuple(
+            replace(peer, grants=grants) if peer.key == key else peer for peer in self._saved.peers
+        )
+
     def clear(self) -> None:
         """Remove all peers."""
         self._saved.peers = ()
@@ -82,8 +91,9 @@ class KnownPeers:
         self._remove(lambda peer: prefix in peer.prefixes)
 
     def remove_ended(self, update: MappingUpdate) -> None:
-        """Remove the peers that a message revokes or withdraws."""
-        peer_ids = update.revoked | {withdrawal.peer_id for withdrawal in update.withdrawals}
+        """Remove the peers that a message revokes, denies or withdraws."""
+        withdrawn = {withdrawal.peer_id for withdrawal in update.withdrawals}
+        peer_ids = update.revoked | update.denied | withdrawn
         self._remove(lambda peer: peer.peer_id in peer_ids)
 
     def remove_outdated(self, mapping: Mapping) -> None:
@@ -102,4 +112,6 @@ class KnownPeers:
         return now < peer.expires - self._epoch
 
     def _restore(self, peer: Mapping) -> Mapping:
-        return replace(peer, expires=peer.expires - self._epoch)
+        # A peer that was met before the first policy has no rights under it.
+        grants = {} if peer.grants is None and self._saved.has_policy else peer.grants
+        return replace(peer, expires=peer.expires - self._epoch, grants=grants)

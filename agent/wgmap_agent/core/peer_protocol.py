@@ -273,6 +273,9 @@ class PeerProtocol:
         is_within_limit = len(contact.received) <= self._settings.max_early_packets
         if not (self.flows.allows_early and contact.is_fresh and is_within_limit):
             return False
+        mapping = contact.tunnel.mapping
+        if mapping.confirmed is None and mapping.grants == {}:
+            return False  # The filter would reject it, and our own lookup may yet bring its grants.
         header = ip.read_header(packet)
         if header is None or not is_within(header.destination, self._own_prefixes):
             return False

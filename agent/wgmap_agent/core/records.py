@@ -49,6 +49,7 @@ class MappingUpdate:
     mappings: list[Mapping] = field(default_factory=list)  # one for each peer
     withdrawals: list[Withdrawal] = field(default_factory=list)
     revoked: set[int] = field(default_factory=set)  # peer IDs
+    denied: set[int] = field(default_factory=set)  # the same, of peers that may be allowed again
     refusal: Refusal | None = None  # the ICMP error for senders, if there is a negative record
 
 
@@ -77,8 +78,9 @@ class RecordReader:
         for record in records:
             if record.eid.instance != self._identity.instance:
                 self._counters["record_rejected_other_instance"] += 1
-            elif record.peer_id and record.action is Action.AUTHENTICATION_FAILURE:
-                update.revoked.add(record.peer_id)
+            elif record.peer_id and record.action in _DENYING_ACTIONS:
+                is_denial = record.action is Action.POLICY_DENIED
+                (update.denied if is_denial else update.revoked).add(record.peer_id)
             elif record.peer_id or record.locators:
                 # Records without a peer ID are told apart by their keys.
                 peer = record.peer_id or record.locators[0].key
@@ -141,6 +143,7 @@ class RecordReader:
             peer_id=first.peer_id,
             is_partial=first.partial,
             name=first.peer_name,
+            grants=None if first.grants is None else _grants(accepted),
         )
 
     def _has_nat(self, locators: list[Locator]) -> bool:
@@ -240,6 +243,10 @@ class RecordReader:
 
 def _map_versions(records: Iterable[Record]) -> dict[IPNetwork, int]:
     return {record.eid.prefix: record.version for record in records}
+
+
+def _grants(records: Iterable[Record]) -> dict[IPNetwork, str]:
+    return {record.eid.prefix: record.grants for record in records if record.grants}
 
 
 def is_confirmed(records: Collection[Record]) -> bool:

@@ -86,6 +86,9 @@ class Subscriptions:
             self._by_key[mapping.key] = subscription
         if is_up:
             self._update_known_peer(now, subscription, mapping)
+        if subscription.mapping.grants != mapping.grants:
+            # Two servers may disagree for the staleness limit, and the one that is behind may die.
+            subscription.servers.clear()
         subscription.mapping = mapping
         if server is None or mapping.confirmed is None:
             delay_s = self._on_unconfirmed(subscription)
@@ -129,11 +132,11 @@ class Subscriptions:
             spread_s = max(spread_s, self._round_s())
             self._refresh_by(now + spread_s * self._context.rng.random(), key)
 
-    def on_moved(self, now: float, keys: Iterable[PublicKey]) -> None:
+    def void(self, now: float, keys: Iterable[PublicKey]) -> None:
         """Void the subscriptions to these peers, and refresh them at once, at the permitted rate.
 
-        The refresh is hedged, so a living server gets it. That server either knows already that the
-        peer has moved too, or notifies us when it learns so.
+        The refresh is hedged, so a living server gets it. After our move, that server either knows
+        already that the peer has moved too, or notifies us when it learns so.
         """
         refresh_at = now + MOVE_DELAY_S
         for key in keys:

@@ -15,6 +15,7 @@ from dataclasses import replace
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PublicKey
+from wgmap_agent.core.access import AccessList
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.diagnosis import diagnose
 from wgmap_agent.core.prefixes import PrefixTable, overlaps
@@ -65,6 +66,7 @@ class Tunnels:
         context: Context,
         identity: Identity,
         attachment: Attachment,
+        access: AccessList,
         is_alone: Callable[[], bool],
     ) -> None:
         """``is_alone`` returns whether no map server answers."""
@@ -73,7 +75,9 @@ class Tunnels:
         self._timers = context.timers
         self._identity = identity
         self._attachment = attachment
+        self._access = access
         self._is_alone = is_alone
+        self.is_isolated = False  # Then no tunnel is set up.
         self.own = OwnEnd(identity.data_key, bool(identity.control_port))
         self.state = State()  # the desired entries of all tunnels, as of ``update_state``
         # The source address of routes, by IP version. For a router's prefix the kernel chooses it.
@@ -240,11 +244,13 @@ class Tunnels:
         known_peers: Iterable[Mapping],
         kernel_state: State,
         key_since: float,
+        grants: abc.Mapping[IPNetwork, str] | None,
     ) -> None:
         """Take over the peers that a former run left on the device, and those that it saved.
 
         A tunnel stays up only if ``kernel_state`` has it in the up set. Sessions from before
-        ``key_since``, the wall time at which our key was installed, have ended.
+        ``key_since``, the wall time at which our key was installed, have ended. ``grants`` are
+        those in the former run's packet filter, which is more recent than the disk, if it has one.
         """
         mappings = {mapping.key: mapping for mapping in known_peers if now < mapping.expires}
         for peer in device.peers.values():
@@ -254,9 +260,16 @@ class Tunnels:
                 prefixes = dict.fromkeys(peer.allowed_ips, 0)  # Any server's version is newer.
                 peer_id = saved.peer_id if saved else 0
                 name = saved.name if saved else ""
-                mappings[peer.key] = Mapping(
+                mapping = Mapping(
                     peer.key, (peer.endpoint,), prefixes, expires, None, peer_id=peer_id, name=name
                 )
+                if grants is not None:
+                    kept = {prefix: grants[prefix] for prefix in prefixes if prefix in grants}
+                    mappings[peer.key] = replace(mapping, grants=kept)
+                elif saved is not None:
+                    mappings[peer.key] = replace(mapping, grants=saved.grants)
+                else:
+                    mappings[peer.key] = self._access.trusted(mapping, None)
         # The sessions of a former key of ours end when the device gets the current key.
         has_our_key = device.public_key == self._identity.data_key
         for mapping in mappings.values():
@@ -321,7 +334,7 @@ class Tunnels:
             return None
         kept = {} if tunnel is None or overrides else _kept_prefixes(now, tunnel.mapping, mapping)
         if tunnel is None:
-            if not (may_create and self._make_room(now)):
+            if self.is_isolated or not (may_create and self._make_room(now)):
                 return None
             tunnel = Tunnel(self._context, self._attachment, self.own, mapping, now)
         displaced = self._foreign_prefixes_inside(claimed, tunnel) if overrides else []
@@ -464,6 +477,7 @@ class Tunnels:
             self._by_peer_id[mapping.peer_id] = tunnel
         for prefix in mapping.prefixes:
             self._owners[prefix] = tunnel
+        self._access.add(mapping)
         self.touch(now, tunnel)
 
     def _unindex(self, tunnel: Tunnel) -> None:
@@ -472,6 +486,7 @@ class Tunnels:
             return
         del self._by_key[mapping.key]
         self._by_peer_id.pop(mapping.peer_id, None)
+        self._access.remove(mapping)
         for prefix in mapping.prefixes:
             del self._owners[prefix]
 

@@ -92,6 +92,9 @@ class Mapping:
     peer_id: PeerId = 0  # 0 if it is unknown, as for a peer that was adopted from the device
     is_partial: bool = False  # The peer has further prefixes that did not fit into the message.
     name: str = ""  # the peer's name for display; empty if it is unknown
+    # What each prefix may open here (``wgmap.protocol.grants``). A missing prefix may only reply.
+    # None means that there is no policy.
+    grants: abc.Mapping[NetworkField, str] | None = None
 
 
 @dataclass(slots=True)
@@ -109,6 +112,7 @@ class Saved:
     resolved: abc.Mapping[str, tuple[AddressField, ...]] = field(default_factory=dict)
     cluster_key: ClusterKeyField | None = None  # learned together with ``servers``
     configured_keys: str = ""  # a hash of the keys that were configured when that was learned
+    has_policy: bool = False  # whether the instance was last known to have access rules
 
 
 class DeviceEntry(NamedTuple):

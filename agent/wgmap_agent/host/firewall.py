@@ -18,11 +18,12 @@ from functools import partial
 from typing import Any
 
 from wgmap.addresses import IPNetwork
-from wgmap.net import netlink, nftsets
+from wgmap.net import netlink, nftrules, nftsets
 from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, NFTABLES_GROUP, Netlink
 from wgmap.net.nftsets import Element, PrefixSet
 from wgmap_agent.core.types import SET_KINDS, Interface, Kind, State, StateChange
+from wgmap_agent.host.access_filter import AccessFilter
 from wgmap_agent.host.dataport import MESSAGE_TYPES
 
 # A tc filter redirects packets with this mark from the data interface to the TUN.
@@ -224,7 +225,7 @@ class Rules:
         self._reader = reader
         self._modules = modules
         # The last ``write_rules``: the kernel's encoding of the rules, and our text.
-        self._written: tuple[list[bytes], str] = [], ""
+        self._written: tuple[list[nftrules.ListedRule], str] = [], ""
 
     def read_rules(self) -> str | None:
         """Return the text of the last ``write_rules``, OTHER_RULES if they differ, or None."""
@@ -249,9 +250,9 @@ class Rules:
             self._run_nft(f"{table}\ndelete {table}\n{definition}")
         self._written = self._list_rules(), text
 
-    def _list_rules(self) -> list[bytes]:
+    def _list_rules(self) -> list[nftrules.ListedRule]:
         try:
-            return nftsets.list_rules(self._reader, self.name)
+            return list(nftrules.list_rules(self._reader, self.name))
         except NetworkError as error:
             raise NetworkError("rules of the kernel module nf_tables", error.errno) from error
 
@@ -274,10 +275,11 @@ class Table(Rules):
 
     ``name_service`` is a second table, for the chains of ``dns_listener``. A table is written as a
     whole or not at all, and a kernel that lacks their modules must not cost us all other rules.
+    ``access`` has the tables of the access rules.
     """
 
-    def __init__(self, tun: str) -> None:
-        """Open the sockets. ``tun`` is the name of the agent's TUN device."""
+    def __init__(self, tun: str, data: str) -> None:
+        """Open the sockets. The arguments are the names of the TUN and the data interface."""
         # Each of these sets needs a rule. They are never removed, and there are 163 at most.
         self.prefix_sets = set(HOST_SETS)
         with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
@@ -285,16 +287,19 @@ class Table(Rules):
             # Reading has its own socket, because it runs in a thread while elements change.
             reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
             self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            access = AccessFilter(f"{table_name(tun)}_access", data)
+            self.access = stack.enter_context(closing(access))
             self.close = stack.pop_all().close
         super().__init__(table_name(tun), reader, "nf_tables and nft_limit")
         self.name_service = Rules(f"{self.name}_names", reader, NAME_SERVICE_MODULES)
         self.rules_by_table = {rules.name: rules for rules in (self, self.name_service)}
 
     def is_foreign_change(self, event: netlink.Frame) -> bool:
-        """Return whether an event is about our tables, and not caused by ``update_elements``."""
-        if event.port == self._writer.port:
+        """Return whether an event is about our tables, and not caused by our own sockets."""
+        if event.port in (self._writer.port, self.access.port):
             return False
-        return any(f"{name}\0".encode() in event.body for name in self.rules_by_table)
+        names = (*self.rules_by_table, self.access.name)
+        return any(f"{name}\0".encode() in event.body for name in names)
 
     def read_elements(self) -> State:
         """Return the entries of SET_KINDS."""

@@ -193,6 +193,7 @@ class Kernel:
             await self.network.delete_rule(rule)
         for table in self.firewall.rules_by_table.values():
             await asyncio.to_thread(table.write_rules, None)
+        self.firewall.access.remove()
 
 
 @asynccontextmanager
@@ -201,7 +202,8 @@ async def open_kernel(names: Mapping[Interface, str], table: int) -> AsyncIterat
     async with AsyncExitStack() as stack:
         network = await stack.enter_async_context(Network())
         changes = stack.enter_context(ChangeListener(include_rules=True, include_filters=True))
-        nftables = stack.enter_context(closing(firewall.Table(names[Interface.TUN])))
+        tables = firewall.Table(names[Interface.TUN], names[Interface.DATA])
+        nftables = stack.enter_context(closing(tables))
         yield Kernel(names, table, network, changes, nftables)
 
 

@@ -39,6 +39,7 @@ from wgmap_agent.core.context import Context
 from wgmap_agent.core.types import SET_KINDS, DeviceEntry, Entry, Interface, Replies, StateChange
 from wgmap_agent.host import desired, routing
 from wgmap_agent.host.dataport import DataPort
+from wgmap_agent.host.enforcement import Enforcement
 from wgmap_agent.host.kernel import KINDS, Changed, open_kernel, order_changes
 from wgmap_agent.host.names import Names
 from wgmap_agent.host.packets import PacketSocket, Tun, send_error
@@ -141,7 +142,10 @@ class Loop:
 
         devices = {name: await device.read() for name, device in self._wireguard.devices.items()}
         key_since = store.written_at(DATA_KEY)
-        self.agent.start(now(), kernel_state, devices, self._underlay, key_since)
+        tables = self._kernel.firewall.access
+        self.enforcement = Enforcement(self.agent, tables, store.problems)
+        grants = tables.read_grants()
+        self.agent.start(now(), kernel_state, devices, self._underlay, key_since, grants)
         if (next_key := store.next_key()) is not None:
             self.rotate(next_key)
         self.names = Names(
@@ -302,12 +306,8 @@ class Loop:
             # Otherwise it would be added after its removal.
             self._pending_elements.pop((change.kind, change.name), None)
         self._update_elements(replies.lost)
-        for packet in replies.deliver:
-            self._try_send("delivered_packets", self.tun.write, packet)
-        # The kernel answers a SYN at once, so read the TUN now. Once the loop is ending, new
-        # packets are left there for the next one.
-        if replies.deliver and not self._end.done():
-            self._read(self.tun.take, self.agent.on_packet, is_remote=True)
+        if replies.deliver and self.enforcement.update():
+            self._deliver(replies.deliver)
         for endpoint, message in replies.early:
             if port := self._data_ports.get(endpoint.address.version):
                 self._try_send("early_messages", port.send, endpoint, message())
@@ -318,7 +318,16 @@ class Loop:
                 self._try_send("probes", port.send_from, *nat_probe)
         for error in replies.errors:
             self._try_send("icmp_errors", send_error, *error)
+        self.enforcement.update()  # Our own first packet need not wait for this.
         return bool(replies.early or replies.deliver or replies.datagrams or replies.errors)
+
+    def _deliver(self, packets: list[bytes]) -> None:
+        for packet in packets:
+            self._try_send("delivered_packets", self.tun.write, packet)
+        # The kernel answers a SYN at once, so read the TUN now. Once the loop is ending, new
+        # packets are left there for the next one.
+        if not self._end.done():
+            self._read(self.tun.take, self.agent.on_packet, is_remote=True)
 
     def _try_send(self, kind: str, send: Callable[..., object], *arguments: object) -> None:
         """Send one packet or message. A failure is counted, and treated as packet loss."""
@@ -410,6 +419,7 @@ class Loop:
 
     async def _read_kernel(self) -> None:
         """Pass the kernel's state to the core. Raises NetworkError."""
+        await self.enforcement.repair()
         state = await self._kernel.read()
         # The core takes a change for applied as soon as it has handed it over.
         for entry, change in self._slow_changes.items():
@@ -453,6 +463,7 @@ class Loop:
         async with self._apply_lock:
             # The dumps below are dated to this moment, because they reflect no later decision.
             started_at = now()
+            self.enforcement.update()
             effects = self.agent.take_effects(started_at)
             self._pending_elements = {(new.kind, new.name): new for new in effects.elements}
             self._queue_slow_changes([change for change in effects.changes if change.kind in KINDS])

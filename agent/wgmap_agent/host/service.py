@@ -136,6 +136,7 @@ class Service:
         has_new_id = last and is_same_cluster and last.assignment.peer_id != assigned.peer_id
         if has_new_id or assigned.suspended or assigned.instance != self.config.agent.instance:
             loop.agent.start_over(now())
+        loop.agent.set_policy(now(), has_policy=assigned.has_policy)
         before = self.config
         self._follow(assigned, loop)
         if self.config == before:
@@ -169,7 +170,9 @@ class Service:
         """Return the agent's status. Until it has started, that has only its problems."""
         if self.loop is None:
             return Status(False, (), (), {}, self.problems.all(now()))
-        return self.loop.agent.status(now())
+        status = self.loop.agent.status(now())
+        status.counters["packet_denied"] = self.loop.enforcement.count_denied()
+        return status
 
     def running(self) -> Loop:
         """Return the running loop. Raises UnavailableError, which says why there is none."""

@@ -44,6 +44,7 @@ RESPONDER = (
         "answer.non_authoritative", "Non-authoritative answers (A=0): no quorum confirms them."
     ),
     MetricSpec("answer.negative", "Answers that an EID has no mapping."),
+    MetricSpec("answer.denied", "Answers under a policy for a denied or unassigned EID."),
     MetricSpec("feed.dropped", "Messages to the replica that could not be sent."),
     MetricSpec("peer_notification.timed_out", "Peer notifications that were never acknowledged."),
     MetricSpec("names.received", "DNS queries for names of peers that were answered."),
@@ -71,6 +72,7 @@ RESPONDER = (
     MetricSpec("notification.catch_up", "Catch-up notifications: missed revocations or a restart."),
     MetricSpec("notification.coalesced", "Changes merged into a later notification."),
     MetricSpec("notification.retried", "Notifications sent again."),
+    MetricSpec("notification.revised", "Notifications of a change of the policy or of tags."),
     MetricSpec("notification.subscribed", "Changes sent to the subscribers of a mapping."),
     MetricSpec("notification.sent", "Notifications sent, without retries."),
     MetricSpec("notification.queue_full", "Notifications dropped because the queue was full."),

@@ -20,12 +20,14 @@ from wgmap_cluster.cli.command import Report, instance_option, with_client
 from wgmap_cluster.cli.events import format_event, receive_events
 from wgmap_cluster.cli.mappings import eid_argument, resolve_eid
 from wgmap_cluster.cli.peers import fetch_peer
+from wgmap_cluster.cli.policies import describe_decision
 from wgmap_cluster.cli.tables import Row, format_duration, format_value
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.contacts import ContactsView, ContactView, NotificationView
     from wgmap_cluster.admin.api.mappings import ResolveView
     from wgmap_cluster.admin.api.peers import PeerView
+    from wgmap_cluster.admin.api.policies import WhyView
 
 AGENT_TIMEOUT_S = 30.0
 MAX_AGENT_RESPONSE_BYTES = 1 << 20
@@ -66,6 +68,8 @@ def trace(client: Client, eid: str, source: str | None, instance: str | None) ->
         agent_trace = _ask_agent(client, Path(source), eid)
     elif source is not None:
         steps.insert(0, _source_step(client, source, number))
+        if peer is not None and steps[0].ok:
+            steps += _policy_steps(client, source, eid, number)
         # The servers' notifications are not among the things that a tenant may see.
         if peer is not None and client.get("/v1/whoami")["instance"] is None:
             query = {"peer": source, "other": peer, "instance": number}
@@ -104,6 +108,16 @@ def _source_step(client: Client, name: str, instance: int) -> Step:
     if not peer["registered"]:
         return Step("source", False, f"{name} is not registered: its agent is not connected")
     return Step("source", True, _describe_last_seen(peer))
+
+
+def _policy_steps(client: Client, source: str, eid: str, instance: int) -> Iterator[Step]:
+    """Show the rules that let the source connect to any port, if the instance has a policy."""
+    query = {"source": source, "destination": eid, "instance": instance}
+    view: WhyView = client.get("/v1/policy/why", query)
+    if view["has_policy"]:
+        verdict, *reasons = describe_decision(view)
+        detail = " ".join([verdict, *(f"({reason})" for reason in reasons)])
+        yield Step("policy", view["allowed"], detail)
 
 
 def _enrolment_step(client: Client, resolved: "ResolveView") -> Step:

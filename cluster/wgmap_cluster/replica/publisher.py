@@ -12,8 +12,9 @@ of the replica's state is also true of the follower's tables when it arrives.
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import suppress
 from ipaddress import ip_address
-from itertools import chain, count
+from itertools import count
 from pathlib import Path
 from typing import Annotated
 
@@ -41,11 +42,12 @@ from wgmap_cluster.stream.messages import (
     BarrierDone,
     Call,
     Cloned,
-    Contact,
     ContactsReply,
     Frame,
     Lease,
     Link,
+    PairsQuery,
+    PairsReply,
     PeerQuery,
     Presence,
     Propose,
@@ -71,7 +73,17 @@ QUERY_TIMEOUT_S = 0.5  # for a responder's reply to a PeerQuery
 REPORT_TIMEOUT_S = 3.0  # A responder that has not reported for this long counts as hung.
 CLONE_REPORT_INTERVAL_S = 600.0  # the minimum time between two audit entries about one cloned peer
 _QUERY_DECODER = msgspec.msgpack.Decoder(tuple[int, int, Annotated[int, msgspec.Meta(ge=0)]])
+_PAIRS_DECODER = msgspec.msgpack.Decoder(PairsQuery)
 _LOG = Log("replica.feed")
+
+
+def _decode_query(request: bytes) -> PeerQuery | PairsQuery | None:
+    """Return the query in another server's request, or None if that runs another version."""
+    with suppress(msgspec.DecodeError):
+        return _PAIRS_DECODER.decode(request)
+    with suppress(msgspec.DecodeError):
+        return PeerQuery(0, *_QUERY_DECODER.decode(request))
+    return None
 
 
 class Session:
@@ -92,7 +104,7 @@ class Session:
         self._reported_index = 0  # the index that the follower last reported
         self._waiting: deque[ToFollower] = deque()
         self._wake = asyncio.Event()
-        self._requests: dict[int, asyncio.Future[tuple[Contact, ...]]] = {}
+        self._requests: dict[int, asyncio.Future[ContactsReply | PairsReply]] = {}
 
     @property
     def is_streaming(self) -> bool:
@@ -206,15 +218,14 @@ class Session:
             self._has_full_copy = False
         self.send(lease)
 
-    async def query_contacts(self, peer: int, other: int, limit: int) -> tuple[Contact, ...] | None:
-        """Send a ``PeerQuery`` to the responder. Return its contacts, or None on timeout."""
+    async def query(self, query: PeerQuery | PairsQuery) -> ContactsReply | PairsReply | None:
+        """Send a query to the responder. Return its reply, or None on timeout."""
         number = next(self._publisher.request_numbers)
-        answer: asyncio.Future[tuple[Contact, ...]] = asyncio.get_running_loop().create_future()
-        self._requests[number] = answer
-        self.send(PeerQuery(number, peer, other, limit))
+        self._requests[number] = asyncio.get_running_loop().create_future()
+        self.send(msgspec.structs.replace(query, number=number))
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S):
-                return await answer
+                return await self._requests[number]
         except TimeoutError:
             return None
         finally:
@@ -239,10 +250,10 @@ class Session:
                 tasks.create_task(self._on_cloned(message))
             case Barrier(number):
                 tasks.create_task(self._on_barrier(number))
-            case ContactsReply(number, contacts):
+            case ContactsReply(number) | PairsReply(number):
                 request = self._requests.get(number)
                 if request is not None and not request.done():
-                    request.set_result(contacts)
+                    request.set_result(message)
             case ResponderNote(counters, histograms):
                 self.histograms = histograms
                 self.counters = counters
@@ -372,22 +383,23 @@ class Publisher:
     async def answer_contacts(self, request: bytes) -> bytes:
         """Answer a server's request for contacts, or return b"" if no responder replies.
 
-        The request is msgpack [peer, other, limit]; see ``PeerQuery``. The reply is a msgpack list
-        of contacts, each with its age: this host's clock means nothing to another server.
+        A ``PairsQuery`` gets its ``PairsReply``. For a ``PeerQuery`` the request is msgpack [peer,
+        other, limit], and the reply a list of contacts, each with its age: this host's clock means
+        nothing to another server.
         """
-        try:
-            query = _QUERY_DECODER.decode(request)
-        except msgspec.DecodeError:  # The asking server runs another version.
+        query = _decode_query(request)
+        if query is None:
             return b""
-        queries = (
-            session.query_contacts(*query) for session in self.responders if session.is_streaming
-        )
-        replies = [reply for reply in await asyncio.gather(*queries) if reply is not None]
-        time = now()
-        aged = [
-            msgspec.structs.replace(contact, at=time - contact.at) for contact in chain(*replies)
-        ]
-        return msgspec.msgpack.encode(aged) if replies else b""
+        queries = (session.query(query) for session in self.responders if session.is_streaming)
+        match next(filter(None, await asyncio.gather(*queries)), None):
+            case ContactsReply(_, contacts):
+                time = now()
+                aged = [msgspec.structs.replace(each, at=time - each.at) for each in contacts]
+                return msgspec.msgpack.encode(aged)
+            case PairsReply() as page:
+                return msgspec.msgpack.encode(page)
+            case _:
+                return b""
 
     def send_lease(self, until: float) -> None:
         """Tell all followers that answers are authoritative until ``until`` (CLOCK_BOOTTIME)."""

@@ -15,6 +15,9 @@ from its own copy of the replicated state, which the replica process streams to 
   the agents. An agent that was offline catches up in ``Outboxes.on_agent_message``. The decision
   itself is made by the state machine, in ``wgmap_cluster.state``.
 
+Under a policy, ``verdicts`` decides what each answer and notification may say, and ``reviews``
+finds the agents that must hear of a change of the rules.
+
 ``joining`` serves hosts with an invitation, ``reports`` hosts that follow their settings, ``dns``
 name queries, and ``reflector`` NAT probes. The answers to those carry ``cookies``, which prove the
 endpoints in a registration.

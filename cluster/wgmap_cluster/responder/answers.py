@@ -5,13 +5,16 @@ They are encoded with the A (authoritative) bit, which ``join_records`` clears w
 
 A record never overlaps a more specific prefix that is enrolled for another peer. A mapping with
 such *holes* is split into *pieces*, and each piece gets its own record.
+
+Under a policy the records of a peer depend on the ``Verdict`` for their recipient: each has its
+grants, and those of networks that do not concern the recipient are left out.
 """
 
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from functools import cache, lru_cache, partial
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -19,6 +22,7 @@ from msgspec.structs import replace
 from wgmap.addresses import dns_names, expand, prefix_from_bytes, relay_prefix
 from wgmap.lisp.messages import WIREGUARD_KEY_ALGORITHM, Action, Eid, Locator, LocatorForm, Record
 from wgmap.lisp.records import (
+    ACTION_SHIFT,
     AFI_LCAF,
     AUTHORITATIVE,
     DEFAULT_PORT,
@@ -32,12 +36,14 @@ from wgmap.lisp.records import (
     encode_extension,
     encode_record,
 )
+from wgmap.protocol.grants import NOTHING
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.endpoints import control_endpoints
+from wgmap_cluster.policy.access import UNRESTRICTED, Verdict
 from wgmap_cluster.responder.tables import AddressSpace, Tables
 from wgmap_cluster.state import rows
-from wgmap_cluster.state.prefixes import covers, host, is_host
-from wgmap_cluster.state.rows import Mapping, Place, Revocation, Server
+from wgmap_cluster.state.prefixes import covers, host, is_covered, is_host
+from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation, Server
 
 MAX_RECORDS_PER_PEER = 128  # in one answer
 MAX_PIECES_PER_MAPPING = 64
@@ -46,6 +52,8 @@ MAX_OWNER_MAPPINGS = 4  # If an EID's owner has more, a negative answer covers o
 # Later records of a peer carry only their first locator, because agents take the endpoints from the
 # first record. All records therefore fit into 28 KB, whatever the peer has registered.
 FULL_RECORDS = 4
+MAX_GRANTS_BYTES = 24 * 1024  # for all records of a peer; later records allow only replies
+MAX_CACHED_VERDICTS = 4  # for one peer
 MAX_CACHED_PEERS = 1 << 14  # about 10 MB
 UNKNOWN_TTL_MINUTES = 1  # of a negative answer inside the overlay
 OUTSIDE_TTL_MINUTES = 15  # of a negative answer outside the overlay
@@ -56,6 +64,7 @@ RELAY_PRIORITY = 254  # the worst priority that is still usable (RFC 9301, secti
 _AFI_BY_SIZE = {0: b"\0\0", 4: b"\0\1", 16: b"\0\2"}
 _A_BIT_OFFSET = 6  # the byte of a record that has the A bit
 _P_BIT_OFFSET = 7
+_NO_PREFIX = IPv4Network("0.0.0.0/32")
 _NO_MULTICAST = 255  # as a locator's multicast priority
 _LCAF_HEADER_BYTES = 8
 _IPV6_BYTES = 16
@@ -73,6 +82,12 @@ class PeerRecords(NamedTuple):
     truncated: list[Place]  # mappings of which only the largest pieces fit into ``records``
 
 
+class _CacheEntry(NamedTuple):
+    pieces: list[Mapping]
+    truncated: list[Place]
+    by_verdict: dict[Verdict, PeerRecords]
+
+
 class Answers:
     """Encodes records from the tables, and caches those of recently requested peers."""
 
@@ -80,7 +95,7 @@ class Answers:
         """``relay`` is this server's control key, or None if the server does not relay."""
         self._tables = tables
         self._relay = relay
-        self._cache: OrderedDict[int, PeerRecords] = OrderedDict()
+        self._cache: OrderedDict[int, _CacheEntry] = OrderedDict()
         self._server_cache: dict[tuple[int, bool], list[bytes]] = {}  # see ``server_records``
 
     def invalidate_servers(self) -> None:
@@ -91,19 +106,37 @@ class Answers:
         """Drop a peer's cached records, after a change of its name, mappings or their holes."""
         self._cache.pop(peer, None)
 
-    def peer_records(self, peer: int) -> PeerRecords:
-        """Return the records for all mappings of a peer."""
-        if (cached := self._cache.get(peer)) is not None:
+    def peer_records(self, peer: int, verdict: Verdict = UNRESTRICTED) -> PeerRecords:
+        """Return the records for all mappings of a peer that a verdict shows."""
+        pieces, truncated, by_verdict = self._cache.get(peer) or self._add_to_cache(peer)
+        if (cached := by_verdict.get(verdict)) is not None:
             return cached
+        if len(by_verdict) >= MAX_CACHED_VERDICTS:
+            by_verdict.clear()
+        by_verdict[verdict] = PeerRecords(self._encode_pieces(pieces, verdict), truncated)
+        return by_verdict[verdict]
+
+    def _add_to_cache(self, peer: int) -> _CacheEntry:
         pieces, truncated = self._split(self._tables.mappings_of(peer))
-        records = [self._encode(piece, position) for position, piece in enumerate(pieces)]
-        result = PeerRecords(records, truncated)
+        entry = _CacheEntry(pieces, truncated, {})
         if len(pieces) == 1 and is_host(pieces[0].prefix):
-            return result  # In a large network, caching single hosts costs more than it saves.
+            return entry  # In a large network, caching single hosts costs more than it saves.
         if len(self._cache) >= MAX_CACHED_PEERS:
             self._cache.popitem(last=False)
-        self._cache[peer] = result
-        return result
+        self._cache[peer] = entry
+        return entry
+
+    def _encode_pieces(self, pieces: list[Mapping], verdict: Verdict) -> list[bytes]:
+        if verdict.is_unrestricted:
+            return [self._encode(piece, position) for position, piece in enumerate(pieces)]
+        records: list[bytes] = []
+        room = MAX_GRANTS_BYTES
+        for piece in pieces:
+            grants = verdict.grants(piece.prefix, self._tables.peers[piece.peer].spec)
+            if grants is not None:
+                room -= len(grants)
+                records.append(self._encode(piece, len(records), grants if room >= 0 else NOTHING))
+        return records
 
     def _split(self, mappings: Collection[Mapping]) -> tuple[list[Mapping], list[Place]]:
         """Split mappings around their holes. Returns the pieces and the truncated mappings."""
@@ -128,20 +161,23 @@ class Answers:
     def _space(self, mapping: Mapping) -> AddressSpace:
         return self._tables.space(mapping.instance, len(mapping.prefix) - 1)
 
-    def lookup_records(self, mapping: Mapping, eid: Place) -> list[bytes]:
+    def lookup_records(
+        self, mapping: Mapping, eid: Place, verdict: Verdict = UNRESTRICTED
+    ) -> list[bytes]:
         """Return the records of a mapping's peer, including the piece that contains ``eid``."""
-        records, truncated = self.peer_records(mapping.peer)
+        records, truncated = self.peer_records(mapping.peer, verdict)
         if not truncated:
             return records
         if mapping.key in truncated:
             piece = self.piece_around(mapping, eid)
-            # The piece may already be there, in any of the three forms that ``_encode`` has.
-            forms = (self._encode(piece, position) for position in (0, 1, FULL_RECORDS))
-            if not any(form in records for form in forms):
+            pieces, _, _ = self._cache.get(mapping.peer) or self._add_to_cache(mapping.peer)
+            if piece not in pieces and verdict.is_unrestricted:
                 records = [*records, self._encode(piece, len(records))]
+            elif piece not in pieces:
+                records = self._encode_pieces([*pieces, piece], verdict)
         return mark_partial(records)
 
-    def _encode(self, mapping: Mapping, position: int) -> bytes:
+    def _encode(self, mapping: Mapping, position: int, grants: str | None = None) -> bytes:
         """Encode a mapping for agents, as the record at ``position`` among those of its peer."""
         peer = self._tables.peers[mapping.peer]
         # A relay address ends like the IPv6 control address. A peer that was enrolled with an IPv4
@@ -150,7 +186,8 @@ class Answers:
             mapping = _with_relay_locator(mapping, peer.control_address, self._relay)
         if position >= FULL_RECORDS:
             mapping = replace(mapping, locators=mapping.locators[:1])
-        return encode_mapping(mapping, peer_id=peer.id, peer_name="" if position else peer.name)
+        name = "" if position else peer.name
+        return encode_mapping(mapping, peer_id=peer.id, peer_name=name, grants=grants)
 
     def encode_withdrawal(self, last: Mapping) -> bytes:
         """Encode the record for a peer that has no mapping left: its last mapping, with TTL 0."""
@@ -162,6 +199,21 @@ class Answers:
         address = eid[1][1:]
         prefix = self._space(mapping).largest_free_prefix(address, mapping.prefix[0], mapping.peer)
         return replace(mapping, prefix=prefix)
+
+    def encode_under_policy(self, eid: Place, *, is_allowed: bool) -> bytes:
+        """Encode the negative record for an EID of an instance with a policy.
+
+        It covers one address, because a wider prefix would show where its neighbours are. A denied
+        address and one that nobody has get the same record; ``is_allowed`` is for an offline peer.
+        """
+        instance, host_prefix = eid
+        overlay = self._tables.overlay(instance)
+        if overlay and not is_covered(host_prefix, overlay):
+            return self.encode_negative(eid)
+        action = Action.SEND_MAP_REQUEST if is_allowed else Action.POLICY_DENIED
+        record = encode_mapping(Mapping(instance, host_prefix, 0, b"", (), UNKNOWN_TTL_MINUTES, 0))
+        flags = bytes((action << ACTION_SHIFT | AUTHORITATIVE,))
+        return record[:_A_BIT_OFFSET] + flags + record[_A_BIT_OFFSET + 1 :]
 
     def encode_negative(self, eid: Place) -> bytes:
         """Encode the record of a Negative Map-Reply for an EID (RFC 9301, section 8.4).
@@ -228,11 +280,17 @@ def _separating_length(boundary: bytes, address: bytes) -> int:
 
 
 def encode_mapping(
-    mapping: Mapping, *, early: bool = True, peer_id: int = 0, peer_name: str = ""
+    mapping: Mapping,
+    *,
+    early: bool = True,
+    peer_id: int = 0,
+    peer_name: str = "",
+    grants: str | None = None,
 ) -> bytes:
     """Encode a mapping as an authoritative record.
 
-    The keywords have the same meaning as in ``wgmap.lisp.messages.Record``. A name needs an ID.
+    The keywords have the same meaning as in ``wgmap.lisp.messages.Record``. A name and grants
+    need an ID.
     """
     prefix = mapping.prefix
     locators = mapping.locators
@@ -251,7 +309,7 @@ def encode_mapping(
             record += _encode_keyed_locator(locator, mapping.data_key)
         else:
             record += _encode_plain_locator(locator)
-    return record + encode_extension(peer_id, peer_name) if peer_id else record
+    return record + encode_extension(peer_id, peer_name, (), grants) if peer_id else record
 
 
 def _encode_plain_locator(locator: rows.Locator) -> bytes:
@@ -386,8 +444,15 @@ def _encode_negative(instance: int, prefix: bytes, *, in_overlay: bool) -> bytes
 @lru_cache(maxsize=1024)
 def encode_revocation(revocation: Revocation) -> bytes:
     """Encode the record that makes agents drop a revoked peer and never accept it again."""
-    # Only the peer ID matters, but every record needs an EID.
-    prefix = revocation.prefixes[0] if revocation.prefixes else host(bytes(4))
-    eid = Eid(prefix_from_bytes(prefix), revocation.instance)
-    action = Action.AUTHENTICATION_FAILURE
-    return encode_record(Record(eid, (), 0, action, authoritative=True, peer_id=revocation.peer_id))
+    return _encode_end(revocation.instance, revocation.peer_id, Action.AUTHENTICATION_FAILURE)
+
+
+def encode_denial(peer: Peer) -> bytes:
+    """Encode the record that makes an agent drop a peer that it may no longer meet."""
+    return _encode_end(peer.instance, peer.id, Action.POLICY_DENIED)
+
+
+def _encode_end(instance: int, peer_id: int, action: Action) -> bytes:
+    # Every record needs an EID. The peer's own would tell its address to agents that never met it.
+    eid = Eid(_NO_PREFIX, instance)
+    return encode_record(Record(eid, (), 0, action, authoritative=True, peer_id=peer_id))

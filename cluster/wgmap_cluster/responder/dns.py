@@ -151,13 +151,19 @@ class DnsServer:
             return encode_response(query, NOERROR, [])
         if query.labels[-1:] == [_DOMAIN]:
             peer = tables.peer_by_dns_name(_peer_name(query.labels[:-1]), sender.instance)
+            peer = self._visible(peer, sender)
             values = _host_addresses(peer, query.record_type) if peer else []
         else:
             address = _parse_reverse_name(query.labels)
             (_, enrolled_prefix), owner = tables.owner((sender.instance, host(address)))
             peer = tables.peers.get(owner) if is_host(enrolled_prefix) else None
+            peer = self._visible(peer, sender)
             values = [_encode_domain_name(peer)] if peer and query.record_type == PTR else []
         return encode_response(query, NOERROR if peer else NXDOMAIN, values)
+
+    def _visible(self, peer: Peer | None, sender: Peer) -> Peer | None:
+        """Return the peer unless the policy keeps it from the sender."""
+        return peer if peer and self._follower.verdicts.about(peer, sender) else None
 
 
 def _peer_name(labels: list[bytes]) -> str:

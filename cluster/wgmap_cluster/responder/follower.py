@@ -11,17 +11,20 @@ from itertools import islice
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder.answers import Answers
 from wgmap_cluster.responder.tables import Tables
+from wgmap_cluster.responder.verdicts import Verdicts
 from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import (
     Instance,
     Mapping,
     Peer,
     Place,
+    Policy,
     Revocation,
     Row,
     Server,
     SigningKey,
     Tombstone,
+    table_of,
 )
 from wgmap_cluster.stream.messages import Frame
 
@@ -44,6 +47,9 @@ class Effects:
     # Peers, and whole instances, whose agents may have an outdated assignment now.
     reassigned_peers: dict[int, None] = field(default_factory=dict)
     reassigned_instances: set[int] = field(default_factory=set)
+    # Peers, and whole instances, about whose pairs the policy may decide otherwise now.
+    reviewed_peers: set[int] = field(default_factory=set)
+    reviewed_instances: set[int] = field(default_factory=set)
 
 
 def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
@@ -61,6 +67,10 @@ def _collect_effects(tables: Tables, row: Row, effects: Effects) -> None:
         case Instance(number) as instance if not deleted:
             old = tables.instance(number)
             if old and (old.overlay, old.domain) != (instance.overlay, instance.domain):
+                effects.reassigned_instances.add(number)
+        case Policy(number):
+            effects.reviewed_instances.add(number)
+            if deleted or number not in tables.policies:
                 effects.reassigned_instances.add(number)
         case _:
             pass
@@ -89,6 +99,10 @@ def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects
         effects.removed_peers[number] = None
     elif _is_renamed(old, new):
         effects.changed[number] = None
+    if old and new and new.instance in tables.policies and old.spec != new.spec:
+        effects.reviewed_peers.add(number)
+        if old.spec.prefixes != new.spec.prefixes:  # Its own addresses may be others now.
+            effects.changed[number] = None
     # An enrolled prefix is cut out of other peers' wider mappings (a *hole*, see ``answers``), so
     # their records change with it.
     for place in _enrolled_prefixes(old) ^ _enrolled_prefixes(new):
@@ -140,6 +154,7 @@ class Follower:
         self._relay = relay
         self.tables = Tables()
         self.answers = Answers(self.tables, relay)
+        self.verdicts = Verdicts(self.tables)
         self.lease_until = 0.0
         self.has_tables = False  # True after the first complete snapshot
         self.is_attached = False  # True while the replica is connected
@@ -179,6 +194,8 @@ class Follower:
         for row in frame.rows:
             if self._loading is None:
                 _collect_effects(tables, row, effects)
+                if tables.policies:
+                    self._invalidate_verdicts(row)
             tables.put(row)
         tables.index = frame.index
         for peer in effects.changed:
@@ -188,9 +205,21 @@ class Follower:
         if frame.ends:  # the last frame of a snapshot
             self.tables = tables
             self.answers = Answers(tables, self._relay)
+            self.verdicts = Verdicts(tables)
             self.has_tables = True
             self._loading = None
         return effects
+
+    def _invalidate_verdicts(self, row: Row) -> None:
+        """Forget the conclusions from the row that ``row`` is about to replace or delete."""
+        table = row.table if isinstance(row, Tombstone) else table_of(type(row))
+        match self.tables.tables[table].get(row.key):
+            case Peer() as peer:
+                self.verdicts.invalidate_peer(peer.instance, peer.number)
+            case Policy(instance):
+                self.verdicts.invalidate_instance(instance)
+            case _:
+                pass
 
     def retire(self, tables: Tables, subjects: Iterable[int] = ()) -> None:
         """Schedule unused tables to be freed, after a comparison of ``subjects`` with ours."""

@@ -19,6 +19,7 @@ from wgmap.lisp.codec import decode
 from wgmap.lisp.messages import Encapsulated, MapRequest
 from wgmap.lisp.records import AFI_LCAF, TYPE_INSTANCE_ID
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES, TRACED, SyncToken
+from wgmap_cluster.policy.access import Verdict
 from wgmap_cluster.rate_limit import has_room
 from wgmap_cluster.responder.actions import Action, RefusedError, Requeue, Send
 from wgmap_cluster.responder.answers import encode_mapping, join_records, without_key
@@ -302,15 +303,16 @@ class Lookups:
         """Notify the destinations, send the Map-Reply, and then anything that the peer missed."""
         nonce = int.from_bytes(request.nonce)
         supports_keys = self._follower.tables.supports_keys(peer)
-        groups, ttls = self._find_records(peer, request, now, supports_keys=supports_keys)
+        groups, found = self._find_records(peer, request, now, supports_keys=supports_keys)
         extra_packets = packet_count(sum(map(len, chain.from_iterable(groups)))) - 1
         if extra_packets and not self._budget.large_answers.allows(peer.number, now, extra_packets):
             raise RefusedError("answer_limited")
         # The first packet needs both the notification and the reply. The notification goes first,
         # because the destination has more to prepare.
         first_notified = 0
-        for destination, ttl_minutes in ttls.items():
-            for action in self._notifier.on_lookup(peer, destination, ttl_minutes, nonce, now):
+        for destination, (ttl_minutes, verdict) in found.items():
+            yield from self._notifier.subscribe(destination, peer, verdict, ttl_minutes, now)
+            for action in self._notifier.on_lookup(peer, destination, nonce, now):
                 first_notified = first_notified or destination
                 yield action
         if not supports_keys:  # A plain LISP client gets one record in each Map-Reply.
@@ -331,25 +333,30 @@ class Lookups:
 
     def _find_records(
         self, peer: Peer, request: Request, now: float, *, supports_keys: bool
-    ) -> tuple[list[list[bytes]], dict[int, int]]:
-        """Return the answer's records, grouped by peer, and each such peer's TTL in minutes."""
+    ) -> tuple[list[list[bytes]], dict[int, tuple[int, Verdict]]]:
+        """Return the answer's records, grouped by peer, and each such peer's TTL and verdict."""
         answers = self._follower.answers
+        verdicts = self._follower.verdicts
         groups: list[list[bytes]] = []
-        ttls: dict[int, int] = {}
+        found: dict[int, tuple[int, Verdict]] = {}
         for eid in request.eids:
             mapping = self._follower.tables.find_mapping(eid)
-            if mapping is None:
+            verdict = (
+                None if mapping is None else verdicts.about_address(mapping.peer, eid[1], peer)
+            )
+            if mapping is None or verdict is None:
                 groups.append(self._answer_unmapped(peer, eid, now, supports_keys=supports_keys))
                 continue
             owner = mapping.peer
             if supports_keys:
-                records = answers.lookup_records(mapping, eid)
+                records = answers.lookup_records(mapping, eid, verdict)
                 if records not in groups:
                     groups.append(records)
             else:
                 groups.append([encode_mapping(without_key(answers.piece_around(mapping, eid)))])
-            ttls[owner] = max(mapping.ttl_minutes, ttls.get(owner, 0))
-        return groups, ttls
+            if owner not in found or found[owner][0] < mapping.ttl_minutes:
+                found[owner] = mapping.ttl_minutes, verdict
+        return groups, found
 
     def _answer_unmapped(
         self, peer: Peer, eid: Place, now: float, *, supports_keys: bool
@@ -360,8 +367,16 @@ class Lookups:
             self._notifier.on_server_lookup(peer.number, now)
             if servers := answers.server_records(peer.instance, with_keys=supports_keys):
                 return servers
+        has_policy = peer.instance in self._follower.tables.policies
+        if has_policy:
+            _, owner = self._follower.tables.owner(eid)
+            if not (owner and self._follower.verdicts.about_address(owner, eid[1], peer)):
+                self._counters["answer.denied"] += 1
+                return [answers.encode_under_policy(eid, is_allowed=False)]
         self._notifier.on_negative_lookup(peer.number, eid, now)
         self._counters["answer.negative"] += 1
+        if has_policy:
+            return [answers.encode_under_policy(eid, is_allowed=True)]
         return [answers.encode_negative(eid)]
 
 

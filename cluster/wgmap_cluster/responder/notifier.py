@@ -1,14 +1,15 @@
 """Decides which agents are notified about which subjects (RFC 9437, sections 5 and 6).
 
 A *subject* is a peer, the set of map servers, or the list of revocations. An agent gets a
-Map-Notify for four reasons:
+Map-Notify for five reasons:
 
 - A peer has looked it up (``on_lookup``). This one is sent together with the Map-Reply.
 - A subject to which it is subscribed has changed (``on_changes``).
+- The policy's verdict about a peer to which it is subscribed has changed (``reviews``).
 - A peer was revoked (also ``on_changes``).
 - This responder has started, and has none of the agent's subscriptions (``announce``).
 
-The last three are sent a few in each turn of the event loop, so that no lookup waits until
+The last four are sent a few in each turn of the event loop, so that no lookup waits until
 thousands of agents are notified. ``outbox`` encodes and retransmits the messages.
 
 A revocation goes to the revoked peer's subscribers before anything else, because they may have a
@@ -24,22 +25,24 @@ import random
 from collections import Counter, OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import islice
 
 from wgmap.addresses import host_prefix, prefix_from_bytes
 from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import NOTHING_HELD
+from wgmap_cluster.policy.access import Verdict
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
 from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
 from wgmap_cluster.responder.limits import Budget, Settings, notification_price
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
+from wgmap_cluster.responder.reviews import Reviews
 from wgmap_cluster.responder.subscriptions import Subscriptions
 from wgmap_cluster.responder.tables import Tables, format_control_address
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
-from wgmap_cluster.stream.messages import Contact, ContactsReply, PeerQuery
+from wgmap_cluster.stream.messages import Contact, ContactsReply, PairsQuery, PairsReply, PeerQuery
 
 # Each agent that learns of this responder's start repeats its lookups, so the announcements are
 # paced at 2,000 a second. 100,000 agents take 50 s.
@@ -55,6 +58,8 @@ MAX_SUBSCRIPTIONS_PER_AGENT = 1 << 17
 EVICTION_MEMORY_S = 600.0  # so long after an eviction, the server's status shows a problem
 MAX_SMRS = 8  # Solicit-Map-Requests to a plain LISP client for one change
 MAX_CONTACTS = 500  # in one answer to an operator
+MAX_PAIRS = 2048  # in one page for an operator; also the peers that are searched for it
+REVIEW_STEPS = 16  # in one turn; each may send a notification
 SWEEP_STEPS = 64  # subscriptions that are checked for expiry in one tick
 
 
@@ -101,6 +106,7 @@ class Notifier:
         self._subscriptions = Subscriptions(
             MIN_SUBSCRIPTIONS, max_per_agent=MAX_SUBSCRIPTIONS_PER_AGENT
         )
+        self._reviews = Reviews(follower, self._subscriptions, self.outboxes.room)
         # Subscriptions to EIDs that had no mapping. Their subjects come from _eid_number().
         self._negative_subscriptions = Subscriptions(max_total=4096, max_per_subject=64)
         self._negative_limit = RateLimiter(1.0, 64)
@@ -122,10 +128,22 @@ class Notifier:
 
     # ----------------------------------------------------------------------------- lookups
 
-    def on_lookup(
-        self, requester: Peer, destination: int, ttl_minutes: int, nonce: int, now: float
+    def subscribe(
+        self, subject: int, agent: Peer, verdict: Verdict, ttl_minutes: int, now: float
     ) -> list[Action]:
-        """Subscribe a requester to the peer that it looked up, and notify that peer if required.
+        """Subscribe an agent to a peer that it has looked up, and about which it got a verdict.
+
+        A reply can get lost, so one that revises a verdict is repeated as a notification.
+        """
+        if subject == agent.number:
+            return []
+        expires_at = now + 60 * ttl_minutes
+        if self._subscriptions.add(subject, agent.number, now, expires_at, agent.instance, verdict):
+            return self._send_change(agent.number, subject, PendingChange(), now)
+        return []
+
+    def on_lookup(self, requester: Peer, destination: int, nonce: int, now: float) -> list[Action]:
+        """Notify the peer that a requester has looked up, if that is required.
 
         The NOTIFIES bit of the Map-Request's ``nonce`` asks for the notification, which carries
         the same nonce and subscribes the destination to the requester in turn. It is skipped if the
@@ -133,14 +151,14 @@ class Notifier:
         """
         if requester.number == destination:
             return []
-        expires_at = now + 60 * ttl_minutes
-        self._subscriptions.add(destination, requester.number, now, expires_at, requester.instance)
         if not (nonce & NOTIFIES and self._tables.mappings_of(requester.number)):
             return []
         peer = self._tables.peers.get(destination)
         if peer is None or not self._tables.supports_keys(peer):
             return []
-        records = self._follower.answers.peer_records(requester.number).records
+        verdict = self._follower.verdicts.about(requester, peer)
+        assert verdict is not None, "two peers may meet or not, whichever of them asks"
+        records = self._follower.answers.peer_records(requester.number, verdict).records
         price = notification_price(len(records))
         is_in_debt = self._budget.notifications.debt_s(requester.number, now) > 0
         if is_in_debt or not self._pair_limit.allows((requester.number, destination), now, price):
@@ -149,8 +167,9 @@ class Notifier:
         if not self._destination_limit.allows(destination, now):
             self._counters["notification.rate_limited.destination"] += 1
             return []
-        self._subscribe(requester.number, destination, now)
+        is_revised = self._renew(requester.number, destination, verdict, now)
         notification = self.outboxes.get_or_add(destination, requester.number)
+        notification.is_change |= is_revised
         notification.nonce = nonce
         if notification.lookup_at is None:
             notification.lookup_at = now
@@ -185,12 +204,41 @@ class Notifier:
         for mapping in effects.withdrawn:
             self._pending_changes[mapping.peer].withdrawn.append(mapping)
         for mapping in effects.added:
-            expires_at = now + 60 * mapping.ttl_minutes
             for agent in self._negative_subscribers(mapping.key, now) - {mapping.peer}:
-                self._subscriptions.add(mapping.peer, agent, now, expires_at, mapping.instance)
+                if verdict := self._verdict(mapping.peer, agent):
+                    self._renew(mapping.peer, agent, verdict, now)
+        self._reviews.request(effects.reviewed_instances, effects.reviewed_peers)
         actions = self._publish(now, self._per_turn)
         for reassigned in filter(None, map(self._tables.peers.get, effects.reassigned_peers)):
             actions += self.outboxes.ask_for_report(reassigned, now)
+        return actions
+
+    def on_snapshot(self, previous: Tables) -> None:
+        """Review all policies, because a snapshot does not say what has changed."""
+        current = self._tables.policies.keys()
+        self._reviews.request(previous.policies.keys() | current, ())
+        if previous.index and (switched := previous.policies.keys() ^ current):
+            self._waiting_broadcast().reassigned |= switched
+
+    def _verdict(self, subject: int, agent: int) -> Verdict | None:
+        peers = self._tables.peers
+        if subject not in peers or agent not in peers:
+            return None
+        return self._follower.verdicts.about(peers[subject], peers[agent])
+
+    def _review(self, now: float) -> list[Action]:
+        """Notify a few agents whose verdicts have changed.
+
+        The subject's limits do not apply, or a peer could keep a right by using them up.
+        """
+        actions: list[Action] = []
+        for _ in range(REVIEW_STEPS):
+            if pair := self._reviews.step(now):
+                subject, agent = pair
+                subscription = self._subscriptions.get(subject, agent, now)
+                if subscription and subscription.verdict != self._verdict(subject, agent):
+                    self._counters["notification.revised"] += 1
+                    actions += self._send_change(agent, subject, PendingChange(), now)
         return actions
 
     def _queue_revocations(self, revocations: list[Revocation], now: float) -> None:
@@ -316,16 +364,17 @@ class Notifier:
             return []
         # A subscription outlives the move of either peer to another instance.
         withdrawn = [mapping for mapping in change.withdrawn if mapping.instance == peer.instance]
+        verdict = self._verdict(subject, agent)
         if not self._tables.supports_keys(peer):
-            # The client looks up withdrawn mappings too, and drops them on the negative answer.
-            mappings = self._tables.mappings_of(subject)
-            current = (mapping for mapping in mappings if mapping.instance == peer.instance)
-            return self._send_smrs(peer, chain(withdrawn, current))
+            return self._solicit(peer, subject, withdrawn, verdict, now)
         changed = self._tables.peers.get(subject)
         is_neighbour = changed and changed.is_active and changed.instance == peer.instance
         if subject != SERVER_SET and not is_neighbour:
             return []  # The revocation makes this notification redundant.
-        self._subscribe(subject, agent, now)
+        if verdict is not None:
+            self._renew(subject, agent, verdict, now)
+        elif subject != SERVER_SET:
+            self._subscriptions.discard(subject, agent)  # This denial is the last that it hears.
         notification = self.outboxes.get_or_add(agent, subject)
         notification.is_change = True
         if withdrawn:
@@ -342,13 +391,44 @@ class Notifier:
         notification.since = min(notification.since, since)
         return self.outboxes.send(notification, now)
 
-    def _subscribe(self, subject: int, agent: int, now: float) -> None:
-        """Subscribe an agent for the longest TTL among the subject's mappings, if it has any."""
+    def _renew(self, subject: int, agent: int, verdict: Verdict, now: float) -> bool:
+        """Subscribe an agent for the longest TTL among the subject's mappings.
+
+        Returns whether this has replaced another verdict.
+        """
         mappings = self._tables.mappings_of(subject)
         ttl_minutes = max((mapping.ttl_minutes for mapping in mappings), default=0)
-        if ttl_minutes:
-            instance = self._tables.peers[subject].instance
-            self._subscriptions.add(subject, agent, now, now + 60 * ttl_minutes, instance)
+        instance = self._tables.peers[subject].instance
+        return self._subscriptions.add(
+            subject, agent, now, now + 60 * ttl_minutes, instance, verdict
+        )
+
+    def _solicit(
+        self,
+        client: Peer,
+        subject: int,
+        withdrawn: list[Mapping],
+        verdict: Verdict | None,
+        now: float,
+    ) -> list[Action]:
+        """Make a plain LISP client ask again for the mappings that it was shown, or may see now.
+
+        It looks up withdrawn and denied mappings too, and drops them on the negative answer.
+        """
+        mappings = [*withdrawn, *self._tables.mappings_of(subject)]
+        mappings = [mapping for mapping in mappings if mapping.instance == client.instance]
+        subscription = self._subscriptions.get(subject, client.number, now)
+        peer = self._tables.peers.get(subject)
+        if subscription is not None and peer is not None:
+            verdicts = [each for each in (subscription.verdict, verdict) if each is not None]
+            mappings = [
+                mapping
+                for mapping in mappings
+                if any(each.grants(mapping.prefix, peer.spec) is not None for each in verdicts)
+            ]
+            if verdict is None:
+                self._subscriptions.discard(subject, client.number)
+        return self._send_smrs(client, mappings)
 
     def _send_smrs(self, client: Peer, mappings: Iterable[Mapping]) -> list[Action]:
         """Send Solicit-Map-Requests, which make a client look mappings up again (RFC 9301, 6.1).
@@ -384,6 +464,8 @@ class Notifier:
                 if peer is not None and peer.is_active and self._tables.supports_keys(peer):
                     actions += self.outboxes.announce(peer.number, now)
                     actions += self.outboxes.ask_for_report(peer, now)
+        if self._reviews.next_due(now) <= now:
+            actions += self._review(now)
         return actions + self._publish(now, max(self._per_turn - len(actions), 1))
 
     def next_due(self, now: float) -> float:
@@ -395,7 +477,7 @@ class Notifier:
             times.append(self._broadcast_resumes_at)
         if self._unannounced:
             times.append(self._next_announcement_at)
-        return min([self.outboxes.next_due(), *times])
+        return min([self.outboxes.next_due(), self._reviews.next_due(now), *times])
 
     # --------------------------------------------------------------------------- operators
 
@@ -414,6 +496,21 @@ class Notifier:
             key = (subscription.agent, subscription.subject, subscription.started_at)
             contacts.append(Contact(*key, self.outboxes.delivery_state(*key)))
         return ContactsReply(query.number, tuple(contacts))
+
+    def list_pairs(self, query: PairsQuery) -> PairsReply:
+        """Return the next page of an instance's subscriptions, in the order of their pairs."""
+        pairs: list[tuple[int, int]] = []
+        first_subject, _ = query.after
+        subjects = list(islice(self._tables.peer_numbers(after=first_subject - 1), MAX_PAIRS))
+        for subject in subjects:
+            if self._tables.peers[subject].instance != query.instance:
+                continue
+            agents = sorted(self._subscriptions.agents_of(subject))
+            pairs += [(subject, agent) for agent in agents if (subject, agent) > query.after]
+            if len(pairs) >= MAX_PAIRS:
+                return PairsReply(query.number, tuple(pairs[:MAX_PAIRS]), pairs[MAX_PAIRS - 1])
+        after = (subjects[-1] + 1, 0) if len(subjects) == MAX_PAIRS else None
+        return PairsReply(query.number, tuple(pairs), after)
 
     def _candidate_pairs(self, peer: int, other: int, limit: int) -> Iterator[tuple[int, int]]:
         """Yield a bounded number of (subject, agent) pairs that may match a ``PeerQuery``.

@@ -27,6 +27,7 @@ from wgmap.protocol import following
 from wgmap_cluster.agent_config import is_outdated
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import (
+    encode_denial,
     encode_revocation,
     join_records,
     mark_partial,
@@ -174,7 +175,7 @@ class NotifyEncoder:
         if has_token:
             record_count, body = self._revocation_batch(notification.since, agent.instance)
         else:
-            records = self._subject_records(notification, agent.instance)
+            records = self._subject_records(notification, agent)
             if not records:
                 return None
             record_count = len(records)
@@ -192,15 +193,21 @@ class NotifyEncoder:
         destination = format_control_address(agent), LISP_PORT
         return Send(destination, following.encode(following.Notice()))
 
-    def _subject_records(self, notification: Notification, instance: int) -> list[bytes]:
+    def _subject_records(self, notification: Notification, agent: Peer) -> list[bytes]:
         answers = self._follower.answers
+        instance = agent.instance
         if notification.subject == SERVER_SET:
             return answers.server_records(instance)
         tables = self._follower.tables
         subject = tables.peers.get(notification.subject)
         if subject is None or subject.instance != instance:  # It was deleted or moved meanwhile.
             return []
-        records, truncated = answers.peer_records(notification.subject)
+        verdict = self._follower.verdicts.about(subject, agent)
+        if verdict is None:
+            return [encode_denial(subject)]
+        records, truncated = answers.peer_records(notification.subject, verdict)
+        if not records and not verdict.is_unrestricted:
+            return [encode_denial(subject)]  # A withdrawal could name a hidden network.
         if not records:
             # The peer may still have mappings, if other peers' prefixes cover them entirely.
             last = next(iter(tables.mappings_of(notification.subject)), notification.withdrawn)
@@ -361,6 +368,11 @@ class Outboxes:
         notification.attempts_left = ANNOUNCEMENT_ATTEMPTS
         notification.retry_interval_s = ANNOUNCEMENT_RETRY_S
         return self._transmit(notification, now)
+
+    def room(self, agent: int) -> int:
+        """Return how many more changes an agent can be sent without a long queue."""
+        outbox = self._outboxes.get(agent)
+        return 2 * MAX_IN_FLIGHT - (len(outbox.in_flight) + len(outbox.parked) if outbox else 0)
 
     def discard(self, agent: int) -> int:
         """Drop all pending notifications of an agent, and return their number."""

@@ -46,6 +46,7 @@ from wgmap_cluster.stream.messages import (
     BarrierDone,
     Frame,
     Lease,
+    PairsQuery,
     PeerQuery,
     Presence,
     ProposeResult,
@@ -245,6 +246,8 @@ class Service:
                 return self._refreshes.on_barrier_done(number, now, ok=is_visible)
             case PeerQuery():
                 return [self._notifier.list_contacts(message, now)]
+            case PairsQuery():
+                return [self._notifier.list_pairs(message)]
             case Returned() | ReplicaStatus() | Presence():
                 pass  # These are meant for the admin process.
         return []
@@ -254,9 +257,10 @@ class Service:
         effects = self.follower.apply(frame)
         if self.follower.tables is not previous_tables:  # The frame has completed a snapshot.
             self.follower.retire(previous_tables, self._notifier.subjects())
+            self._notifier.on_snapshot(previous_tables)
             return self._publish_snapshot_changes(now)
         actions = self._notifier.on_changes(effects, now) if frame.rows else []
-        if effects.revocations:
+        if effects.revocations or effects.reviewed_instances:
             # Report the new index at once: an operator waits until every server has applied it.
             actions.append(self._build_note(now))
         return actions

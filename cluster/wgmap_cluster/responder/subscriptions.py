@@ -9,11 +9,13 @@ subscriber, which is stored without a dictionary. Timestamps that are close shar
 
 from collections import Counter, deque
 from collections.abc import Iterator
+from collections.abc import Set as AbstractSet
 from math import inf
 from typing import TypeAlias
 
 from msgspec import Struct
 
+from wgmap_cluster.policy.access import UNRESTRICTED, Verdict
 from wgmap_cluster.responder.follower import SERVER_SET
 
 EXPIRY_SLACK_S = 0.5  # A subscription may last this much longer, so a quick renewal costs nothing.
@@ -31,6 +33,7 @@ class Subscription(Struct, frozen=True, gc=False):
     started_at: float
     expires_at: float
     tenant: int = 0  # the agent's instance
+    verdict: Verdict = UNRESTRICTED  # the last one that the agent was told, or is being told
 
 
 _ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
@@ -72,19 +75,33 @@ class Subscriptions:
     def __len__(self) -> int:
         return self._count
 
-    def add(self, subject: int, agent: int, now: float, expires_at: float, tenant: int = 0) -> None:
-        """Subscribe an agent, or extend its subscription, until at least ``expires_at``."""
+    def add(
+        self,
+        subject: int,
+        agent: int,
+        now: float,
+        expires_at: float,
+        tenant: int = 0,
+        verdict: Verdict = UNRESTRICTED,
+    ) -> bool:
+        """Subscribe an agent, or extend its subscription, until at least ``expires_at``.
+
+        Returns whether this has replaced another verdict.
+        """
+        is_revised = False
         entry = self._by_subject.get(subject)
         existing = entry.get(agent) if isinstance(entry, dict) else entry
         if existing is not None and existing.agent == agent:
-            if existing.expires_at >= expires_at:
-                return
+            is_revised = existing.verdict is not verdict and existing.verdict != verdict
+            if existing.expires_at >= expires_at and not is_revised:
+                return False
+            expires_at = max(expires_at, existing.expires_at)
             self._remove(existing)
         elif self._count_by_agent[agent] >= self._max_per_agent or (
             tenant and TENANT_SHARE * self._count_by_tenant[tenant] >= self.max_total
         ):
             self.refused += 1
-            return
+            return False
         elif isinstance(entry, dict) and len(entry) >= self._max_per_subject:
             self._remove(next(iter(entry.values())))
             self.evicted += 1
@@ -97,7 +114,20 @@ class Subscriptions:
             self._shared_start = now
         if not expires_at <= self._shared_expiry < expires_at + EXPIRY_SLACK_S:
             self._shared_expiry = expires_at + EXPIRY_SLACK_S
-        self._insert(Subscription(subject, agent, self._shared_start, self._shared_expiry, tenant))
+        self._insert(
+            Subscription(subject, agent, self._shared_start, self._shared_expiry, tenant, verdict)
+        )
+        return is_revised
+
+    def discard(self, subject: int, agent: int) -> None:
+        """End an agent's subscription to a subject, if it has one."""
+        if subscription := self.get(subject, agent, -inf):
+            self._remove(subscription)
+
+    def agents_of(self, subject: int) -> AbstractSet[int]:
+        """Return a subject's subscribers without a copy. Some may have expired."""
+        entry = self._by_subject.get(subject, {})
+        return entry.keys() if isinstance(entry, dict) else {entry.agent}
 
     def subscribers(self, subject: int, now: float) -> list[int]:
         """Remove a subject's expired subscriptions, and return the agents of the others."""

@@ -28,6 +28,7 @@ from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefix, Prefixes, is_pref
 from wgmap_cluster.state.rows import (
     MAX_LOCATORS,
     Address,
+    Digest,
     HostReport,
     Key,
     Locator,
@@ -35,6 +36,7 @@ from wgmap_cluster.state.rows import (
     MeshPort,
     Name,
     Nonce,
+    PolicyPiece,
     Row,
     Server,
     ServerEndpoints,
@@ -52,7 +54,6 @@ MAX_TUNNELS = 8  # of one invitation: the number of hosts that can join with it 
 MAX_REPORTS = 32  # in one RecordReports; each has up to 700 bytes
 MAX_BATCH = 2048  # peers in one Renew or Expire
 
-Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Time = Annotated[float, Meta(ge=0, le=2**52)]  # of the replicated clock
 # The servers' Unix time when a command was proposed (``stream.proposer``); 0 if it is unknown.
 WallTime = Annotated[int, Meta(ge=0, le=2**52)]
@@ -325,7 +326,7 @@ class SetInstance(Command, frozen=True, tag=10):
 
 
 class DeleteInstance(Command, frozen=True, tag=20):
-    """Delete an instance without peers, with its invitations, tokens and revocations."""
+    """Delete an instance without peers, with its invitations, tokens, policy and revocations."""
 
     instance: Word
     origin: Origin
@@ -344,6 +345,22 @@ class RevokeToken(Command, frozen=True, tag=24):
     name: Name
     origin: Origin
     keep_invitations: bool = False
+
+
+class PutPolicyPiece(Command, frozen=True, tag=25):
+    """Upload a piece of a policy. It has no effect before ``SetPolicy``."""
+
+    piece: PolicyPiece
+
+
+class SetPolicy(Command, frozen=True, tag=26):
+    """Put an uploaded policy in force; with ``if_match`` only in place of the one with that tag."""
+
+    instance: Word
+    digest: Annotated[bytes, Meta(max_length=32)]  # b"": remove the policy
+    summary: Text  # of the change, for the audit trail
+    origin: Origin
+    if_match: Long | None = None
 
 
 class RestoreBegin(Command, frozen=True, tag=11):

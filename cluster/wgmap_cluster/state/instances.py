@@ -142,8 +142,9 @@ def delete_instance(state: State, command: commands.DeleteInstance) -> Applied:
         raise RefusedError(Reason.IN_USE, f"{instance.label} has peers; {advice}")
     rows: list[Row] = [state.peers[revoked] for revoked in state.names.get(number, {}).values()]
     rows += [state.revocations[each] for each in state.revocation_numbers.get(number, ())]
-    for table in (state.invitations, state.tokens, state.version_floors):
+    for table in (state.invitations, state.tokens, state.version_floors, state.policies):
         rows += [row for row in table.values() if row.instance == number]
+    rows += state.pieces_of(number)
     if number in state.allocations:
         rows.append(state.allocations[number])
     audit_rows = record(state, command.origin, ("delete instance", instance.label, "", number))

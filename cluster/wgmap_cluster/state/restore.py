@@ -22,6 +22,8 @@ from wgmap_cluster.state.rows import (
     Invitation,
     Mapping,
     Peer,
+    Policy,
+    PolicyPiece,
     Registration,
     Revocation,
     Row,
@@ -62,6 +64,7 @@ def begin(state: State, command: commands.RestoreBegin) -> Applied:
         ("versions of earlier mappings", state.version_floors),
         ("revocations", state.revocations),
         ("instances", state.instances),
+        ("a policy", state.policies),
     ):
         if table:
             advice = "restore into a new cluster, made with wgmap-server init (docs/backup.md)"
@@ -155,7 +158,7 @@ def _check(row: Row) -> None:
             check(prefixes=(row.prefix,))
         case Registration(data_key=key) | SigningKey(secret=key):
             check(keys=(key,))
-        case Audit() | Allocation() | Token():
+        case Audit() | Allocation() | Token() | Policy() | PolicyPiece():
             pass
         case Server() | Invitation() | Tombstone():
             raise ValueError("it is not restored")

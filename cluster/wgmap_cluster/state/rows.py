@@ -27,6 +27,9 @@ Key = Annotated[bytes, Meta(max_length=32)]  # of WireGuard; b"": none
 SigningKeyBytes = Annotated[bytes, Meta(min_length=32, max_length=32)]  # of Ed25519
 Signature = Annotated[bytes, Meta(max_length=64)]
 Address = Annotated[bytes, Meta(max_length=16)]  # b"": none
+Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256
+POLICY_PIECE_BYTES = 16 * 1024
+MAX_POLICY_PIECES = 128
 MAX_LOCATORS = 8  # of a mapping
 # The format pins these two limits, whatever ``wgmap.addresses`` allows.
 MAX_ENDPOINTS = 4  # of a server
@@ -288,7 +291,7 @@ class Token(Base, frozen=True, tag=12):
     """A bearer token for the admin API."""
 
     name: Name
-    digest: Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256 of its text
+    digest: Digest  # of its text
     role: Role
     instance: Word | None = None  # the only instance that it sees; None: the whole cluster
     expires_at: Long | None = None  # Unix time
@@ -299,6 +302,28 @@ class Token(Base, frozen=True, tag=12):
     def operator(self) -> str:
         """The name of its holder in the audit trail. No user of a host has such a name."""
         return f"token {self.name}"
+
+
+class Policy(Base, frozen=True, tag=13):
+    """The access rules that are in force in an instance. Their content is in ``PolicyPiece``."""
+
+    instance: Word
+    digest: Digest  # SHA-256 of the joined pieces
+    applied_at: str  # ``Origin.wall``
+    operator: str
+
+    key = property(attrgetter("instance"))
+
+
+class PolicyPiece(Base, frozen=True, tag=14):
+    """A part of an encoded policy, which is in force or being uploaded."""
+
+    instance: Word
+    digest: Digest  # of the whole policy
+    number: Annotated[int, Meta(ge=0, lt=MAX_POLICY_PIECES)]
+    data: Annotated[bytes, Meta(max_length=POLICY_PIECE_BYTES)]
+
+    key = property(lambda row: (row.instance, row.digest + bytes((row.number,))))
 
 
 class Tombstone(Base, frozen=True, tag=255):
@@ -324,6 +349,8 @@ Row: TypeAlias = (
     | Allocation
     | SigningKey
     | Token
+    | Policy
+    | PolicyPiece
     | Tombstone
 )
 

@@ -24,6 +24,8 @@ from wgmap_cluster.state.rows import (
     Mapping,
     Peer,
     Place,
+    Policy,
+    PolicyPiece,
     Registration,
     Revocation,
     Row,
@@ -115,6 +117,8 @@ class State:
         self._signing_keys = SortedDict()
         self.signing_keys: dict[int, SigningKey] = self._signing_keys
         self.tokens: dict[str, Token] = {}
+        self.policies: dict[int, Policy] = {}  # by instance
+        self._policy_pieces = SortedDict()  # by instance, then by digest and number
         self.tables: tuple[dict[Any, Any], ...] = (  # in the order of TABLES
             {},  # the single Cluster row
             self.servers,
@@ -129,6 +133,8 @@ class State:
             self.allocations,
             self.signing_keys,
             self.tokens,
+            self.policies,
+            self._policy_pieces,
         )
         # Peer numbers by instance, then by name in lower case. Revoked peers are included.
         self.names: dict[int, dict[str, int]] = {}
@@ -302,9 +308,9 @@ class State:
 
     # Queries.
 
-    def peer_numbers(self) -> Iterator[int]:
+    def peer_numbers(self, after: int = 0) -> Iterator[int]:
         """Yield the numbers of all peers, without a copy. Peers may come and go meanwhile."""
-        last = 0
+        last = after
         while numbers := list(islice(self._numbers.irange(last + 1), _NUMBERS_PER_STEP)):
             yield from numbers
             last = numbers[-1]
@@ -331,6 +337,11 @@ class State:
         """Return the name of an instance, or else its number."""
         row = self.instance(number)
         return row.label if row else str(number)
+
+    def pieces_of(self, instance: int) -> list[PolicyPiece]:
+        """Return the pieces of an instance's policy, and those of its latest upload."""
+        keys = self._policy_pieces.irange((instance, b""), (instance + 1, b""))
+        return [self._policy_pieces[key] for key in keys]
 
     def audit_trail(self, after: int = 0, instance: int | None = None) -> Trail:
         """Return the audit rows after a number: all of them, or those of one instance."""

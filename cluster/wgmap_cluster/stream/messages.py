@@ -128,6 +128,22 @@ class ContactsReply(Message, frozen=True, tag=9):
     contacts: tuple[Contact, ...]
 
 
+class PairsQuery(Message, frozen=True, tag=17):
+    """Replica: a request for a page of the pairs of an instance that are in contact."""
+
+    number: int
+    instance: int
+    after: tuple[int, int] = (0, 0)  # from the last page
+
+
+class PairsReply(Message, frozen=True, tag=18):
+    """Responder: the reply to ``PairsQuery``. Each pair is a subject and its subscriber."""
+
+    number: int
+    pairs: tuple[tuple[int, int], ...]
+    after: tuple[int, int] | None  # for the next page; None on the last one
+
+
 class ResponderNote(Message, frozen=True, tag=10):
     """Responder: counters for the replica's status and metrics, about once a second."""
 
@@ -203,11 +219,14 @@ ToFollower: TypeAlias = (
     | ProposeResult
     | BarrierDone
     | PeerQuery
+    | PairsQuery
     | Returned
     | ReplicaStatus
     | Presence
 )
-ToReplica: TypeAlias = Attach | Propose | Cloned | Barrier | ResponderNote | ContactsReply | Call
+ToReplica: TypeAlias = (
+    Attach | Propose | Cloned | Barrier | ResponderNote | ContactsReply | PairsReply | Call
+)
 TO_REPLICA = msgspec.msgpack.Decoder(tuple[ToReplica, ...])
 TO_FOLLOWER = msgspec.msgpack.Decoder(tuple[ToFollower, ...])
 Sent = TypeVar("Sent", ToReplica, ToFollower)

@@ -92,6 +92,7 @@ class Record:
     peer_name: str = ""  # only in the first record of a peer; for people, never an identity
     # Only for a map server with a DNS name, which no locator can carry: all of its endpoints.
     server_endpoints: tuple[HostPort, ...] = ()
+    grants: str | None = None  # see ``wgmap.protocol.grants``; None: there is no policy
 
 
 @dataclass(frozen=True, slots=True)

@@ -418,6 +418,8 @@ _EXTENSION_LENGTH = len(_VENDOR) + 8  # without attributes
 _ATTRIBUTE = Struct("!BH")
 ATTRIBUTE_NAME = 1
 ATTRIBUTE_SERVER_ENDPOINTS = 2  # HOST:PORT in ASCII, separated by spaces
+ATTRIBUTE_GRANTS = 3  # words in ASCII (``wgmap.protocol.grants``); may be empty
+_GRANTS = re.compile(rb"[ -~]*")
 # The rule of enrolment. Names are printed on terminals, so no other character may pass.
 _PEER_NAME = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 
@@ -428,6 +430,7 @@ class Extension(NamedTuple):
     peer_id: int = 0
     peer_name: str = ""
     server_endpoints: tuple[HostPort, ...] = ()
+    grants: str | None = None
 
 
 NO_EXTENSION = Extension()
@@ -458,6 +461,7 @@ def _read_attributes(peer_id: int, data: bytes) -> Extension | None:
     """
     name = ""
     endpoints: tuple[HostPort, ...] = ()
+    grants = None
     offset = 0
     previous_kind = 0
     while offset + _ATTRIBUTE.size <= len(data):
@@ -475,7 +479,11 @@ def _read_attributes(peer_id: int, data: bytes) -> Extension | None:
             endpoints = _read_server_endpoints(data[start:offset])
             if not endpoints:
                 return None
-    return Extension(peer_id, name, endpoints) if offset == len(data) else None
+        elif kind == ATTRIBUTE_GRANTS:
+            if not _GRANTS.fullmatch(data, start, offset):
+                return None
+            grants = data[start:offset].decode()
+    return Extension(peer_id, name, endpoints, grants) if offset == len(data) else None
 
 
 def _read_server_endpoints(value: bytes) -> tuple[HostPort, ...]:
@@ -490,7 +498,10 @@ def _read_server_endpoints(value: bytes) -> tuple[HostPort, ...]:
 
 
 def encode_extension(
-    peer_id: int, peer_name: str = "", server_endpoints: tuple[HostPort, ...] = ()
+    peer_id: int,
+    peer_name: str = "",
+    server_endpoints: tuple[HostPort, ...] = (),
+    grants: str | None = None,
 ) -> bytes:
     """Encode wgmap's extension, which counts as a record's last locator.
 
@@ -501,6 +512,8 @@ def encode_extension(
     if server_endpoints:
         value = " ".join(map(str, server_endpoints)).encode()
         attributes += _ATTRIBUTE.pack(ATTRIBUTE_SERVER_ENDPOINTS, len(value)) + value
+    if grants is not None:
+        attributes += _ATTRIBUTE.pack(ATTRIBUTE_GRANTS, len(grants)) + grants.encode("ascii")
     length = _EXTENSION_LENGTH + len(attributes)
     return _EXTENSION.pack(_EXTENSION_HEAD, length, _VENDOR, peer_id) + attributes
 
@@ -510,7 +523,7 @@ def _encode_checked_extension(record: Record) -> bytes:
         msg = f"peer name: {record.peer_name!r} is not a valid name"
         raise ValueError(msg)
     peer_id = wire.bits(record.peer_id, 64, "peer ID")
-    return encode_extension(peer_id, record.peer_name, record.server_endpoints)
+    return encode_extension(peer_id, record.peer_name, record.server_endpoints, record.grants)
 
 
 # --------------------------------------------------------------------------------------- records
@@ -545,7 +558,7 @@ def read_record(reader: Reader) -> Record:
     extension = read_extension(reader) if count else NO_EXTENSION
     if extension is None:
         locators.append(_read_locator(reader))
-    peer_id, peer_name, server_endpoints = extension or NO_EXTENSION
+    peer_id, peer_name, server_endpoints, grants = extension or NO_EXTENSION
     return Record(
         eid,
         tuple(locators),
@@ -558,6 +571,7 @@ def read_record(reader: Reader) -> Record:
         partial=bool(reserved & PARTIAL),
         peer_name=peer_name,
         server_endpoints=server_endpoints,
+        grants=grants,
     )
 
 
@@ -567,7 +581,7 @@ def encode_record(record: Record) -> bytes:
     action_byte |= AUTHORITATIVE * record.authoritative
     flags = NOT_EARLY * (not record.early) | PARTIAL * record.partial
     locators = tuple(map(encode_locator, record.locators))
-    if record.peer_id or record.peer_name or record.server_endpoints:
+    if record.peer_id or record.peer_name or record.server_endpoints or record.grants is not None:
         locators += (_encode_checked_extension(record),)
     count = count_of(locators, "locators of a record")
     head = (

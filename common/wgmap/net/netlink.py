@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from wgmap.net.buffers import set_send_buffer
 from wgmap.net.errors import NetworkError
 
 NETLINK_NETFILTER = 12
@@ -25,6 +26,7 @@ NLM_F_ACK = 0x4
 NLM_F_DUMP_INTR = 0x10  # the table changed during a dump, so entries may be missing
 NLM_F_DUMP = 0x300
 NLM_F_CREATE = 0x400
+NLM_F_APPEND = 0x800
 
 NLA_F_NESTED = 0x8000
 NLA_TYPE_MASK = 0x3FFF
@@ -163,6 +165,10 @@ class Netlink:
         self.port: int = self._socket.getsockname()[0]  # marks the events that we caused
         self.close = self._socket.close
         self._sequence = 0
+
+    def set_send_buffer(self, size: int) -> None:
+        """Make room for requests of up to ``size`` bytes."""
+        set_send_buffer(self._socket, size)
 
     def ask(self, *messages: bytes) -> list[bytes]:
         """Send a request, and return the bodies of the replies.

@@ -10,7 +10,7 @@ import ipaddress
 import re
 import struct
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from wgmap.addresses import IPNetwork
@@ -22,7 +22,6 @@ _NFNL_MSG_BATCH_BEGIN = 16
 _NFNL_MSG_BATCH_END = 17
 _NFNL_SUBSYS_NFTABLES = 10
 _NFT_MSG_NEWTABLE = 0
-_NFT_MSG_GETRULE = 7
 _NFT_MSG_NEWSET = 9
 _NFT_MSG_GETSET = 10
 _NFT_MSG_NEWSETELEM = 12
@@ -41,7 +40,7 @@ _NFPROTO_INET = 1
 _NFGENMSG = struct.Struct("!BBH")  # family, version, resource ID
 _KEY_TYPES = {4: 7, 6: 8}  # nft's numbers for ipv4_addr and ipv6_addr
 _KEY_BYTES = {4: 4, 6: 16}
-_SET_NAME = re.compile(r"([a-z]+)([46])_(\d{1,3})")
+_SET_NAME = re.compile(r"([a-z0-9]+)([46])_(\d{1,3})")
 
 
 class PrefixSet(NamedTuple):
@@ -67,10 +66,15 @@ class PrefixSet(NamedTuple):
         return f"set {self.name} {{ type ipv{self.version}_addr; }}"
 
     @property
+    def first_prefix(self) -> IPNetwork:
+        """The lowest prefix that the set can hold."""
+        return ipaddress.ip_network((bytes(_KEY_BYTES[self.version]), self.prefixlen))
+
+    @property
     def destination_match(self) -> str:
         """The expression that matches packets to the set's prefixes, in nft's syntax."""
         field = "ip daddr" if self.version == 4 else "ip6 daddr"
-        network = ipaddress.ip_network((bytes(_KEY_BYTES[self.version]), self.prefixlen))
+        network = self.first_prefix
         mask = "" if network.num_addresses == 1 else f" & {network.netmask}"
         return f"{field}{mask} @{self.name}"
 
@@ -83,41 +87,72 @@ class Element(NamedTuple):
     is_present: bool
 
 
+class Message(NamedTuple):
+    """One change of a table: the message's type, and its attributes after the table's name."""
+
+    kind: int
+    attributes: bytes
+    flags: int = NLM_F_CREATE
+
+
+def commit(connection: Netlink, tables: Mapping[str, Sequence[Message]]) -> None:
+    """Change some inet tables in one transaction. Raises NetworkError."""
+    requests = [
+        (kind, flags, string_attribute(_NFTA_TABLE, table) + attributes)
+        for table, messages in tables.items()
+        for kind, attributes, flags in messages
+    ]
+    # The kernel reports every error, but success only on request.
+    *others, (last_kind, last_flags, last_body) = requests
+    header = _NFGENMSG.pack(0, 0, _NFNL_SUBSYS_NFTABLES)
+    connection.ask(
+        netlink.request(_NFNL_MSG_BATCH_BEGIN, 0, header),
+        *(_request(*request) for request in others),
+        _request(last_kind, last_flags | netlink.NLM_F_ACK, last_body),
+        netlink.request(_NFNL_MSG_BATCH_END, 0, header),
+    )
+
+
 def update(connection: Netlink, table: str, elements: Sequence[Element]) -> None:
     """Add and delete elements of an inet table. Idempotent. Raises NetworkError.
 
     The table and the sets are created if they are missing.
     """
     for start in range(0, len(elements), MAX_BATCH):
-        messages = list(_update_messages(table, elements[start : start + MAX_BATCH]))
-        # The kernel reports every error, but success only on request.
-        *others, (last_kind, last_body) = messages
-        header = _NFGENMSG.pack(0, 0, _NFNL_SUBSYS_NFTABLES)
-        connection.ask(
-            netlink.request(_NFNL_MSG_BATCH_BEGIN, 0, header),
-            *(_request(kind, NLM_F_CREATE, body) for kind, body in others),
-            _request(last_kind, NLM_F_CREATE | netlink.NLM_F_ACK, last_body),
-            netlink.request(_NFNL_MSG_BATCH_END, 0, header),
-        )
+        batch = elements[start : start + MAX_BATCH]
+        sets = dict.fromkeys(PrefixSet.of(element.group, element.prefix) for element in batch)
+        messages = [
+            Message(_NFT_MSG_NEWTABLE, b""),
+            *(new_set(prefix_set, number) for number, prefix_set in enumerate(sets, 1)),
+            *change_elements(batch),
+        ]
+        commit(connection, {table: messages})
 
 
-def _update_messages(table: str, elements: Iterable[Element]) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and the attributes of each message of a transaction."""
+def new_set(prefix_set: PrefixSet, number: int) -> Message:
+    """Create a set if it is missing. ``number`` must be unique among a table's new sets."""
+    attributes = (
+        string_attribute(_NFTA_SET_NAME, prefix_set.name),
+        attribute(_NFTA_SET_KEY_TYPE, _KEY_TYPES[prefix_set.version].to_bytes(4)),
+        attribute(_NFTA_SET_KEY_LEN, _KEY_BYTES[prefix_set.version].to_bytes(4)),
+        attribute(_NFTA_SET_ID, number.to_bytes(4)),
+    )
+    return Message(_NFT_MSG_NEWSET, b"".join(attributes))
+
+
+def change_elements(elements: Iterable[Element]) -> Iterator[Message]:
+    """Yield the messages that add and delete elements of existing sets."""
     by_set = defaultdict[PrefixSet, list[Element]](list)
     for element in elements:
         by_set[PrefixSet.of(element.group, element.prefix)].append(element)
-    table_name = string_attribute(_NFTA_TABLE, table)
-    yield _NFT_MSG_NEWTABLE, table_name
-    for number, (prefix_set, members) in enumerate(by_set.items(), 1):
-        names = table_name + string_attribute(_NFTA_SET_NAME, prefix_set.name)
-        key_type = attribute(_NFTA_SET_KEY_TYPE, _KEY_TYPES[prefix_set.version].to_bytes(4))
-        key_length = attribute(_NFTA_SET_KEY_LEN, _KEY_BYTES[prefix_set.version].to_bytes(4))
-        set_id = attribute(_NFTA_SET_ID, number.to_bytes(4))
-        yield _NFT_MSG_NEWSET, names + key_type + key_length + set_id
-        # Deleting a missing element would abort the transaction, so those are added first too.
-        yield _NFT_MSG_NEWSETELEM, names + _encode_elements(members)
-        if absent := [element for element in members if not element.is_present]:
-            yield _NFT_MSG_DELSETELEM, names + _encode_elements(absent)
+    for prefix_set, members in by_set.items():
+        name = string_attribute(_NFTA_SET_NAME, prefix_set.name)
+        for start in range(0, len(members), MAX_BATCH):  # An attribute has at most 64 KiB.
+            batch = members[start : start + MAX_BATCH]
+            # Deleting a missing element would abort the transaction, so those are added first too.
+            yield Message(_NFT_MSG_NEWSETELEM, name + _encode_elements(batch))
+            if absent := [element for element in batch if not element.is_present]:
+                yield Message(_NFT_MSG_DELSETELEM, name + _encode_elements(absent))
 
 
 def _encode_elements(elements: Iterable[Element]) -> bytes:
@@ -132,7 +167,7 @@ def _encode_elements(elements: Iterable[Element]) -> bytes:
 def list_sets(connection: Netlink, table: str) -> list[PrefixSet]:
     """Return the prefix sets of a table. Raises NetworkError, with ENOENT if there is no table."""
     prefix_sets = []
-    for reply in _dump(connection, _NFT_MSG_GETSET, table):
+    for reply in dump(connection, _NFT_MSG_GETSET, table):
         attributes = netlink.parse_attributes(reply)
         name = attributes[_NFTA_SET_NAME].removesuffix(b"\0").decode(errors="replace")
         match = _SET_NAME.fullmatch(name)
@@ -144,7 +179,7 @@ def list_sets(connection: Netlink, table: str) -> list[PrefixSet]:
 def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Iterator[IPNetwork]:
     """Yield the prefixes in a set. Raises NetworkError, with ENOENT if there is no such set."""
     name = string_attribute(_NFTA_SET_NAME, prefix_set.name)
-    for reply in _dump(connection, _NFT_MSG_GETSETELEM, table, name):
+    for reply in dump(connection, _NFT_MSG_GETSETELEM, table, name):
         elements = netlink.parse_attributes(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"")
         for _, element in netlink.iter_attributes(elements):
             key = netlink.parse_attributes(element).get(_NFTA_SET_ELEM_KEY, b"")
@@ -155,13 +190,8 @@ def list_prefixes(connection: Netlink, table: str, prefix_set: PrefixSet) -> Ite
                 continue  # Another program has added an element that no packet can match.
 
 
-def list_rules(connection: Netlink, table: str) -> list[bytes]:
-    """Return the rules of a table as the kernel encodes them. Raises NetworkError."""
-    return _dump(connection, _NFT_MSG_GETRULE, table)
-
-
-def _dump(connection: Netlink, kind: int, table: str, selector: bytes = b"") -> list[bytes]:
-    """Return the attributes of each reply. Its header counts the changes of all tables."""
+def dump(connection: Netlink, kind: int, table: str, selector: bytes = b"") -> list[bytes]:
+    """Return the attributes of each object of one kind in a table. Raises NetworkError."""
     request = _request(kind, netlink.NLM_F_DUMP, string_attribute(_NFTA_TABLE, table) + selector)
     return [reply[_NFGENMSG.size :] for reply in connection.ask(request)]
 

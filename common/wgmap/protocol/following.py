@@ -33,6 +33,7 @@ class Assignment(Struct, frozen=True, array_like=True):
     overlay: Annotated[tuple[_Prefix, ...], Meta(max_length=128)]
     domain: str  # empty: the default
     was_moved: bool = False  # Only then may ``instance`` differ from the one that the host joined.
+    has_policy: bool = False  # Then a peer may open only what its records grant.
 
     def digest(self) -> bytes:
         """Return the hash by which a report names this assignment."""

@@ -64,6 +64,8 @@ _EVENT_OF_AUDIT_ACTION = {
     "create token": "token created",
     "revoke token": "token revoked",
     "set instance": "instance changed",
+    "apply policy": "policy applied",
+    "remove policy": "policy removed",
     "restore": "restored",
     "invite": "invited",
     "withdraw invitation": "invitation withdrawn",

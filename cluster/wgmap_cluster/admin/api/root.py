@@ -17,6 +17,7 @@ from wgmap_cluster.admin.api.instances import Instances
 from wgmap_cluster.admin.api.invitations import Invitations
 from wgmap_cluster.admin.api.mappings import Mappings
 from wgmap_cluster.admin.api.peers import Peers
+from wgmap_cluster.admin.api.policies import Policies
 from wgmap_cluster.admin.api.revocations import Revocations
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.api.servers import Servers
@@ -69,6 +70,7 @@ class AdminApi:
         self.revocations = Revocations(machine, log, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
         self.instances = Instances(machine, execute, self.fleet)
+        self.policies = Policies(machine, log, execute, confirmations)
         self.tokens = Tokens(machine, confirmations)
         self.invitations = Invitations(machine, log, execute)
         self.servers = Servers(self.name, machine, log, voters, execute, self.invitations)
@@ -96,6 +98,7 @@ class AdminApi:
                 *self.revocations.routes(),
                 *self.mappings.routes(),
                 *self.instances.routes(),
+                *self.policies.routes(),
                 *self.invitations.routes(),
                 *self.tokens.routes(),
                 *self.servers.routes(),

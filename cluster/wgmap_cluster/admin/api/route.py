@@ -50,6 +50,7 @@ class Route:
     etag: Callable[[Any], int] | None = None  # computes the ETag from the response
     creates: bool = False  # whether the status is 201 if the response has "changed": true
     media: str = JSON
+    max_body_bytes: int = MAX_BODY_BYTES
 
     @cached_property
     def hints(self) -> dict[str, Any]:

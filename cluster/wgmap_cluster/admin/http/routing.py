@@ -104,7 +104,8 @@ async def _special_arguments(route: Route, request: web.Request) -> dict[str, An
     if "revision" in route.hints:
         arguments["revision"] = _parse_if_match(request.headers.get("If-Match", "*"))
     if "body" in route.hints:
-        arguments["body"] = parse(await request.read(), route.hints["body"])
+        data = await request.clone(client_max_size=route.max_body_bytes).read()
+        arguments["body"] = parse(data, route.hints["body"])
     if "origin" in route.hints:
         wall = datetime.now(UTC).isoformat(timespec="seconds")
         arguments["origin"] = Origin(request.app[SERVER], _caller_name(request), wall)

@@ -19,7 +19,7 @@ from wgmap.errors import ConfigError
 from wgmap.net import unix
 from wgmap_cluster.admin.api.caller import Caller
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.admin.api.route import MAX_BODY_BYTES, Route
+from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.auth import Guard, close_unless_admitted
 from wgmap_cluster.admin.http.connections import Connections
@@ -117,7 +117,7 @@ class AdminServer:
 def make_app(routes: Iterable[Route], name: str, guard: Guard | None = None) -> web.Application:
     """Create the application for one listener of server ``name``. TCP needs a ``guard``."""
     authenticate = _socket_role if guard is None else guard.authenticate
-    app = web.Application(middlewares=[problems, authenticate], client_max_size=MAX_BODY_BYTES)
+    app = web.Application(middlewares=[problems, authenticate])
     app[SERVER] = name
     # Unlike add_get and add_routes, add_route adds no HEAD: only the listed routes are served.
     for route in routes:

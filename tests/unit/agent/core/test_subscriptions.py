@@ -92,7 +92,7 @@ def test_news_of_the_servers_does_not_put_off_a_refresh() -> None:
 def test_a_move_renews_both_subscriptions_of_a_peer_with_a_session() -> None:
     idle_peer = numbered_peer(7)
     control = subscribed([PEER, idle_peer], "ms1", "ms2")
-    control.subscriptions.on_moved(10.0, [PEER.key])
+    control.subscriptions.void(10.0, [PEER.key])
     first, second = run_refreshes(control, 1000.0, [PEER, idle_peer])
     assert first.prefix == second.prefix == TARGET
     assert first.server != second.server
@@ -103,7 +103,7 @@ def test_a_move_renews_both_subscriptions_of_a_peer_with_a_session() -> None:
 def test_the_refreshes_after_a_move_are_paced() -> None:
     peers = [numbered_peer(number) for number in range(50)]
     control = subscribed(peers, "ms1", "ms2")
-    control.subscriptions.on_moved(10.0, [peer.key for peer in peers])
+    control.subscriptions.void(10.0, [peer.key for peer in peers])
     times = [refresh.at for refresh in run_refreshes(control, 11.0, peers)]
     assert [later - earlier for earlier, later in pairwise(times)] == pytest.approx([0.01] * 49)
 

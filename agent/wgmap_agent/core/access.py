@@ -1,0 +1,68 @@
+"""The access list: the grants of each peer's prefixes, which the host's filter enforces (ADR 25).
+
+Only an authoritative record gives a right. A peer can choose the server that notifies us, even one
+that is cut off and has an old policy, so any other record can only take rights away.
+"""
+
+from collections import abc
+from dataclasses import replace
+
+from wgmap.addresses import IPNetwork
+from wgmap.protocol.grants import EVERYTHING, NOTHING, common_grants
+from wgmap_agent.core.types import Mapping, Saved
+
+
+def grants_of(mapping: Mapping, prefix: IPNetwork) -> str:
+    """Return what the hosts in one of a peer's prefixes may open here."""
+    return EVERYTHING if mapping.grants is None else mapping.grants.get(prefix, NOTHING)
+
+
+class AccessList:
+    """Follows the mappings of all tunnels, and collects the changes for the host."""
+
+    def __init__(self, saved: Saved) -> None:
+        self._saved = saved
+        self._grants: dict[IPNetwork, str] = {}
+        self._restricted_peers = 0
+        self._changed: set[IPNetwork] = set()
+
+    @property
+    def is_enforced(self) -> bool:
+        """Whether the host needs a filter. A record may tell of a policy before the assignment."""
+        return self._saved.has_policy or self._restricted_peers > 0
+
+    @property
+    def grants(self) -> abc.Mapping[IPNetwork, str]:
+        """The grants of all prefixes that have a tunnel. Any other source may only reply."""
+        return self._grants
+
+    def add(self, mapping: Mapping) -> None:
+        """Add the prefixes of a tunnel, which no other tunnel has."""
+        self._restricted_peers += mapping.grants is not None
+        for prefix in mapping.prefixes:
+            self._grants[prefix] = grants_of(mapping, prefix)
+            self._changed.add(prefix)
+
+    def remove(self, mapping: Mapping) -> None:
+        """Remove the prefixes of a mapping that was added."""
+        self._restricted_peers -= mapping.grants is not None
+        for prefix in mapping.prefixes:
+            del self._grants[prefix]
+            self._changed.add(prefix)
+
+    def take_changed(self) -> set[IPNetwork]:
+        """Return and clear the prefixes whose entries in ``grants`` may have changed."""
+        changed = self._changed
+        self._changed = set()
+        return changed
+
+    def trusted(self, mapping: Mapping, held: Mapping | None) -> Mapping:
+        """Return a mapping with the grants that may be believed. ``held`` is its tunnel's."""
+        if mapping.confirmed is not None or (mapping.grants is None and not self.is_enforced):
+            return mapping
+        if held is None:
+            return replace(mapping, grants={})
+        grants = {prefix: grants_of(held, prefix) for prefix in held.prefixes}
+        for prefix in grants.keys() & mapping.prefixes.keys():
+            grants[prefix] = common_grants(grants[prefix], grants_of(mapping, prefix))
+        return replace(mapping, grants={prefix: text for prefix, text in grants.items() if text})

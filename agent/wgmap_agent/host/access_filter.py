@@ -1,0 +1,260 @@
+"""The packet filter that enforces the core's access list (ADR 25). It exists only under a policy.
+
+Every packet of a connection that a peer has opened is judged by the connection's first addresses
+and port, in both directions. No rule accepts a packet for being "established", so a change of the
+grants also cuts open connections::
+
+    inbound:   replies to us pass;     jump sources; ICMP errors pass; reject the rest
+    outbound:  our connections pass;   jump sources; ICMP errors pass; drop the rest
+    sources:   longest prefix first:   the source is in @SET: goto the chain of its grants
+
+The rules are in two equal tables. One is *owned* by our socket, so no flush removes it, but it ends
+with the agent. The other one is *lasting*, and guards the tunnels while no agent runs. Each of its
+rules has its grant as a comment, from which the next run learns the grants of the peers it adopts.
+"""
+
+import errno
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing
+from hashlib import sha256
+from typing import NamedTuple
+
+from wgmap.addresses import IPNetwork
+from wgmap.net import nftrules, nftsets
+from wgmap.net.errors import NetworkError, named_errors
+from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
+from wgmap.net.nftrules import ACCEPT, DROP, Hook, State, new_rule
+from wgmap.net.nftsets import Element, Message, PrefixSet
+from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, Grant, parse_grants
+from wgmap_agent.core.prefixes import is_inside
+
+REQUIREMENTS = "Linux 5.13, and the kernel modules nft_ct and nft_reject_inet"
+MAX_UNUSED_SETS = 32  # Each costs every packet a lookup, so the tables are then written anew.
+SEND_BUFFER_BYTES = 16 << 20  # A transaction is one datagram.
+_BEFORE_DNAT = -110  # Connections are tracked at -200, and their destinations change at -100.
+_SOURCES = "sources"
+_COUNTER = "denied"
+
+
+class Listing(NamedTuple):
+    """The content of a table."""
+
+    rules: list[nftrules.ListedRule]
+    chains: dict[IPNetwork, str]  # the chain of each source prefix
+
+
+class AccessFilter:
+    """The two tables, in the calling thread's network namespace. Methods raise NetworkError.
+
+    Attributes:
+        name: The name of the lasting table.
+        port: The netlink port from which our changes come.
+    """
+
+    def __init__(self, name: str, interface: str) -> None:
+        """Open the sockets. ``interface`` is the data interface. No table is changed yet."""
+        self.name = name
+        self._owned_name = f"{name}_owned"
+        self._interface = interface
+        with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
+            self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            # Reading has its own socket, because it runs in a thread.
+            self._reader = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
+            self.close = stack.pop_all().close
+        self._writer.set_send_buffer(SEND_BUFFER_BYTES)
+        self.port = self._writer.port
+        self._own_prefixes: Collection[IPNetwork] = ()
+        self._is_written = False  # The tables have what the next two fields say.
+        self._chains: dict[IPNetwork, str] = {}  # by source prefix
+        self._sets: dict[PrefixSet, int] = {}  # with the number of their elements
+        self._recent: set[IPNetwork] = set()  # changed since ``is_intact`` began
+        self._denied_before = 0  # in tables that were replaced since
+
+    # Reading
+
+    def read_grants(self) -> dict[IPNetwork, str] | None:
+        """Return the grants in the table that a former run has left, or None if there is none."""
+        rules, chains = self._list(self.name)
+        words = defaultdict[str, dict[str, None]](dict)
+        for rule in rules:
+            words[rule.chain][rule.comment] = None
+        grants = {prefix: " ".join(words[chain]) for prefix, chain in chains.items()}
+        return grants if rules else None
+
+    def is_intact(self) -> bool:
+        """Return whether the lasting table equals the owned one. It may run in another thread."""
+        self._recent = set()
+        rules, chains = self._list(self.name)
+        if not self._is_written:
+            return not rules
+        differences = {prefix for prefix, _ in chains.items() ^ dict(self._chains).items()}
+        owned_rules = list(nftrules.list_rules(self._reader, self._owned_name))
+        return differences <= set(self._recent) and sorted(rules) == sorted(owned_rules)
+
+    def count_denied(self) -> int:
+        """Return the number of packets that were denied since this object was made."""
+        if not self._is_written:
+            return self._denied_before
+        return self._denied_before + nftrules.read_counter(self._writer, self._owned_name)
+
+    def _list(self, table: str) -> Listing:
+        try:
+            chains = {
+                prefix: prefix_set.group
+                for prefix_set in nftsets.list_sets(self._reader, table)
+                for prefix in nftsets.list_prefixes(self._reader, table, prefix_set)
+            }
+            return Listing(list(nftrules.list_rules(self._reader, table)), chains)
+        except NetworkError as error:
+            if error.errno != errno.ENOENT:  # The table is missing, or was deleted meanwhile.
+                raise
+        return Listing([], {})
+
+    # Writing
+
+    def write(self, grants: Mapping[IPNetwork, str], own_prefixes: Collection[IPNetwork]) -> None:
+        """Replace both tables in one transaction."""
+        self._denied_before = self.count_denied()
+        self._own_prefixes = own_prefixes
+        self._chains = {}
+        self._sets = {}
+        self._commit([*self._layout(), *self._changes(grants, grants)], is_new=True)
+
+    def update(self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]) -> None:
+        """Apply the entries of some prefixes to the tables that ``write`` has made."""
+        messages = list(self._changes(grants, changed))
+        if not messages:
+            return
+        try:
+            self._commit(messages, is_new=False)
+            is_due = list(self._sets.values()).count(0) > MAX_UNUSED_SETS
+        except NetworkError:  # Another program has removed or changed the lasting table.
+            is_due = True
+        if is_due:
+            self.write(grants, self._own_prefixes)
+
+    def remove(self) -> None:
+        """Remove the tables, if there are any."""
+        self._denied_before = self.count_denied()
+        tables = {self.name: nftrules.delete_table()}
+        if self._is_written:
+            tables[self._owned_name] = nftrules.delete_table(is_owned=True)
+        nftsets.commit(self._writer, tables)
+        self._is_written = False
+
+    def _commit(self, messages: list[Message], *, is_new: bool) -> None:
+        tables = {}
+        for name, is_owned in ((self.name, False), (self._owned_name, True)):
+            replacement = (
+                [
+                    *nftrules.delete_table(is_owned=is_owned),
+                    nftrules.new_table(is_owned=is_owned),
+                    # The owned table comes first, so its counter sees every denied packet.
+                    *self._hooks(_BEFORE_DNAT - is_owned),
+                ]
+                if is_new
+                else []
+            )
+            tables[name] = replacement + messages
+        nftsets.commit(self._writer, tables)
+        self._is_written = True
+
+    def _hooks(self, priority: int) -> Iterator[Message]:
+        for hook, chain in ((Hook.PREROUTING, "inbound"), (Hook.POSTROUTING, "outbound")):
+            base = hook.name.lower()
+            yield nftrules.new_chain(chain)
+            yield nftrules.new_base_chain(base, hook, priority)
+            yield new_rule(
+                base, nftrules.on_interface(hook, self._interface) + nftrules.goto(chain)
+            )
+
+    def _layout(self) -> Iterator[Message]:
+        yield nftrules.new_counter(_COUNTER)
+        yield nftrules.new_chain(_SOURCES)
+        for chain, is_ours in (("inbound", nftrules.IS_REPLY), ("outbound", nftrules.IS_ORIGINAL)):
+            yield new_rule(chain, is_ours + ACCEPT)
+            yield new_rule(chain, nftrules.jump(_SOURCES))
+            for protocol in (ICMP, ICMPV6):
+                is_error = nftrules.has_state(State.RELATED) + nftrules.has_protocol(protocol)
+                yield new_rule(chain, is_error + ACCEPT)
+            yield new_rule(chain, nftrules.count(_COUNTER))
+        is_tracked = nftrules.has_state(State.NEW | State.ESTABLISHED)
+        yield new_rule("inbound", is_tracked + nftrules.PROHIBIT)
+        yield new_rule("inbound", DROP)
+        yield new_rule("outbound", DROP)
+
+    def _changes(
+        self, grants: Mapping[IPNetwork, str], changed: Iterable[IPNetwork]
+    ) -> Iterator[Message]:
+        """Record the new chains of some prefixes, and yield the messages that set them."""
+        known_sets = len(self._sets)
+        elements = []
+        for prefix in changed:
+            old = self._chains.get(prefix)
+            new = _chain_name(grants[prefix]) if prefix in grants else None
+            if old == new:
+                continue
+            self._recent.add(prefix)
+            if old is not None:
+                del self._chains[prefix]
+                self._sets[PrefixSet.of(old, prefix)] -= 1
+                elements.append(Element(old, prefix, is_present=False))
+            if new is not None:
+                prefix_set = PrefixSet.of(new, prefix)
+                if prefix_set not in self._sets:
+                    yield from self._add_set(prefix_set, grants[prefix])
+                self._chains[prefix] = new
+                self._sets[prefix_set] += 1
+                elements.append(Element(new, prefix, is_present=True))
+        yield from nftsets.change_elements(elements)
+        if len(self._sets) > known_sets:
+            yield from self._dispatch()
+
+    def _add_set(self, prefix_set: PrefixSet, grants: str) -> Iterator[Message]:
+        chain = prefix_set.group
+        if all(other.group != chain for other in self._sets):
+            yield nftrules.new_chain(chain)
+            for grant in parse_grants(grants):
+                for match in _matches(grant, self._own_prefixes):
+                    yield new_rule(chain, match + ACCEPT, comment=str(grant))
+        self._sets[prefix_set] = 0
+        yield nftsets.new_set(prefix_set, len(self._sets))
+
+    def _dispatch(self) -> Iterator[Message]:
+        """Choose the chain as WireGuard chooses the peer: only the longest prefix counts."""
+        yield nftrules.flush_chain(_SOURCES)
+        for prefix_set in sorted(self._sets, key=lambda each: -each.prefixlen):
+            match = nftrules.opened_from_set(prefix_set)
+            yield new_rule(_SOURCES, match + nftrules.goto(prefix_set.group))
+
+
+def _chain_name(grants: str) -> str:
+    return f"g{sha256(grants.encode()).hexdigest()[:24]}"
+
+
+def _matches(grant: Grant, own_prefixes: Collection[IPNetwork]) -> Iterator[bytes]:
+    """Yield the expressions that match a grant's connections, for each of its destinations."""
+    service = grant.service
+    for destination in _destinations(grant.destination, own_prefixes):
+        if grant.source and grant.source.version != destination.version:
+            continue
+        match = nftrules.opened_to(destination)
+        if grant.source:
+            match += nftrules.opened_from(grant.source)
+        if service.protocol != ANY_PROTOCOL:
+            is_icmpv6 = service.protocol == ICMP and destination.version == 6
+            match += nftrules.has_protocol(ICMPV6 if is_icmpv6 else service.protocol)
+        if service.has_ports:
+            match += nftrules.opened_to_ports(service.low, service.high)
+        yield match
+
+
+def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -> list[IPNetwork]:
+    """Return this host's own addresses, or the overlaps of its networks with ``part``."""
+    if part is None:
+        return [prefix for prefix in own_prefixes if prefix.num_addresses == 1]
+    networks = [prefix for prefix in own_prefixes if prefix.num_addresses > 1]
+    if any(is_inside(part, network) for network in networks):
+        return [part]
+    return [network for network in networks if is_inside(network, part)]

@@ -1,0 +1,309 @@
+"""The access rules of an instance: show, compare, apply, remove and explain them."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import lru_cache
+from hashlib import sha256
+from ipaddress import ip_address
+from operator import itemgetter
+from typing import Annotated, TypeAlias
+
+from pydantic import Field, StrictStr
+from typing_extensions import TypedDict
+
+from wgmap.clock import now
+from wgmap.config import Section
+from wgmap.errors import ConfigError, NotFoundError, UnavailableError
+from wgmap.protocol.grants import Service
+from wgmap_cluster.admin import policy_diff
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.confirmations import Confirmations, ConfirmedView
+from wgmap_cluster.admin.api.executor import Execute, catch_up, require_complete
+from wgmap_cluster.admin.api.fields import InstanceRef
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.policy_diff import LossView, RuleChanges
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.policy import file
+from wgmap_cluster.policy.access import Access
+from wgmap_cluster.policy.explain import End, explain
+from wgmap_cluster.policy.rules import Document, RuleSet
+from wgmap_cluster.rate_limit import RateLimiter
+from wgmap_cluster.state import policies
+from wgmap_cluster.state.commands import Origin, PutPolicyPiece, SetPolicy
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.prefixes import host
+from wgmap_cluster.state.rows import MAX_POLICY_PIECES, POLICY_PIECE_BYTES, PolicyPiece, Role
+
+MAX_BODY_BYTES = 2 * file.OPERATOR_LIMITS.text_bytes  # JSON escapes quotes and line ends.
+TENANT_RATE = (0.5, 20)  # comparisons and changes per second, and burst, at each server
+MAX_SUMMARY = 256  # characters in the audit trail
+EndName: TypeAlias = Annotated[
+    str, Field(max_length=63, description="The name of a peer, or an overlay address.")
+]
+ServiceName: TypeAlias = Annotated[
+    str, Field(max_length=32, description="Such as tcp/22, udp/53 or icmp. Empty means any.")
+]
+_decode = lru_cache(maxsize=4)(Document.decode)
+
+
+class PolicyFile(Section):
+    """The content of a policy file, in TOML."""
+
+    text: StrictStr
+
+
+class PolicyView(TypedDict):
+    """The policy of an instance. Without one, ``etag`` is 0 and the fields after it are null."""
+
+    instance: int
+    etag: int
+    text: str | None
+    rules: int | None
+    applied_at: str | None
+    operator: str | None
+
+
+class DiffView(TypedDict):
+    """The effects that a policy would have."""
+
+    instance: int
+    etag: int  # of the policy with which it was compared; pass it as If-Match
+    changed: bool  # false if this very file is in force
+    rules: RuleChanges
+    losses: list[LossView]  # at most 1,000
+    loss_count: int
+    unreachable_servers: list[str]  # Their pairs are missing from the losses.
+    warnings: list[str]
+
+
+class NearRuleView(TypedDict):
+    """A rule that does not allow a connection, and what it lacks."""
+
+    rule: str
+    lacks: list[str]
+
+
+class WhyView(TypedDict):
+    """The decision about one connection."""
+
+    instance: int
+    source: str  # the names of the two peers
+    destination: str
+    service: str | None
+    has_policy: bool
+    allowed: bool
+    rules: list[str]  # up to three that allow it
+    nearest: list[NearRuleView]  # up to three, if it is denied
+
+
+class Policies:
+    """The handlers of /v1/policy."""
+
+    def __init__(
+        self, machine: Machine, log: OperatorsLog, execute: Execute, confirmations: Confirmations
+    ) -> None:
+        self._machine = machine
+        self._log = log
+        self._execute = execute
+        self._confirmations = confirmations
+        self._tenant_limit = RateLimiter(*TENANT_RATE)
+        self._busy_tenants: set[int | None] = set()
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        path = "/v1/policy"
+        return [
+            Route("GET", path, self.show_policy, Role.READ, etag=itemgetter("etag")),
+            Route("PUT", path, self.apply_policy, Role.OPERATE, max_body_bytes=MAX_BODY_BYTES),
+            Route("DELETE", path, self.remove_policy, Role.OPERATE),
+            Route(
+                "POST",
+                f"{path}/diff",
+                self.diff_policy,
+                Role.OPERATE,
+                max_body_bytes=MAX_BODY_BYTES,
+            ),
+            Route("GET", f"{path}/why", self.explain_connection, Role.READ),
+        ]
+
+    def show_policy(self, instance: InstanceRef | None = None, caller: Caller = ROOT) -> PolicyView:
+        """Show the policy of an instance, as it was written."""
+        number = self._find_instance(caller, instance)
+        row = self._machine.state.policies.get(number)
+        document = self._document(number)
+        return {
+            "instance": number,
+            "etag": policies.tag(row),
+            "text": document.text if document else None,
+            "rules": len(document.rule_set.rules) if document else None,
+            "applied_at": row.applied_at if row else None,
+            "operator": row.operator if row else None,
+        }
+
+    async def diff_policy(
+        self, body: PolicyFile, instance: InstanceRef | None = None, caller: Caller = ROOT
+    ) -> DiffView:
+        """Check a policy, and show the rules that would change and the pairs that would be cut.
+
+        A pair counts if one of the two has looked the other up within the TTL.
+        """
+        async with self._admitted(caller):
+            await catch_up(self._machine, self._log)
+            number = self._find_instance(caller, instance)
+            new = await _parse(body, caller)
+            state = self._machine.state
+            etag = policies.tag(state.policies.get(number))
+            old = self._document(number)
+            peers = [state.peers[peer] for peer in state.names.get(number, {}).values()]
+            losses = policy_diff.Losses(state, number, old.rule_set if old else None, new.rule_set)
+            await losses.collect(self._log)
+        return {
+            "instance": number,
+            "etag": etag,
+            "changed": old is None or old.text != new.text,
+            "rules": policy_diff.compare_rules(old.rule_set if old else RuleSet(), new.rule_set),
+            "losses": losses.listed,
+            "loss_count": losses.count,
+            "unreachable_servers": losses.unreachable_servers,
+            "warnings": policy_diff.warnings(new.rule_set, (p for p in peers if not p.revoked)),
+        }
+
+    async def apply_policy(
+        self,
+        body: PolicyFile,
+        origin: Origin,
+        revision: int | None = None,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> ConfirmedView:
+        """Put a policy in force, and list the servers that enforce it.
+
+        If the file is invalid or one of its tests fails, the old policy stays. If-Match: "0" means
+        that the instance must have no policy yet.
+        """
+        async with self._admitted(caller):
+            await catch_up(self._machine, self._log)
+            number = self._find_instance(caller, instance)
+            new = await _parse(body, caller)
+            data = await asyncio.to_thread(new.encode)
+            if len(data) > MAX_POLICY_PIECES * POLICY_PIECE_BYTES:
+                raise ConfigError("the policy is too large for the log; use fewer or wider rules")
+            digest = sha256(data).digest()
+            for position, start in enumerate(range(0, len(data), POLICY_PIECE_BYTES)):
+                piece = data[start : start + POLICY_PIECE_BYTES]
+                await self._execute(PutPolicyPiece(PolicyPiece(number, digest, position, piece)))
+            old = self._document(number) or Document()
+            summary = _summarize(old.rule_set, new.rule_set)
+            return await self._switch(SetPolicy(number, digest, summary, origin, revision))
+
+    async def remove_policy(
+        self,
+        origin: Origin,
+        revision: int | None = None,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> ConfirmedView:
+        """Remove the policy of an instance, after which every peer reaches every other."""
+        async with self._admitted(caller):
+            number = self._find_instance(caller, instance)
+            return await self._switch(SetPolicy(number, b"", "", origin, revision))
+
+    async def explain_connection(
+        self,
+        source: EndName,
+        destination: EndName,
+        service: ServiceName = "",
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> WhyView:
+        """Name the rules that allow a connection, or the nearest rules and what each lacks."""
+        try:
+            wanted = Service.parse(service) if service else None
+        except ValueError as error:
+            raise ConfigError(f"service: {error}") from error
+        if instance is None and not _is_address(source):
+            instance = caller.find_peer(self._machine.state, source, None).instance
+        number = self._find_instance(caller, instance)
+        ends = self._find_end(number, source), self._find_end(number, destination)
+        document = self._document(number)
+        view: WhyView = {
+            "instance": number,
+            "source": ends[0].name,
+            "destination": ends[1].name,
+            "service": service or None,
+            "has_policy": document is not None,
+            "allowed": True,
+            "rules": [],
+            "nearest": [],
+        }
+        if document is None or ends[0].name == ends[1].name:
+            return view
+        result = await asyncio.to_thread(explain, Access(document.rule_set), *ends, wanted)
+        view["allowed"] = bool(result.allowed_by)
+        view["rules"] = result.allowed_by
+        view["nearest"] = [{"rule": near.rule, "lacks": near.lacks} for near in result.nearest]
+        return view
+
+    @asynccontextmanager
+    async def _admitted(self, caller: Caller) -> AsyncIterator[None]:
+        """Limit a tenant's expensive requests to a rate, and to one at a time."""
+        if not caller.is_tenant:
+            yield
+            return
+        tenant = caller.instance
+        if tenant in self._busy_tenants or not self._tenant_limit.allows(tenant, now()):
+            raise UnavailableError("not done: too many requests about this policy; try again")
+        self._busy_tenants.add(tenant)
+        try:
+            yield
+        finally:
+            self._busy_tenants.remove(tenant)
+
+    async def _switch(self, command: SetPolicy) -> ConfirmedView:
+        name = f"the policy of instance {self._machine.state.instance_label(command.instance)}"
+        return await self._confirmations.execute(command, name, for_agents=True)
+
+    def _find_instance(self, caller: Caller, instance: int | str | None) -> int:
+        require_complete(self._machine.state)
+        return caller.find_instance(self._machine.state, instance)
+
+    def _document(self, instance: int) -> Document | None:
+        state = self._machine.state
+        row = state.policies.get(instance)
+        return None if row is None else _decode(policies.content(state, instance, row.digest))
+
+    def _find_end(self, instance: int, given: str) -> End:
+        """Return the peer with a name, or the one that has an address. Raises NotFoundError."""
+        state = self._machine.state
+        peer = state.peer(given, instance)
+        if peer is not None and not peer.revoked:
+            return End(peer.name, peer.spec)
+        if _is_address(given):
+            address = host(ip_address(given).packed)
+            _, owner = state.owner((instance, address))
+            if owner:
+                return End(state.peers[owner].name, state.peers[owner].spec, address)
+        label = state.instance_label(instance)
+        raise NotFoundError(f"no peer of instance {label} has the name or address {given!r}")
+
+
+def _is_address(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
+async def _parse(body: PolicyFile, caller: Caller) -> Document:
+    limits = file.TENANT_LIMITS if caller.is_tenant else file.OPERATOR_LIMITS
+    return (await asyncio.to_thread(file.parse, body.text, limits)).document
+
+
+def _summarize(old: RuleSet, new: RuleSet) -> str:
+    changes = policy_diff.compare_rules(old, new)
+    phrases = [f"rules {len(new.rules)}"]
+    phrases += [f"{kind} {' '.join(names)}" for kind, names in changes.items() if names]
+    summary = ", ".join(phrases)
+    return summary if len(summary) <= MAX_SUMMARY else f"{summary[: MAX_SUMMARY - 3]}..."

@@ -1,0 +1,204 @@
+"""The meaning of a policy: the connections that one peer may open at another.
+
+A peer's *own addresses* are its enrolled prefixes of one address; the others are its *networks*.
+Rules only add, so the result does not depend on their order, except for the limit MAX_GRANTS.
+"""
+
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from itertools import islice, product
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from wgmap.addresses import prefix_from_bytes
+from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, Grant, Service
+from wgmap_cluster.policy.rules import ANY_TAG, OWN, Rule, RuleSet, Selector
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.prefixes import covers, is_covered, is_host, overlaps
+
+DEFAULT_CACHE_SIZE = 4096  # pairs of profiles
+
+
+class Flow(NamedTuple):
+    """Connections that are allowed. Each end is OWN, or a prefix that limits a peer's networks."""
+
+    service: Service
+    source: bytes = OWN
+    destination: bytes = OWN
+
+    def covers(self, other: "Flow") -> bool:
+        """Return whether this flow includes all of another."""
+        ends = zip(self[1:], other[1:], strict=True)
+        has_ends = all(ours == theirs or (ours and covers(ours, theirs)) for ours, theirs in ends)
+        return has_ends and self.service.covers(other.service)
+
+    def overlaps(self, other: "Flow") -> bool:
+        """Return whether a connection can belong to both flows."""
+        ends = zip(self[1:], other[1:], strict=True)
+        meets = all(ours == theirs or (ours and overlaps(ours, theirs)) for ours, theirs in ends)
+        return meets and self.service.overlaps(other.service)
+
+    def __str__(self) -> str:
+        source, destination = (prefix_from_bytes(end) if end else None for end in self[1:])
+        return str(Grant(self.service, source, destination))
+
+
+class Profile(Struct, frozen=True, gc=False, cache_hash=True):
+    """The properties of a peer that selectors test. Most peers share theirs with many others."""
+
+    tags: frozenset[str]  # only those that a selector names
+    networks: tuple[bytes, ...]
+
+    def parts(self, selectors: Iterable[Selector]) -> list[bytes]:
+        """Return the ends of flows that these selectors choose at such a peer."""
+        matching = (each.network for each in selectors if self.tags.issuperset(each.tags))
+        return [part for part in dict.fromkeys(matching) if self.has_part(part)]
+
+    def has_part(self, part: bytes) -> bool:
+        """Return whether the end of a flow has any address at such a peer."""
+        return part == OWN or any(overlaps(part, network) for network in self.networks)
+
+
+class Party(NamedTuple):
+    """A peer as a policy sees it."""
+
+    profile: Profile
+    values: dict[str, str]  # of its tags, for the keys that rules compare
+
+    def equal_keys(self, other: "Party") -> tuple[str, ...]:
+        """Return the keys for which both peers have the same value."""
+        return tuple([key for key, value in self.values.items() if other.values.get(key) == value])
+
+
+class Verdict(Struct, frozen=True, gc=False, cache_hash=True):
+    """What an agent is told about a peer that it may meet."""
+
+    inbound: tuple[Flow, ...] = ()  # that the peer may open at the agent
+    reachable: tuple[bytes, ...] = ()  # parts of the peer's networks to which the agent may connect
+    is_unrestricted: bool = False  # There is no policy.
+
+    def grants(self, prefix: bytes, spec: PeerSpec) -> str | None:
+        """Return the grants of the peer's record for a prefix, or None if that stays hidden.
+
+        The peer's own addresses are never hidden, because its ICMP errors come from them.
+        """
+        if self.is_unrestricted:
+            return EVERYTHING
+        is_own = is_host(prefix) and prefix in spec.prefixes
+        if is_own and not any(flow.source for flow in self.inbound):
+            return _own_grants(self)
+        is_routed = is_covered(prefix, networks_of(spec))
+        flows = [flow for flow in self.inbound if is_own and flow.source == OWN]
+        flows += [
+            # A source that has the whole prefix is left out, so that more texts are equal.
+            flow._replace(source=OWN) if covers(flow.source, prefix) else flow
+            for flow in self.inbound
+            if is_routed and flow.source != OWN and overlaps(flow.source, prefix)
+        ]
+        is_visible = is_own or flows or any(overlaps(part, prefix) for part in self.reachable)
+        return _format(flows) if is_visible else None
+
+
+UNRESTRICTED = Verdict(is_unrestricted=True)
+
+
+@lru_cache(maxsize=DEFAULT_CACHE_SIZE)
+def _own_grants(verdict: Verdict) -> str:
+    return _format(verdict.inbound)
+
+
+def _format(flows: Iterable[Flow]) -> str:
+    return " ".join(sorted(set(map(str, flows))))
+
+
+def networks_of(spec: PeerSpec) -> tuple[bytes, ...]:
+    """Return the networks that a peer routes."""
+    return tuple(prefix for prefix in spec.prefixes if not is_host(prefix))
+
+
+def flows_of(rule: Rule, source: Party, destination: Party) -> Iterator[Flow]:
+    """Yield the flows that one rule allows from a peer to another."""
+    return _flows_of(rule, source.profile, destination.profile, source.equal_keys(destination))
+
+
+def _flows_of(
+    rule: Rule, source: Profile, destination: Profile, equal_keys: tuple[str, ...]
+) -> Iterator[Flow]:
+    if not all(key in equal_keys for key in rule.same):
+        return
+    for start, end in product(source.parts(rule.sources), destination.parts(rule.destinations)):
+        if not (start and end) or len(start) == len(end):  # A packet has one address family.
+            yield from (Flow(service, start, end) for service in rule.services)
+
+
+class Access:
+    """Evaluates a rule set. The cost depends on the rules that a pair's tags select, not on all."""
+
+    def __init__(self, rule_set: RuleSet, cache_size: int = DEFAULT_CACHE_SIZE) -> None:
+        self.rule_set = rule_set
+        self._profile = lru_cache(cache_size)(Profile)
+        self._source_mask = lru_cache(cache_size)(lambda tag: _mask(rule_set.by_source_tag, tag))
+        self._destination_mask = lru_cache(cache_size)(
+            lambda tag: _mask(rule_set.by_destination_tag, tag)
+        )
+        self._cached_verdict = lru_cache(cache_size)(self._verdict)
+
+    def party(self, spec: PeerSpec) -> Party:
+        """Return the properties of a peer that these rules depend on."""
+        pairs = (tag.split("=") for tag in spec.tags if "=" in tag)
+        values = {key: value for key, value in sorted(pairs) if key in self.rule_set.same_keys}
+        profile = self._profile(self.rule_set.tags.intersection(spec.tags), networks_of(spec))
+        return Party(profile, values)
+
+    def flows(self, source: Party, destination: Party) -> tuple[Flow, ...]:
+        """Return the flows that a peer may open at another: the first MAX_GRANTS of them."""
+        verdict = self.verdict(source, destination)
+        return verdict.inbound if verdict else ()
+
+    def verdict(self, subject: Party, agent: Party) -> Verdict | None:
+        """Return what an agent is told about a peer, or None if the two may not meet.
+
+        They may meet if either may connect to the other: a destination must find the source too.
+        """
+        equal_keys = subject.equal_keys(agent) if subject.values else ()
+        return self._cached_verdict(subject.profile, agent.profile, equal_keys)
+
+    def _verdict(
+        self, subject: Profile, agent: Profile, equal_keys: tuple[str, ...]
+    ) -> Verdict | None:
+        inbound = self._flows(subject, agent, equal_keys)
+        outbound = self._flows(agent, subject, equal_keys)
+        if not (inbound or outbound):
+            return None
+        return Verdict(inbound, tuple(sorted({flow.destination for flow in outbound} - {OWN})))
+
+    def _flows(
+        self, source: Profile, destination: Profile, equal_keys: tuple[str, ...]
+    ) -> tuple[Flow, ...]:
+        flows: dict[Flow, None] = {}
+        for rule in self._candidates(source, destination):
+            allowed = _flows_of(rule, source, destination, equal_keys)
+            flows |= dict.fromkeys(islice(allowed, MAX_GRANTS))
+            if len(flows) >= MAX_GRANTS:
+                break
+        return tuple(sorted(islice(flows, MAX_GRANTS)))
+
+    def _candidates(self, source: Profile, destination: Profile) -> Iterator[Rule]:
+        """Yield, in the file's order, the rules that are filed under a tag of each peer."""
+        source_mask = self._source_mask(ANY_TAG)
+        for tag in source.tags:
+            source_mask |= self._source_mask(tag)
+        destination_mask = self._destination_mask(ANY_TAG)
+        for tag in destination.tags:
+            destination_mask |= self._destination_mask(tag)
+        mask = source_mask & destination_mask
+        while mask:
+            lowest_bit = mask & -mask
+            mask ^= lowest_bit
+            yield self.rule_set.rules[lowest_bit.bit_length() - 1]
+
+
+def _mask(index: dict[str, tuple[int, ...]], tag: str) -> int:
+    """Return a number with one bit for each rule that is filed under a tag."""
+    return sum(1 << position for position in set(index.get(tag, ())))

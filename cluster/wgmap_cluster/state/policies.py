@@ -1,0 +1,66 @@
+"""Rules for the policies of instances. ``wgmap_cluster.policy`` gives their bytes a meaning.
+
+A policy is larger than a command, so it is uploaded in pieces, which have no effect. One last
+command switches the instance to them. An instance keeps the pieces of its policy, and those of the
+latest upload.
+"""
+
+from hashlib import sha256
+
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.audit import record
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.instances import require_instance
+from wgmap_cluster.state.rows import Policy, Row, tombstone
+from wgmap_cluster.state.state import State
+
+NO_POLICY = 0  # the ETag of an instance without a policy
+_ETAG_BYTES = 6  # so that a JavaScript number holds the value exactly
+
+
+def tag(policy: Policy | None) -> int:
+    """Return the ETag of an instance's policy."""
+    return NO_POLICY if policy is None else int.from_bytes(policy.digest[:_ETAG_BYTES]) + 1
+
+
+def content(state: State, instance: int, digest: bytes) -> bytes:
+    """Return the joined pieces of a policy or an upload."""
+    return b"".join(row.data for row in state.pieces_of(instance) if row.digest == digest)
+
+
+def put_piece(state: State, command: commands.PutPolicyPiece) -> Applied:
+    """Store a piece of an upload, and discard any other upload of its instance."""
+    piece = command.piece
+    require_instance(state, piece.instance)
+    current = state.policies.get(piece.instance)
+    if current is not None and current.digest == piece.digest:
+        return Applied(subjects=0)
+    kept = {piece.digest, current.digest if current else b""}
+    return Applied((*_discard_pieces(state, piece.instance, kept), piece))
+
+
+def set_policy(state: State, command: commands.SetPolicy) -> Applied:
+    """Switch an instance to the policy that was uploaded, or remove its policy."""
+    number = command.instance
+    instance = require_instance(state, number)
+    old = state.policies.get(number)
+    if command.digest == (old.digest if old else b""):
+        return Applied(subjects=0)
+    if command.if_match not in {None, tag(old)}:
+        detail = f"the policy of instance {instance.label}; compare with it again"
+        raise RefusedError(Reason.CHANGED, detail)
+    origin = command.origin
+    row: Row
+    if old is not None and not command.digest:
+        row = tombstone(old)
+    elif sha256(content(state, number, command.digest)).digest() == command.digest:
+        row = Policy(number, command.digest, origin.wall, origin.operator)
+    else:
+        raise RefusedError(Reason.CHANGED, "another policy was uploaded at the same time; retry")
+    action = "apply policy" if command.digest else "remove policy"
+    audit_rows = record(state, origin, (action, instance.label, command.summary, number))
+    return Applied((row, *_discard_pieces(state, number, {command.digest}), *audit_rows))
+
+
+def _discard_pieces(state: State, instance: int, kept: set[bytes]) -> list[Row]:
+    return [tombstone(row) for row in state.pieces_of(instance) if row.digest not in kept]
