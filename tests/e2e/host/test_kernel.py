@@ -226,7 +226,7 @@ def test_elements_outlive_a_rewrite_of_the_rules(bed: Netbed) -> None:
     prefixes = {*hosts, PEER4, *(PEER4.supernet(new_prefix=length) for length in range(1, 32))}
     expected = {(Kind.UP, prefix): True for prefix in prefixes}
     namespace = bed.namespace("nft")
-    with namespace.entered(), closing(firewall.Table("tun+")) as table:
+    with namespace.entered(), closing(firewall.Table("tun+", "data")) as table:
         assert (table.read_rules(), table.read_elements()) == (None, {})
         assert table.update_elements([StateChange(*entry, None, True) for entry in expected])
         for overlay in ([OVERLAY4], [OVERLAY4, PEER4, OVERLAY6]):

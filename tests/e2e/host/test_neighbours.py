@@ -61,7 +61,7 @@ def link() -> Iterator[Link]:
             [f"{IPV4.neighbour}/24", f"{IPV6.neighbour}/64"],
         )
         link.host.run("sysctl", "-w", *(f"net.ipv4.conf.{x}.rp_filter=0" for x in ("all", port)))
-        with link.host.entered(), closing(firewall.Table("tun")) as table:
+        with link.host.entered(), closing(firewall.Table("tun", "data")) as table:
             table.write_rules(
                 firewall.source_chains(NAMES, OVERLAY, LOCAL, DATA_PORT, CONTROL_PORT)
                 + firewall.message_chains(NAMES, DATA_PORT, MTU)

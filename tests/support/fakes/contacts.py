@@ -1,10 +1,11 @@
 """Responders that report the notifications that a test gives them."""
 
 import asyncio
+from contextlib import suppress
 
 import msgspec
 
-from wgmap_cluster.stream.messages import Contact
+from wgmap_cluster.stream.messages import Contact, PairsQuery, PairsReply
 
 
 class Responders:
@@ -22,9 +23,13 @@ class Responders:
 
     async def contacts(self, request: bytes) -> bytes:
         await asyncio.sleep(0)
-        peer, other, most = msgspec.msgpack.decode(request)
         if self.known is None:
             return b""
+        with suppress(msgspec.ValidationError):
+            msgspec.msgpack.decode(request, type=PairsQuery)
+            pairs = tuple((contact.subject, contact.agent) for contact in self.known)
+            return msgspec.msgpack.encode(PairsReply(0, pairs, None))
+        peer, other, most = msgspec.msgpack.decode(request)
         matching = [
             contact
             for contact in self.known

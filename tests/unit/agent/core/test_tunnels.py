@@ -12,12 +12,13 @@ from hypothesis import strategies as st
 from support.core_control import EPOCH, IDENTITY
 from support.sim.agents.keys import key_of
 from wgmap.addresses import Endpoint
+from wgmap_agent.core.access import AccessList
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.records import Withdrawal
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.tunnel import Event, Phase, Tunnel
 from wgmap_agent.core.tunnels import MAX_PREFIXES, Tunnels, is_newer
-from wgmap_agent.core.types import Attachment, Kind, Mapping
+from wgmap_agent.core.types import Attachment, Kind, Mapping, Saved
 
 ONE, OTHER, THIRD = (key_of(number).public for number in (1, 2, 3))
 
@@ -35,7 +36,8 @@ def mapping(key: object, prefixes: dict[str, int], confirmed: float | None = 0.0
 
 def tunnels(**settings: int) -> Tunnels:
     made = Settings(**settings)  # type: ignore[arg-type]
-    return Tunnels(Context(made, random.Random(1), EPOCH), IDENTITY, Attachment(), lambda: False)
+    context = Context(made, random.Random(1), EPOCH)
+    return Tunnels(context, IDENTITY, Attachment(), AccessList(Saved()), lambda: False)
 
 
 def take(table: Tunnels, key: object, overrides: bool = False, **prefixes: int) -> Tunnel | None:

@@ -1,0 +1,363 @@
+"""Access rules on real hosts: what arrives, what the sender hears, and what a failure changes."""
+
+import asyncio
+import json
+import select
+import socket
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
+from support.lab import COMMAND_S, Lab, program, running_lab
+from support.lanes import slow
+from support.netns import Namespace, netbed
+from support.waiting import wait_until
+from wgmap_chaos.faults import processes
+from wgmap_chaos.lab.inventory import AgentEntry
+from wgmap_chaos.workloads.nat_paths import wait_for_path
+
+pytestmark = pytest.mark.netns
+ARRIVED = Outcome.ARRIVED
+PROHIBITED = Outcome.PROHIBITED
+# The two kinds of NAT leave "far" and "web" no path but the relay.
+OPTIONS = "--servers", "3", "--agents", "4", "--hosts", "1", "--nat", "a1=keep"
+NAT_OF_FAR = "--nat", "a4=symmetric"
+TAGS = {"a1": "web", "a2": "db", "a3": "guest", "a4": "db"}
+PORTS = ("icmp", "tcp/5432", "udp/5432")
+SILENCE_S = 0.5  # the window in which a forbidden packet must not arrive
+
+
+def rule(name: str, source: str, destination: str, *ports: str) -> str:
+    lists = {"from": [source], "to": [destination], "ports": ports}
+    lines = (f"{key} = {json.dumps(items)}\n" for key, items in lists.items())
+    return f"[rules.{name}]\n{''.join(lines)}"
+
+
+POLICY = rule("database", "web", "db", *PORTS)
+
+
+@dataclass(frozen=True)
+class Site:
+    """A lab under POLICY. ``far`` is a second database, which ``web`` reaches through the relay."""
+
+    lab: Lab
+    web: AgentEntry
+    db: AgentEntry
+    guest: AgentEntry
+    far: AgentEntry
+
+    def policy(self, action: str, text: str, *options: str) -> Any:
+        """Run ``wgmap policy diff`` or ``apply`` on a text."""
+        path = self.lab.directory / "policy.toml"
+        path.write_text(text)
+        return json.loads(self.lab.wgmap("policy", action, str(path), *options, "--json"))
+
+    def apply(self, text: str) -> None:
+        self.policy("apply", text, "--yes")
+
+    def connect(self) -> None:
+        """Wait until web and db have a tunnel."""
+        wait_until(lambda: self.lab.ping(self.web, self.db, wait_s=1), "web reaches db")
+        asyncio.run(wait_for_path(self.web, self.db, "direct"))
+
+    def tables(self, agent: AgentEntry) -> list[str]:
+        names = self.lab.run(agent.netns, "nft", "list tables").split()
+        return [name for name in names if "_access" in name]
+
+
+@pytest.fixture(scope="module")
+def running_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with running_lab(tmp_path_factory.mktemp("access"), *OPTIONS, *NAT_OF_FAR) as lab:
+        for agent in lab.file.agents:
+            lab.wgmap("peer", "set", agent.name, "--tag", TAGS[agent.name])
+            never_limit_icmp(agent.netns)
+        yield Site(lab, *lab.file.agents)
+
+
+@pytest.fixture
+def site(running_site: Site) -> Site:
+    running_site.apply(POLICY)
+    for agent in running_site.lab.file.agents:
+        wait_until(lambda agent=agent: running_site.tables(agent), "a filter")  # type: ignore[misc]
+    running_site.connect()
+    return running_site
+
+
+def outcome(source: AgentEntry, target: AgentEntry, service: str, family: int = 0) -> Outcome:
+    return attempt(source.netns, target.netns, str(target.eids[family]), service)
+
+
+@dataclass(frozen=True)
+class Conversation:
+    """The two sockets of a connection."""
+
+    client: socket.socket
+    server: socket.socket
+
+    def directions(self, wait_s: float = SILENCE_S) -> int:
+        """Send from both ends, and return in how many directions something arrives."""
+        ends = self.client, self.server
+        for end in ends:
+            with suppress(OSError):
+                end.recv(65535) if end.type == socket.SOCK_STREAM else drain(end)
+        for end in ends:
+            with suppress(OSError):
+                end.send(b"x")
+        time.sleep(wait_s)
+        count = 0
+        for end in ends:
+            with suppress(OSError):
+                count += bool(end.recv(65535))
+        return count
+
+
+@contextmanager
+def conversation(source: AgentEntry, target: AgentEntry, service: str) -> Iterator[Conversation]:
+    """Open a connection that works in both directions."""
+    address = str(target.eids[0])
+    protocol, port = service.split("/")
+    with ExitStack() as stack:
+        server = stack.enter_context(listening(target.netns, address, service))
+        client = stack.enter_context(open_socket(source.netns, address, protocol))
+        with suppress(BlockingIOError):
+            client.connect((address, int(port)))
+        if protocol == "udp":
+            client.send(b"x")
+        wait_until(lambda: select.select([server], [], [], 0)[0], f"{service} arrives")
+        if protocol == "udp":
+            server.connect(server.recvfrom(1)[1])
+        else:
+            server = stack.enter_context(server.accept()[0])
+            server.setblocking(False)
+        opened = Conversation(client, server)
+        wait_until(lambda: opened.directions(0.1) == 2, f"{service} works")
+        yield opened
+
+
+def forbidden_arrivals(site: Site) -> int:
+    """Send to a forbidden and to an allowed port until the latter receives; count the former's."""
+    address = str(site.db.eids[0])
+    with (
+        listening(site.db.netns, address, "udp/22") as forbidden,
+        listening(site.db.netns, address, "udp/5432") as allowed,
+        open_socket(site.web.netns, address, "udp") as client,
+    ):
+
+        def has_arrived() -> bool:
+            for port in (22, 5432):
+                client.sendto(b"x", (address, port))
+            return bool(select.select([allowed], [], [], 0.1)[0])
+
+        wait_until(has_arrived, "the allowed port receives")
+        return len(drain(forbidden))
+
+
+@pytest.mark.parametrize("delay_ms", [0, *slow(20)])
+def test_only_what_a_rule_allows_arrives(site: Site, delay_ms: int) -> None:
+    web, db, guest = site.web, site.db, site.guest
+    cases = [
+        (web, db, "tcp/5432", ARRIVED),
+        (web, db, "udp/5432", ARRIVED),
+        (web, db, "tcp/22", PROHIBITED),
+        (web, db, "udp/22", PROHIBITED),
+        (db, web, "tcp/5432", PROHIBITED),
+        (guest, db, "udp/5432", PROHIBITED),
+    ]
+    with site.lab.underlay(delay_ms=delay_ms):
+        for is_first_packet in (False, True):
+            for source, target, service, expected in cases:
+                for family in (0, 1):
+                    if is_first_packet:
+                        site.lab.forget(source, target)
+                    case = source.name, service, family, is_first_packet
+                    assert outcome(source, target, service, family) is expected, case
+    assert site.lab.agent_status(guest)["peers"] == []
+    assert site.lab.agent_status(db)["counters"]["packet_denied"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", [0, 1])
+def test_fragments_are_judged_as_their_datagram(site: Site, family: int) -> None:
+    ends = site.web.netns, site.db.netns, str(site.db.eids[family])
+    assert attempt(*ends, "udp/5432", size=5000) is ARRIVED
+    assert attempt(*ends, "udp/22", size=5000) is PROHIBITED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_ms", [0, 20])
+def test_relayed_packets_are_judged_too(site: Site, delay_ms: int) -> None:
+    with site.lab.underlay(delay_ms=delay_ms):
+        assert outcome(site.web, site.far, "tcp/5432") is ARRIVED
+        asyncio.run(wait_for_path(site.web, site.far, "relay"))
+        for family in (0, 1):
+            assert outcome(site.web, site.far, "udp/5432", family) is ARRIVED
+            assert outcome(site.web, site.far, "udp/22", family) is PROHIBITED
+
+
+@pytest.mark.parametrize(
+    ("policy", "keeps"),
+    [(rule("database", "web", "db", "icmp", "udp/5432"), ["icmp", "udp/5432"]), *slow(("", []))],
+    ids=["a port", "the pair"],
+)
+def test_a_change_cuts_the_open_connections_that_diff_names(
+    site: Site, policy: str, keeps: list[str]
+) -> None:
+    with (
+        conversation(site.web, site.db, "tcp/5432") as tcp,
+        conversation(site.web, site.db, "udp/5432") as udp,
+    ):
+        losses = site.policy("diff", policy)["losses"]
+        [loss] = (each for each in losses if each["destination"] == site.db.name)
+        assert (loss["source"], loss["keeps"]) == (site.web.name, keeps)
+        assert "tcp/5432" in loss["loses"]
+
+        site.apply(policy)
+        wait_until(lambda: tcp.directions() == 0, "the connection is cut")
+        expected = 2 if keeps else 0
+        wait_until(lambda: udp.directions() == expected, "the other one is as the policy says")
+
+
+@pytest.mark.slow
+def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(site: Site) -> None:
+    dead = site.lab.preferred_server(site.db)
+    other = next(server for server in site.lab.file.servers if server.name != dead.name)
+    with conversation(site.web, site.db, "udp/5432") as udp:
+        asyncio.run(processes.kill(site.lab.pids(dead.name)))
+        try:
+            retag = "peer", "set", site.web.name, "--tag", "guest"
+            site.lab.wgmap(*retag, server=other)
+            wait_until(lambda: udp.directions() == 0, "the connection is cut")
+        finally:
+            site.lab.start_servers()
+            site.lab.wait_until_healthy()
+            site.lab.wgmap("peer", "set", site.web.name, "--tag", "web")
+    site.connect()
+
+
+@pytest.mark.slow
+def test_a_sender_without_a_filter_cannot_reach_the_underlay_address(site: Site) -> None:
+    """The tunnel's far end would accept any destination address, if there were no filter."""
+    web, db = site.web, site.db
+    address = str(db.underlay[0])
+    show = "wg", "show", web.data_interface, "allowed-ips"
+    [line] = (
+        each for each in site.lab.run(web.netns, *show).splitlines() if f"{db.eids[0]}/" in each
+    )
+    key, *prefixes = line.split()
+    with (
+        listening(db.netns, address, "udp/5432") as server,
+        open_socket(web.netns, address, "udp") as client,
+    ):
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, web.data_interface.encode())
+        client.bind((str(web.eids[0]), 0))
+        denied = site.lab.agent_status(db)["counters"]["packet_denied"]
+
+        def is_denied() -> bool:
+            allowed = ",".join([*prefixes, address])  # The agent undoes this.
+            site.lab.run(web.netns, "wg", "set", show[2], "peer", key, "allowed-ips", allowed)
+            client.sendto(b"x", (address, 5432))
+            return bool(site.lab.agent_status(db)["counters"]["packet_denied"] > denied)
+
+        wait_until(is_denied, "the filter sees the packet")
+        assert drain(server) == []
+    site.lab.forget(web, db)
+
+
+@pytest.mark.slow
+def test_a_flush_opens_nothing(site: Site) -> None:
+    site.lab.run(site.db.netns, "nft", "flush ruleset")
+    assert forbidden_arrivals(site) == 0
+    wait_until(lambda: len(site.tables(site.db)) == 2, "the lasting table is back")
+
+
+@pytest.mark.slow
+def test_the_filter_outlives_the_agent_and_can_be_saved_and_loaded(
+    site: Site, tmp_path: Path
+) -> None:
+    asyncio.run(processes.kill([site.lab.agent(site.db.name).pids["agent"]]))
+    try:
+        assert forbidden_arrivals(site) == 0
+        saved = tmp_path / "ruleset.nft"
+        saved.write_text("flush ruleset\n" + site.lab.run(site.db.netns, "nft", "list ruleset"))
+        site.lab.run(site.db.netns, "nft", "-f", str(saved))
+        assert forbidden_arrivals(site) == 0
+    finally:
+        site.lab.start_agents()
+    assert forbidden_arrivals(site) == 0
+
+
+@pytest.mark.slow
+def test_a_restart_without_servers_keeps_the_last_grants(site: Site) -> None:
+    lab = site.lab
+    site.apply(rule("database", "web", "db", *PORTS, "udp/22"))
+    wait_until(lambda: forbidden_arrivals(site), "the port is open")
+    site.apply(POLICY)
+    wait_until(lambda: not forbidden_arrivals(site), "the port is closed")
+    pids = [pid for name in lab.server_names for pid in lab.pids(name)]
+    asyncio.run(processes.kill([*pids, lab.agent(site.db.name).pids["agent"]]))
+    try:
+        # As after a reboot, the kernel has neither tables nor tunnels.
+        lab.run(site.db.netns, "ip", "link", "delete", site.db.data_interface)
+        lab.run(site.db.netns, "nft", "flush ruleset")
+        lab.start_agents()
+        assert forbidden_arrivals(site) == 0
+    finally:
+        lab.start_servers()
+        lab.wait_until_healthy()
+
+
+@pytest.mark.slow
+def test_containers_and_networks_behind_a_router(site: Site) -> None:
+    lab = site.lab
+    web = site.web.netns
+    [host] = lab.file.hosts
+    own, lan, container = "10.66.200.1", "10.66.50", "172.17.0"
+    invitation = lab.wgmap("invite", "router", "--prefix", own, "--tag", "router")
+    join = program("wgmap-agent"), "join", "--state-dir", str(host.state_dir)
+    argv = "ip", "netns", "exec", host.netns, *join, "--route", f"{lan}.0/24"
+    subprocess.run(argv, input=invitation, text=True, timeout=COMMAND_S, check=True)
+    lab.wgmap("peer", "set", "router", "--route", f"{lan}.0/24")
+    site.apply(
+        rule("published", "web", "router", "tcp/8080")
+        + rule("office", "web", f"router {lan}.0/25", "tcp/22")
+        + rule("printer", f"router {lan}.200/32", "web", "udp/514")
+    )
+    with netbed("acl") as bed:
+        router = Namespace(host.netns)
+        behind = bed.namespace("lan")
+        inside = [f"{lan}.2/24", f"{lan}.200/24", f"{container}.2/24"]
+        bed.veth(router, behind, [f"{lan}.1/24", f"{container}.1/24"], inside)
+        behind.ip("route", "add", "default", "via", f"{lan}.1")
+        router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+        never_limit_icmp(host.netns)
+        ports = (
+            f"tcp dport 8080 dnat to {container}.2:80; tcp dport 8081 dnat to {container}.2:8080"
+        )
+        chain = f"chain ports {{ type nat hook prerouting priority dstnat; {ports}; }}"
+        router.run("nft", f"table ip containers {{ {chain}; }}")
+
+        office = web, behind.name, f"{lan}.2"
+        wait_until(lambda: attempt(*office, "tcp/22") is ARRIVED, "the network is routed")
+        assert attempt(*office, "tcp/8080") is PROHIBITED
+        assert attempt(web, behind.name, f"{lan}.200", "tcp/22") is PROHIBITED
+        assert attempt(web, host.netns, own, "tcp/22") is PROHIBITED
+        assert attempt(web, behind.name, own, "tcp/8080", listen="tcp/80") is ARRIVED
+        assert attempt(web, behind.name, own, "tcp/8081", listen="tcp/8080") is PROHIBITED
+
+        syslog = behind.name, web, str(site.web.eids[0]), "udp/514"
+        assert attempt(*syslog, source_address=f"{lan}.200") is ARRIVED
+        assert attempt(*syslog, source_address=f"{lan}.2") is PROHIBITED
+
+
+@pytest.mark.slow
+def test_without_a_policy_there_is_no_filter(site: Site) -> None:
+    site.lab.wgmap("policy", "remove", "--yes")
+    wait_until(lambda: not site.tables(site.db), "the filter is gone")
+    wait_until(lambda: outcome(site.guest, site.db, "tcp/22") is ARRIVED, "all reach all")
