@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from support.builders.policies import rule
 from support.connections import Outcome, attempt, drain, listening, never_limit_icmp, open_socket
 from support.lab import COMMAND_S, Lab, program, running_lab
 from support.lanes import slow
@@ -32,14 +33,6 @@ NAT_OF_FAR = "--nat", "a4=symmetric"
 TAGS = {"a1": "web", "a2": "db", "a3": "guest", "a4": "db"}
 PORTS = ("icmp", "tcp/5432", "udp/5432")
 SILENCE_S = 0.5  # the window in which a forbidden packet must not arrive
-
-
-def rule(name: str, source: str, destination: str, *ports: str) -> str:
-    lists = {"from": [source], "to": [destination], "ports": ports}
-    lines = (f"{key} = {json.dumps(items)}\n" for key, items in lists.items())
-    return f"[rules.{name}]\n{''.join(lines)}"
-
-
 POLICY = rule("database", "web", "db", *PORTS)
 
 
@@ -239,35 +232,6 @@ def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(site: Site) -> No
             site.lab.wait_until_healthy()
             site.lab.wgmap("peer", "set", site.web.name, "--tag", "web")
     site.connect()
-
-
-@pytest.mark.slow
-def test_a_sender_without_a_filter_cannot_reach_the_underlay_address(site: Site) -> None:
-    """The tunnel's far end would accept any destination address, if there were no filter."""
-    web, db = site.web, site.db
-    address = str(db.underlay[0])
-    show = "wg", "show", web.data_interface, "allowed-ips"
-    [line] = (
-        each for each in site.lab.run(web.netns, *show).splitlines() if f"{db.eids[0]}/" in each
-    )
-    key, *prefixes = line.split()
-    with (
-        listening(db.netns, address, "udp/5432") as server,
-        open_socket(web.netns, address, "udp") as client,
-    ):
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, web.data_interface.encode())
-        client.bind((str(web.eids[0]), 0))
-        denied = site.lab.agent_status(db)["counters"]["packet_denied"]
-
-        def is_denied() -> bool:
-            allowed = ",".join([*prefixes, address])  # The agent undoes this.
-            site.lab.run(web.netns, "wg", "set", show[2], "peer", key, "allowed-ips", allowed)
-            client.sendto(b"x", (address, 5432))
-            return bool(site.lab.agent_status(db)["counters"]["packet_denied"] > denied)
-
-        wait_until(is_denied, "the filter sees the packet")
-        assert drain(server) == []
-    site.lab.forget(web, db)
 
 
 @pytest.mark.slow

@@ -41,6 +41,7 @@ MAX_CONSULTED_SERVERS = 5
 MAX_BACKOFF_FACTOR = 20  # the longest interval between retries, in ``Settings.lookup_retry_s``
 KNOWN_PEER_DELAY_S = 1.5  # Then a known peer is used, although a server may still answer.
 MAX_NEGATIVE_ENTRIES = 4096
+DENIAL_TTL_S = 1.0  # No server tells us when a rule begins to allow a pair.
 
 
 @dataclass(slots=True, eq=False)
@@ -343,7 +344,9 @@ class Lookups:
         if not update.mappings and update.refusal is not None:
             address = lookup.prefix.network_address
             self._negative_cache[address] = update.refusal
-            self._timers.call_at(now + self._settings.negative_ttl_s, self._expire_refusal, address)
+            is_denial = update.refusal is Refusal.PROHIBITED
+            ttl_s = DENIAL_TTL_S if is_denial else self._settings.negative_ttl_s
+            self._timers.call_at(now + ttl_s, self._expire_refusal, address)
         self._context.events.append(LookupFinished(lookup, update))
 
     def _expire_refusal(self, _now: float, address: IPAddress) -> None:

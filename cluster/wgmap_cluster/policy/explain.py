@@ -62,7 +62,7 @@ def explain(access: Access, source: End, destination: End, service: Service | No
             allowed_by.append(rule.name)
         elif len(enforced) == MAX_GRANTS:
             reason = f"earlier rules give this pair {MAX_GRANTS} grants, the most; use ranges"
-            others.append(NearRule(rule.name, [reason]))
+            others.insert(0, NearRule(rule.name, [reason]))
     if allowed_by:
         return Explanation(allowed_by[:MAX_RULES], [])
     return Explanation([], heapq.nsmallest(MAX_RULES, others, key=lambda near: len(near.lacks)))

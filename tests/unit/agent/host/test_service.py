@@ -27,6 +27,7 @@ from wgmap.net.errors import NetworkError
 from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core.agent import Agent
 from wgmap_agent.core.context import Context
+from wgmap_agent.core.problems import Problems
 from wgmap_agent.core.settings import Settings
 from wgmap_agent.core.types import (
     Effects,
@@ -41,6 +42,7 @@ from wgmap_agent.core.types import (
 from wgmap_agent.host import control_socket, desired, service, store
 from wgmap_agent.host.control_client import Json, request
 from wgmap_agent.host.control_socket import ControlSocket
+from wgmap_agent.host.enforcement import Enforcement
 from wgmap_agent.host.kernel import Changed
 from wgmap_agent.host.loop import End, Loop
 from wgmap_agent.host.service import Service
@@ -205,6 +207,7 @@ class NoDevices(Loop):
         self._kernel = MagicMock(events=(), apply=AsyncMock(), read=AsyncMock(return_value={}))
         context = Context(Settings(), random.Random(1), EPOCH)
         self.agent = Agent(context, IDENTITY, own, Saved(), State())
+        self.enforcement = Enforcement(self.agent, MagicMock(), Problems())
 
     async def apply(self) -> None:
         self.agent.take_effects(0.0)

@@ -23,6 +23,7 @@ from support.builders.tls_api import Opened, issue, opening
 from support.processes.ui_proxy import proxied
 from support.waiting import eventually
 from wgmap.wg.keys import PublicKey
+from wgmap_cluster.admin.api import policies
 from wgmap_cluster.admin.http import auth, ui_files
 from wgmap_cluster.admin.http.server import make_app
 from wgmap_cluster.state.commands import DeleteInstance, DeletePeer, Join, Note, Revoke
@@ -65,6 +66,11 @@ ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     ("POST", "/v1/peers/{name}/resume"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/revoke"): (OPERATORS, 200, 200),
     ("POST", "/v1/peers/{name}/suspend"): (OPERATORS, 200, 200),
+    ("GET", "/v1/policy"): (READERS, 200, 200),
+    ("PUT", "/v1/policy"): (OPERATORS, 400, 400),
+    ("DELETE", "/v1/policy"): (OPERATORS, 200, 200),
+    ("POST", "/v1/policy/diff"): (OPERATORS, 400, 400),
+    ("GET", "/v1/policy/why"): (READERS, 400, 400),
     ("GET", "/v1/resolve"): (READERS, 400, 400),
     ("POST", "/v1/restore"): (ADMINS, 400, 403),
     ("GET", "/v1/revocations"): (READERS, 200, 200),
@@ -96,6 +102,7 @@ PARAMETERS = {
 @pytest.fixture
 async def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Opened]:
     monkeypatch.setattr(auth, "REQUESTS", (1.0, 10_000))
+    monkeypatch.setattr(policies, "TENANT_RATE", (1.0, 10_000))
     monkeypatch.setattr(auth, "FAILURES", (1.0, 10_000))
     async with opening(tmp_path) as made:
         await made.cluster.set_instance(OWN, name="own")
@@ -242,6 +249,7 @@ Request: TypeAlias = tuple[str, str, object]  # the method, the target and the b
 OTHER_KEY = str(PublicKey(state_machine.key(2)))
 NEW_KEY = str(PublicKey(state_machine.key(5)))
 NEW_PEER = {"name": "b1", "prefixes": ["10.66.5.5/32"], "control_key": NEW_KEY}
+POLICY = 'rules.all = { from = ["secret"], to = ["*"], ports = ["*"] }'
 ELSEWHERE = ("other", OTHER, "default", 0)
 IN_OTHER = ("", *(f"?instance={instance}" for instance in ELSEWHERE))
 SEARCHES = ("secret", "10.66.2.1", "10.66.0.0/16", "192.0.2.11", quote(OTHER_KEY, safe=""))
@@ -286,6 +294,15 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
             ("POST", "/revoke"),
         )
     },
+    ("GET", "/v1/policy"): [(f"~{query}", None) for query in IN_OTHER],
+    ("PUT", "/v1/policy"): [(f"~?instance={each}", {"text": ""}) for each in ELSEWHERE],
+    ("DELETE", "/v1/policy"): [(f"~?instance={each}", None) for each in ELSEWHERE],
+    ("POST", "/v1/policy/diff"): [(f"~{query}", {"text": POLICY}) for query in IN_OTHER],
+    ("GET", "/v1/policy/why"): [
+        (f"~?source={source}&destination={destination}{query.replace('?', '&')}", None)
+        for source, destination in (("a1", "secret"), ("secret", "a1"), ("a1", "10.66.2.1"))
+        for query in IN_OTHER
+    ],
     ("POST", "/v1/peers"): [("~", NEW_PEER | {"instance": each}) for each in ELSEWHERE],
     ("POST", "/v1/imports"): [
         ("~", {"peers": [NEW_PEER | {"instance": each}]}) for each in ELSEWHERE
@@ -319,6 +336,7 @@ async def populate_other_tenant(opened: Opened) -> str:
     await cluster.apply(Revoke("gone", ORIGIN, instance=OTHER))
     await cluster.apply(Note("cloned", "a1", "two hosts have its keys", ORIGIN, OTHER))
     await opened.ask("PATCH", "/v1/peers/secret", admin, json={"tags": ["secret"]})
+    await opened.ask("PUT", f"/v1/policy?instance={OTHER}", admin, json={"text": POLICY})
     _, invited = await opened.ask("POST", "/v1/invitations", admin, json={"instance": OTHER})
     await eventually(lambda: "invited" in [each["event"] for each in cluster.api.events.recent])
     assert len(cluster.machine.state.mappings) == len(cluster.machine.state.revocations) == 1
@@ -417,6 +435,8 @@ REPEATED: list[tuple[str, str, str, object, int, int]] = [
     ("POST", "/v1/imports", "", {"peers": [NEW_PEER]}, 200, 200),
     ("PATCH", "/v1/peers/{name}", "b1", {"name": "b2"}, 200, 404),
     ("POST", "/v1/peers/{name}/revoke", "b2", None, 200, 200),
+    ("PUT", "/v1/policy", "", {"text": POLICY}, 200, 200),
+    ("DELETE", "/v1/policy", "", None, 200, 200),
     ("DELETE", "/v1/invitations/{invitation}", "ms4", None, 200, 200),
     ("DELETE", "/v1/tokens/{name}", "crm", None, 200, 404),
     ("DELETE", "/v1/instances/{instance}", "acme", None, 200, 404),
@@ -426,7 +446,8 @@ REPEATED_ELSEWHERE = {
     ("POST", "/v1/server-invitations"),  # test_servers.py
     ("DELETE", "/v1/servers/{name}"),  # test_servers.py
     ("POST", "/v1/restore"),  # cli/test_changes_and_backups.py
-    ("POST", "/v1/leader"),  # These two change no table.
+    ("POST", "/v1/leader"),  # These three change no table.
+    ("POST", "/v1/policy/diff"),
     ("POST", "/v1/test-alert"),
 }
 

@@ -41,6 +41,11 @@ COMMANDS = {
     "peer resume": ("a1", "waiting for the server"),
     "peer delete": ("a1", "waiting for the server"),
     "peer import": ("PEERS", "0 of 1 peers"),
+    "policy diff": ("POLICY", "waiting for the server"),
+    "policy apply": ("POLICY", "waiting for the server"),
+    "policy show": ("", "waiting for the server"),
+    "policy remove": ("--yes", "waiting for the server"),
+    "policy why": ("a1 a2:22", "waiting for the server"),
     "invite": ("", "waiting for the server"),
     "invitation list": ("", "waiting for the server"),
     "invitation withdraw": ("ID", "waiting for the server"),
@@ -58,7 +63,7 @@ COMMANDS = {
     "server remove": ("ms3", "waiting until ms3 does not vote any more"),
     "server transfer-leader": ("ms2", "waiting for ms2 to lead"),
 }
-ALONE = {"completion", "manual"}  # These contact no server.
+ALONE = {"completion", "manual", "policy check"}  # These contact no server.
 
 
 @pytest.fixture
@@ -103,6 +108,7 @@ async def test_each_command_says_what_it_waits_for_and_leaves_nothing(
     assert (await wgmap(cluster, "backup", str(backup))).code == 0
     many.write_text(peers(1))
     places = {"FILE": str(backup), "OUT": str(tmp_path / "out"), "PEERS": str(many)}
+    places["POLICY"] = os.devnull
     few = asyncio.Semaphore(4)
 
     async def check(name: str, given: str, text: str) -> None:

@@ -29,6 +29,7 @@ from wgmap.addresses import prefix_from_bytes
 from wgmap.lisp.codec import decode, encode
 from wgmap.lisp.messages import BEGINS, NOTIFIES, Eid, MapNotify, MapNotifyAck, MapRequest
 from wgmap.lisp.messages import Action as MapReplyAction
+from wgmap_cluster.policy.access import UNRESTRICTED
 from wgmap_cluster.responder import notifier, outbox
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.outbox import (
@@ -487,7 +488,7 @@ def test_a_revocation_is_pushed_to_all_agents_and_repeated_long() -> None:
     actions = revoked(network, "a2")
     for name in ("a1", "a3"):
         (push,) = told(actions, name)
-        assert prefixes(push) == {"10.66.2.0/24"}
+        assert prefixes(push) == {"0.0.0.0/32"}, "an agent may never have met it"
         assert {record.ttl_minutes for record in push.records} == {0}
         assert revoked_ids(push) == [2]
     assert told(actions, "a2") == []
@@ -563,7 +564,9 @@ def test_the_room_for_subscriptions_grows_with_the_fleet_and_an_eviction_is_repo
 
     def subscribe(name: str, count: int) -> None:
         for subject in range(100, 100 + count):
-            network.service._notifier.on_lookup(enrolled(name), subject, 60, 0, network.now)
+            network.service._notifier.subscribe(
+                subject, enrolled(name), UNRESTRICTED, 60, network.now
+            )
 
     def report(after_s: float = 1.0) -> list[int]:
         *_, note = (each for each in network.tick(after_s) if isinstance(each, ResponderNote))
@@ -630,7 +633,7 @@ def test_all_agents_of_a_large_network_may_know_one_peer() -> None:
     agent = enrolled("a1")
     for number in range(100, 140_100):
         asking = structs.replace(agent, number=number)
-        network.service._notifier.on_lookup(asking, 2, 60, 0, network.now)
+        network.service._notifier.subscribe(2, asking, UNRESTRICTED, 60, network.now)
     assert network.service._notifier.gauges(network.now)["subscriptions.evicted"] == 0
 
 
@@ -653,7 +656,7 @@ def test_many_revocations_while_many_agents_are_off_hinder_no_contact() -> None:
         actions += [send for send in sends if send.destination[0] == control("a3")]
     assert told(network.ask("a1", "10.66.0.2/32"), "a2")
     assert network.service.counters["notification.queue_full"] == 0
-    learnt = {record.eid.prefix for push in told(actions, "a3") for record in push.records}
+    learnt = {record.peer_id for push in told(actions, "a3") for record in push.records}
     assert len(learnt) == MAX_REVOCATION_RECORDS, "the next ones come with its acknowledgement"
 
 
@@ -721,7 +724,7 @@ def test_the_overlay_of_an_instance_decides_what_goes_natively() -> None:
 def test_a_revocation_in_a_new_copy_is_pushed_where_nobody_asked_for_anything() -> None:
     network = Network(*THREE)
     (push,) = told(network.copy(50, *THREE, revocation(1, "a2", "10.66.2.0/24")), "a1")
-    assert prefixes(push) == {"10.66.2.0/24"}
+    assert revoked_ids(push) == [2]
 
 
 def test_a_new_copy_tells_those_who_hold_what_is_different_in_it() -> None:
@@ -736,5 +739,5 @@ def test_a_new_copy_tells_those_who_hold_what_is_different_in_it() -> None:
         60, *without, enrolled("a2", revoked=True), revocation(1, "a2", "10.66.2.0/24")
     )
     (push,) = told(actions, "a1")
-    assert prefixes(push) == {"10.66.2.0/24"}
+    assert revoked_ids(push) == [2]
     assert {record.ttl_minutes for record in push.records} == {0}

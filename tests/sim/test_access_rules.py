@@ -1,0 +1,136 @@
+"""Real agents and responders under a policy: the grants that reach each host's filter."""
+
+from ipaddress import ip_network
+
+import pytest
+
+from support.builders.policies import policy_commands, rule
+from support.builders.state_machine import set_peer
+from support.sim.agents.cluster import Cluster
+from support.sim.agents.host import Host
+from wgmap_cluster.state.commands import Done
+
+WIDE = rule("database", "web", "db", "tcp/22", "tcp/5432")
+NARROW = rule("database", "web", "db", "tcp/5432")
+IN_FORCE_S = 2.0
+pytestmark = pytest.mark.parametrize("delay", [0.0, 0.02])
+
+
+def apply(lab: Cluster, text: str) -> None:
+    """Apply a policy. Simulated hosts have no service that follows the servers' notice."""
+    for command in policy_commands(text):
+        assert isinstance(lab.apply(command), Done)
+    for host in lab.hosts:
+        if host.is_running:
+            host.call(lambda now, agent=host.agent: agent.set_policy(now, has_policy=True))  # type: ignore[misc]
+
+
+def start(delay: float, policy: str | None) -> tuple[Cluster, Host, Host]:
+    lab = Cluster(delay=delay, servers=3)
+    web = lab.start_host(1)
+    db = lab.start_host(2)
+    for name, tag in (("a1", "web"), ("a2", "db")):
+        lab.apply(set_peer(lab.driver.machine, name, tags=(tag,)))
+    if policy is not None:
+        apply(lab, policy)
+    lab.start()
+    return lab, web, db
+
+
+def connected(delay: float, policy: str | None = WIDE) -> tuple[Cluster, Host, Host]:
+    lab, web, db = start(delay, policy)
+    lab.time_ping(web, db)
+    lab.run(20)
+    assert lab.is_up()
+    return lab, web, db
+
+
+def grants(host: Host, source: Host) -> str:
+    """Return what a peer may open at a host."""
+    assert host.agent.access.is_enforced
+    return host.agent.access.grants.get(ip_network(source.eid), "")
+
+
+def test_a_first_contact_takes_no_extra_round_trip(delay: float) -> None:
+    lab, web, db = start(delay, WIDE)
+    assert lab.time_ping(web, db) == pytest.approx(4 * delay, abs=1e-6)
+    assert (grants(db, web), grants(web, db)) == ("tcp/22 tcp/5432", "")
+
+
+def test_without_a_policy_no_filter_is_needed(delay: float) -> None:
+    _, web, db = connected(delay, None)
+    assert not web.agent.access.is_enforced
+    assert not db.agent.access.is_enforced
+
+
+@pytest.mark.parametrize("before", [None, WIDE])
+def test_narrowing_keeps_the_tunnel(delay: float, before: str | None) -> None:
+    lab, web, db = connected(delay, before)
+    resets = lab.resets()
+    apply(lab, NARROW)
+    lab.wait_until(lambda: grants(db, web) == "tcp/5432", IN_FORCE_S)
+    lab.run(10)
+    assert (lab.resets(), lab.is_up()) == (resets, True)
+
+
+def test_a_denied_pair_is_dropped_and_comes_back(delay: float) -> None:
+    lab, web, db = connected(delay)
+    apply(lab, "")
+    lab.wait_until(lambda: not (web.data.peers or db.data.peers), IN_FORCE_S)
+    ping = web.app.ping(db.eid)
+    lab.run(2 * delay + 0.001)
+    assert web.app.errors == 1
+    apply(lab, NARROW)
+    lab.run(IN_FORCE_S)
+    assert lab.time_ping(web, db) < 0.5, lab.trace()
+    assert ping not in db.app.received
+
+
+@pytest.mark.parametrize("fault", ["all responders restart", "a server dies"])
+def test_a_change_is_in_force_half_a_minute_after_a_fault(delay: float, fault: str) -> None:
+    lab, web, db = connected(delay)
+    if fault == "a server dies":
+        name = next(server.name for server in db.status().servers if server.preferred)
+        next(server for server in lab.servers if server.info.name == name).die()
+    else:
+        for server in lab.servers:
+            server.restart()
+    lab.run(30)
+    apply(lab, NARROW)
+    lab.wait_until(lambda: grants(db, web) == "tcp/5432", IN_FORCE_S)
+
+
+@pytest.mark.parametrize(("policy", "most"), [("", ""), (NARROW, "tcp/5432")])
+def test_a_stale_server_gives_no_right(delay: float, policy: str, most: str) -> None:
+    """The sender asks only a server that is cut off, and still has the wide policy."""
+    lab, web, db = start(delay, WIDE)
+    stale, *others = lab.servers
+    stale.cut_off()
+    apply(lab, policy)
+    for server in others:
+        lab.network.block(web.address, server.addresses[0])
+    web.app.ping_every(0.5, db.eid, 120)
+    lab.world.run(60, lambda: grants(db, web) not in ("", most))
+    assert db.counter("notification_received") > 0
+    assert grants(db, web) == most, lab.trace()
+
+
+def test_a_reboot_without_servers_brings_no_old_grant_back(delay: float) -> None:
+    lab, web, db = connected(delay)
+    apply(lab, NARROW)
+    lab.wait_until(lambda: grants(db, web) == "tcp/5432", IN_FORCE_S)
+    for server in lab.servers:
+        server.die()
+    db.reboot()
+    lab.time_outage(web, db, 120)
+    assert grants(db, web) == "tcp/5432"
+
+
+def test_a_host_that_cannot_enforce_has_no_tunnel(delay: float) -> None:
+    lab, web, db = connected(delay)
+    db.call(lambda now: db.agent.set_isolated(now, is_isolated=True))
+    pings = web.app.ping_every(1.0, db.eid, 30)
+    lab.run(70)
+    assert (db.app.delivery(pings).lost, db.data.peers) == (30, {})
+    db.call(lambda now: db.agent.set_isolated(now, is_isolated=False))
+    lab.time_outage(web, db, 60)

@@ -1,0 +1,116 @@
+"""`wgmap policy` against a real admin API."""
+
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from support.builders import state_machine
+from support.builders.admin_cluster import Cluster, Ended, serving, wgmap
+from support.builders.policies import rule
+
+DATABASE = rule("database", "web", "db", "tcp/5432", "icmp")
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with serving(tmp_path / "admin.sock", servers=1) as cluster:
+        for number, tag in enumerate(("web", "db", "guest"), 1):
+            name = f"{tag}1"
+            await cluster.apply(state_machine.enrol(name, number, f"10.66.{number}.1/32"))
+            await cluster.apply(state_machine.set_peer(cluster.machine, name, tags=(tag,)))
+        yield cluster
+
+
+async def with_file(cluster: Cluster, action: str, text: str, *options: str) -> Ended:
+    path = cluster.socket.with_name("policy.toml")
+    path.write_text(text)
+    return await wgmap(cluster, "policy", action, str(path), *options)
+
+
+async def apply(cluster: Cluster, text: str) -> None:
+    ended = await with_file(cluster, "apply", text, "--yes")
+    assert ended.code == 0, ended.err
+
+
+async def test_a_policy_is_applied_shown_audited_and_removed(cluster: Cluster) -> None:
+    assert "no policy" in (await wgmap(cluster, "policy", "show")).err
+    assert "1 rule" in (await with_file(cluster, "check", DATABASE)).out
+    await apply(cluster, DATABASE)
+    assert (await wgmap(cluster, "policy", "show")).out == DATABASE
+    assert "in force already" in (await with_file(cluster, "diff", DATABASE)).out
+    assert (await wgmap(cluster, "policy", "remove", "--yes")).code == 0
+    assert cluster.machine.state.policies == {}
+    audit = (await wgmap(cluster, "audit")).out
+    for words in ("apply policy", "added database", "remove policy"):
+        assert words in audit
+
+
+async def test_a_bad_file_leaves_the_old_policy(cluster: Cluster) -> None:
+    await apply(cluster, DATABASE)
+    bad = await with_file(cluster, "apply", DATABASE + rule("ssh", "a", "b", "22"), "--yes")
+    assert bad.code != 0
+    assert "rule ssh (line 8)" in bad.err
+    assert (await wgmap(cluster, "policy", "show")).out == DATABASE
+
+
+async def test_diff_names_the_pairs_in_contact_that_lose_something(cluster: Cluster) -> None:
+    await apply(cluster, DATABASE + rule("visit", "guest", "db", "udp/1-9"))
+    cluster.responders.tell(1, 2)
+    cluster.responders.tell(2, 3)
+    new = rule("database", "web", "db", "icmp") + rule("visit", "*", "db", "udp/1-4", "udp/5-9")
+    lines = (
+        await with_file(cluster, "diff", new + rule("typo", "wbe", "db", "*"))
+    ).out.splitlines()
+    assert lines[:3] == [
+        "added: typo",
+        "changed: database, visit",
+        "cuts web1 -> db1: loses tcp/5432, keeps icmp udp/1-4 udp/5-9",
+    ]
+    [warning] = lines[3:]
+    assert "wbe" in warning
+
+
+async def test_a_server_that_does_not_confirm_is_named(tmp_path: Path) -> None:
+    async with serving(tmp_path / "admin.sock", servers=3) as cluster:
+        cluster.log.followers.remove("ms3")
+        ended = await with_file(cluster, "apply", DATABASE, "--yes")
+        assert ended.code == 3
+        assert "not yet confirmed by: ms3" in ended.err
+        assert 0 in cluster.machine.state.policies
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "words"),
+    [
+        ("web1 db1:5432", 0, "allowed by database"),
+        ("10.66.1.1 10.66.2.1:icmp", 0, "allowed by database"),
+        ("web1 db1", 0, "allowed by database"),
+        ("web1 db1:udp/53", 1, "database: udp/53 is not among its ports"),
+        ("guest1 db1:5432", 1, "database: guest1 lacks the tag web"),
+    ],
+)
+async def test_why(cluster: Cluster, arguments: str, code: int, words: str) -> None:
+    await apply(cluster, DATABASE)
+    ended = await wgmap(cluster, "policy", "why", *arguments.split())
+    assert ended.code == code
+    assert words in ended.out
+
+
+async def test_trace_names_the_nearest_rule(cluster: Cluster) -> None:
+    await apply(cluster, DATABASE)
+    for number in (2, 3):
+        await cluster.apply(state_machine.register(number, 1, f"10.66.{number}.1/32"))
+    ended = await wgmap(cluster, "trace", "10.66.2.1", "--from", "guest1", "--json")
+    assert "guest1 lacks the tag web" in json.dumps(json.loads(ended.out)["steps"])
+
+
+async def test_a_backup_has_the_policy(cluster: Cluster, tmp_path: Path) -> None:
+    await apply(cluster, DATABASE)
+    backup = str(tmp_path / "backup")
+    assert (await wgmap(cluster, "backup", backup)).code == 0
+    async with serving(tmp_path / "new.sock", servers=1) as new:
+        restored = await wgmap(new, "restore", backup)
+        assert restored.code == 0, restored.err
+        assert (await wgmap(new, "policy", "show")).out == DATABASE
