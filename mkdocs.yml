@@ -38,6 +38,7 @@ nav:
       - peers.md
       - enrolment.md
       - tenants.md
+      - access-rules.md
       - provisioning.md
       - servers.md
       - backup.md

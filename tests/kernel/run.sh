@@ -23,7 +23,7 @@ ip link set lo up
 [ -e /dev/stdin ] || ln -s /proc/self/fd/0 /dev/stdin
 hostname wgmap-kernel-test
 # The agent's redirects and its table of nftables need all but the first.
-modprobe -a tun sch_ingress cls_bpf act_mirred nf_tables nft_limit
+modprobe -a tun sch_ingress cls_bpf act_mirred nf_tables nft_limit nft_ct nft_reject_inet
 sh /out/command.sh >/out/log 2>&1 </dev/null
 echo $? >/out/status
 sync

@@ -1,5 +1,7 @@
 """Policy files: what is accepted, and the place and the words of each refusal."""
 
+from pathlib import Path
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -58,6 +60,12 @@ def test_a_failing_test_refuses_the_file(checks: str, message: str) -> None:
     passing = f'{GOOD}{pair}allow = ["tcp/5432", "udp/6001"]\n'
     assert file.parse(passing).checks == 2
     assert refusal(passing + pair + checks).startswith(message)
+
+
+def test_the_guides_example_is_valid() -> None:
+    guide = Path(__file__).parents[4] / "docs/access-rules.md"
+    example = guide.read_text().partition("```toml\n")[2].partition("```")[0]
+    assert file.parse(example).checks == 2
 
 
 def test_a_misspelled_table_does_not_silently_deny_everything() -> None:
