@@ -20,6 +20,7 @@ from support.lab import COMMAND_S, Lab, program, running_lab
 from support.lanes import slow
 from support.netns import Namespace, netbed
 from support.waiting import wait_until
+from wgmap_agent.cli import doctor
 from wgmap_chaos.faults import processes
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.workloads.nat_paths import wait_for_path
@@ -232,6 +233,13 @@ def test_a_change_of_tags_cuts_a_pair_while_its_server_is_dead(site: Site) -> No
             site.lab.wait_until_healthy()
             site.lab.wgmap("peer", "set", site.web.name, "--tag", "web")
     site.connect()
+
+
+@pytest.mark.slow
+def test_doctor_names_the_table_that_cannot_be_loaded(site: Site) -> None:
+    with Namespace(site.db.netns).entered():
+        [finding] = (each for each in doctor.check(site.db.config) if each.check == "access rules")
+    assert max(site.tables(site.db), key=len) in finding.detail
 
 
 @pytest.mark.slow

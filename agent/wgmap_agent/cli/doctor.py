@@ -11,7 +11,7 @@ import secrets
 import socket
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -38,7 +38,7 @@ from wgmap_agent.cli import formatting
 from wgmap_agent.config import AgentConfig, ServerEntry, load
 from wgmap_agent.core.servers import BLOCKED, SHUT_OUT
 from wgmap_agent.core.types import ServerInfo
-from wgmap_agent.host import control_client, desired
+from wgmap_agent.host import control_client, desired, firewall
 from wgmap_agent.host.dns import LISTEN
 from wgmap_agent.host.store import learned_servers, wall_time
 
@@ -80,6 +80,7 @@ def check(path: Path) -> list[Finding]:
         findings += [
             *_check_mtu(config),
             *_check_names(config),
+            *_check_access_rules(config),
         ]
     elif exit_code(findings) is ExitCode.OK:
         detail = "the map servers do not know the key of this host: it was revoked or deleted"
@@ -270,6 +271,15 @@ def _check_names(config: AgentConfig) -> Iterator[Finding]:
             return
     advice = f"use systemd-resolved, or have the host's resolver ask {LISTEN} for {domain}"
     yield warned("names", f"{name} is not found: programs need addresses", advice)
+
+
+def _check_access_rules(config: AgentConfig) -> Iterator[Finding]:
+    """Say that the host is under a policy, and what that means for saving its ruleset."""
+    interfaces = config.tun.interface, config.data.interface
+    with suppress(NetworkError), closing(firewall.Table(*interfaces)) as tables:
+        if tables.access.read_grants() is not None:
+            hint = f"`nft -f` loads a saved ruleset only without {tables.access.owned_name}"
+            yield passed("access rules", f"they are enforced; {hint}")
 
 
 async def _check_local_networks(config: AgentConfig) -> list[Finding]:

@@ -49,13 +49,14 @@ class AccessFilter:
 
     Attributes:
         name: The name of the lasting table.
+        owned_name: That of the owned one.
         port: The netlink port from which our changes come.
     """
 
     def __init__(self, name: str, interface: str) -> None:
         """Open the sockets. ``interface`` is the data interface. No table is changed yet."""
         self.name = name
-        self._owned_name = f"{name}_owned"
+        self.owned_name = f"{name}_owned"
         self._interface = interface
         with named_errors("netlink, which needs the kernel module nf_tables"), ExitStack() as stack:
             self._writer = stack.enter_context(closing(Netlink(NETLINK_NETFILTER)))
@@ -89,14 +90,14 @@ class AccessFilter:
         if not self._is_written:
             return not rules
         differences = {prefix for prefix, _ in chains.items() ^ dict(self._chains).items()}
-        owned_rules = list(nftrules.list_rules(self._reader, self._owned_name))
+        owned_rules = list(nftrules.list_rules(self._reader, self.owned_name))
         return differences <= set(self._recent) and sorted(rules) == sorted(owned_rules)
 
     def count_denied(self) -> int:
         """Return the number of packets that were denied since this object was made."""
         if not self._is_written:
             return self._denied_before
-        return self._denied_before + nftrules.read_counter(self._writer, self._owned_name)
+        return self._denied_before + nftrules.read_counter(self._writer, self.owned_name)
 
     def _list(self, table: str) -> Listing:
         try:
@@ -139,13 +140,13 @@ class AccessFilter:
         self._denied_before = self.count_denied()
         tables = {self.name: nftrules.delete_table()}
         if self._is_written:
-            tables[self._owned_name] = nftrules.delete_table(is_owned=True)
+            tables[self.owned_name] = nftrules.delete_table(is_owned=True)
         nftsets.commit(self._writer, tables)
         self._is_written = False
 
     def _commit(self, messages: list[Message], *, is_new: bool) -> None:
         tables = {}
-        for name, is_owned in ((self.name, False), (self._owned_name, True)):
+        for name, is_owned in ((self.name, False), (self.owned_name, True)):
             replacement = (
                 [
                     *nftrules.delete_table(is_owned=is_owned),

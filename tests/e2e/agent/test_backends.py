@@ -1,4 +1,4 @@
-"""First contact and access rules with each WireGuard backend. Agents prefer the kernel's if it exists."""
+"""Agents with each WireGuard backend. They prefer the kernel's if it exists."""
 
 import asyncio
 from dataclasses import replace
