@@ -61,6 +61,11 @@ class Site:
         wait_until(lambda: self.lab.ping(self.web, self.db, wait_s=1), "web reaches db")
         asyncio.run(wait_for_path(self.web, self.db, "direct"))
 
+    def kill_agent(self, agent: AgentEntry) -> None:
+        pid = self.lab.agent(agent.name).pids["agent"]
+        assert pid is not None
+        asyncio.run(processes.kill([pid]))
+
     def tables(self, agent: AgentEntry) -> list[str]:
         names = self.lab.run(agent.netns, "nft", "list tables").split()
         return [name for name in names if "_access" in name]
@@ -253,7 +258,7 @@ def test_a_flush_opens_nothing(site: Site) -> None:
 def test_the_filter_outlives_the_agent_and_can_be_saved_and_loaded(
     site: Site, tmp_path: Path
 ) -> None:
-    asyncio.run(processes.kill([site.lab.agent(site.db.name).pids["agent"]]))
+    site.kill_agent(site.db)
     try:
         assert forbidden_arrivals(site) == 0
         saved = tmp_path / "ruleset.nft"
@@ -272,8 +277,8 @@ def test_a_restart_without_servers_keeps_the_last_grants(site: Site) -> None:
     wait_until(lambda: forbidden_arrivals(site), "the port is open")
     site.apply(POLICY)
     wait_until(lambda: not forbidden_arrivals(site), "the port is closed")
-    pids = [pid for name in lab.server_names for pid in lab.pids(name)]
-    asyncio.run(processes.kill([*pids, lab.agent(site.db.name).pids["agent"]]))
+    asyncio.run(processes.kill([pid for name in lab.server_names for pid in lab.pids(name)]))
+    site.kill_agent(site.db)
     try:
         # As after a reboot, the kernel has neither tables nor tunnels.
         lab.run(site.db.netns, "ip", "link", "delete", site.db.data_interface)

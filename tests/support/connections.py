@@ -74,7 +74,7 @@ def attempt(  # the two ends of a connection
                 if protocol == "udp":
                     client.send(bytes(size))
             except OSError as failure:
-                error = failure.errno
+                error = failure.errno or errno.EIO
             readable, _, _ = select.select([server, client], [], [], RESEND_S)
             if server in readable:
                 return Outcome.ARRIVED

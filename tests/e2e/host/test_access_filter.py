@@ -44,8 +44,7 @@ def link() -> Iterator[Link]:
     with netbed("acl") as bed, ExitStack() as stack:
         host = bed.namespace("host")
         peers = bed.namespace("peers")
-        assigned = (list(map(str, addresses(*each))) for each in ([RECEIVER], SENDERS))
-        ends = bed.veth(host, peers, *assigned)
+        ends = bed.veth(host, peers, map(str, addresses(RECEIVER)), map(str, addresses(*SENDERS)))
         macs = [
             namespace.run("cat", f"/sys/class/net/{end}/address").strip()
             for namespace, end in zip((host, peers), ends, strict=True)
