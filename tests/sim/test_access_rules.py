@@ -1,13 +1,17 @@
 """Real agents and responders under a policy: the grants that reach each host's filter."""
 
 from ipaddress import ip_network
+from itertools import count
 
 import pytest
 
 from support.builders.policies import policy_commands, rule
 from support.builders.state_machine import set_peer
+from support.builders.tables import request
 from support.sim.agents.cluster import Cluster
-from support.sim.agents.host import Host
+from support.sim.agents.host import DATA_PORT, TTL_MINUTES, Host
+from wgmap.lisp.codec import encode
+from wgmap.lisp.messages import NOTIFIES, Eid, Locator, MapRegister, Record
 from wgmap_cluster.state.commands import Done
 
 WIDE = rule("database", "web", "db", "tcp/22", "tcp/5432")
@@ -134,3 +138,87 @@ def test_a_host_that_cannot_enforce_has_no_tunnel(delay: float) -> None:
     assert (db.app.delivery(pings).lost, db.data.peers) == (30, {})
     db.call(lambda now: db.agent.set_isolated(now, is_isolated=False))
     lab.time_outage(web, db, 60)
+
+
+def test_a_change_of_keys_keeps_no_old_grant_on_the_disk(delay: float) -> None:
+    """The sender registers another key, and completes no handshake with it."""
+    lab, web, db = connected(delay)
+    lab.network.block(web.address, db.address)
+    web.rotate(9)
+    lab.run(5)
+    apply(lab, NARROW)
+    lab.wait_until(lambda: grants(db, web) == "tcp/5432", IN_FORCE_S)
+    lab.run(60)
+    for server in lab.servers:
+        server.die()
+    db.reboot()
+    lab.run(30)
+    assert grants(db, web) in ("", "tcp/5432")
+
+
+def test_a_peer_cannot_keep_a_right_by_a_record_that_looks_outdated(delay: float) -> None:
+    """The sender makes a Map-Version wrap around, and then registers a key of zeros."""
+    lab = Cluster(delay=delay, servers=3)
+    web = lab.start_host(1, "10.66.50.0/24")
+    db = lab.start_host(2)
+    for name, tag in (("a1", "web"), ("a2", "db")):
+        lab.apply(set_peer(lab.driver.machine, name, tags=(tag,)))
+    office = rule("office", "web 10.66.50.0/24", "db", "icmp")
+    apply(lab, WIDE + office)
+    lab.start()
+    lab.time_ping(web, db)
+    lab.run(20)
+    web.stop()
+    nonces = count(web.saved.nonce + 1)
+    own, held, other = f"{web.eid}/32", "10.66.50.1/32", "10.66.50.2/32"
+
+    def register(*prefixes: str, key: bytes = bytes(web.data_key), weight: int = 0) -> None:
+        records = []
+        for each in prefixes:
+            locator = Locator(web.address, DATA_PORT, key, weight=weight if each == other else 0)
+            records.append(Record(Eid(ip_network(each)), (locator,), TTL_MINUTES))
+        message = encode(MapRegister(next(nonces), tuple(records)))
+        web.send_lisp(lab.servers[0].info.control_address, message)
+
+    # A withdrawn prefix passes its version on to all others in the same network.
+    for step in range(2046):
+        register(own, held, other, weight=step % 2)
+        lab.world.run(0.02)  # within the rate of registrations
+    for step in range(12):  # These changes share one notification.
+        register(own, *[held] * (step % 2), key=bytes(32))
+    lab.run(1)
+    apply(lab, NARROW + office)
+    lab.run(IN_FORCE_S)
+    assert grants(db, web) in ("", "tcp/5432")
+
+
+def test_a_peer_cannot_let_one_of_two_subscriptions_expire(
+    delay: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sender's lookups renew its mapping at one server, which is then cut off."""
+    monkeypatch.setattr("support.sim.agents.host.TTL_MINUTES", 2)
+    lab, web, db = connected(delay)
+    name = next(server.name for server in db.status().servers if server.preferred)
+    chosen = next(server for server in lab.servers if server.info.name == name)
+    for _ in range(5):
+        lookup = request(f"{db.eid}/32", nonce=NOTIFIES | int(1000 * lab.world.wall_time) << 16)
+        web.send_lisp(chosen.info.control_address, lookup)
+        lab.run(30)
+    chosen.cut_off()
+    apply(lab, NARROW)
+    lab.run(30)
+    assert grants(db, web) == "tcp/5432"
+
+
+def test_a_host_that_starts_elsewhere_tells_no_denied_peer(delay: float) -> None:
+    lab, web, db = connected(delay)
+    lab.run(60)
+    db.power_off()
+    apply(lab, "")
+    lab.run(60)
+    db.move("192.0.2.99")
+    captured = lab.network.capture()
+    db.power_on()
+    lab.run(5)
+    sent = [each.datagram for each in captured]
+    assert [each.kind for each in sent if each.destination == web.endpoint] == []

@@ -1,8 +1,12 @@
 """The filter in a real kernel, with a veth in place of the data interface."""
 
+import select
+import socket
+import struct
+import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from ipaddress import ip_network
 from itertools import product
 from random import Random
@@ -27,6 +31,9 @@ RECEIVER = ModelPeer(1, frozenset(), is_router=True)
 SENDERS = ModelPeer(2, frozenset(), is_router=True), ModelPeer(3, frozenset(), is_router=False)
 OWN_PREFIXES = [ip_network(each) for each in RECEIVER.prefixes]
 SOURCE = ip_network("10.66.0.2/32")
+SYN = 0x02
+RST = 0x04
+SILENCE_S = 0.5  # the window in which a forbidden packet must not arrive
 
 
 class Link(NamedTuple):
@@ -178,3 +185,87 @@ def test_many_peers_fit_into_one_transaction(link: Link) -> None:
     grants: dict[IPNetwork, str] = {ip_network(each): f"tcp/{1 + int(each) % 50}" for each in many}
     link.tables.write(grants | {SOURCE: "udp/53"}, OWN_PREFIXES)
     assert arrivals(link) == {"10.66.0.2 10.66.0.1 53"}
+
+
+def test_a_forged_reset_does_not_turn_a_connection_around(link: Link) -> None:
+    """Conntrack believes segments that the filter drops, and picks a connection up midway."""
+    source, destination = "10.66.0.2", "10.66.0.1"
+    link.tables.write({SOURCE: "tcp/22 udp/53"}, OWN_PREFIXES)
+    # The hostile host hides from its own sockets whatever would end the connection.
+    chain = "chain in { type filter hook input priority 0; meta l4proto icmp drop; }"
+    link.peers.run("nft", f"table inet hostile {{ {chain}; }}")
+    with ExitStack() as stack:
+        listener = stack.enter_context(listening(link.host.name, destination, "tcp/22"))
+        with link.peers.entered():
+            raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
+            stack.enter_context(raw).bind((source, 0))
+            client = socket.create_connection((destination, 22), 5, (source, 0))
+            stack.enter_context(client)
+        wait_until(lambda: select.select([listener], [], [], 0)[0], "the connection arrives")
+        server = stack.enter_context(listener.accept()[0])
+        next_sequence = int.from_bytes(raw.recv(100)[28:32])  # from the SYN-ACK
+
+        link.tables.update({SOURCE: "udp/53"}, [SOURCE])
+        for flags in (RST, SYN):
+            segment = tcp_segment(client, next_sequence, flags)
+            raw.sendto(segment, (destination, 0))
+        wait_until(lambda: link.tables.count_denied() >= 2, "both segments are denied")
+        server.send(b"output")
+        select.select([client], [], [], SILENCE_S)
+        client.send(b"input")
+        select.select([server], [], [], SILENCE_S)
+        arrived = select.select([client, server], [], [], 0)[0]
+        assert [end.recv(100) for end in arrived] == []
+
+
+def tcp_segment(connection: socket.socket, sequence: int, flags: int) -> bytes:
+    """Return an empty segment of an IPv4 connection."""
+    (source, port), (destination, peer_port) = connection.getsockname(), connection.getpeername()
+    header = struct.pack("!HHIIBBH4x", port, peer_port, sequence, 0, 5 << 4, flags, 1000)
+    pseudo = socket.inet_aton(source) + socket.inet_aton(destination) + bytes((0, 6, 0, 20))
+    checksum = -int.from_bytes(pseudo + header) % 0xFFFF
+    return header[:16] + checksum.to_bytes(2) + header[18:]
+
+
+def test_a_packet_from_another_interface_opens_no_port_of_a_router(link: Link) -> None:
+    """Linux forwards an IPv6 packet with one of its own addresses as the source."""
+    router, peer = "fd66::1", "fd66::2"
+    link.tables.write({ip_network(peer): "udp/53"}, OWN_PREFIXES)
+    link.host.run("sysctl", "-qw", "net.ipv6.conf.all.forwarding=1")
+    with netbed("acu") as bed, ExitStack() as stack:
+        underlay = bed.namespace("under")
+        bed.veth(link.host, underlay, ["2001:db8::1/64"], ["2001:db8::2/64"], "u")
+        underlay.ip("route", "add", peer, "via", "2001:db8::1")
+        underlay.run("sysctl", "-qw", "net.ipv6.ip_nonlocal_bind=1")
+        server = stack.enter_context(listening(link.host.name, router, "udp/52"))
+        client = stack.enter_context(listening(link.peers.name, peer, "udp/4444"))
+        forger = stack.enter_context(open_socket(underlay.name, router, "udp"))
+        forger.bind((router, 52))
+        forger.sendto(b"seed", (peer, 4444))
+        select.select([client], [], [], 4 * SILENCE_S)
+        with open_socket(link.peers.name, peer, "udp") as sender:
+            sender.bind((peer, 4444))
+            sender.sendto(b"forbidden", (router, 52))
+        select.select([server], [], [], SILENCE_S)
+        assert drain(server) == []
+
+
+def test_a_late_answer_does_not_turn_a_connection_around(link: Link) -> None:
+    """A server's datagram after conntrack's timeout looks like a connection of this host."""
+    destination = "10.66.0.1"
+    link.tables.write({SOURCE: "udp/52 udp/53"}, OWN_PREFIXES)
+    link.host.run("sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout=1")  # instead of 30
+    with (
+        listening(link.host.name, destination, "udp/52") as server,
+        open_socket(link.peers.name, destination, "udp") as client,
+    ):
+        client.bind(("10.66.0.2", 0))
+        client.sendto(b"request", (destination, 52))
+        wait_until(lambda: drain(server), "the request arrives")
+        link.tables.update({SOURCE: "udp/53"}, [SOURCE])
+        time.sleep(1 + SILENCE_S)
+        with suppress(PermissionError):
+            server.sendto(b"answer", client.getsockname())
+        client.sendto(b"forbidden", (destination, 52))
+        select.select([server], [], [], SILENCE_S)
+        assert drain(server) == []

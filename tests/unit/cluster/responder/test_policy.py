@@ -166,3 +166,15 @@ def test_an_agent_with_many_peers_hears_of_every_denial() -> None:
         network.tick(0.1)
     denied = {record.peer_id for record in pushed(settle(network, *policy_rows("")), "a2")}
     assert denied == {int(name[1:]) for name in clients}
+
+
+def test_a_peer_cannot_hide_a_narrowing_among_its_own_changes() -> None:
+    """Its new mapping renews the subscription of an agent that had asked for it in vain."""
+    spare = "10.66.7.1/32"
+    wide = rule("database", "web", "db", "tcp/22", "tcp/5432")
+    network = start(wide, peer("a1", "web", spare))
+    network.acknowledge(network.ask("a1", address("a2")))
+    network.ask("a2", spare)
+    network.service.budget.fan_out.charge(1, network.now, 34_000)  # by its earlier changes
+    actions = settle(network, *policy_rows(DATABASE), mapped("a1", spare))
+    assert {each.grants for each in pushed(actions, "a2")} == {"tcp/5432"}
