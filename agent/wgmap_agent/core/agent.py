@@ -19,7 +19,7 @@ from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.lisp.messages import MapReply
 from wgmap.protocol import following, nat_probe, search
 from wgmap.wg.device import DeviceState
-from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap.wg.keys import PrivateKey
 from wgmap_agent.core import packet as ip
 from wgmap_agent.core.access import AccessList
 from wgmap_agent.core.context import Context
@@ -56,6 +56,7 @@ from wgmap_agent.core.types import (
     Identity,
     Interface,
     Kind,
+    Mapping,
     PeerStatus,
     Refusal,
     Replies,
@@ -551,7 +552,7 @@ class Agent:
             if tunnel is None:
                 continue
             if held is not None and held.grants != tunnel.mapping.grants:
-                self._save_grants(former_key, tunnel.mapping.grants)
+                self._save_grants(held, tunnel.mapping.grants)
             if former_key != tunnel.mapping.key:
                 self._subscriptions.unsubscribe(former_key)  # The peer has rotated its key.
             is_up = tunnel.phase is Phase.UP
@@ -563,9 +564,9 @@ class Agent:
             elif self._flows.assign(tunnel):
                 self._tunnels.on(Event.PACKET, now, tunnel)
 
-    def _save_grants(self, key: PublicKey, grants: abc.Mapping[IPNetwork, str] | None) -> None:
+    def _save_grants(self, held: Mapping, grants: abc.Mapping[IPNetwork, str] | None) -> None:
         """Change a known peer's grants at once, or a reboot could bring the old ones back."""
-        self._known_peers.set_grants(key, grants)
+        self._known_peers.set_grants(held, grants)
         self._saved_at = -NEVER
 
     def _close_ended(self, now: float, update: MappingUpdate) -> None:
@@ -604,7 +605,7 @@ class Agent:
             self._subscriptions.unsubscribe(tunnel.mapping.key)
             self._peers.contacts.close(tunnel)
             if tunnel.mapping.grants:
-                self._save_grants(tunnel.mapping.key, {})
+                self._save_grants(tunnel.mapping, {})
             self._reject(now, self._flows.give_up(tunnel), Refusal.UNREACHABLE)
             return
         if Action.LOOK_UP in actions:

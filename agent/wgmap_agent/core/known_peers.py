@@ -72,10 +72,13 @@ class KnownPeers:
         )
         self._saved.peers = (entry, *self._saved.peers)[: self._settings.max_known_peers]
 
-    def set_grants(self, key: PublicKey, grants: abc.Mapping[IPNetwork, str] | None) -> None:
-        """Replace the grants of the peer with a data key, if it is known."""
+    def set_grants(self, held: Mapping, grants: abc.Mapping[IPNetwork, str] | None) -> None:
+        """Replace the grants of a mapping's peer, whose entry may have a former key."""
         self._saved.peers = tuple(
-            replace(peer, grants=grants) if peer.key == key else peer for peer in self._saved.peers
+            replace(peer, grants=grants)
+            if peer.key == held.key or 0 != peer.peer_id == held.peer_id
+            else peer
+            for peer in self._saved.peers
         )
 
     def clear(self) -> None:
