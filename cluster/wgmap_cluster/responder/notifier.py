@@ -206,7 +206,9 @@ class Notifier:
         for mapping in effects.added:
             for agent in self._negative_subscribers(mapping.key, now) - {mapping.peer}:
                 if verdict := self._verdict(mapping.peer, agent):
-                    self._renew(mapping.peer, agent, verdict, now)
+                    # A review finds its work by the verdict that the agent was told.
+                    told = self._subscriptions.get(mapping.peer, agent, now)
+                    self._renew(mapping.peer, agent, told.verdict if told else verdict, now)
         self._reviews.request(effects.reviewed_instances, effects.reviewed_peers)
         actions = self._publish(now, self._per_turn)
         for reassigned in filter(None, map(self._tables.peers.get, effects.reassigned_peers)):
