@@ -44,10 +44,15 @@ class Subscription:
 
     mapping: Mapping
     confirm_by: float  # The mapping is given up then. NEVER once a server has confirmed it.
-    servers: set[Server] = field(default_factory=set)
+    servers: dict[Server, float] = field(default_factory=dict)  # with the end of each one's TTL
     cached_at: float = -NEVER  # when it was last added to the known peers
     unconfirmed_count: int = 0  # non-authoritative mappings since the last authoritative one
     refresh_count: int = 0  # refreshes since the last one that added a server
+
+    @property
+    def expires(self) -> float:
+        """The time at which the mapping, or its subscription at any server, expires."""
+        return min([self.mapping.expires, *self.servers.values()])
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +105,8 @@ class Subscriptions:
                 self._timers.cancel(self._refresh, mapping.key)
             delay_s = self._on_confirmed(subscription, server)
         delay_s = max(delay_s, self._round_s())
-        self._refresh_by(min(now + delay_s, mapping.expires, subscription.confirm_by), mapping.key)
+        refresh_at = min(now + delay_s, subscription.expires, subscription.confirm_by)
+        self._refresh_by(refresh_at, mapping.key)
 
     def unsubscribe(self, key: PublicKey) -> None:
         """Stop refreshing a peer's mapping. The servers' subscriptions expire by themselves."""
@@ -125,7 +131,7 @@ class Subscriptions:
         """Refresh the mappings that lack a server, after one became available or was ``lost``."""
         for key, subscription in self._by_key.items():
             if lost is not None:
-                subscription.servers.discard(lost)
+                subscription.servers.pop(lost, None)
             if len(subscription.servers) >= WANTED_SERVERS:
                 continue
             spread_s = RELAXED_SPREAD_S if lost and subscription.servers else URGENT_SPREAD_S
@@ -173,7 +179,7 @@ class Subscriptions:
         """Record a server's subscription, and return the delay until the next server is asked."""
         subscription.unconfirmed_count = 0
         subscription.confirm_by = NEVER
-        subscription.servers.add(server)
+        subscription.servers[server] = subscription.mapping.expires
         if len(subscription.servers) >= WANTED_SERVERS:
             return NEVER
         factor: int = 2 ** min(subscription.refresh_count, MAX_DOUBLINGS)
@@ -200,6 +206,9 @@ class Subscriptions:
         is_expired = mapping.expires <= now
         if is_expired:
             subscription.servers.clear()
+        subscription.servers = {
+            each: end for each, end in subscription.servers.items() if now < end
+        }
         candidates = self._candidates(now, subscription)
         if candidates:
             # The servers take turns, because one may answer without authority for a long time.
@@ -207,7 +216,7 @@ class Subscriptions:
             if self._lookups.start_refresh(now, _prefix_to_refresh(now, mapping), server):
                 self._context.counters["mapping_refreshed"] += 1
                 subscription.refresh_count += 1
-        next_at = now + RETRY_S if candidates or is_expired else mapping.expires
+        next_at = now + RETRY_S if candidates or is_expired else subscription.expires
         self._refresh_by(min(next_at, subscription.confirm_by), key)
 
     def _candidates(self, now: float, subscription: Subscription) -> list[Server]:
