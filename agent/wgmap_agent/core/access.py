@@ -17,6 +17,15 @@ def grants_of(mapping: Mapping, prefix: IPNetwork) -> str:
     return EVERYTHING if mapping.grants is None else mapping.grants.get(prefix, NOTHING)
 
 
+def narrowed(mapping: Mapping, limits: abc.Mapping[IPNetwork, str]) -> Mapping:
+    """Return a mapping with only those of its grants that ``limits`` has too."""
+    grants = {
+        prefix: common_grants(grants_of(mapping, prefix), limits.get(prefix, NOTHING))
+        for prefix in mapping.prefixes
+    }
+    return replace(mapping, grants={prefix: text for prefix, text in grants.items() if text})
+
+
 class AccessList:
     """Follows the mappings of all tunnels, and collects the changes for the host."""
 
@@ -33,7 +42,7 @@ class AccessList:
 
     @property
     def grants(self) -> abc.Mapping[IPNetwork, str]:
-        """The grants of all prefixes that have a tunnel. Any other source may only reply."""
+        """The grants of all prefixes that have a tunnel. Any other source has none."""
         return self._grants
 
     def add(self, mapping: Mapping) -> None:

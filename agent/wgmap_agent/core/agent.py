@@ -528,8 +528,9 @@ class Agent:
         is_reply: bool,
     ) -> None:
         """Apply the mappings of a reply or a notification, whose nonce encodes its purpose."""
-        self._close_ended(now, update)
         purpose = purpose_of(nonce)
+        is_revalidation = is_reply and purpose is Purpose.REVALIDATE
+        self._close_ended(now, update, overrides=is_revalidation)
         for mapping in update.mappings:
             self._lookups.forget_refusals(mapping)
             is_authoritative = mapping.confirmed is not None
@@ -547,7 +548,7 @@ class Agent:
                 now,
                 self.access.trusted(mapping, held),
                 may_create=is_contact or (existing is None and any(owners)),
-                overrides=is_reply and is_authoritative and purpose is Purpose.REVALIDATE,
+                overrides=is_revalidation and is_authoritative,
             )
             if tunnel is None:
                 continue
@@ -569,7 +570,7 @@ class Agent:
         self._known_peers.set_grants(held, grants)
         self._saved_at = -NEVER
 
-    def _close_ended(self, now: float, update: MappingUpdate) -> None:
+    def _close_ended(self, now: float, update: MappingUpdate, *, overrides: bool) -> None:
         """Close the tunnels to peers that are revoked or denied, or have no usable mapping."""
         if not (update.withdrawals or update.revoked or update.denied):
             return
@@ -579,7 +580,7 @@ class Agent:
             if tunnel := self._tunnels.by_peer_id(peer_id):
                 self._tunnels.on(Event.WITHDRAWN, now, tunnel)
         for withdrawal in update.withdrawals:
-            self._tunnels.withdraw(now, withdrawal)
+            self._tunnels.withdraw(now, withdrawal, overrides=overrides)
 
     def _settle(self, now: float) -> None:
         """Dispatch the pending events, and carry out the actions of all tunnels."""

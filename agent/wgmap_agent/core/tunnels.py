@@ -15,7 +15,7 @@ from dataclasses import replace
 from wgmap.addresses import Endpoint, IPAddress, IPNetwork, host_prefix
 from wgmap.wg.device import DeviceState
 from wgmap.wg.keys import PublicKey
-from wgmap_agent.core.access import AccessList
+from wgmap_agent.core.access import AccessList, narrowed
 from wgmap_agent.core.context import Context
 from wgmap_agent.core.diagnosis import diagnose
 from wgmap_agent.core.prefixes import PrefixTable, overlaps
@@ -323,7 +323,7 @@ class Tunnels:
             self._refuted.pop(mapping.peer_id, None)
         if tunnel and not overrides and self._is_outdated(tunnel, mapping.prefixes):
             if is_authoritative:
-                self._dispute(tunnel)
+                self._dispute_version(now, tunnel, mapping.grants)
             return tunnel
         claimed = self._claim_prefixes(mapping, tunnel, overrides=overrides)
         if not claimed or self._is_key_taken(mapping.key, tunnel):
@@ -346,13 +346,13 @@ class Tunnels:
         self._set_mapping(now, tunnel, replace(mapping, prefixes=prefixes))
         return tunnel
 
-    def withdraw(self, now: float, withdrawal: Withdrawal) -> None:
-        """Close the tunnel to a peer that has no usable mapping left."""
+    def withdraw(self, now: float, withdrawal: Withdrawal, *, overrides: bool = False) -> None:
+        """Close the tunnel to a peer that has no usable mapping left. See ``apply_mapping``."""
         tunnel = self._by_peer_id.get(withdrawal.peer_id)
         if tunnel is None:
             return
-        if self._is_outdated(tunnel, withdrawal.prefixes):
-            self._dispute(tunnel)
+        if not overrides and self._is_outdated(tunnel, withdrawal.prefixes):
+            self._dispute_version(now, tunnel, {} if self._access.is_enforced else None)
         else:
             self.on(Event.WITHDRAWN, now, tunnel)
 
@@ -387,6 +387,17 @@ class Tunnels:
     def _dispute(self, tunnel: Tunnel) -> None:
         """Schedule an authoritative lookup of a tunnel's mapping."""
         self.disputed_prefixes[next(iter(tunnel.mapping.prefixes))] = None
+
+    def _dispute_version(
+        self, now: float, tunnel: Tunnel, grants: abc.Mapping[IPNetwork, str] | None
+    ) -> None:
+        """Dispute a message that looks outdated, but take away the rights that it does not grant.
+
+        A peer can make its own Map-Versions wrap around.
+        """
+        if grants is not None:
+            self._set_mapping(now, tunnel, narrowed(tunnel.mapping, grants))
+        self._dispute(tunnel)
 
     def _is_outdated(self, tunnel: Tunnel, prefixes: abc.Mapping[IPNetwork, int]) -> bool:
         """Return whether a message names one of a tunnel's prefixes with an older Map-Version."""
