@@ -27,8 +27,8 @@ from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import MAX_REQUEST_BYTES, Budget, decoding_price, packet_count
 from wgmap_cluster.responder.notifier import Notifier
 from wgmap_cluster.responder.outbox import Trace
-from wgmap_cluster.state.prefixes import covers, host
-from wgmap_cluster.state.rows import Peer, Place
+from wgmap_cluster.state.prefixes import covers, host, is_host
+from wgmap_cluster.state.rows import Mapping, Peer, Place
 from wgmap_cluster.stream.messages import Barrier, Source
 
 MAX_REQUEST_RECORDS = 32
@@ -336,14 +336,11 @@ class Lookups:
     ) -> tuple[list[list[bytes]], dict[int, tuple[int, Verdict]]]:
         """Return the answer's records, grouped by peer, and each such peer's TTL and verdict."""
         answers = self._follower.answers
-        verdicts = self._follower.verdicts
         groups: list[list[bytes]] = []
         found: dict[int, tuple[int, Verdict]] = {}
         for eid in request.eids:
             mapping = self._follower.tables.find_mapping(eid)
-            verdict = (
-                None if mapping is None else verdicts.about_address(mapping.peer, eid[1], peer)
-            )
+            verdict = None if mapping is None else self._verdict(mapping, eid, peer)
             if mapping is None or verdict is None:
                 groups.append(self._answer_unmapped(peer, eid, now, supports_keys=supports_keys))
                 continue
@@ -358,6 +355,15 @@ class Lookups:
                 found[owner] = mapping.ttl_minutes, verdict
         return groups, found
 
+    def _verdict(self, mapping: Mapping, eid: Place, requester: Peer) -> Verdict | None:
+        """Return the verdict about the record that has an EID, or None if that record is hidden.
+
+        The whole record counts, because an agent refreshes it by its first address.
+        """
+        if requester.instance in self._follower.tables.policies and not is_host(mapping.prefix):
+            mapping = self._follower.answers.piece_around(mapping, eid)
+        return self._follower.verdicts.about_prefix(mapping.peer, mapping.prefix, requester)
+
     def _answer_unmapped(
         self, peer: Peer, eid: Place, now: float, *, supports_keys: bool
     ) -> list[bytes]:
@@ -370,7 +376,7 @@ class Lookups:
         has_policy = peer.instance in self._follower.tables.policies
         if has_policy:
             _, owner = self._follower.tables.owner(eid)
-            if not (owner and self._follower.verdicts.about_address(owner, eid[1], peer)):
+            if not (owner and self._follower.verdicts.about_prefix(owner, eid[1], peer)):
                 self._counters["answer.denied"] += 1
                 return [answers.encode_under_policy(eid, is_allowed=False)]
         self._notifier.on_negative_lookup(peer.number, eid, now)

@@ -4,6 +4,7 @@ from wgmap_cluster.policy.access import DEFAULT_CACHE_SIZE, UNRESTRICTED, Access
 from wgmap_cluster.policy.rules import Document
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.policies import content
+from wgmap_cluster.state.prefixes import is_host
 from wgmap_cluster.state.rows import Peer
 
 MAIN_CACHE_SIZE = 1 << 16  # for instance 0; each of thousands of tenants gets the default
@@ -41,13 +42,15 @@ class Verdicts:
             parties[agent.number] = access.party(agent.spec)
         return access.verdict(parties[subject.number], parties[agent.number])
 
-    def about_address(self, owner: int, address: bytes, agent: Peer) -> Verdict | None:
-        """Return the verdict about the owner of a host prefix, or None if that is hidden."""
+    def about_prefix(self, owner: int, prefix: bytes, agent: Peer) -> Verdict | None:
+        """Return the verdict about the owner of a prefix, or None if that prefix is hidden."""
         subject = self._tables.peers[owner]
         verdict = self.about(subject, agent)
-        if verdict is None or verdict.is_unrestricted or address in subject.spec.prefixes:
+        if verdict is None or verdict.is_unrestricted:
             return verdict
-        return None if verdict.grants(address, subject.spec) is None else verdict
+        if is_host(prefix) and prefix in subject.spec.prefixes:
+            return verdict
+        return None if verdict.grants(prefix, subject.spec) is None else verdict
 
     def _load(self, instance: int) -> tuple[Access, dict[int, Party]]:
         data = content(self._tables, instance, self._tables.policies[instance].digest)
