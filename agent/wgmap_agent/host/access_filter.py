@@ -1,12 +1,17 @@
 """The packet filter that enforces the core's access list (ADR 25). It exists only under a policy.
 
-Every packet of a connection that a peer has opened is judged by the connection's first addresses
-and port, in both directions. No rule accepts a packet for being "established", so a change of the
-grants also cuts open connections::
+Every packet from a peer is judged by the first addresses and port of its connection, and so is
+our answer. No rule accepts a packet for being "established", so a change of the grants also cuts
+open connections::
 
-    inbound:   replies to us pass;     jump sources; ICMP errors pass; reject the rest
-    outbound:  our connections pass;   jump sources; ICMP errors pass; drop the rest
-    sources:   longest prefix first:   the source is in @SET: goto the chain of its grants
+    inbound:      jump sources, or for a reply, responders; ICMP errors pass; reject the rest
+    outbound:     our connections pass;  jump sources;      ICMP errors pass; drop the rest
+    sources:      longest prefix first: the peer is in @SET: goto the chain of its grants
+    responders:   the same, to the chain of its grants to reply
+
+Replies need grants because a peer can turn a connection around. Conntrack forgets one after a
+timeout, or a reset that we have dropped, and takes our server's next packet for a new one of ours.
+For the same reason only a SYN opens a TCP connection of ours.
 
 The rules are in two equal tables. One is *owned* by our socket, so no flush removes it, but it ends
 with the agent. The other one is *lasting*, and guards the tunnels while no agent runs. Each of its
@@ -26,7 +31,7 @@ from wgmap.net.errors import NetworkError, named_errors
 from wgmap.net.netlink import NETLINK_NETFILTER, Netlink
 from wgmap.net.nftrules import ACCEPT, DROP, Hook, State, new_rule
 from wgmap.net.nftsets import Element, Message, PrefixSet
-from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, Grant, parse_grants
+from wgmap.protocol.grants import ANY_PROTOCOL, ICMP, ICMPV6, Grant, Service, parse_grants
 from wgmap_agent.core.prefixes import is_inside
 
 REQUIREMENTS = "Linux 5.13, and the kernel modules nft_ct and nft_reject_inet"
@@ -34,6 +39,8 @@ MAX_UNUSED_SETS = 32  # Each costs every packet a lookup, so the tables are then
 SEND_BUFFER_BYTES = 16 << 20  # A transaction is one datagram.
 _BEFORE_DNAT = -110  # Connections are tracked at -200, and their destinations change at -100.
 _SOURCES = "sources"
+_RESPONDERS = "responders"
+_REPLIES = "_replies"  # the suffix of the chain with the grants to reply
 _COUNTER = "denied"
 
 
@@ -77,10 +84,10 @@ class AccessFilter:
     def read_grants(self) -> dict[IPNetwork, str] | None:
         """Return the grants in the table that a former run has left, or None if there is none."""
         rules, chains = self._list(self.name)
-        words = defaultdict[str, dict[str, None]](dict)
+        words = defaultdict[str, set[str]](set)
         for rule in rules:
-            words[rule.chain][rule.comment] = None
-        grants = {prefix: " ".join(words[chain]) for prefix, chain in chains.items()}
+            words[rule.chain.removesuffix(_REPLIES)].add(rule.comment)
+        grants = {prefix: " ".join(sorted(words[chain])) for prefix, chain in chains.items()}
         return grants if rules else None
 
     def is_intact(self) -> bool:
@@ -173,9 +180,14 @@ class AccessFilter:
     def _layout(self) -> Iterator[Message]:
         yield nftrules.new_counter(_COUNTER)
         yield nftrules.new_chain(_SOURCES)
-        for chain, is_ours in (("inbound", nftrules.IS_REPLY), ("outbound", nftrules.IS_ORIGINAL)):
-            yield new_rule(chain, is_ours + ACCEPT)
-            yield new_rule(chain, nftrules.jump(_SOURCES))
+        yield nftrules.new_chain(_RESPONDERS)
+        yield new_rule("inbound", nftrules.IS_ORIGINAL + nftrules.jump(_SOURCES))
+        yield new_rule("inbound", nftrules.IS_REPLY + nftrules.jump(_RESPONDERS))
+        is_picked_up = nftrules.has_state(State.NEW) + nftrules.is_tcp_without_syn()
+        yield new_rule("outbound", is_picked_up + DROP)
+        yield new_rule("outbound", nftrules.IS_ORIGINAL + ACCEPT)
+        yield new_rule("outbound", nftrules.jump(_SOURCES))
+        for chain in ("inbound", "outbound"):
             for protocol in (ICMP, ICMPV6):
                 is_error = nftrules.has_state(State.RELATED) + nftrules.has_protocol(protocol)
                 yield new_rule(chain, is_error + ACCEPT)
@@ -216,18 +228,26 @@ class AccessFilter:
         chain = prefix_set.group
         if all(other.group != chain for other in self._sets):
             yield nftrules.new_chain(chain)
+            yield nftrules.new_chain(chain + _REPLIES)
             for grant in parse_grants(grants):
-                for match in _matches(grant, self._own_prefixes):
-                    yield new_rule(chain, match + ACCEPT, comment=str(grant))
+                if grant.is_reply:
+                    for match in _reply_matches(grant.service):
+                        yield new_rule(chain + _REPLIES, match + ACCEPT, comment=str(grant))
+                else:
+                    for match in _matches(grant, self._own_prefixes):
+                        yield new_rule(chain, match + ACCEPT, comment=str(grant))
         self._sets[prefix_set] = 0
         yield nftsets.new_set(prefix_set, len(self._sets))
 
     def _dispatch(self) -> Iterator[Message]:
         """Choose the chain as WireGuard chooses the peer: only the longest prefix counts."""
         yield nftrules.flush_chain(_SOURCES)
+        yield nftrules.flush_chain(_RESPONDERS)
         for prefix_set in sorted(self._sets, key=lambda each: -each.prefixlen):
-            match = nftrules.opened_from_set(prefix_set)
-            yield new_rule(_SOURCES, match + nftrules.goto(prefix_set.group))
+            chain = prefix_set.group
+            yield new_rule(_SOURCES, nftrules.opened_from_set(prefix_set) + nftrules.goto(chain))
+            is_responder = nftrules.answered_from_set(prefix_set)
+            yield new_rule(_RESPONDERS, is_responder + nftrules.goto(chain + _REPLIES))
 
 
 def _chain_name(grants: str) -> str:
@@ -249,6 +269,13 @@ def _matches(grant: Grant, own_prefixes: Collection[IPNetwork]) -> Iterator[byte
         if service.has_ports:
             match += nftrules.opened_to_ports(service.low, service.high)
         yield match
+
+
+def _reply_matches(service: Service) -> Iterator[bytes]:
+    """Yield the expressions that match the replies from a service."""
+    ports = nftrules.answered_from_ports(service.low, service.high) if service.has_ports else b""
+    for protocol in (ICMP, ICMPV6) if service.protocol == ICMP else (service.protocol,):
+        yield b"" if protocol == ANY_PROTOCOL else nftrules.has_protocol(protocol) + ports
 
 
 def _destinations(part: IPNetwork | None, own_prefixes: Collection[IPNetwork]) -> list[IPNetwork]:

@@ -247,7 +247,7 @@ async def base_state(
             exceptions=exceptions,
             fwmark=agent.fwmark,
         )
-        + firewall.source_chains(kernel.names, agent.overlay, exceptions, *ports)
+        + firewall.source_chains(kernel.names, agent.overlay, exceptions, hosts, ports)
         + firewall.destination_chains(config.data.interface, agent.prefixes)
         + firewall.tunnel_chain(kernel.names, *ports)
         + firewall.message_chains(kernel.names, config.data.port, config.tun.mtu)

@@ -102,19 +102,22 @@ def source_chains(
     names: Mapping[Interface, str],
     overlay: Collection[IPNetwork],
     exceptions: Collection[IPNetwork],
-    data_port: int,
-    control_port: int,
+    own_addresses: Collection[IPNetwork],
+    ports: tuple[int, int],
 ) -> str:
     """Return the chains that drop packets from the ``overlay`` that came through no tunnel.
 
     Programs trust an overlay address because WireGuard has checked it. But Linux accepts any source
     on any interface: its reverse path filter is usually loose, and IPv6 has none. The tunnels' own
     packets pass, and the ICMP that they need, since the underlay may use the overlay's addresses.
+    A packet from ``own_addresses`` never passes: forwarded, it would open a connection in our name.
     """
+    data_port, control_port = ports
     own_interfaces = f'"lo", "{names[Interface.DATA]}", "{names[Interface.CONTROL]}"'
     lines = [
         "chain forgeries {",
         f"iifname {{ {own_interfaces} }} accept",
+        *_address_rules("saddr", own_addresses, "drop"),
         f"udp dport {{ {data_port}, {control_port} }} accept",
         "meta l4proto { icmp, ipv6-icmp } accept",
         # Later fragments have no port, and are useless without the first one.

@@ -15,7 +15,7 @@ from wgmap.addresses import prefix_from_bytes
 from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, Grant, Service
 from wgmap_cluster.policy.rules import ANY_TAG, OWN, Rule, RuleSet, Selector
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.prefixes import covers, is_covered, is_host, overlaps
+from wgmap_cluster.state.prefixes import covers, is_host, overlaps
 
 DEFAULT_CACHE_SIZE = 4096  # pairs of profiles
 
@@ -75,7 +75,7 @@ class Verdict(Struct, frozen=True, gc=False, cache_hash=True):
     """What an agent is told about a peer that it may meet."""
 
     inbound: tuple[Flow, ...] = ()  # that the peer may open at the agent
-    reachable: tuple[bytes, ...] = ()  # parts of the peer's networks to which the agent may connect
+    outbound: tuple[Flow, ...] = ()  # that the agent may open at the peer
     is_unrestricted: bool = False  # There is no policy.
 
     def grants(self, prefix: bytes, spec: PeerSpec) -> str | None:
@@ -86,18 +86,11 @@ class Verdict(Struct, frozen=True, gc=False, cache_hash=True):
         if self.is_unrestricted:
             return EVERYTHING
         is_own = is_host(prefix) and prefix in spec.prefixes
-        if is_own and not any(flow.source for flow in self.inbound):
-            return _own_grants(self)
-        is_routed = is_covered(prefix, networks_of(spec))
-        flows = [flow for flow in self.inbound if is_own and flow.source == OWN]
-        flows += [
-            # A source that has the whole prefix is left out, so that more texts are equal.
-            flow._replace(source=OWN) if covers(flow.source, prefix) else flow
-            for flow in self.inbound
-            if is_routed and flow.source != OWN and overlaps(flow.source, prefix)
-        ]
-        is_visible = is_own or flows or any(overlaps(part, prefix) for part in self.reachable)
-        return _format(flows) if is_visible else None
+        is_routed = any(not is_host(each) and covers(each, prefix) for each in spec.prefixes)
+        if not is_routed:
+            return _own_grants(self) if is_own else None
+        grants = _format(self, prefix, is_own=is_own)
+        return grants if grants or is_own else None
 
 
 UNRESTRICTED = Verdict(is_unrestricted=True)
@@ -105,11 +98,25 @@ UNRESTRICTED = Verdict(is_unrestricted=True)
 
 @lru_cache(maxsize=DEFAULT_CACHE_SIZE)
 def _own_grants(verdict: Verdict) -> str:
-    return _format(verdict.inbound)
+    return _format(verdict, None, is_own=True)
 
 
-def _format(flows: Iterable[Flow]) -> str:
-    return " ".join(sorted(set(map(str, flows))))
+def _format(verdict: Verdict, routed: bytes | None, *, is_own: bool) -> str:
+    """Return the grants for a routed prefix, or for an own address, which may be routed too."""
+
+    def applies(end: bytes) -> bool:
+        return is_own if end == OWN else routed is not None and overlaps(end, routed)
+
+    words = set()
+    for flow in verdict.inbound:
+        if applies(flow.source):
+            # A source that has the whole prefix is left out, so that more texts are equal.
+            is_whole = routed and flow.source and covers(flow.source, routed)
+            words.add(str(flow._replace(source=OWN) if is_whole else flow))
+    for flow in verdict.outbound:
+        if applies(flow.destination):
+            words.add(str(Grant(flow.service, is_reply=True)))
+    return " ".join(sorted(words))
 
 
 def networks_of(spec: PeerSpec) -> tuple[bytes, ...]:
@@ -169,9 +176,7 @@ class Access:
     ) -> Verdict | None:
         inbound = self._flows(subject, agent, equal_keys)
         outbound = self._flows(agent, subject, equal_keys)
-        if not (inbound or outbound):
-            return None
-        return Verdict(inbound, tuple(sorted({flow.destination for flow in outbound} - {OWN})))
+        return Verdict(inbound, outbound) if inbound or outbound else None
 
     def _flows(
         self, source: Profile, destination: Profile, equal_keys: tuple[str, ...]

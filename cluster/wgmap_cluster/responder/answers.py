@@ -52,7 +52,7 @@ MAX_OWNER_MAPPINGS = 4  # If an EID's owner has more, a negative answer covers o
 # Later records of a peer carry only their first locator, because agents take the endpoints from the
 # first record. All records therefore fit into 28 KB, whatever the peer has registered.
 FULL_RECORDS = 4
-MAX_GRANTS_BYTES = 24 * 1024  # for all records of a peer; later records allow only replies
+MAX_GRANTS_BYTES = 24 * 1024  # for all records of a peer; later records allow nothing
 MAX_CACHED_VERDICTS = 4  # for one peer
 MAX_CACHED_PEERS = 1 << 14  # about 10 MB
 UNKNOWN_TTL_MINUTES = 1  # of a negative answer inside the overlay

@@ -25,6 +25,9 @@ _COMMENT = 0  # NFTNL_UDATA_RULE_COMMENT
 _ORIGINAL = b"\0"  # IP_CT_DIR_ORIGINAL
 _REPLY = b"\1"
 _INTERFACE_NAME_BYTES = 16
+_TRANSPORT_HEADER = 2  # NFT_PAYLOAD_TRANSPORT_HEADER
+_TCP_FLAGS_OFFSET = 13
+_SYN = b"\2"
 _REJECT_ICMPX = 2
 _ICMPX_ADMIN_PROHIBITED = b"\3"
 _RULE_CHAIN = 2  # attributes of a rule
@@ -68,6 +71,7 @@ class _Meta(IntEnum):
 class _Conntrack(IntEnum):
     STATE = 0
     DIRECTION = 1
+    SOURCE_PORT = 11
     DESTINATION_PORT = 12
     SOURCE_4 = 19
     DESTINATION_4 = 20
@@ -127,8 +131,8 @@ def _conntrack(key: _Conntrack) -> bytes:
     return _expression("ct", {1: _REGISTER, 2: key})
 
 
-def _original(key: _Conntrack) -> bytes:
-    return _expression("ct", {1: _REGISTER, 2: key, 3: _ORIGINAL})
+def _tuple(key: _Conntrack, direction: bytes) -> bytes:
+    return _expression("ct", {1: _REGISTER, 2: key, 3: direction})
 
 
 def _verdict(code: int, chain: str = "") -> bytes:
@@ -136,12 +140,24 @@ def _verdict(code: int, chain: str = "") -> bytes:
     return _expression("immediate", {1: _VERDICT_REGISTER, 2: {2: verdict}})
 
 
-def _original_address(keys: dict[int, _Conntrack], prefix: IPNetwork) -> bytes:
-    """Load an address of the connection's first packet, cut to the length of a prefix."""
+def _address(keys: dict[int, _Conntrack], direction: bytes, prefix: IPNetwork) -> bytes:
+    """Load an address of one direction of the connection, cut to the length of a prefix."""
     # Older kernels read an address of the other family as zeros, instead of ending the rule.
     family = _meta(_Meta.FAMILY) + _compare(bytes((_FAMILIES[prefix.version],)))
     mask = b"" if prefix.prefixlen == prefix.max_prefixlen else _mask(prefix.netmask.packed)
-    return family + _original(keys[prefix.version]) + mask
+    return family + _tuple(keys[prefix.version], direction) + mask
+
+
+def _in_range(low: int, high: int) -> bytes:
+    if low == high:
+        return _compare(low.to_bytes(2))
+    at_least = _compare(low.to_bytes(2), _Compare.AT_LEAST)
+    return at_least + _compare(high.to_bytes(2), _Compare.AT_MOST)
+
+
+def _in_set(prefix_set: PrefixSet, direction: bytes) -> bytes:
+    lookup = _expression("lookup", {1: prefix_set.name, 2: _REGISTER})
+    return _address(_SOURCES, direction, prefix_set.first_prefix) + lookup
 
 
 DROP = _verdict(0)
@@ -183,29 +199,40 @@ def has_protocol(number: int) -> bytes:
     return _meta(_Meta.PROTOCOL) + _compare(bytes((number,)))
 
 
+def is_tcp_without_syn() -> bytes:
+    """Match a TCP segment that cannot open a connection."""
+    flags = _expression("payload", {1: _REGISTER, 2: _TRANSPORT_HEADER, 3: _TCP_FLAGS_OFFSET, 4: 1})
+    return has_protocol(socket.IPPROTO_TCP) + flags + _mask(_SYN) + _compare(bytes(1))
+
+
 def opened_to_ports(low: int, high: int) -> bytes:
     """Match the destination port of the connection's first packet."""
-    port = _original(_Conntrack.DESTINATION_PORT)
-    if low == high:
-        return port + _compare(low.to_bytes(2))
-    at_least = _compare(low.to_bytes(2), _Compare.AT_LEAST)
-    return port + at_least + _compare(high.to_bytes(2), _Compare.AT_MOST)
+    return _tuple(_Conntrack.DESTINATION_PORT, _ORIGINAL) + _in_range(low, high)
+
+
+def answered_from_ports(low: int, high: int) -> bytes:
+    """Match the source port of the connection's replies."""
+    return _tuple(_Conntrack.SOURCE_PORT, _REPLY) + _in_range(low, high)
 
 
 def opened_from(prefix: IPNetwork) -> bytes:
     """Match the source of the connection's first packet."""
-    return _original_address(_SOURCES, prefix) + _compare(prefix.network_address.packed)
+    return _address(_SOURCES, _ORIGINAL, prefix) + _compare(prefix.network_address.packed)
 
 
 def opened_to(prefix: IPNetwork) -> bytes:
     """Match the destination of the connection's first packet, before any NAT."""
-    return _original_address(_DESTINATIONS, prefix) + _compare(prefix.network_address.packed)
+    return _address(_DESTINATIONS, _ORIGINAL, prefix) + _compare(prefix.network_address.packed)
 
 
 def opened_from_set(prefix_set: PrefixSet) -> bytes:
     """Match the source of the connection's first packet against the prefixes in a set."""
-    lookup = _expression("lookup", {1: prefix_set.name, 2: _REGISTER})
-    return _original_address(_SOURCES, prefix_set.first_prefix) + lookup
+    return _in_set(prefix_set, _ORIGINAL)
+
+
+def answered_from_set(prefix_set: PrefixSet) -> bytes:
+    """Match the source of the connection's replies against the prefixes in a set."""
+    return _in_set(prefix_set, _REPLY)
 
 
 # Messages. ``nftsets.commit`` adds the name of their table.

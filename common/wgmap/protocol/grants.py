@@ -5,8 +5,8 @@ as text, with one word for each grant::
 
     icmp  tcp/22  udp/6000-6100  tcp/*  ip/47  *  tcp/22,from=10.1.2.0/25,to=192.168.7.0/24
 
-The empty text allows only replies. Equal lists have equal texts, so they share a chain of the
-receiver's packet filter.
+A word like ``tcp/22,reply`` lets them answer the receiver's connections to that service. The empty
+text allows nothing. Equal lists have equal texts, so they share a chain of the receiver's filter.
 """
 
 import re
@@ -18,7 +18,9 @@ from typing import NamedTuple, Self
 from wgmap.addresses import IPNetwork
 
 NOTHING = ""
-EVERYTHING = "* *,to=0.0.0.0/0 *,to=::/0"  # for a peer that was met while there was no policy
+EVERYTHING = (
+    "* *,reply *,to=0.0.0.0/0 *,to=::/0"  # for a peer that was met while there was no policy
+)
 MAX_GRANTS = 256  # in one direction of a pair
 
 ANY_PROTOCOL = 0
@@ -29,7 +31,7 @@ PORT_PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 _PROTOCOL_NAMES = {number: name for name, number in PORT_PROTOCOLS.items()}
 _NAMED_PROTOCOLS = {ICMP: "icmp", ICMPV6: "icmp", **_PROTOCOL_NAMES}
 _SERVICE = re.compile(r"(tcp|udp|sctp|ip)/(?:\*|([0-9]{1,5})(?:-([0-9]{1,5}))?)")
-_GRANT = re.compile(r"([^,]+)(?:,from=([0-9a-f.:/]+))?(?:,to=([0-9a-f.:/]+))?")
+_GRANT = re.compile(r"([^,]+)(?:,from=([0-9a-f.:/]+))?(?:,to=([0-9a-f.:/]+))?(,reply)?")
 
 
 class Service(NamedTuple):
@@ -93,12 +95,13 @@ def _protocol_number(text: str, number: str | None, range_end: str | None) -> in
 
 
 class Grant(NamedTuple):
-    """The permission to open connections to one service."""
+    """The permission to open connections to one service, or to reply from it."""
 
     service: Service
     source: IPNetwork | None = None  # the part of the record's prefix; None: all of it
     # The part of the receiver's routed networks; None: the receiver's own addresses.
     destination: IPNetwork | None = None
+    is_reply: bool = False  # Then the two parts do not count.
 
     @classmethod
     def parse(cls, word: str) -> Self:
@@ -106,20 +109,21 @@ class Grant(NamedTuple):
         match = _GRANT.fullmatch(word)
         if match is None:
             raise ValueError(f"{word!r:.80} is not a grant")
-        source, destination = (ip_network(part) if part else None for part in match.groups()[1:])
-        return cls(Service.parse(match[1]), source, destination)
+        source, destination = (ip_network(part) if part else None for part in match.group(2, 3))
+        return cls(Service.parse(match[1]), source, destination, is_reply=bool(match[4]))
 
     def __str__(self) -> str:
         source = f",from={self.source}" if self.source else ""
         destination = f",to={self.destination}" if self.destination else ""
-        return f"{self.service}{source}{destination}"
+        reply = ",reply" if self.is_reply else ""
+        return f"{self.service}{source}{destination}{reply}"
 
 
 @lru_cache(maxsize=256)
 def parse_grants(text: str) -> tuple[Grant, ...]:
     """Return the grants in a text. A word of a later version grants nothing."""
     grants = []
-    for word in text.split()[:MAX_GRANTS]:
+    for word in text.split()[: 2 * MAX_GRANTS]:
         with suppress(ValueError):
             grants.append(Grant.parse(word))
     return tuple(grants)

@@ -38,7 +38,9 @@ async def test_grants_are_enforced_in_both_families(backend: Backend, tmp_path: 
     await skip_unless_chosen(backend)
     async with fleet(tmp_path, 0) as bed:
         for peer in bed.server.peers.values():
-            peer.records = tuple(replace(record, grants="udp/53") for record in peer.records)
+            peer.records = tuple(
+                replace(record, grants="udp/53 udp/53,reply") for record in peer.records
+            )
         ends = bed.a1.namespace.name, bed.a2.namespace.name
         never_limit_icmp(ends[1])
         for _ in ("as early packets", "in the tunnel"):

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from ipaddress import ip_network
 from itertools import product
 from random import Random
@@ -19,7 +20,7 @@ from support.connections import drain, listening, open_socket
 from support.lanes import slow
 from support.netns import Namespace, netbed
 from support.properties.policy import ModelPeer, ModelPolicy, random_peer, random_policy
-from support.waiting import wait_until
+from support.waiting import TIMEOUT_S, wait_until
 from wgmap.addresses import IPAddress, IPNetwork
 from wgmap_agent.host.access_filter import MAX_UNUSED_SETS, AccessFilter
 from wgmap_cluster.policy import file
@@ -161,7 +162,7 @@ def test_damage_is_noticed_and_opens_nothing(link: Link, damage: str) -> None:
 def test_the_next_run_finds_the_grants(link: Link) -> None:
     assert link.tables.read_grants() is None
     grants: dict[IPNetwork, str] = {
-        SOURCE: "icmp tcp/22,to=10.77.1.0/25",
+        SOURCE: "* *,reply icmp icmp,reply tcp/22,to=10.77.1.0/25 udp/1-9,reply",
         ip_network("fd77:2::/64"): "*,from=fd77:2::/80",
         ip_network("10.66.0.3/32"): "",
     }
@@ -198,13 +199,13 @@ def test_a_forged_reset_does_not_turn_a_connection_around(link: Link) -> None:
         with link.peers.entered():
             raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
             stack.enter_context(raw).bind((source, 0))
-            client = socket.create_connection((destination, 22), 5, (source, 0))
+            client = socket.create_connection((destination, 22), TIMEOUT_S, (source, 0))
             stack.enter_context(client)
         wait_until(lambda: select.select([listener], [], [], 0)[0], "the connection arrives")
         server = stack.enter_context(listener.accept()[0])
         next_sequence = int.from_bytes(raw.recv(100)[28:32])  # from the SYN-ACK
 
-        link.tables.update({SOURCE: "udp/53"}, [SOURCE])
+        link.tables.update({SOURCE: "*,reply"}, [SOURCE])
         for flags in (RST, SYN):
             segment = tcp_segment(client, next_sequence, flags)
             raw.sendto(segment, (destination, 0))
@@ -247,6 +248,22 @@ def test_a_packet_from_another_interface_opens_no_port_of_a_router(link: Link) -
             sender.sendto(b"forbidden", (router, 52))
         select.select([server], [], [], SILENCE_S)
         assert drain(server) == []
+
+
+@pytest.mark.parametrize("family", [0, 1])
+def test_a_reply_needs_a_grant_for_its_port(link: Link, family: int) -> None:
+    peer = SENDERS[0].own[family]
+    link.tables.write({ip_network(peer): "udp/53,reply"}, OWN_PREFIXES)
+    with open_socket(link.host.name, str(peer), "udp") as client:
+        client.bind((str(RECEIVER.own[family]), 0))
+        for port in (52, 53):
+            with open_socket(link.peers.name, str(peer), "udp") as server:
+                server.bind((str(peer), port))
+                client.sendto(b"request", (str(peer), port))
+                wait_until(partial(drain, server), "the request arrives")
+                server.sendto(b"%d" % port, client.getsockname())
+        assert wait_until(partial(drain, client), "a reply arrives") == [b"53"]
+        wait_until(lambda: link.tables.count_denied() == 1, "the other one is denied")
 
 
 def test_a_late_answer_does_not_turn_a_connection_around(link: Link) -> None:

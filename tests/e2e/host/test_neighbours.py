@@ -27,6 +27,7 @@ MTU = 1420
 NAMES = {interface: f"wgm-{interface}" for interface in Interface}
 OVERLAY = ip_network("10.66.0.0/16"), ip_network("fd66::/32")
 LOCAL = ip_network("10.66.9.0/24"), ip_network("fd66:0:9::/64")
+OWN = ip_network("10.66.1.1"), ip_network("fd66::1")
 UDP_HEADER = struct.Struct("!HHHH")
 EARLY = b"\xe1" + bytes(39)
 
@@ -63,7 +64,7 @@ def link() -> Iterator[Link]:
         link.host.run("sysctl", "-w", *(f"net.ipv4.conf.{x}.rp_filter=0" for x in ("all", port)))
         with link.host.entered(), closing(firewall.Table("tun", "data")) as table:
             table.write_rules(
-                firewall.source_chains(NAMES, OVERLAY, LOCAL, DATA_PORT, CONTROL_PORT)
+                firewall.source_chains(NAMES, OVERLAY, LOCAL, OWN, (DATA_PORT, CONTROL_PORT))
                 + firewall.message_chains(NAMES, DATA_PORT, MTU)
             )
         yield link
@@ -86,7 +87,7 @@ def test_a_neighbour_cannot_pose_as_a_peer(link: Link, addresses: Addresses, por
     sources = addresses.peer, addresses.local, addresses.neighbour
     expected = set(sources[1:] if port == SERVICE_PORT else sources)
     with bound(link.host, addresses.family, addresses.host, port) as receiver:
-        for source in sources:
+        for source in (str(OWN[addresses is IPV6][0]), *sources):
             with bound(link.neighbour, addresses.family, source) as sender:
                 sender.sendto(bytes(2000), (addresses.host, port))
         assert {receiver.recvfrom(1)[1][0] for _ in expected} == expected

@@ -12,7 +12,14 @@ from support.builders.state_machine import prefix
 from support.lanes import slow
 from support.properties.policy import SERVICES, ModelPeer, random_peer, random_policy
 from wgmap.addresses import IPAddress
-from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, Service, common_grants, parse_grants
+from wgmap.protocol.grants import (
+    EVERYTHING,
+    MAX_GRANTS,
+    Grant,
+    Service,
+    common_grants,
+    parse_grants,
+)
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access, Verdict
 from wgmap_cluster.policy.explain import End, Explanation, explain
@@ -27,6 +34,15 @@ def service_of(protocol: str, port: int) -> Service:
     return Service.parse(f"{protocol}/{port}" if port else protocol)
 
 
+def grants_of(verdict: Verdict | None, peer: ModelPeer, address: IPAddress) -> tuple[Grant, ...]:
+    [record] = (each for each in peer.prefixes if address in ip_network(each))
+    return parse_grants((verdict.grants(prefix(record), peer.spec) if verdict else None) or "")
+
+
+def may_reply(verdict: Verdict | None, end: tuple[ModelPeer, IPAddress], service: Service) -> bool:
+    return any(each.is_reply and each.service.covers(service) for each in grants_of(verdict, *end))
+
+
 def is_granted(
     verdict: Verdict | None,
     source: tuple[ModelPeer, IPAddress],
@@ -34,16 +50,15 @@ def is_granted(
     service: Service,
 ) -> bool:
     """Read the grants in the record of the source's prefix, as the destination's filter does."""
-    peer, address = source
-    [record] = (each for each in peer.prefixes if address in ip_network(each))
-    text = verdict.grants(prefix(record), peer.spec) if verdict else None
+    _, address = source
     is_own = destination[1] in destination[0].own
     return any(
         grant.service.covers(service)
         and (grant.source is None or address in grant.source)
         and (is_own if grant.destination is None else not is_own)
         and (grant.destination is None or destination[1] in grant.destination)
-        for grant in parse_grants(text or "")
+        for grant in grants_of(verdict, *source)
+        if not grant.is_reply
     )
 
 
@@ -58,7 +73,8 @@ def test_random_policies_against_the_model(seeds: range) -> None:
         for first, second in permutations(peers, 2):
             parties = access.party(first.spec), access.party(second.spec)
             verdict = access.verdict(*parties)
-            assert (verdict is None) == (access.verdict(*reversed(parties)) is None)
+            reverse = access.verdict(*reversed(parties))
+            assert (verdict is None) == (reverse is None)
             for start, end in product(first.own + first.behind, second.own + second.behind):
                 if start.version != end.version:
                     continue
@@ -67,6 +83,7 @@ def test_random_policies_against_the_model(seeds: range) -> None:
                     expected = policy.allows(*ends, named)
                     outcomes[expected] += 1
                     assert is_granted(verdict, *ends, service_of(*named)) == expected, seed
+                    assert not expected or may_reply(reverse, ends[1], service_of(*named)), seed
                 named = rng.choice(SERVICES)
                 one, other = (End("x", peer.spec, prefix(str(at))) for peer, at in ends)
                 allowed_by = explain(access, one, other, service_of(*named)).allowed_by

@@ -66,7 +66,7 @@ def settle(network: Network, *changes: Row) -> list[Action]:
 def test_each_end_gets_what_the_other_may_open() -> None:
     actions = start(DATABASE).ask("a1", address("a2"))
     [reply] = replies(actions)
-    assert [record.grants for record in reply.records] == [""]
+    assert [record.grants for record in reply.records] == ["tcp/5432,reply"]
     assert [record.grants for record in pushed(actions, "a2")] == ["tcp/5432"]
 
 
@@ -111,13 +111,14 @@ def test_one_who_asked_in_vain_does_not_hear_of_a_denied_peer_later() -> None:
 
 
 def test_networks_that_no_rule_touches_stay_hidden() -> None:
-    policy = rule("office", "web", "router 10.66.7.0/25", "tcp/22")
+    policy = rule("office", "web", "router 10.66.7.128/25", "tcp/22")
     network = start(policy, *online("a3", "router", "10.66.7.0/24", "10.66.8.0/24"))
-    [reply] = replies(network.ask("a1", "10.66.7.1/32"))
+    [reply] = replies(network.ask("a1", "10.66.7.200/32"))
     assert {str(record.eid.prefix) for record in reply.records} == {address("a3"), "10.66.7.0/24"}
-    for hidden in ("10.66.7.200/32", "10.66.8.1/32"):
-        [reply] = replies(network.ask("a1", hidden))
-        assert [record.action for record in reply.records] == [RecordAction.POLICY_DENIED]
+    [refreshed] = replies(network.ask("a1", "10.66.7.0/24"))
+    assert refreshed.records == reply.records
+    [denied] = replies(network.ask("a1", "10.66.8.1/32"))
+    assert [record.action for record in denied.records] == [RecordAction.POLICY_DENIED]
 
 
 def test_a_host_inside_another_peers_network_has_only_its_own_grants() -> None:
@@ -137,7 +138,8 @@ def test_a_change_reaches_only_the_agents_whose_verdict_differs() -> None:
         network.acknowledge(network.ask(name, address("a2")))
     actions = settle(network, *policy_rows(rule("database", "web", "db", "tcp/80") + others))
     assert [(each.peer_id, each.grants) for each in pushed(actions, "a2")] == [(1, "tcp/80")]
-    assert pushed(actions, "a1") == pushed(actions, "a3") == []
+    assert [(each.peer_id, each.grants) for each in pushed(actions, "a1")] == [(2, "tcp/80,reply")]
+    assert pushed(actions, "a3") == []
 
 
 def test_a_change_of_tags_denies_both_ends() -> None:
