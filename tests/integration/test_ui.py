@@ -1,9 +1,6 @@
 """The web UI in a real browser, in front of an in-memory cluster."""
 
-import os
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,9 +10,11 @@ import pytest
 
 from support.processes.api_server import serving
 from support.processes.browser import Browser, browser, needs_browser
+from support.processes.ui_cluster import UiServer, ui_server
 from support.processes.ui_proxy import proxied
 from support.processes.ui_server import HOSTILE_TAG, LONG_NAME
 from wgmap.protocol import joining
+from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.state.rows import Role
 
@@ -41,48 +40,27 @@ SHUT_MEANWHILE = """
         return read;
     });
 """
+TENANT_VIEWS = ["fleet", "peers", "invitations", "rules", "audit", "activity", "mappings"]
+# The digits and the "t" in it are also keys that switch the view and the theme.
+POLICY = f"""# </pre></textarea>{HOSTILE_TAG}
+[rules.office]
+from = ["cpe"]
+to = ["office"]
+ports = ["tcp/22"]
+"""
+SELECTED_TEXT = """
+const { value, selectionStart, selectionEnd } = document.getElementById("draft");
+return value.slice(selectionStart, selectionEnd);
+"""
 ENROL = ("peer", "add", "a1", "--prefix", "10.66.1.0/24", "--control-address", "127.0.0.31")
 
 pytestmark = [needs_browser, pytest.mark.slow]
-
-
-class UiServer:
-    """``support.processes.ui_server`` as a process."""
-
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self._process = process
-        self.url = self._read_line()
-
-    def do(self, command: str) -> str:
-        """Send a command, and return its answer."""
-        assert self._process.stdin is not None
-        self._process.stdin.write(command + "\n")
-        self._process.stdin.flush()
-        return self._read_line()
-
-    def _read_line(self) -> str:
-        assert self._process.stdout is not None
-        line = self._process.stdout.readline()
-        assert line, "the server has ended"
-        return line.strip()
 
 
 def leave_search(window: Browser) -> None:
     """Empty the field and leave it, as Esc does."""
     window.keys(ESCAPE)
     window.run("document.activeElement.blur()")
-
-
-@contextmanager
-def ui_server(socket: Path, peers: int) -> Iterator[UiServer]:
-    command = [sys.executable, "-m", "support.processes.ui_server", str(socket.parent), str(peers)]
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, text=True, env=environment, **pipes) as process:  # type: ignore[call-overload]
-        try:
-            yield UiServer(process)
-        finally:
-            process.kill()
 
 
 @pytest.fixture(scope="module")
@@ -273,7 +251,7 @@ def test_a_tenant_does_its_daily_work_and_sees_nothing_else(
             window.go("audit")
             window.says("tbody tr", "operate-1deleterouter-office")
             views = window.attributes("nav a", "data-view")
-            assert views == ["fleet", "peers", "invitations", "audit", "activity", "mappings"]
+            assert views == TENANT_VIEWS
             for view in views:
                 window.go(view)
                 window.wait_for(".sheet tbody tr, .empty, .timeline li")
@@ -456,11 +434,85 @@ def test_a_peers_contacts_from_its_panel_and_back(window: Browser, tmp_path: Pat
         window.says("#panel h1", "router-office")
 
 
+def apply_policy(folder: Path, text: str, instance: int = 0) -> None:
+    """Apply a policy as another operator would."""
+    Client(folder / "admin.sock").change("PUT", f"/v1/policy?instance={instance}", {"text": text})
+
+
+def test_a_policy_is_written_compared_applied_and_explained(
+    window: Browser, tmp_path: Path
+) -> None:
+    with opened(window, tmp_path, 5, refusals=(400, 412)) as server:
+        server.do("tag cpe-berlin-01 cpe")
+        server.do("tag router-office office")
+        server.do("tell cpe-berlin-01 router-office acknowledged")
+        window.go("rules")
+        window.says("#policy", "every peer reaches every other")
+        window.click("#edit-policy")
+        window.type("#draft", POLICY.replace("tcp/22", "tcp/0"))
+        window.click("#compare")
+        window.says("#editor .outcome.bad", "rule office")
+        assert window.run(SELECTED_TEXT) == 'ports = ["tcp/0"]'
+        window.fill("#draft", POLICY)
+        window.go("peers")
+        window.go("rules")
+        window.click("#compare")
+        window.says("dialog .facts", "rules addedoffice")
+        assert re.search("cpe-berlin-01 → router-office [^→]* keeps tcp/22", window.text("#losses"))
+        window.says("dialog .outcome.warn", "ms2, ms3 did not answer")
+        apply_policy(tmp_path, "# Nothing is allowed.")
+        window.click("#submit")
+        window.says("dialog [role=alert]", "somebody else has changed the policy")
+        window.click("dialog .actions button:first-child")
+        window.click("#compare")
+        window.says("dialog .outcome.warn", "Your text replaces theirs")
+        server.do("lose ms3")
+        window.click("#submit")
+        window.says("dialog .outcome.warn", "not yet confirmed by ms3")
+        window.click("#done")
+        window.says("#origin", "1 rule, applied by")
+        assert window.text("#policy pre") == POLICY
+        assert not window.count("img")
+        window.type("#source", "cpe-berlin-01")
+        window.type("#destination", "router-office")
+        window.type("#service", "22\ue007")
+        window.says("#verdict", "Allowed by office")
+        apply_policy(tmp_path, POLICY.replace('["cpe"]', '["noc"]'))
+        window.says("#verdict", "Denied: no rule lets cpe-berlin-01 open tcp/22")
+        window.says("#verdict li", "noc")
+
+
+def test_a_tenant_changes_only_its_own_policy(window: Browser, tmp_path: Path) -> None:
+    with ui_server(tmp_path / "admin.sock", 5) as server:
+        try:
+            server.do("tenants")
+            apply_policy(tmp_path, "# the provider's")
+            window.open(f"{server.url}/#rules")
+            window.type("dialog[open] #token", server.do("token operate 1") + "\ue007")
+            window.click("#edit-policy")
+            window.type("#draft", POLICY)
+            window.click("#compare")
+            window.says("dialog h1", "Apply this policy to acme?")
+            window.says("dialog", "no peer has the tags cpe, office")
+            assert not re.search(r"provider|ms\d", window.text("body"))
+            submit(window, "The policy is in force")
+            window.says("#origin", "operate-1")
+            window.click("#remove-policy")
+            submit(window, "The policy is removed")
+            window.says("#policy", "There is no policy")
+            assert Client(tmp_path / "admin.sock").get("/v1/policy")["text"] == "# the provider's"
+        finally:
+            window.open("about:blank")
+
+
 def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)
         assert window.attributes("#panel .actions button", "id") == ["contacts"]
         assert not window.count("#invite")
+        window.go("rules")
+        window.says("#policy", "There is no policy")
+        assert not window.count("#policy button")
 
 
 def test_the_link_works_once_and_the_tab_survives_a_reload(window: Browser, tmp_path: Path) -> None:
@@ -504,12 +556,14 @@ def test_on_a_phone(tmp_path: Path) -> None:
         window.devtools("Emulation.setDeviceMetricsOverride", size)
         with opened(window, tmp_path, 500) as server:
             server.do("tenants")
+            apply_policy(tmp_path, f"# {LONG_NAME * 3}\n{POLICY}", instance=1)
             window.choose("#instance", "acme")
             for view, content in (
                 ("fleet", ".figures"),
                 ("peers", row(LONG_NAME, 1)),
                 ("audit", "tbody tr"),
                 ("activity", ".timeline"),
+                ("rules", "#policy pre"),
             ):
                 _assert_fits_a_phone(window, view, content)
             window.choose("#instance", "All instances")

@@ -12,6 +12,7 @@ import { Invitations } from "./invitations.js";
 import { Mappings } from "./mappings.js";
 import * as panel from "./panel.js";
 import { Peers } from "./peers.js";
+import { AccessRules } from "./policy.js";
 import * as session from "./session.js";
 import * as timeline from "./timeline.js";
 
@@ -29,7 +30,7 @@ const chooser = document.getElementById("instance");
 const known = { status: undefined, samples: [], events: [] }; // The status is null while the server does not answer.
 
 // By name, in the order of the navigation. `show` returns a view's elements, `refresh` asks the server again, and
-// `draw` shows what is `known`. A view needs only the first.
+// `draw` shows what is `known`. A view needs only the first. Its `label` replaces its name in the navigation.
 let views = null;
 let wake = () => {}; // ends the wait for the next refresh
 let areInstancesStale = false;
@@ -41,6 +42,7 @@ function makeViews() {
     fleet: { show: () => fleet.show(), refresh: () => fleet.refresh(), draw: () => fleet.draw(trouble(), chosenEvents()) },
     peers,
     invitations: new Invitations(),
+    rules: new AccessRules(),
     audit: new Audit(),
     activity: drawnView(() => [make("div", { class: "heading spaced" }, make("h1", {}, "Activity")), timeline.show(chosenEvents(), 200)]),
     mappings: new Mappings(panel.open),
@@ -222,7 +224,7 @@ function help() {
 
 function pressed(event) {
   if (event.key === "Escape" && !dialogs.isOpen() && panel.close()) return;
-  if (event.ctrlKey || event.metaKey || event.altKey || dialogs.isOpen() || event.target.closest("input, select")) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || dialogs.isOpen() || event.target.closest("input, select, textarea")) return;
   const numbered = Object.keys(views)[event.key - 1];
   if (numbered) location.hash = numbered;
   else if (event.key === "t") theme();
@@ -261,7 +263,7 @@ async function startSession() {
 }
 
 function showHeader() {
-  const links = Object.keys(views).map((name) => make("a", { href: `#${name}`, "data-view": name }, name[0].toUpperCase() + name.slice(1)));
+  const links = Object.keys(views).map((name) => make("a", { href: `#${name}`, "data-view": name }, views[name].label ?? name[0].toUpperCase() + name.slice(1)));
   document.querySelector("nav").replaceChildren(...links);
   chooser.addEventListener("change", () => choose(chooser.value ? Number(chooser.value) : null));
   if (session.isTenant()) chip.replaceWith(make("span", { class: "chip plain", id: "tenant" }, session.title(session.chosen)));

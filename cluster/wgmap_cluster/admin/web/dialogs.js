@@ -1,6 +1,7 @@
 // The modal dialog, and forms in it that make one request.
 
 import { make } from "./dom.js";
+import * as session from "./session.js";
 
 const dialog = document.getElementById("dialog");
 // What a closed dialog showed must not stay in the page: it may be an invitation.
@@ -45,6 +46,14 @@ export function outcome(kind, text) {
   return make("p", { class: `outcome ${kind}` }, text);
 }
 
+// Say which servers have confirmed a change. A tenant is not shown their names.
+export function confirmations({ confirmed, unconfirmed }) {
+  const kind = unconfirmed.length ? "warn" : "good";
+  if (session.isTenant()) return outcome(kind, unconfirmed.length ? "Not all servers have confirmed it yet." : "All servers have confirmed it.");
+  const missing = unconfirmed.length ? `; not yet confirmed by ${unconfirmed.join(", ")}` : "";
+  return outcome(kind, `It is confirmed by ${confirmed.join(", ") || "no server"}${missing}.`);
+}
+
 export function field(label, control, hint = null) {
   return make("label", { class: "field" }, make("span", {}, label), control, hint && make("small", { class: "soft" }, hint));
 }
@@ -54,8 +63,9 @@ export function textInput(id, attributes = {}) {
 }
 
 // Show a form. `submit` makes the request, and then closes or replaces the dialog. If it throws, the form stays and
-// shows why. With `confirmation`, the button works only once that text has been typed.
-export function ask({ title, parts, verb, submit, isDangerous = false, confirmation = null }) {
+// shows why. With `confirmation`, the button works only once that text has been typed. `subject` is what the
+// request changes.
+export function ask({ title, parts, verb, submit, isDangerous = false, confirmation = null, subject = "this peer" }) {
   const button = make("button", { id: "submit", class: isDangerous ? "danger sure" : "primary" }, verb);
   const cancel = make("button", { type: "button", onclick: close }, "Cancel");
   const failure = make("div", { role: "alert" });
@@ -75,7 +85,7 @@ export function ask({ title, parts, verb, submit, isDangerous = false, confirmat
     try {
       await submit();
     } catch (error) {
-      failure.replaceChildren(outcome("bad", explain(error)));
+      failure.replaceChildren(outcome("bad", explain(error, subject)));
     }
     isBusy = false;
     enable();
@@ -86,8 +96,8 @@ export function ask({ title, parts, verb, submit, isDangerous = false, confirmat
   show(make("form", { onsubmit }, heading(title), parts, sure, failure, actions(cancel, button)));
 }
 
-function explain(error) {
-  if (error.status === 412) return "Not done: somebody else has changed this peer meanwhile. Cancel, and look at it again.";
+function explain(error, subject) {
+  if (error.status === 412) return `Not done: somebody else has changed ${subject} meanwhile. Cancel, and look at it again.`;
   if (error.status === 0) return "This server did not answer, so the change may or may not have been made.";
   return error.message;
 }

@@ -3,7 +3,7 @@
 // The texts follow the table in state/life_cycle.py.
 
 import { change, peerPath } from "./api.js";
-import { ask, close, field, outcome, tell, textInput } from "./dialogs.js";
+import { ask, close, confirmations, field, tell, textInput } from "./dialogs.js";
 import { make, splitWords } from "./dom.js";
 import * as session from "./session.js";
 
@@ -64,13 +64,6 @@ export function confirm(action, peer, done) {
       done();
     },
   });
-}
-
-function confirmations({ confirmed, unconfirmed }) {
-  const kind = unconfirmed.length ? "warn" : "good";
-  if (session.isTenant()) return outcome(kind, unconfirmed.length ? "Not all servers have confirmed it yet." : "All servers have confirmed it.");
-  const missing = unconfirmed.length ? `; not yet confirmed by ${unconfirmed.join(", ")}` : "";
-  return outcome(kind, `It is confirmed by ${confirmed.join(", ") || "no server"}${missing}.`);
 }
 
 // Offer a peer's name, prefixes and tags for editing, and call `done` with the changed peer.

@@ -17,6 +17,7 @@ const KINDS = {
   expired: "warn",
   withdrawn: "warn",
   "server removed": "warn",
+  "policy removed": "warn",
 };
 // Every agent that starts or moves causes these events. The others report faults and operators' actions.
 export const ROUTINE = new Set(["registered", "withdrawn", "expired"]);

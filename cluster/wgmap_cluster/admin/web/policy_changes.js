@@ -1,0 +1,64 @@
+// The dialogs that apply and remove a policy. Each request names the policy that the operator saw.
+
+import { change } from "./api.js";
+import { ask, confirmations, outcome, tell } from "./dialogs.js";
+import { counted, facts, make, number, words } from "./dom.js";
+import * as session from "./session.js";
+
+const MAX_SHOWN = 50; // pairs, and rules of each kind
+
+// Show `diff`, the answer of /v1/policy/diff for `text`, and call `done` once that text is in force.
+// `isOvertaken` says that the policy has changed since the text was copied from it.
+export function confirmApply(text, diff, isOvertaken, done) {
+  const overtaken = "Somebody else has changed the policy since you began to edit. Your text replaces theirs.";
+  const warnings = [isOvertaken && overtaken, missingServers(diff.unreachable_servers), ...diff.warnings];
+  ask({
+    title: `Apply this policy to ${session.title(diff.instance)}?`,
+    parts: [ruleChanges(diff.rules), ...losses(diff), ...warnings.filter(Boolean).map((warning) => outcome("warn", warning))],
+    verb: "Apply",
+    isDangerous: diff.loss_count > 0,
+    subject: "the policy",
+    submit: async () => {
+      const answer = await change("PUT", `/v1/policy?instance=${diff.instance}`, { text }, diff.etag);
+      await done();
+      tell("The policy is in force", confirmations(answer));
+    },
+  });
+}
+
+// Ask whether to remove a policy, which is an answer of /v1/policy, and call `done` after the change.
+export function confirmRemove({ instance, etag }, done) {
+  ask({
+    title: `Remove the policy of ${session.title(instance)}?`,
+    parts: [make("p", { class: "soft" }, "Every peer then reaches every port of every other one. The servers keep no copy of the text.")],
+    verb: "Remove",
+    isDangerous: true,
+    subject: "the policy",
+    submit: async () => {
+      const answer = await change("DELETE", `/v1/policy?instance=${instance}`, {}, etag);
+      await done();
+      tell("The policy is removed", confirmations(answer));
+    },
+  });
+}
+
+function ruleChanges(rules) {
+  const kinds = Object.entries(rules).filter(([, names]) => names.length);
+  if (!kinds.length) return make("p", { class: "soft" }, "No rule changes.");
+  return facts(kinds.map(([kind, names]) => [`rules ${kind}`, words(names, "tag", MAX_SHOWN)]));
+}
+
+function losses({ losses: listed, loss_count: count }) {
+  if (!count) return [make("p", { class: "soft" }, "No pair in contact loses anything.")];
+  const items = listed.slice(0, MAX_SHOWN).map(({ source, destination, loses, keeps }) => {
+    const rest = keeps.length ? [" and keeps ", words(keeps, "tag mono")] : [];
+    return make("li", {}, make("b", {}, `${source} → ${destination}`), " loses ", words(loses, "tag mono"), rest);
+  });
+  const more = count > items.length ? make("li", { class: "soft" }, `and ${number(count - items.length)} more`) : null;
+  return [outcome("bad", `It cuts connections of ${counted(count, "pair")} in contact, also open ones.`), make("ul", { id: "losses", class: "reasons", tabindex: 0 }, items, more)];
+}
+
+function missingServers(servers) {
+  if (!servers.length) return null;
+  return `${session.isTenant() ? "Some servers" : servers.join(", ")} did not answer, so more pairs may be cut.`;
+}

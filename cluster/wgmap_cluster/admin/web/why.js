@@ -1,0 +1,55 @@
+// The form that asks whether the policy in force allows a connection, and why.
+
+import { get } from "./api.js";
+import { field, outcome, textInput } from "./dialogs.js";
+import { make } from "./dom.js";
+
+export class Why {
+  constructor(instance) {
+    this.question = null; // the query of the last request
+    this.asked = 0; // the number of requests; only the last one's answer is shown
+    this.answer = make("div", { id: "verdict", class: "stack", role: "status" });
+    const end = { required: true, maxlength: 63, placeholder: "name or address" };
+    const source = textInput("source", end);
+    const destination = textInput("destination", end);
+    const service = textInput("service", { maxlength: 32, placeholder: "any" });
+    const onsubmit = (event) => {
+      event.preventDefault();
+      this.question = new URLSearchParams({ instance, source: source.value.trim(), destination: destination.value.trim(), service: serviceName(service.value.trim()) });
+      this.askAgain();
+    };
+    const form = make(
+      "form",
+      { class: "card stack", onsubmit },
+      make("div", { class: "pair" }, field("Source", source), field("Destination", destination)),
+      field("Service", service, "Such as tcp/22, udp/53 or icmp."),
+      make("div", {}, make("button", { id: "why" }, "Explain")),
+      this.answer,
+    );
+    this.element = make("section", {}, make("h2", {}, "Why is it allowed or denied?"), form);
+  }
+
+  // Replace the answer to the last question, if there was one.
+  async askAgain() {
+    if (this.question === null) return;
+    const request = ++this.asked;
+    this.answer.replaceChildren();
+    const parts = await get(`/v1/policy/why?${this.question}`).then(verdict, (error) => [outcome("warn", error.message)]);
+    if (request === this.asked) this.answer.replaceChildren(...parts);
+  }
+}
+
+// A bare number is a TCP port, as for `wgmap policy why`.
+function serviceName(text) {
+  return /^\d+$/.test(text) ? `tcp/${text}` : text;
+}
+
+function verdict({ source, destination, service, has_policy: hasPolicy, allowed, rules, nearest }) {
+  if (!hasPolicy) return [outcome("good", "Allowed: there is no policy.")];
+  if (allowed && !rules.length) return [outcome("good", `Allowed: both ends are ${source}.`)];
+  if (allowed) return [outcome("good", `Allowed by ${rules.join(", ")}: ${source} may open ${service ?? "something"} at ${destination}.`)];
+  const denial = outcome("bad", `Denied: no rule lets ${source} open ${service ?? "anything"} at ${destination}.`);
+  if (!nearest.length) return [denial];
+  const items = nearest.map(({ rule, lacks }) => make("li", {}, make("b", {}, rule), `: ${lacks.join("; ")}`));
+  return [denial, make("p", { class: "soft" }, "The nearest rules, and what they lack:"), make("ul", { class: "reasons" }, items)];
+}
