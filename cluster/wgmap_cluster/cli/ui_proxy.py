@@ -21,6 +21,7 @@ from aiohttp import web
 
 from wgmap.cli.output import echo
 from wgmap.errors import ConfigError
+from wgmap_cluster.admin.api.policies import MAX_BODY_BYTES
 from wgmap_cluster.admin.http import ui_files
 from wgmap_cluster.admin.http.tokens import ROLE_HEADER, bearer_token
 from wgmap_cluster.state.rows import Role
@@ -123,7 +124,7 @@ def _select_headers(headers: Mapping[str, str], names: tuple[str, ...]) -> dict[
 
 
 async def _serve(proxy: Proxy, port: int) -> None:
-    app = web.Application()
+    app = web.Application(client_max_size=MAX_BODY_BYTES)  # A policy is the largest request.
     app.router.add_route("*", "/{path:.*}", proxy.handle)
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=1)
     await runner.setup()
