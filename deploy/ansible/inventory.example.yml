@@ -21,6 +21,9 @@ all:
           ansible_host: 198.51.100.3
           map_server_endpoints: [ms3.example.net, "2001:db8::3"]  # instead of ansible_host
     agents:
+      # For access rules, see docs/ansible.md:
+      # vars:
+      #   agent_policy: /path/to/policy.toml
       hosts:
         web1: {ansible_host: 203.0.113.11}  # gets the next free addresses
         web2:

@@ -98,6 +98,7 @@ AGENT = {
     "prefixes": ["10.66.1.1/32", "fd66::1/128"],
     "allowed_endpoints": ["192.0.2.0/24"],
     "tags": [],
+    "policy": "",
 }
 PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False}
 INSTANCES = json.dumps([{"instance": 0, "name": "default"}, {"instance": 7, "name": "acme"}])
@@ -175,6 +176,18 @@ def test_missing_instances_are_made_once_and_have_their_own_names() -> None:
     assert list(found["invitations"]) == ["acme/a1", "blue/a1", "9/a1", "blue/a2"]
 
 
+def test_an_instance_has_one_policy_file_by_name_or_number() -> None:
+    files = [(0, ""), ("acme", "a.toml"), (7, "a.toml"), (7, ""), ("blue", "b.toml"), (7, "c.toml")]
+    new = AGENT | {"joined": False}
+    agents = [new | {"instance": instance, "policy": file} for instance, file in files]
+    found = ENROLMENT.enrolment(agents, "[]", INSTANCES)
+    assert found["policies"] == [
+        {"instance": "acme", "file": "a.toml", "is_new": False},
+        {"instance": "blue", "file": "b.toml", "is_new": True},
+    ]
+    assert found["refused"] == ["a1: agent_policy: another host of instance 7 names a.toml"]
+
+
 def test_endpoints_that_are_allowed_no_more_are_taken_away() -> None:
     found = ENROLMENT.enrolment([AGENT | {"allowed_endpoints": []}], json.dumps([PEER]))
     arguments = ["--instance", "0", "--no-allowed-endpoints"]
@@ -231,6 +244,7 @@ GOOD = {
     "agent_overlay": ["10.66.0.0/16", "fd66::/32"],
     "agent_allowed_endpoints": [],
     "agent_tags": ["web", "env=prod"],
+    "agent_policy": "",
     "agent_domain": "vpn.example",
     "agent_metrics": "192.0.2.1:9343",
     "common_keep_releases": 3,
@@ -271,6 +285,7 @@ WRONG: dict[str, list[Any]] = {
     "agent_prefixes": ["10.66.1.1/32", ["10.66.1.1"], ["10.67.0.1/32"], ["fd67::/64"]],
     "agent_overlay": [["10.66.0.0/33"]],
     "agent_allowed_endpoints": ["192.0.2.0/24", ["192.0.2.1/24"]],
+    "agent_policy": ["/no/such/policy.toml"],
     "agent_tags": ["web", ["a b"], [7], ["env=a", "env=b"], [f"t{n}" for n in range(33)]],
     "agent_domain": ["", "Wgmap", "wgmap.", "-a"],
     "agent_metrics": ["no"],

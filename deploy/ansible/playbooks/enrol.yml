@@ -24,6 +24,13 @@
       tags: [agents, enrol]
       when: common_userspace is not defined
 
+    - name: Check the policies
+      ansible.builtin.include_role:
+        name: wgmap.rollout.agent
+        tasks_from: check_policies
+        apply: {tags: [agents, enrol]}
+      tags: [agents, enrol]
+
     - name: Configure
       ansible.builtin.include_role:
         name: wgmap.rollout.agent

@@ -10,8 +10,8 @@ DOCUMENTATION = """
 name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
-  - Compares agents (name, joined, instance, overlay, prefixes, allowed_endpoints, tags) with the
-    peers and the instances of the cluster.
+  - Compares agents (name, joined, instance, overlay, prefixes, allowed_endpoints, tags, policy)
+    with the peers and the instances of the cluster.
 options:
   _input:
     description: The agents.
@@ -38,13 +38,14 @@ _value:
     - C(instances) lists the arguments of C(wgmap instance) for each missing instance,
       C(invitations) maps INSTANCE/NAME of each host that must join to the options of
       C(wgmap invite), C(changed) lists the options of C(wgmap peer set) for peers that differ
-      from the inventory, and C(refused) has a sentence for each host that cannot join.
+      from the inventory, C(policies) has C(instance), C(file) and C(is_new) for each instance with
+      a policy file, and C(refused) has a sentence for each host that cannot join.
   type: dict
 """
 
 
 def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -> dict[str, Any]:
-    """Return the missing instances and invitations, the changed peers, and the refused hosts.
+    """Return the missing instances and invitations, changed peers, policies and refused hosts.
 
     ``known`` is the output of ``wgmap --json peer list``, and ``instances`` that of
     ``wgmap --json instance list``. An agent gives its instance by name or by number.
@@ -79,12 +80,32 @@ def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -
                 invitations[f"{instance}/{name}"] = [*selection, "--replace"]
             if arguments := _changes(agent, peer):
                 changed.append({"name": name, "arguments": [*selection, *arguments]})
+    policies, conflicts = _policies(agents, numbers)
     return {
         "instances": list(missing.values()),
         "invitations": invitations,
         "changed": changed,
-        "refused": refused,
+        "policies": policies,
+        "refused": refused + conflicts,
     }
+
+
+def _policies(
+    agents: list[dict[str, Any]], numbers: dict[str, int]
+) -> tuple[list[dict[str, Any]], list[str]]:
+    """Return the policy file of each instance, and a sentence for each host that names another."""
+    policies: dict[int | str, dict[str, Any]] = {}  # by number, or by name for a new instance
+    conflicts = []
+    for agent in agents:
+        if not agent["policy"]:
+            continue
+        instance = str(agent["instance"])
+        wanted = {"instance": instance, "file": agent["policy"], "is_new": instance not in numbers}
+        first = policies.setdefault(numbers.get(instance, instance), wanted)
+        if first["file"] != wanted["file"]:
+            reason = f"another host of instance {instance} names {first['file']}"
+            conflicts.append(f"{agent['name']}: agent_policy: {reason}")
+    return list(policies.values()), conflicts
 
 
 def _refusal(agent: dict[str, Any], peer: dict[str, Any] | None, homes: list[int]) -> str:

@@ -270,6 +270,7 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_overlay": _nonempty_prefixes,
     "agent_allowed_endpoints": _prefixes,
     "agent_tags": _tags,
+    "agent_policy": _optional_file,
     "agent_domain": _domain,
     "agent_metrics": _listen,
     "agent_instance": _instance,

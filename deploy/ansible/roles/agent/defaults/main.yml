@@ -16,6 +16,10 @@ agent_allowed_endpoints: []
 # Tags of this host, each WORD or KEY=VALUE. Tags that are not listed here are removed.
 agent_tags: []
 
+# The file with the access rules of this host's instance, on the control host. If no host of an
+# instance names one, its policy is left alone.
+agent_policy: ""
+
 agent_state_dir: /var/lib/wgmap-agent
 agent_user: wgmap-agent
 agent_config: /etc/wgmap/agent.toml

@@ -32,6 +32,10 @@ argument_specs:
         elements: str
         default: []
         description: Tags of this host, each WORD or KEY=VALUE. Tags that are not listed are removed.
+      agent_policy:
+        type: str
+        default: ""
+        description: The file with the access rules of its instance, on the control host; empty, the policy is left alone.
       agent_state_dir:
         type: path
         default: /var/lib/wgmap-agent
@@ -99,8 +103,11 @@ argument_specs:
   validate:
     short_description: The variables, before a host is touched.
     options: *options
+  check_policies:
+    short_description: The policy files and their tests, before a setting is changed.
+    options: *options
   enrol:
-    short_description: Let each new host join with an invitation.
+    short_description: Update tags and policies, and let each new host join with an invitation.
     options: *options
   configure:
     short_description: Configuration and units.

@@ -63,6 +63,16 @@
   run_once: true
   changed_when: true
 
+# This comes after the tags, so that no rule meets a peer with its old ones, and before the
+# invitations, so that a new host is never reachable without the rules.
+- name: Put the policies in force
+  ansible.builtin.include_tasks: policy.yml
+  loop: "{{ agent_todo.policies }}"
+  loop_control:
+    loop_var: agent_wanted
+    label: "{{ agent_wanted.instance }}"
+  when: agent_answers | length > 0
+
 # Each host has its own invitation, so it can only get the name and prefixes of the inventory.
 - name: Let a new or reinstalled host join
   vars:

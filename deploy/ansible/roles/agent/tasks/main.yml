@@ -40,3 +40,4 @@
       prefixes: "{{ agent_prefixes }}"
       allowed_endpoints: "{{ agent_allowed_endpoints }}"
       tags: "{{ agent_tags }}"
+      policy: "{{ agent_policy }}"

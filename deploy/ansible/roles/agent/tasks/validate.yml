@@ -8,7 +8,7 @@
     agent_wrong: >-
       {{ {'agent_name': agent_name, 'agent_prefixes': agent_prefixes,
           'agent_overlay': agent_overlay, 'agent_allowed_endpoints': agent_allowed_endpoints,
-          'agent_tags': agent_tags, 'agent_domain': agent_domain,
+          'agent_tags': agent_tags, 'agent_policy': agent_policy, 'agent_domain': agent_domain,
           'agent_metrics': agent_metrics, 'agent_instance': agent_instance,
           'agent_tun_mtu': agent_tun_mtu, 'agent_idle_timeout_s': agent_idle_timeout_s,
           'agent_ready_timeout_s': agent_ready_timeout_s, 'agent_jitter_s': agent_jitter_s,
