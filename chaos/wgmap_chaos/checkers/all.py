@@ -1,6 +1,7 @@
 """The table of all checkers."""
 
 from wgmap_chaos.checkers import (
+    access,
     agreement,
     convergence,
     dataflow,
@@ -21,6 +22,7 @@ CHECKERS = {
     "agreement": agreement,
     "revocation": revocation,
     "hostile peers": hostile,
+    "access rules": access,
     "staleness": staleness,
     "pushes": notifications,
     "data flows": dataflow,

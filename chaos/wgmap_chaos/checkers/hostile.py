@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from wgmap_chaos.checkers.notifications import AFTER_S
+from wgmap_chaos.checkers.notifications import deadline_of
 from wgmap_chaos.checkers.result import Result
 from wgmap_chaos.history.history import History
 from wgmap_chaos.history.records import DeviceDump, Op, Outcome
@@ -43,16 +43,8 @@ def _violations(name: str, dumps_with_peer: list[DeviceDump], deadline: float) -
 
 
 def _deadline(history: History, name: str) -> float:
-    """Return when every agent must have dropped a peer, or infinity if it was not revoked.
-
-    A fault may keep the notification from an agent. Then the bound for convergence applies.
-    """
+    """Return when every agent must have dropped a peer, or infinity if it was not revoked."""
     for call in history.of(Op.REVOKE, Outcome.OK):
-        if call.key != name or call.ended is None:
-            continue
-        notified = call.ended + history.run.push_s
-        faults = history.faults
-        if any(fault.begun < notified and call.begun < fault.healed + AFTER_S for fault in faults):
-            return max(call.ended, *(fault.healed for fault in faults)) + history.run.converge_s
-        return notified
+        if call.key == name:
+            return deadline_of(history, call)
     return float("inf")

@@ -41,6 +41,20 @@ def check(history: History) -> Result:
     return Result("pushes", count, "changes for somebody who had asked", tuple(violations))
 
 
+def deadline_of(history: History, call: Call) -> float:
+    """Return when every agent must have acted on an operator's change; infinity if it is pending.
+
+    A fault may keep the notification from an agent. Then the bound for convergence applies.
+    """
+    if call.ended is None:
+        return float("inf")
+    notified = call.ended + history.run.push_s
+    faults = history.faults
+    if any(fault.begun < notified and call.begun < fault.healed + AFTER_S for fault in faults):
+        return max(call.ended, *(fault.healed for fault in faults)) + history.run.converge_s
+    return notified
+
+
 def _calm_periods(history: History) -> Iterator[tuple[float, float]]:
     """Yield the periods in which no fault affected a server."""
     agents = {name for flow in history.flows for name in (flow.source, flow.target)}

@@ -16,6 +16,7 @@ from wgmap_chaos.history.records import (
     Logged,
     Op,
     Outcome,
+    PortProbes,
     Record,
     Run,
     Sample,
@@ -34,6 +35,7 @@ class History:
     faults: list[Fault] = field(default_factory=list)
     flows: list[Flow] = field(default_factory=list)
     contacts: list[Contact] = field(default_factory=list)
+    ports: list[PortProbes] = field(default_factory=list)
     hostile: list[HostilePeer] = field(default_factory=list)
     dumps: list[DeviceDump] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
@@ -52,6 +54,7 @@ class History:
             Fault: self.faults,
             Flow: self.flows,
             Contact: self.contacts,
+            PortProbes: self.ports,
             HostilePeer: self.hostile,
             DeviceDump: self.dumps,
             Sample: self.samples,

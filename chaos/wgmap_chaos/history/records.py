@@ -25,6 +25,8 @@ class Op(StrEnum):
     REVOKE = "revoke"
     BACKUP = "backup"
     ROTATE = "rotate"  # an agent's data key; key: the agent's name
+    OPEN = "open"  # a policy that allows a port; key: the port
+    CLOSE = "close"  # a policy that does not
 
 
 class _Record(BaseModel):
@@ -121,6 +123,17 @@ class Contact(_Record):
     duration_s: float | None  # until the first reply; None: none came
 
 
+class PortProbes(_Record):
+    """The packets that one agent has sent to a UDP port of another, under access rules."""
+
+    kind: Literal["ports"] = "ports"
+    name: str  # of the path, as for a flow
+    port: int
+    is_toggled: bool  # If not, no policy allows the port. If so, the first one does.
+    sent: tuple[float, ...]
+    arrived: tuple[tuple[float, float], ...] = ()  # the times of sending and of arrival
+
+
 class HostilePeer(_Record):
     """The activity of a hostile peer between its enrolment and its revocation."""
 
@@ -207,6 +220,7 @@ Record: TypeAlias = Annotated[
     | Fault
     | Flow
     | Contact
+    | PortProbes
     | HostilePeer
     | DeviceDump
     | Sample

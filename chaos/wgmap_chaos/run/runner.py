@@ -30,6 +30,7 @@ from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
 from wgmap_chaos.workloads.hostile import HostilePeers
 from wgmap_chaos.workloads.operators import Operators
+from wgmap_chaos.workloads.policies import Policies
 from wgmap_chaos.workloads.replication import Digests, Writes
 
 STALENESS_S = 1.0  # the servers' default staleness bound
@@ -117,6 +118,7 @@ class _Run:
         self._fleet = Fleet(rates, self._rng("fleet"), self._record)
         seed = scenario.run.seed
         self._hostile = HostilePeers(self._lab, netns, self._servers, seed, self._record)
+        self._policies = Policies(self._lab, load.access, self._rng("policies"), self._record)
         self._probes: probes.Probes | None = None
 
     def _rng(self, purpose: str) -> Random:
@@ -131,7 +133,10 @@ class _Run:
             await self._enrol()
             path = self._recorder.path.with_name("flows.jsonl")
             rate = self._scenario.load.flow
-            async with flow_process.flows(self._lab, rate, path, self._record):
+            async with (
+                self._policies.enforced(),
+                flow_process.flows(self._lab, rate, path, self._record),
+            ):
                 async with self._probing(), self._load():
                     await asyncio.sleep(self._scenario.run.warm_s)
                     await self._injector().run(self._scenario.run.minutes * 60)
@@ -140,6 +145,7 @@ class _Run:
                 await asyncio.gather(
                     convergence.settle(self._lab, healed_at, converge_s, self._record),
                     self._hostile.settle(converge_s),
+                    self._policies.settle(converge_s),
                 )
         finally:
             watch.cancel()
@@ -240,6 +246,7 @@ class _Run:
             tasks.create_task(contacts.run(load.contacts))
             tasks.create_task(rotations.run(load.rotations))
             tasks.create_task(self._hostile.run(load.hostile))
+            tasks.create_task(self._policies.run())
             try:
                 yield
             finally:
@@ -251,6 +258,7 @@ class _Run:
                     contacts,
                     rotations,
                     self._hostile,
+                    self._policies,
                 ):
                     workload.stop()
 

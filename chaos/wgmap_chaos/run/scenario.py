@@ -67,6 +67,7 @@ class LoadSection(Section):
     contacts: Rate = 0.5
     rotations: Rate = 0.05  # of agents' data keys
     hostile: Rate = 20.0  # datagrams of a hostile peer; a flood counts as one
+    access: Rate = 5.0  # probes of each port while policies change; 0 means no policy at all
     probes: Annotated[float, Field(ge=0, le=100)] = 20.0  # calls of each kind that measure gaps
 
 
