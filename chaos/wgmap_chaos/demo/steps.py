@@ -8,25 +8,30 @@ from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap.errors import WgmapError
 from wgmap.wg.keys import PrivateKey
+from wgmap_chaos.demo.connection import connected
 from wgmap_chaos.demo.timeline import FirstContact, Timeline
 from wgmap_chaos.faults import etcd, servers
 from wgmap_chaos.lab.inventory import AgentEntry
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until, until_true
 from wgmap_chaos.workloads.flow import Flow, FlowRecord
+from wgmap_chaos.workloads.policies import apply_everywhere, rule
 
 CONTACT_LIMIT_MS = 1000.0
 MOVE_LIMIT_S = 2.0
+CUT_LIMIT_S = 2.0
 ELECTION_LIMIT_S = 10.0
 RECOVERY_TIMEOUT_S = 20.0
 QUIET_S = 1.0  # undisturbed traffic around each fault, so that the picture shows the contrast
+SSH = 22
+DATABASE = 5432
 
 
 class Demo:
     """Runs the steps in a lab with three servers and four agents.
 
-    One flow from a1 to a2 runs from their first contact to the end. It shares the event loop with
-    the steps, so no step may block: the picture would show that as an outage.
+    One flow from a1 to a2 runs from their first contact through all faults. It shares the event
+    loop with the steps, so no step may block: the picture would show that as an outage.
     """
 
     def __init__(self, lab: Lab, report: Callable[[str], None]) -> None:
@@ -54,6 +59,7 @@ class Demo:
             if self._lab.plan.etcd:
                 await self._step("etcd's leader is killed (SIGKILL)", self._kill_etcd_leader)
             await self._step("Both ends of a tunnel move at the same moment", self._move_both)
+        await self._step("A change of the access rules cuts an open connection", self._cut)
 
     def check(self, text: str, *, held: bool) -> None:
         """Print one measurement with its verdict, and remember a failure."""
@@ -179,3 +185,37 @@ class Demo:
             f" ({lost} packets lost)",
             held=gap_s < MOVE_LIMIT_S,
         )
+
+    async def _cut(self) -> None:
+        """Open two connections under a rule, and take the port of one out of the rule."""
+        lab = self._lab
+        web, db = self._agents[:2]
+        for agent, tag in ((web, "web"), (db, "db")):
+            await lab.change("PATCH", f"/v1/peers/{agent.name}", {"tags": [tag]})
+        await apply_everywhere(lab, _web_to_db(SSH, DATABASE))
+        async with connected(web, db, SSH) as ssh, connected(web, db, DATABASE) as database:
+            self.check(
+                f"a rule lets web ({web.name}) reach db ({db.name}) at tcp/{SSH} and"
+                f" tcp/{DATABASE}: both connections carry data",
+                held=all([await each.delivers(RECOVERY_TIMEOUT_S) for each in (ssh, database)]),
+            )
+            started = now()
+            applied = asyncio.create_task(apply_everywhere(lab, _web_to_db(DATABASE)))
+            open_s = 0.0
+            while open_s < RECOVERY_TIMEOUT_S and await ssh.delivers(CUT_LIMIT_S):
+                open_s = now() - started
+                await asyncio.sleep(0.01)
+            await applied
+            self.check(
+                f"tcp/{SSH} is taken out of the rule: its last byte arrived after"
+                f" {open_s * 1e3:.0f} ms",
+                held=open_s < CUT_LIMIT_S,
+            )
+            self.check(
+                f"the connection to tcp/{DATABASE} still carries data",
+                held=await database.delivers(RECOVERY_TIMEOUT_S),
+            )
+
+
+def _web_to_db(*ports: int) -> str:
+    return rule("database", ["web"], ["db"], [f"tcp/{port}" for port in ports])
