@@ -25,6 +25,7 @@ NAMES = (
     "failover",
     "roaming",
     "throughput",
+    "policy",
     "agent_scale",
     "server_scale",
     "growth",

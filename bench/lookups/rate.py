@@ -85,9 +85,8 @@ def start_c_server(program: Path, *arguments: Path) -> Iterator[Server]:
 
 
 @contextmanager
-def start_responder(state_dir: Path) -> Iterator[Server]:
+def start_responder(state_dir: Path, port: int = PORTS["responder"]) -> Iterator[Server]:
     """Run the responder as the supervisor does, and yield it once it has the tables."""
-    port = PORTS["responder"]
     config = state_dir / "server.toml"
     settings = {
         "server": {"name": "bench", "state_dir": str(state_dir)},

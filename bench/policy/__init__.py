@@ -1,0 +1,22 @@
+"""The costs of access rules: at agents, in a responder's lookups, and of a change."""
+
+from bench.policy import change, hosts, lookups
+from bench.runner import Benchmark
+from bench.samples import Target
+
+MIN_THROUGHPUT_RATIO = 0.9
+
+BENCHMARK = Benchmark(
+    "First replies, throughput and lookups with and without a policy, and the time for a change",
+    cases={
+        "first reply": hosts.measure_first_reply,
+        "throughput": hosts.measure_throughput,
+        "lookups": lookups.measure,
+        "change": change.measure,
+    },
+    targets=[
+        Target("first reply/with", "first reply/without", "first reply", max_ratio=1.2),
+        Target("throughput/without", "throughput/with", "throughput", 1 / MIN_THROUGHPUT_RATIO),
+        Target("lookups/with", "lookups/without", "processor time", max_ratio=1.5),
+    ],
+)
