@@ -188,6 +188,30 @@ def _fleet_pages() -> str:
     return results.table(("query", *sizes, "ratio"), rows)
 
 
+def _policy() -> str:
+    results = _Results("policy")
+    comparisons = (
+        ("first reply from a new peer, without delay", "first reply", "first reply", "{:.1f} ms"),
+        ("TCP throughput", "throughput", "throughput", "{:,.0f} Mbit/s"),
+        ("processor time of a lookup, 10,000 rules", "lookups", "processor time", "{:.1f} µs"),
+    )
+    rows = []
+    for title, case, metric, form in comparisons:
+        plain = results.median(f"{case}/without", metric)
+        guarded = results.median(f"{case}/with", metric)
+        rows.append((title, form.format(plain), form.format(guarded), f"{guarded / plain:.2f}"))
+    return results.table(("measure", "without a policy", "with one", "ratio"), rows)
+
+
+def _policy_change() -> str:
+    results = _Results("policy", "change/20,000 pairs/")
+    rows = []
+    for case in results.cases:
+        durations = results.values(case, "change")
+        rows.append((case, f"{median(durations):.2f} s", f"{max(durations):.2f} s"))
+    return results.table(("policy", "median", "worst"), rows)
+
+
 def _engines() -> str:
     results = _Results("engines")
     embedded, etcd = (
@@ -302,6 +326,8 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "growth": _growth,
     "fleet-pages": _fleet_pages,
     "engines": _engines,
+    "policy": _policy,
+    "policy-change": _policy_change,
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
     "sizing": _sizing,

@@ -22,13 +22,18 @@ def measure(run: Run) -> Iterator[Sample]:
     size = run.size(10_000, short=10)
     seconds = run.size(1.0, short=0.3)
     policies = {"without": [], "with": tables.policy_rows(tables.many_rules(size, 1000))}
-    with run.private_network(), run.directory() as programs, ExitStack() as stack:
+    with (
+        run.private_network(),
+        run.directory() as programs,
+        ExitStack() as stack,
+        ExitStack() as replicas,  # They end first, because they fail without their responders.
+    ):
         loadgen.compile_programs(programs)
         servers = {}
         for port, (case, policy) in enumerate(policies.items(), rate.PORTS["responder"]):
             directory = stack.enter_context(run.directory())
             rows = [*tables.tagged_rows(size), *policy]
-            stack.enter_context(forked(fake_replica.serve, directory, rows, State()))
+            replicas.enter_context(forked(fake_replica.serve, directory, rows, State()))
             servers[case] = stack.enter_context(rate.start_responder(directory, port))
         for server in servers.values():  # The first turn only fills the caches.
             rate.send_lookups(programs, server, size, 5 * seconds, seed=0)
