@@ -17,7 +17,7 @@ def check(history: History) -> Result:
     working = {probes.name for probes in history.ports if probes.is_toggled and probes.arrived}
     never_allowed = 0
     after_closing = 0
-    violations = []
+    violations: list[str] = []
     for probes in history.ports:
         periods = _closed_periods(history, probes.port) if probes.is_toggled else [(-inf, inf)]
         for since, until in periods:
