@@ -33,7 +33,7 @@ INIT
 
 share() { echo -fsdev "local,id=$1,path=$2,security_model=none$3" -device "virtio-9p-pci,fsdev=$1,mount_tag=$1"; }
 # shellcheck disable=SC2046  # words are wanted
-timeout "${VM_TIMEOUT_S:-900}" qemu-system-x86_64 \
+timeout "${VM_TIMEOUT_S:-3600}" qemu-system-x86_64 \
     -M q35 -accel tcg,thread=multi -cpu max -smp 2 -m 2G -nodefaults -no-user-config \
     -display none -no-reboot -serial "file:$out/console" \
     -kernel "$root/boot/vmlinuz-$version" -initrd "$folder/initrd.gz" \

@@ -112,7 +112,7 @@ def grants_at(
     return grants
 
 
-@pytest.mark.parametrize("seeds", [range(10), *slow(range(10, 120))], ids=str)
+@pytest.mark.parametrize("seeds", [range(10), *slow(range(10, 120))], ids=["few", "thorough"])
 def test_random_policies_against_the_model(link: Link, seeds: range) -> None:
     link.tables.write({}, OWN_PREFIXES)
     former: dict[IPNetwork, str] = {}
