@@ -12,7 +12,7 @@ usage: make test-long SUITE=NAME [ARGS=...]
   burst          simultaneous first contacts of one agent; ARGS is their number (1024)
   simulation     the handshake model, and random scenarios for agents; ARGS is their number (1000)
   fuzz           parsers, agent, responder and API; ARGS is the seconds for each (60)
-  kernel         the kernel's WireGuard, in a virtual machine (25 min)
+  kernel         the kernel's WireGuard, in a virtual machine (20 min)
   alerts         the fault of each alert, with Prometheus and Alertmanager
   rollout        playbooks and packages on booted containers (50 min); ARGS selects files
   ansible-lint   the style of the Ansible collection
