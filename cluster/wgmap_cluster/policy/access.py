@@ -17,7 +17,8 @@ from wgmap_cluster.policy.rules import ANY_TAG, OWN, Rule, RuleSet, Selector
 from wgmap_cluster.state.peer_spec import PeerSpec
 from wgmap_cluster.state.prefixes import covers, is_host, overlaps
 
-DEFAULT_CACHE_SIZE = 4096  # pairs of profiles
+DEFAULT_CACHE_SIZE = 256  # pairs of profiles; 10 MB with the largest verdicts
+OWN_GRANTS_CACHE_SIZE = 4096  # verdicts, for all instances together
 
 
 class Flow(NamedTuple):
@@ -72,11 +73,16 @@ class Party(NamedTuple):
 
 
 class Verdict(Struct, frozen=True, gc=False, cache_hash=True):
-    """What an agent is told about a peer that it may meet."""
+    """The flows that a policy allows between an agent and a peer, in both directions."""
 
     inbound: tuple[Flow, ...] = ()  # that the peer may open at the agent
     outbound: tuple[Flow, ...] = ()  # that the agent may open at the peer
     is_unrestricted: bool = False  # There is no policy.
+
+    @property
+    def fingerprint(self) -> int:
+        """A hash, valid in this process. Tables keep only this, as a verdict may have 40 KB."""
+        return hash(self)
 
     def grants(self, prefix: bytes, spec: PeerSpec) -> str | None:
         """Return the grants of the peer's record for a prefix, or None if that stays hidden.
@@ -96,7 +102,7 @@ class Verdict(Struct, frozen=True, gc=False, cache_hash=True):
 UNRESTRICTED = Verdict(is_unrestricted=True)
 
 
-@lru_cache(maxsize=DEFAULT_CACHE_SIZE)
+@lru_cache(maxsize=OWN_GRANTS_CACHE_SIZE)
 def _own_grants(verdict: Verdict) -> str:
     return _format(verdict, None, is_own=True)
 
@@ -164,7 +170,7 @@ class Access:
         return verdict.inbound if verdict else ()
 
     def verdict(self, subject: Party, agent: Party) -> Verdict | None:
-        """Return what an agent is told about a peer, or None if the two may not meet.
+        """Return the verdict about a peer for an agent, or None if the two may not meet.
 
         They may meet if either may connect to the other: a destination must find the source too.
         """

@@ -85,7 +85,7 @@ class PeerRecords(NamedTuple):
 class _CacheEntry(NamedTuple):
     pieces: list[Mapping]
     truncated: list[Place]
-    by_verdict: dict[Verdict, PeerRecords]
+    by_verdict: dict[int, PeerRecords]  # The keys are fingerprints.
 
 
 class Answers:
@@ -109,12 +109,13 @@ class Answers:
     def peer_records(self, peer: int, verdict: Verdict = UNRESTRICTED) -> PeerRecords:
         """Return the records for all mappings of a peer that a verdict shows."""
         pieces, truncated, by_verdict = self._cache.get(peer) or self._add_to_cache(peer)
-        if (cached := by_verdict.get(verdict)) is not None:
+        if (cached := by_verdict.get(verdict.fingerprint)) is not None:
             return cached
         if len(by_verdict) >= MAX_CACHED_VERDICTS:
             by_verdict.clear()
-        by_verdict[verdict] = PeerRecords(self._encode_pieces(pieces, verdict), truncated)
-        return by_verdict[verdict]
+        result = PeerRecords(self._encode_pieces(pieces, verdict), truncated)
+        by_verdict[verdict.fingerprint] = result
+        return result
 
     def _add_to_cache(self, peer: int) -> _CacheEntry:
         pieces, truncated = self._split(self._tables.mappings_of(peer))

@@ -39,7 +39,7 @@ from wgmap_cluster.responder.follower import SERVER_SET, Effects, Follower
 from wgmap_cluster.responder.limits import Budget, Settings, notification_price
 from wgmap_cluster.responder.outbox import REVOCATIONS, Outboxes
 from wgmap_cluster.responder.reviews import Reviews
-from wgmap_cluster.responder.subscriptions import Subscriptions
+from wgmap_cluster.responder.subscriptions import Subscription, Subscriptions
 from wgmap_cluster.responder.tables import Tables, format_control_address
 from wgmap_cluster.state.rows import Mapping, Peer, Place, Revocation
 from wgmap_cluster.stream.messages import Contact, ContactsReply, PairsQuery, PairsReply, PeerQuery
@@ -138,7 +138,10 @@ class Notifier:
         if subject == agent.number:
             return []
         expires_at = now + 60 * ttl_minutes
-        if self._subscriptions.add(subject, agent.number, now, expires_at, agent.instance, verdict):
+        is_revised = self._subscriptions.add(
+            subject, agent.number, now, expires_at, agent.instance, verdict.fingerprint
+        )
+        if is_revised:
             return self._send_change(agent.number, subject, PendingChange(), now)
         return []
 
@@ -167,7 +170,7 @@ class Notifier:
         if not self._destination_limit.allows(destination, now):
             self._counters["notification.rate_limited.destination"] += 1
             return []
-        is_revised = self._renew(requester.number, destination, verdict, now)
+        is_revised = self._renew(requester.number, destination, verdict.fingerprint, now)
         notification = self.outboxes.get_or_add(destination, requester.number)
         notification.is_change |= is_revised
         notification.nonce = nonce
@@ -208,7 +211,7 @@ class Notifier:
                 if verdict := self._verdict(mapping.peer, agent):
                     # A review finds its work by the verdict that the agent was told.
                     told = self._subscriptions.get(mapping.peer, agent, now)
-                    self._renew(mapping.peer, agent, told.verdict if told else verdict, now)
+                    self._renew(mapping.peer, agent, (told or verdict).fingerprint, now)
         self._reviews.request(effects.reviewed_instances, effects.reviewed_peers)
         actions = self._publish(now, self._per_turn)
         for reassigned in filter(None, map(self._tables.peers.get, effects.reassigned_peers)):
@@ -238,7 +241,7 @@ class Notifier:
             if pair := self._reviews.step(now):
                 subject, agent = pair
                 subscription = self._subscriptions.get(subject, agent, now)
-                if subscription and subscription.verdict != self._verdict(subject, agent):
+                if subscription and _is_revised(subscription, self._verdict(subject, agent)):
                     self._counters["notification.revised"] += 1
                     actions += self._send_change(agent, subject, PendingChange(), now)
         return actions
@@ -374,7 +377,7 @@ class Notifier:
         if subject != SERVER_SET and not is_neighbour:
             return []  # The revocation makes this notification redundant.
         if verdict is not None:
-            self._renew(subject, agent, verdict, now)
+            self._renew(subject, agent, verdict.fingerprint, now)
         elif subject != SERVER_SET:
             self._subscriptions.discard(subject, agent)  # This denial is the last that it hears.
         notification = self.outboxes.get_or_add(agent, subject)
@@ -393,16 +396,16 @@ class Notifier:
         notification.since = min(notification.since, since)
         return self.outboxes.send(notification, now)
 
-    def _renew(self, subject: int, agent: int, verdict: Verdict, now: float) -> bool:
+    def _renew(self, subject: int, agent: int, fingerprint: int, now: float) -> bool:
         """Subscribe an agent for the longest TTL among the subject's mappings.
 
-        Returns whether this has replaced another verdict.
+        Returns whether this has replaced the fingerprint of another verdict.
         """
         mappings = self._tables.mappings_of(subject)
         ttl_minutes = max((mapping.ttl_minutes for mapping in mappings), default=0)
         instance = self._tables.peers[subject].instance
         return self._subscriptions.add(
-            subject, agent, now, now + 60 * ttl_minutes, instance, verdict
+            subject, agent, now, now + 60 * ttl_minutes, instance, fingerprint
         )
 
     def _solicit(
@@ -415,21 +418,20 @@ class Notifier:
     ) -> list[Action]:
         """Make a plain LISP client ask again for the mappings that it was shown, or may see now.
 
-        It looks up withdrawn and denied mappings too, and drops them on the negative answer.
+        It looks up withdrawn and denied mappings too, and drops them on the negative answer. After
+        a change of the verdict, any of the subject's mappings may be such a denied one.
         """
         mappings = [*withdrawn, *self._tables.mappings_of(subject)]
         mappings = [mapping for mapping in mappings if mapping.instance == client.instance]
         subscription = self._subscriptions.get(subject, client.number, now)
         peer = self._tables.peers.get(subject)
         if subscription is not None and peer is not None:
-            verdicts = [each for each in (subscription.verdict, verdict) if each is not None]
-            mappings = [
-                mapping
-                for mapping in mappings
-                if any(each.grants(mapping.prefix, peer.spec) is not None for each in verdicts)
-            ]
             if verdict is None:
                 self._subscriptions.discard(subject, client.number)
+            elif not _is_revised(subscription, verdict):
+                mappings = [
+                    each for each in mappings if verdict.grants(each.prefix, peer.spec) is not None
+                ]
         return self._send_smrs(client, mappings)
 
     def _send_smrs(self, client: Peer, mappings: Iterable[Mapping]) -> list[Action]:
@@ -542,6 +544,11 @@ class Notifier:
             "subscriptions.full": int(now < self._subscriptions.evicted_at + EVICTION_MEMORY_S),
             "subscriptions.refused": self._subscriptions.refused,
         }
+
+
+def _is_revised(subscription: Subscription, verdict: Verdict | None) -> bool:
+    """Return whether a verdict differs from the last one that a subscriber was told."""
+    return verdict is None or verdict.fingerprint != subscription.fingerprint
 
 
 def _eid_of(mapping: Mapping) -> Eid:

@@ -15,7 +15,6 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from wgmap_cluster.policy.access import UNRESTRICTED, Verdict
 from wgmap_cluster.responder.follower import SERVER_SET
 
 EXPIRY_SLACK_S = 0.5  # A subscription may last this much longer, so a quick renewal costs nothing.
@@ -33,7 +32,7 @@ class Subscription(Struct, frozen=True, gc=False):
     started_at: float
     expires_at: float
     tenant: int = 0  # the agent's instance
-    verdict: Verdict = UNRESTRICTED  # the last one that the agent was told, or is being told
+    fingerprint: int = 0  # of the last verdict that the agent was told, or is being told
 
 
 _ByAgent: TypeAlias = dict[int, Subscription]  # oldest first
@@ -82,17 +81,17 @@ class Subscriptions:
         now: float,
         expires_at: float,
         tenant: int = 0,
-        verdict: Verdict = UNRESTRICTED,
+        fingerprint: int = 0,
     ) -> bool:
         """Subscribe an agent, or extend its subscription, until at least ``expires_at``.
 
-        Returns whether this has replaced another verdict.
+        Returns whether this has replaced the fingerprint of another verdict.
         """
         is_revised = False
         entry = self._by_subject.get(subject)
         existing = entry.get(agent) if isinstance(entry, dict) else entry
         if existing is not None and existing.agent == agent:
-            is_revised = existing.verdict is not verdict and existing.verdict != verdict
+            is_revised = existing.fingerprint != fingerprint
             if existing.expires_at >= expires_at and not is_revised:
                 return False
             expires_at = max(expires_at, existing.expires_at)
@@ -114,9 +113,8 @@ class Subscriptions:
             self._shared_start = now
         if not expires_at <= self._shared_expiry < expires_at + EXPIRY_SLACK_S:
             self._shared_expiry = expires_at + EXPIRY_SLACK_S
-        self._insert(
-            Subscription(subject, agent, self._shared_start, self._shared_expiry, tenant, verdict)
-        )
+        times = self._shared_start, self._shared_expiry
+        self._insert(Subscription(subject, agent, *times, tenant, fingerprint))
         return is_revised
 
     def discard(self, subject: int, agent: int) -> None:

@@ -1,7 +1,9 @@
-"""What a responder tells and hides under a policy, and whom it notifies of a change."""
+"""A responder's answers under a policy, and its notifications of a change."""
 
+import gc
 import socket
 from collections import Counter
+from itertools import permutations
 
 import dns.message
 from msgspec.structs import replace
@@ -20,6 +22,7 @@ from support.builders.tables import (
 )
 from wgmap.lisp.messages import Action as RecordAction
 from wgmap.lisp.messages import Record
+from wgmap_cluster.policy.access import DEFAULT_CACHE_SIZE, Flow
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.outbox import MAX_IN_FLIGHT
@@ -180,3 +183,22 @@ def test_a_peer_cannot_hide_a_narrowing_among_its_own_changes() -> None:
     network.service.budget.fan_out.charge(1, network.now, 34_000)  # by its earlier changes
     actions = settle(network, *policy_rows(DATABASE), mapped("a1", spare))
     assert {each.grants for each in pushed(actions, "a2")} == {"tcp/5432"}
+
+
+def test_large_verdicts_of_a_tenant_do_not_stay_in_memory() -> None:
+    """Every peer has a tag of its own, so no two pairs share a verdict."""
+    names = [f"a{number}" for number in range(1, 41)]
+    ports = (f"tcp/{port}" for port in range(1, 129))
+    policy = rule("all", "*", "*", *ports) + "".join(rule(n, n, "x", "icmp") for n in names)
+    rows = (replace(row, instance=7) for name in names for row in online(name, name))
+    network = Network(*rows, *policy_rows(policy, 7))
+
+    def count_verdicts() -> int:
+        # Verdicts are not tracked by the collector, but their lists of flows are.
+        tuples = (each for each in gc.get_objects() if type(each) is tuple and len(each) == 128)
+        return sum(isinstance(each[0], Flow) for each in tuples) // 2
+
+    before = count_verdicts()
+    for name, other in permutations(names, 2):
+        assert replies(network.ask(name, address(other), instance=7, nonce=1))[0].records[0].grants
+    assert 0 < count_verdicts() - before < 2 * DEFAULT_CACHE_SIZE
