@@ -109,7 +109,7 @@ class Conversation:
         for end in ends:
             with suppress(OSError):
                 end.send(b"x")
-        time.sleep(wait_s)
+        time.sleep(wait_s)  # the window in which a cut connection must deliver nothing
         count = 0
         for end in ends:
             with suppress(OSError):
@@ -160,7 +160,9 @@ def forbidden_arrivals(site: Site) -> int:
 
 @pytest.mark.parametrize("delay_ms", [0, *slow(20)])
 def test_only_what_a_rule_allows_arrives(site: Site, delay_ms: int) -> None:
-    web, db, guest = site.web, site.db, site.guest
+    web = site.web
+    db = site.db
+    guest = site.guest
     cases = [
         (web, db, "tcp/5432", ARRIVED),
         (web, db, "udp/5432", ARRIVED),
@@ -221,6 +223,7 @@ def test_a_change_cuts_the_open_connections_that_diff_names(
         wait_until(lambda: tcp.directions() == 0, "the connection is cut")
         expected = 2 if keeps else 0
         wait_until(lambda: udp.directions() == expected, "the other one is as the policy says")
+        assert tcp.directions() == 0, "the first silence was no stall of a busy machine"
 
 
 @pytest.mark.slow
@@ -295,7 +298,9 @@ def test_containers_and_networks_behind_a_router(site: Site) -> None:
     lab = site.lab
     web = site.web.netns
     [host] = lab.file.hosts
-    own, lan, container = "10.66.200.1", "10.66.50", "172.17.0"
+    own = "10.66.200.1"
+    lan = "10.66.50"
+    container = "172.17.0"
     invitation = lab.wgmap("invite", "router", "--prefix", own, "--tag", "router")
     join = program("wgmap-agent"), "join", "--state-dir", str(host.state_dir)
     argv = "ip", "netns", "exec", host.netns, *join, "--route", f"{lan}.0/24"

@@ -50,7 +50,7 @@ def connected(delay: float, policy: str | None = WIDE) -> tuple[Cluster, Host, H
 
 
 def grants(host: Host, source: Host) -> str:
-    """Return what a peer may open at a host."""
+    """Return the grants of a peer's address at a host."""
     assert host.agent.access.is_enforced
     return host.agent.access.grants.get(ip_network(source.eid), "")
 
@@ -172,7 +172,9 @@ def test_a_peer_cannot_keep_a_right_by_a_record_that_looks_outdated(delay: float
     lab.run(20)
     web.stop()
     nonces = count(web.saved.nonce + 1)
-    own, held, other = f"{web.eid}/32", "10.66.50.1/32", "10.66.50.2/32"
+    own = f"{web.eid}/32"
+    held = "10.66.50.1/32"
+    other = "10.66.50.2/32"
 
     def register(*prefixes: str, key: bytes = bytes(web.data_key), weight: int = 0) -> None:
         records = []

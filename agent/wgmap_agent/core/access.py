@@ -13,7 +13,7 @@ from wgmap_agent.core.types import Mapping, Saved
 
 
 def grants_of(mapping: Mapping, prefix: IPNetwork) -> str:
-    """Return what the hosts in one of a peer's prefixes may open here."""
+    """Return the grants of one of a peer's prefixes."""
     return EVERYTHING if mapping.grants is None else mapping.grants.get(prefix, NOTHING)
 
 

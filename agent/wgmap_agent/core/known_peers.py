@@ -76,7 +76,7 @@ class KnownPeers:
         """Replace the grants of a mapping's peer, whose entry may have a former key."""
         self._saved.peers = tuple(
             replace(peer, grants=grants)
-            if peer.key == held.key or 0 != peer.peer_id == held.peer_id
+            if peer.key == held.key or (held.peer_id and peer.peer_id == held.peer_id)
             else peer
             for peer in self._saved.peers
         )

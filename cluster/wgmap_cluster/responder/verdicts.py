@@ -29,7 +29,7 @@ class Verdicts:
             parties.pop(peer, None)
 
     def about(self, subject: Peer, agent: Peer) -> Verdict | None:
-        """Return what an agent is told about a peer, or None if it must not learn of the peer."""
+        """Return the verdict about a peer for an agent, or None if the two may not meet."""
         instance = agent.instance
         if instance != subject.instance:
             return None

@@ -191,7 +191,8 @@ def test_many_peers_fit_into_one_transaction(link: Link) -> None:
 
 def test_a_forged_reset_does_not_turn_a_connection_around(link: Link) -> None:
     """Conntrack believes segments that the filter drops, and picks a connection up midway."""
-    source, destination = "10.66.0.2", "10.66.0.1"
+    source = "10.66.0.2"
+    destination = "10.66.0.1"
     link.tables.write({SOURCE: "tcp/22 udp/53"}, OWN_PREFIXES)
     # The hostile host hides from its own sockets whatever would end the connection.
     chain = "chain in { type filter hook input priority 0; meta l4proto icmp drop; }"
@@ -231,7 +232,8 @@ def tcp_segment(connection: socket.socket, sequence: int, flags: int) -> bytes:
 
 def test_a_packet_from_another_interface_opens_no_port_of_a_router(link: Link) -> None:
     """Linux forwards an IPv6 packet with one of its own addresses as the source."""
-    router, peer = "fd66::1", "fd66::2"
+    router = "fd66::1"
+    peer = "fd66::2"
     link.tables.write({ip_network(peer): "udp/53"}, OWN_PREFIXES)
     link.host.run("sysctl", "-qw", "net.ipv6.conf.all.forwarding=1")
     with netbed("acu") as bed, ExitStack() as stack:
@@ -244,7 +246,7 @@ def test_a_packet_from_another_interface_opens_no_port_of_a_router(link: Link) -
         forger = stack.enter_context(open_socket(underlay.name, router, "udp"))
         forger.bind((router, 52))
         forger.sendto(b"seed", (peer, 4444))
-        select.select([client], [], [], 4 * SILENCE_S)
+        wait_until(lambda: drain(client), "the router has forwarded the forgery")
         with open_socket(link.peers.name, peer, "udp") as sender:
             sender.bind((peer, 4444))
             sender.sendto(b"forbidden", (router, 52))
@@ -280,7 +282,7 @@ def test_a_late_answer_does_not_turn_a_connection_around(link: Link) -> None:
         client.sendto(b"request", (destination, 52))
         wait_until(lambda: drain(server), "the request arrives")
         link.tables.update({SOURCE: "udp/53"}, [SOURCE])
-        time.sleep(1 + SILENCE_S)
+        time.sleep(1 + SILENCE_S)  # The pause is the attack: conntrack forgets the flow.
         with suppress(PermissionError):
             server.sendto(b"answer", client.getsockname())
         client.sendto(b"forbidden", (destination, 52))
