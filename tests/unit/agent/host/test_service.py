@@ -20,7 +20,7 @@ import pytest
 import pytest_asyncio
 
 from support.core_control import EPOCH, IDENTITY
-from support.waiting import eventually
+from support.waiting import TIMEOUT_S, eventually
 from wgmap.clock import now
 from wgmap.errors import ConfigError, ConflictError, ExitCode, UnavailableError, WgmapError
 from wgmap.net.errors import NetworkError
@@ -120,13 +120,19 @@ async def test_nobody_holds_the_operators_socket_up(
     monkeypatch.setattr(control_socket, "REQUEST_S", 0.2)
     path = waiting.config.agent.socket
     assert path.stat().st_mode & 0o777 == 0o600
-    clients = [await asyncio.open_unix_connection(path) for _ in range(20)]
-    for line, (_, writer) in zip((b"[]\n", b"{\n", b"\xff\n", b"x" * 9000), clients, strict=False):
-        writer.write(line)
-    ends = await asyncio.wait_for(asyncio.gather(*(reader.read() for reader, _ in clients)), 5)
+    clients = []
+    for line in (b"[]\n", b"{\n", b"\xff\n", b"x" * 9000, *[b""] * 16):
+        # The line is sent before the agent can accept, so its deadline cannot pass first.
+        sock = socket.socket(socket.AF_UNIX)
+        sock.connect(str(path))
+        sock.sendall(line)
+        clients.append(await asyncio.open_unix_connection(sock=sock))
+    reading = asyncio.gather(*(reader.read() for reader, _ in clients))
+    ends = await asyncio.wait_for(reading, TIMEOUT_S)
     assert all(end == b"" or b'"error"' in end for end in ends)
     for _, writer in clients:
         writer.close()
+    monkeypatch.setattr(control_socket, "REQUEST_S", TIMEOUT_S)
     assert await ask(waiting, "status")
     with pytest.raises(ConflictError):
         await ControlSocket(waiting).start()
