@@ -22,7 +22,7 @@ from support.builders.tables import (
 )
 from wgmap.lisp.messages import Action as RecordAction
 from wgmap.lisp.messages import Record
-from wgmap_cluster.policy.access import DEFAULT_CACHE_SIZE, Flow
+from wgmap_cluster.policy.access import Flow
 from wgmap_cluster.responder.actions import Action
 from wgmap_cluster.responder.dns import DnsServer
 from wgmap_cluster.responder.outbox import MAX_IN_FLIGHT
@@ -201,4 +201,4 @@ def test_large_verdicts_of_a_tenant_do_not_stay_in_memory() -> None:
     before = count_verdicts()
     for name, other in permutations(names, 2):
         assert replies(network.ask(name, address(other), instance=7, nonce=1))[0].records[0].grants
-    assert 0 < count_verdicts() - before < 2 * DEFAULT_CACHE_SIZE
+    assert 0 < count_verdicts() - before < len(names) ** 2 / 4
