@@ -9,7 +9,7 @@ from ipaddress import ip_address
 
 from wgmap.config import to_toml
 from wgmap.protocol.cluster_key import ClusterKey
-from wgmap.protocol.following import Assignment
+from wgmap.protocol.following import Assignment, Membership
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.state.prefixes import is_covered, text
@@ -47,6 +47,7 @@ def assignment(peer: Peer, state: State) -> Assignment:
     # An agent accepts packets only for its overlay, which must therefore include its own prefixes.
     outside_overlay = [prefix for prefix in peer.spec.prefixes if not is_covered(prefix, overlay)]
     instance = state.instance(peer.instance)
+    group = state.peers.get(peer.spec.group)
     return Assignment(
         name=peer.name,
         instance=peer.instance,
@@ -57,6 +58,21 @@ def assignment(peer: Peer, state: State) -> Assignment:
         domain=instance.domain if instance else "",
         was_moved=peer.was_moved,
         has_policy=peer.instance in state.policies,
+        is_exit=peer.spec.is_exit or (group is not None and group.spec.is_exit),
+        group=None if group is None else _membership(group),
+    )
+
+
+def _membership(group: Peer) -> Membership:
+    settings = group.spec.as_group
+    assert settings is not None, "the state machine lets peers join only groups"
+    return Membership(
+        name=group.name,
+        prefixes=group.spec.prefixes,
+        address=settings.address,
+        gateway_key=settings.gateway_key,
+        port=settings.port,
+        pools=group.spec.pools,
     )
 
 

@@ -10,13 +10,23 @@ from typing import Annotated, Self
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefixes, is_prefix, text
+from wgmap.protocol.devices import DEVICE_PORT
+from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefixes, is_host, is_prefix, text
 
 MAX_TAGS = 32
 # A tag is WORD or KEY=VALUE. Without spaces, "*", "/" and ":", it cannot be mistaken for a list of
 # tags, a wildcard or a prefix.
 TAG_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}(=[A-Za-z0-9][A-Za-z0-9_.-]{0,62})?"
 Tag = Annotated[str, Meta(pattern=rf"\A{TAG_PATTERN}\Z")]
+
+
+class GroupSpec(Struct, frozen=True, gc=False, array_like=True):
+    """The settings that make a peer a group: prefixes that one of its members holds (ADR 26)."""
+
+    # The floating address, packed. The member that has it holds the prefixes; b"": there is none.
+    address: Annotated[bytes, Meta(max_length=16)] = b""
+    gateway_key: Annotated[bytes, Meta(max_length=32)] = b""  # public; b"": it has no devices
+    port: Annotated[int, Meta(ge=1, le=65535)] = DEVICE_PORT  # at which devices reach it
 
 
 class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
@@ -29,6 +39,24 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
     limit: Annotated[int, Meta(ge=0, le=MAX_PREFIXES)] = 0  # 0 means MAX_PREFIXES
     tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)] = ()  # never sent to agents
     ephemeral: bool = False  # The peer is deleted when its host is gone (``life_cycle``).
+    is_exit: bool = False  # It may forward to the Internet for hosts and devices.
+    as_group: GroupSpec | None = None  # Only a group has this.
+    group: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  # the peer number of its group, or 0
+    device_key: Annotated[bytes, Meta(max_length=32)] = b""  # Only a device has this public key.
+
+    @property
+    def is_device(self) -> bool:
+        """Whether the peer runs stock WireGuard, and connects through its group's gateway."""
+        return bool(self.device_key)
+
+    @property
+    def pools(self) -> tuple[bytes, ...]:
+        """The networks for the devices of a gateway's group: its widest one of each family."""
+        if self.as_group is None or not self.as_group.gateway_key:
+            return ()
+        narrowest_first = sorted(self.prefixes, reverse=True)
+        by_family = {len(prefix): prefix for prefix in narrowest_first if not is_host(prefix)}
+        return tuple(sorted(by_family.values(), key=len))
 
     @property
     def effective_limit(self) -> int:

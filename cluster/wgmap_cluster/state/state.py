@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import force_setattr
 from sortedcontainers import SortedDict, SortedList
 
+from wgmap_cluster.state.group_index import GroupIndex
 from wgmap_cluster.state.prefixes import MESH_BITS, around
 from wgmap_cluster.state.rows import (
     DEFAULT_INSTANCE,
@@ -150,6 +151,7 @@ class State:
         self.members: Counter[int] = Counter()  # by instance: the peers that are not revoked
         self.sizes: Counter[int] = Counter()  # by instance: the number of mappings
         self.floor_counts: Counter[int] = Counter()  # by instance: the number of version floors
+        self.groups = GroupIndex()
         self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
         self._enrolled_lengths = PrefixLengths()
@@ -261,9 +263,17 @@ class State:
                 index.pop(key, None)
             elif key:
                 index[key] = peer.number
-        if peer.revoked:
-            return
+        if not peer.revoked:
+            self._index_enrolment(peer, delta)
+
+    def _index_enrolment(self, peer: Peer, delta: int) -> None:
         self.members[peer.instance] += delta
+        if peer.spec.group and delta < 0:
+            self.groups.remove(peer)
+        elif peer.spec.group:
+            self.groups.add(peer)
+        if peer.spec.is_device:
+            return
         owners = self._owners.setdefault(peer.instance, {})
         for prefix in peer.spec.prefixes:
             self._enrolled_lengths.count((peer.instance, prefix), delta)
@@ -319,6 +329,13 @@ class State:
         """Return the peer of an instance with a name, ignoring case. It may be revoked."""
         number = self.names.get(instance, {}).get(name.lower())
         return None if number is None else self.peers[number]
+
+    def holder(self, group: Peer) -> Peer | None:
+        """Return the member that holds a group's prefixes, and thus has their mappings, if any."""
+        for prefix in group.spec.prefixes[:1]:
+            if mapping := self.mappings.get((group.instance, prefix)):
+                return self.peers.get(mapping.peer)
+        return None
 
     def instance(self, number: int) -> Instance | None:
         """Return an instance, or None if it does not exist. Instance 0 always exists."""

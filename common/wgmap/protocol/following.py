@@ -14,12 +14,25 @@ from typing import Annotated, TypeAlias, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from wgmap.protocol.devices import DEVICE_PORT
+
 MESSAGE = (15 << 12 | 1902).to_bytes(2)  # the type and sub-type, which start each message
 MAX_ROUTES = 16  # that a host offers
 MAX_REFUSAL = 300  # characters
 DIGEST_BYTES = 16
 _Prefix = Annotated[bytes, Meta(min_length=5, max_length=17)]
 _Unsigned = Annotated[int, Meta(ge=0)]
+
+
+class Membership(Struct, frozen=True, array_like=True):
+    """The group of which a host is a member (ADR 26)."""
+
+    name: str
+    prefixes: Annotated[tuple[_Prefix, ...], Meta(max_length=64)]  # all that the group owns
+    address: Annotated[bytes, Meta(max_length=16)] = b""  # the floating address, packed, if any
+    gateway_key: Annotated[bytes, Meta(max_length=32)] = b""  # public; empty without devices
+    port: Annotated[int, Meta(ge=1, le=65535)] = DEVICE_PORT
+    pools: Annotated[tuple[_Prefix, ...], Meta(max_length=2)] = ()  # the prefixes for devices
 
 
 class Assignment(Struct, frozen=True, array_like=True):
@@ -34,6 +47,8 @@ class Assignment(Struct, frozen=True, array_like=True):
     domain: str  # empty: the default
     was_moved: bool = False  # Only then may ``instance`` differ from the one that the host joined.
     has_policy: bool = False  # Then a peer may open only what its records grant.
+    is_exit: bool = False  # The peer or its group may forward to the Internet.
+    group: Membership | None = None
 
     def digest(self) -> bytes:
         """Return the hash by which a report names this assignment."""

@@ -1,0 +1,100 @@
+"""The indexes of ``State`` that lead to the members and the devices of groups (ADR 26)."""
+
+from collections import Counter
+from collections.abc import Collection
+
+from sortedcontainers import SortedDict
+
+from wgmap_cluster.state.prefixes import covers, overlaps
+from wgmap_cluster.state.rows import Peer, Place
+
+
+class GroupIndex:
+    """Members and devices by their group, and devices by key and address. Values are peer numbers.
+
+    Revoked peers are left out. The prefixes of devices are not among the state's enrolled prefixes,
+    because lookups treat them as a part of their group's pool.
+    """
+
+    def __init__(self) -> None:
+        """Start without any peer."""
+        self.device_keys: dict[bytes, int] = {}  # by the whole public key
+        self._members: dict[int, set[int]] = {}
+        self._devices: dict[int, set[int]] = {}
+        self._device_tags: dict[int, Counter[str]] = {}
+        # By instance, size, address and length. No two of these prefixes overlap.
+        self._device_prefixes = SortedDict()
+
+    def add(self, peer: Peer) -> None:
+        """Add a peer that has a group."""
+        group = peer.spec.group
+        if not peer.spec.is_device:
+            self._members.setdefault(group, set()).add(peer.number)
+            return
+        self._devices.setdefault(group, set()).add(peer.number)
+        self._device_tags.setdefault(group, Counter()).update(peer.spec.tags)
+        self.device_keys[peer.spec.device_key] = peer.number
+        for prefix in peer.spec.prefixes:
+            self._device_prefixes[_sort_key((peer.instance, prefix))] = peer.number
+
+    def remove(self, peer: Peer) -> None:
+        """Remove a peer that was added."""
+        group = peer.spec.group
+        numbers = self._devices if peer.spec.is_device else self._members
+        numbers[group].remove(peer.number)
+        if not numbers[group]:
+            del numbers[group]
+        if not peer.spec.is_device:
+            return
+        tags = self._device_tags[group]
+        for tag in peer.spec.tags:
+            tags[tag] -= 1
+            if not tags[tag]:
+                del tags[tag]
+        if group not in self._devices:
+            del self._device_tags[group]
+        self.device_keys.pop(peer.spec.device_key, None)
+        for prefix in peer.spec.prefixes:
+            self._device_prefixes.pop(_sort_key((peer.instance, prefix)), None)
+
+    def members(self, group: int) -> Collection[int]:
+        """Return the hosts that may hold a group's prefixes."""
+        return self._members.get(group, ())
+
+    def devices(self, group: int) -> Collection[int]:
+        """Return the devices of a group."""
+        return self._devices.get(group, ())
+
+    def device_tags(self, group: int) -> Collection[str]:
+        """Return the tags that at least one device of a group has."""
+        return self._device_tags.get(group, ())
+
+    def device_at(self, place: Place) -> int:
+        """Return the device with a prefix that contains or equals this one, or 0."""
+        key = _sort_key(place)
+        before = next(self._device_prefixes.irange(maximum=key, reverse=True), None)
+        if before is None or before[:2] != key[:2] or not covers(_prefix_of(before), place[1]):
+            return 0
+        return int(self._device_prefixes[before])
+
+    def overlapping_device(self, place: Place, ignored: int = 0) -> int:
+        """Return a device other than ``ignored`` that shares an address with a prefix, or 0."""
+        if (covering := self.device_at(place)) and covering != ignored:
+            return covering
+        key = _sort_key(place)
+        for later in self._device_prefixes.irange(key):
+            if later[:2] != key[:2] or not overlaps(_prefix_of(later), place[1]):
+                break
+            if (number := int(self._device_prefixes[later])) != ignored:
+                return number
+        return 0
+
+
+def _sort_key(place: Place) -> tuple[int, int, bytes, int]:
+    instance, prefix = place
+    return instance, len(prefix), prefix[1:], prefix[0]
+
+
+def _prefix_of(key: tuple[int, int, bytes, int]) -> bytes:
+    _, _, address, length = key
+    return bytes((length,)) + address

@@ -1,0 +1,141 @@
+"""The messages with which a gateway asks the map servers about stock WireGuard devices (ADR 26).
+
+A gateway keeps only the devices that are connected, and under a policy only the pairs of addresses
+that are in use. It sends a ``DeviceQuery`` or a ``PairQuery`` when it meets a new one, and polls
+with a ``ChangeQuery`` to learn which answers it must ask for again. Only a server that holds a
+lease answers, and only to a member of a group with a gateway key, about that group's devices.
+
+Each answer has the ``index`` of the log that it reflects. One whose index is below the ``position``
+of the gateway's last ``Changes`` may have missed a change, and must be asked for again.
+
+All are shared extension messages (type 15, RFC 9304; sub-type 1903 is ours) that contain a msgpack
+array, between the LISP port of a server and GATEWAY_PORT of a member, in the control tunnel.
+Prefixes are bytes as ``wgmap.addresses.prefix_to_bytes`` writes them, and addresses are packed.
+"""
+
+from typing import Annotated, TypeAlias, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+MESSAGE = (15 << 12 | 1903).to_bytes(2)  # the type and sub-type, which start each message
+DEVICE_PORT = 51823  # the default UDP port at which devices reach their gateway
+GATEWAY_PORT = 4344
+MAX_QUERY_BYTES = 256
+MAX_CHANGED_PREFIXES = 256  # in one ``Changes``
+INITIATION_BYTES = 148  # of WireGuard's first handshake message
+_Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
+_Address = Annotated[bytes, Meta(min_length=4, max_length=16)]
+_Prefix = Annotated[bytes, Meta(min_length=5, max_length=17)]
+_Unsigned = Annotated[int, Meta(ge=0)]
+
+
+class Device(Struct, frozen=True, array_like=True):
+    """An active device of the asker's group."""
+
+    name: str
+    prefixes: tuple[_Prefix, ...]  # its allowed IPs
+    # The connections that it may open outside the overlay (``wgmap.protocol.grants``). Each word
+    # has ``to=``, and may have ``from=``. The text is empty unless the group is an exit.
+    exit_grants: str
+
+
+class DeviceQuery(Struct, frozen=True, array_like=True, tag=1):
+    """A request for the device with a public key."""
+
+    key: _Key
+
+
+class DeviceAnswer(Struct, frozen=True, array_like=True, tag=2):
+    """The answer to a ``DeviceQuery``."""
+
+    index: _Unsigned
+    key: _Key
+    device: Device | None  # None: unknown, suspended, revoked, or of another group
+
+
+class PairQuery(Struct, frozen=True, array_like=True, tag=3):
+    """A request for the rights of an address at another. One of them must be a device's."""
+
+    source: _Address
+    destination: _Address
+
+
+class PairAnswer(Struct, frozen=True, array_like=True, tag=4):
+    """The answer to a ``PairQuery``."""
+
+    index: _Unsigned
+    source: _Address
+    destination: _Address
+    # The services that the source may open at the destination, as grants without ``from=``, ``to=``
+    # and ``reply``. Equal rights have equal texts, and the empty text allows nothing.
+    services: str
+
+
+class ChangeQuery(Struct, frozen=True, array_like=True, tag=5):
+    """A request for the changes after the ``cluster`` and ``position`` of the last ``Changes``."""
+
+    nonce: _Unsigned
+    cluster: Annotated[bytes, Meta(max_length=16)] = b""  # empty in the first query
+    position: _Unsigned = 0
+
+
+class Changes(Struct, frozen=True, array_like=True, tag=6):
+    """The answer to a ``ChangeQuery``."""
+
+    nonce: _Unsigned
+    cluster: bytes  # the cluster's ID, which a restore changes; indexes then start again
+    position: _Unsigned  # an index of the log; in one cluster never below the query's
+    has_policy: bool  # Without one, all pairs are allowed and need no query.
+    # The answers about devices and pairs with an address in these prefixes may have changed.
+    # None means that any answer may have.
+    prefixes: tuple[_Prefix, ...] | None
+
+
+class Hint(Struct, frozen=True, array_like=True, tag=7):
+    """The news that a device has connected or moved. A server passes it on as ``Hinted``."""
+
+    key: _Key
+    address: _Address  # of the device's endpoint
+    port: Annotated[int, Meta(ge=1, le=65535)]
+    # Its last accepted initiation, if that is known. A member that has seen it refuses replays.
+    initiation: Annotated[bytes, Meta(max_length=INITIATION_BYTES)] = b""
+
+
+class Hinted(Struct, frozen=True, array_like=True, tag=8):
+    """A ``Hint`` of another member. The server has checked that its sender holds the group."""
+
+    index: _Unsigned
+    hint: Hint
+    device: Device
+
+
+ToServer: TypeAlias = DeviceQuery | PairQuery | ChangeQuery | Hint
+ToGateway: TypeAlias = DeviceAnswer | PairAnswer | Changes | Hinted
+MessageT = TypeVar("MessageT")
+_TO_SERVER: msgspec.msgpack.Decoder[ToServer] = msgspec.msgpack.Decoder(ToServer)
+_TO_GATEWAY: msgspec.msgpack.Decoder[ToGateway] = msgspec.msgpack.Decoder(ToGateway)
+
+
+def encode(message: ToServer | ToGateway) -> bytes:
+    """Encode a message."""
+    return MESSAGE + msgspec.msgpack.encode(message)
+
+
+def decode_to_server(data: bytes) -> ToServer:
+    """Decode a gateway's datagram that starts with MESSAGE. Raises ValueError."""
+    if len(data) > MAX_QUERY_BYTES:
+        raise ValueError("too long")
+    return _decode(_TO_SERVER, data)
+
+
+def decode_to_gateway(data: bytes) -> ToGateway:
+    """Decode a server's datagram that starts with MESSAGE. Raises ValueError."""
+    return _decode(_TO_GATEWAY, data)
+
+
+def _decode(decoder: "msgspec.msgpack.Decoder[MessageT]", data: bytes) -> MessageT:
+    try:
+        return decoder.decode(data[len(MESSAGE) :])
+    except RecursionError as error:  # An unknown field is skipped, but can be deeply nested.
+        raise ValueError("nested too deeply") from error
