@@ -1,0 +1,1 @@
+"""The gateway through which stock WireGuard devices reach the overlay (ADR 26)."""

@@ -1,0 +1,258 @@
+"""A gateway's client of the map servers: queries with retries, and the feed of changes.
+
+``wgmap.protocol.devices`` has the messages. A caller that repeats its queries about the prefixes of
+each ``ChangeSet`` misses no change, because the client passes on no answer that is older than the
+feed. Nothing here does I/O.
+"""
+
+import random
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv6Address
+from typing import Any, NamedTuple, Protocol, TypeAlias
+
+from wgmap.addresses import IPNetwork, prefix_from_bytes
+from wgmap.protocol.devices import (
+    ChangeQuery,
+    Changes,
+    DeviceAnswer,
+    DeviceQuery,
+    Hint,
+    Hinted,
+    PairAnswer,
+    PairQuery,
+    decode_to_gateway,
+    encode,
+)
+from wgmap_agent.core.schedule import Timers
+
+POLL_INTERVAL_S = 0.5  # from one answer about changes to the next query
+HEDGE_S = 0.1  # until the next server is asked too; it doubles with each attempt
+MAX_RETRY_S = 0.5
+MAX_ATTEMPTS = 8  # They take about 3 s.
+MAX_PENDING = 2_048  # queries of each type, so that a flood of one type leaves room for the other
+# Refreshes go out at 1,000 a second, which is a third of what a server allows a peer.
+REFRESH_BATCH = 20
+REFRESH_INTERVAL_S = 0.02
+MAX_PENDING_REFRESHES = 256
+
+Query: TypeAlias = DeviceQuery | PairQuery
+# It gets the time, the query, and its DeviceAnswer or PairAnswer, or None if no server answered.
+OnAnswer: TypeAlias = Callable[[float, Any, Any], None]
+
+
+class ChangeSet(NamedTuple):
+    """The news of one poll."""
+
+    has_policy: bool
+    prefixes: tuple[IPNetwork, ...] | None  # whose answers may have changed; None: all of them
+
+
+class Listener(Protocol):
+    """The recipient of the messages that answer no query of a caller."""
+
+    def on_changes(self, now: float, changes: ChangeSet) -> None:
+        """Take the result of a poll, which may be empty. The first one precedes all answers."""
+
+    def on_hinted(self, now: float, hinted: Hinted) -> None:
+        """Take another member's hint."""
+
+    def on_outdated_hint(self, now: float, hinted: Hinted) -> None:
+        """Take a hint whose device may have changed since, and must be asked for."""
+
+
+@dataclass(slots=True)
+class _Pending:
+    on_answer: OnAnswer
+    is_refresh: bool
+    attempts: int = 0
+
+
+class ServerClient:
+    """Asks the server that answered the last poll, and after a moment the others in turn."""
+
+    def __init__(
+        self,
+        timers: Timers,
+        servers: Callable[[], Sequence[IPv6Address]],
+        listener: Listener,
+        counters: Counter[str],
+        rng: random.Random,
+    ) -> None:
+        """``servers`` returns their control addresses, the best first. The caller runs timers."""
+        self._timers = timers
+        self._servers = servers
+        self._listener = listener
+        self._counters = counters
+        self._rng = rng
+        self._datagrams: list[tuple[IPv6Address, bytes]] = []
+        self._pending: dict[type, dict[Query, _Pending]] = {DeviceQuery: {}, PairQuery: {}}
+        self._refreshes: OrderedDict[Query, OnAnswer] = OrderedDict()  # not yet sent
+        self._pending_refreshes = 0
+        self._preferred: IPv6Address | None = None
+        self._poll: ChangeQuery | None = None  # while it is unanswered
+        self._poll_attempts = 0
+        self._last_changes: Changes | None = None
+        self.answered_at: float | None = None  # the time of the last answer to a poll
+
+    def start(self, now: float) -> None:
+        """Begin to poll for changes."""
+        self._send_poll(now)
+
+    def ask(self, now: float, query: Query, on_answer: OnAnswer) -> bool:
+        """Send a query for which a packet waits; return False if too many are pending.
+
+        ``on_answer`` is called once, however often a pending query is asked again.
+        """
+        pending = self._pending[type(query)]
+        if query in pending:
+            return True
+        if len(pending) >= MAX_PENDING:
+            self._counters["queries_refused"] += 1
+            return False
+        pending[query] = _Pending(on_answer, is_refresh=False)
+        self._send_query(now, query)
+        return True
+
+    def refresh(
+        self, now: float, query: Query, on_answer: OnAnswer, *, is_urgent: bool = False
+    ) -> None:
+        """Queue a query that is paced, and repeated until it is answered or cancelled.
+
+        An urgent one goes to the front. The caller limits the queue: it has each query only once.
+        """
+        self._refreshes[query] = on_answer
+        if is_urgent:
+            self._refreshes.move_to_end(query, last=False)
+        if not self._timers.is_set(self._send_refreshes):
+            self._timers.call_at(now, self._send_refreshes)
+
+    def cancel(self, query: Query) -> None:
+        """Forget a query, if it is queued or pending."""
+        self._refreshes.pop(query, None)
+        self._finish(query)
+
+    def send_hint(self, hint: Hint) -> None:
+        """Send a hint once. Nothing acknowledges it."""
+        self._send(encode(hint), attempt=0)
+
+    def take_datagrams(self) -> list[tuple[IPv6Address, bytes]]:
+        """Return and clear the datagrams for the servers' LISP port."""
+        datagrams = self._datagrams
+        self._datagrams = []
+        return datagrams
+
+    def on_datagram(self, now: float, source: IPv6Address, data: bytes) -> None:
+        """Handle a datagram from a LISP port in the control tunnel."""
+        if source not in self._servers():
+            self._counters["messages_invalid"] += 1
+            return
+        try:
+            message = decode_to_gateway(data)
+        except ValueError:
+            self._counters["messages_invalid"] += 1
+            return
+        match message:
+            case Changes():
+                self._on_changes(now, source, message)
+            case DeviceAnswer():
+                self._on_answer(now, DeviceQuery(message.key), message)
+            case PairAnswer():
+                self._on_answer(now, PairQuery(message.source, message.destination), message)
+            case Hinted() if self._is_current(message.index):
+                self._listener.on_hinted(now, message)
+            case Hinted():
+                self._listener.on_outdated_hint(now, message)
+
+    def _send(self, data: bytes, attempt: int) -> None:
+        servers = self._servers()
+        if servers:
+            first = servers.index(self._preferred) if self._preferred in servers else 0
+            self._datagrams.append((servers[(first + attempt) % len(servers)], data))
+
+    # Queries
+
+    def _send_query(self, now: float, query: Query) -> None:
+        pending = self._pending[type(query)][query]
+        if pending.attempts == MAX_ATTEMPTS:
+            self._give_up(now, query, pending)
+            return
+        self._counters["queries"] += 1
+        self._send(encode(query), pending.attempts)
+        self._timers.call_at(now + _retry_delay_s(pending.attempts), self._send_query, query)
+        pending.attempts += 1
+
+    def _give_up(self, now: float, query: Query, pending: _Pending) -> None:
+        self._counters["queries_unanswered"] += 1
+        self._finish(query)
+        if pending.is_refresh:
+            self.refresh(now, query, pending.on_answer)
+        else:
+            pending.on_answer(now, query, None)
+
+    def _send_refreshes(self, now: float) -> None:
+        room = min(REFRESH_BATCH, MAX_PENDING_REFRESHES - self._pending_refreshes)
+        for _ in range(min(room, len(self._refreshes))):
+            query, on_answer = self._refreshes.popitem(last=False)
+            self._finish(query)  # A pending one would not be repeated for ever.
+            self._pending[type(query)][query] = _Pending(on_answer, is_refresh=True)
+            self._pending_refreshes += 1
+            self._send_query(now, query)
+        if self._refreshes:
+            self._timers.call_at(now + REFRESH_INTERVAL_S, self._send_refreshes)
+
+    def _on_answer(self, now: float, query: Query, answer: DeviceAnswer | PairAnswer) -> None:
+        if not self._is_current(answer.index):
+            self._counters["answers_outdated"] += 1  # The query's timer repeats it.
+        elif pending := self._finish(query):
+            pending.on_answer(now, query, answer)
+
+    def _finish(self, query: Query) -> _Pending | None:
+        pending = self._pending[type(query)].pop(query, None)
+        if pending is not None:
+            self._timers.cancel(self._send_query, query)
+            self._pending_refreshes -= pending.is_refresh
+        return pending
+
+    # The feed of changes
+
+    def _is_current(self, index: int) -> bool:
+        """Return whether the feed will name each change that the state at an index lacks."""
+        return self._last_changes is not None and index >= self._last_changes.position
+
+    def _send_poll(self, now: float) -> None:
+        if self._poll is None:
+            nonce = self._rng.getrandbits(63)
+            last = self._last_changes
+            self._poll = (
+                ChangeQuery(nonce, last.cluster, last.position) if last else ChangeQuery(nonce)
+            )
+            self._poll_attempts = 0
+        self._send(encode(self._poll), self._poll_attempts)
+        self._timers.call_at(now + _retry_delay_s(self._poll_attempts), self._send_poll)
+        self._poll_attempts += 1
+
+    def _on_changes(self, now: float, source: IPv6Address, changes: Changes) -> None:
+        if self._poll is None or changes.nonce != self._poll.nonce:
+            return
+        is_continuation = changes.cluster == self._poll.cluster
+        self._poll = None
+        self._preferred = source
+        self._last_changes = changes
+        self.answered_at = now
+        self._timers.call_at(now + POLL_INTERVAL_S, self._send_poll)
+        prefixes = _parse_prefixes(changes.prefixes) if is_continuation else None
+        self._listener.on_changes(now, ChangeSet(changes.has_policy, prefixes))
+
+
+def _retry_delay_s(attempt: int) -> float:
+    return min(MAX_RETRY_S, HEDGE_S * (1 << min(attempt, MAX_ATTEMPTS)))
+
+
+def _parse_prefixes(prefixes: tuple[bytes, ...] | None) -> tuple[IPNetwork, ...] | None:
+    """Decode changed prefixes. If one is invalid, anything may have changed."""
+    try:
+        return None if prefixes is None else tuple(map(prefix_from_bytes, prefixes))
+    except ValueError:
+        return None
