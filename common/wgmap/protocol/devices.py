@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 MESSAGE = (15 << 12 | 1903).to_bytes(2)  # the type and sub-type, which start each message
-DEVICE_PORT = 51823  # the default UDP port at which devices reach their gateway
+DEVICE_PORT = 51824  # the default UDP port at which devices reach their gateway
 GATEWAY_PORT = 4344
 MAX_QUERY_BYTES = 256
 MAX_CHANGED_PREFIXES = 256  # in one ``Changes``
