@@ -7,6 +7,8 @@ from typing import Literal, TypeAlias
 import msgspec
 from typing_extensions import TypedDict
 
+from wgmap.addresses import prefix_to_bytes
+from wgmap.internet import DEFAULT_ROUTES
 from wgmap.protocol.grants import Service
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy.access import Access, Flow, Party
@@ -147,10 +149,11 @@ class Losses:
 
 def _all_flows(source: Party, destination: Party) -> tuple[Flow, ...]:
     """Return the flows between two peers without a policy."""
+    internet = tuple(map(prefix_to_bytes, DEFAULT_ROUTES)) if destination.profile.is_exit else ()
     return tuple(
         Flow(Service(), start, end)
         for start in (OWN, *source.profile.networks)
-        for end in (OWN, *destination.profile.networks)
+        for end in (OWN, *destination.profile.networks, *internet)
         if not (start and end) or len(start) == len(end)
     )
 

@@ -1,6 +1,7 @@
 """The meaning of a policy: the connections that one peer may open at another.
 
 A peer's *own addresses* are its enrolled prefixes of one address; the others are its *networks*.
+An exit also has the Internet as a network, but only as a destination.
 Rules only add, so the result does not depend on their order, except for the limit MAX_GRANTS.
 """
 
@@ -11,14 +12,16 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from wgmap.addresses import prefix_from_bytes
+from wgmap.addresses import prefix_from_bytes, prefix_to_bytes
+from wgmap.internet import NON_PUBLIC
 from wgmap.protocol.grants import EVERYTHING, MAX_GRANTS, Grant, Service
 from wgmap_cluster.policy.rules import ANY_TAG, OWN, Rule, RuleSet, Selector
 from wgmap_cluster.state.peer_spec import PeerSpec
-from wgmap_cluster.state.prefixes import covers, is_host, overlaps
+from wgmap_cluster.state.prefixes import covers, is_covered, is_host, overlaps
 
 DEFAULT_CACHE_SIZE = 256  # pairs of profiles; 10 MB with the largest verdicts
 OWN_GRANTS_CACHE_SIZE = 4096  # verdicts, for all instances together
+_NON_PUBLIC = tuple(map(prefix_to_bytes, NON_PUBLIC))
 
 
 class Flow(NamedTuple):
@@ -50,11 +53,17 @@ class Profile(Struct, frozen=True, gc=False, cache_hash=True):
 
     tags: frozenset[str]  # only those that a selector names
     networks: tuple[bytes, ...]
+    is_exit: bool = False
 
-    def parts(self, selectors: Iterable[Selector]) -> list[bytes]:
+    def parts(self, selectors: Iterable[Selector], *, is_destination: bool = False) -> list[bytes]:
         """Return the ends of flows that these selectors choose at such a peer."""
         matching = (each.network for each in selectors if self.tags.issuperset(each.tags))
-        return [part for part in dict.fromkeys(matching) if self.has_part(part)]
+        has_internet = is_destination and self.is_exit
+        return [
+            part
+            for part in dict.fromkeys(matching)
+            if self.has_part(part) or (has_internet and has_public_addresses(part))
+        ]
 
     def has_part(self, part: bytes) -> bool:
         """Return whether the end of a flow has any address at such a peer."""
@@ -130,6 +139,11 @@ def networks_of(spec: PeerSpec) -> tuple[bytes, ...]:
     return tuple(prefix for prefix in spec.prefixes if not is_host(prefix))
 
 
+def has_public_addresses(prefix: bytes) -> bool:
+    """Return whether a prefix includes a part of the Internet."""
+    return not is_covered(prefix, _NON_PUBLIC)
+
+
 def flows_of(rule: Rule, source: Party, destination: Party) -> Iterator[Flow]:
     """Yield the flows that one rule allows from a peer to another."""
     return _flows_of(rule, source.profile, destination.profile, source.equal_keys(destination))
@@ -140,7 +154,8 @@ def _flows_of(
 ) -> Iterator[Flow]:
     if not all(key in equal_keys for key in rule.same):
         return
-    for start, end in product(source.parts(rule.sources), destination.parts(rule.destinations)):
+    ends = destination.parts(rule.destinations, is_destination=True)
+    for start, end in product(source.parts(rule.sources), ends):
         if not (start and end) or len(start) == len(end):  # A packet has one address family.
             yield from (Flow(service, start, end) for service in rule.services)
 
@@ -161,7 +176,8 @@ class Access:
         """Return the properties of a peer that these rules depend on."""
         pairs = (tag.split("=") for tag in spec.tags if "=" in tag)
         values = {key: value for key, value in sorted(pairs) if key in self.rule_set.same_keys}
-        profile = self._profile(self.rule_set.tags.intersection(spec.tags), networks_of(spec))
+        tags = self.rule_set.tags.intersection(spec.tags)
+        profile = self._profile(tags, networks_of(spec), spec.is_exit)
         return Party(profile, values)
 
     def flows(self, source: Party, destination: Party) -> tuple[Flow, ...]:

@@ -1,0 +1,49 @@
+"""An exit has the Internet as a network, but only as a destination."""
+
+import pytest
+from msgspec.structs import replace
+
+from support.builders.policies import rule
+from support.builders.state_machine import prefix
+from wgmap.protocol.grants import Service
+from wgmap_cluster.policy import file
+from wgmap_cluster.policy.access import Access
+from wgmap_cluster.policy.explain import End, explain
+from wgmap_cluster.state.peer_spec import PeerSpec
+
+WEB = PeerSpec((prefix("10.66.0.1/32"),), tags=("web",))
+EXIT = PeerSpec((prefix("10.66.0.2/32"),), tags=("gw",), is_exit=True)
+
+
+def access_of(source: str, destination: str) -> Access:
+    return Access(file.parse(rule("out", source, destination, "tcp/443")).document.rule_set)
+
+
+def grants_at(access: Access, agent: PeerSpec, subject: PeerSpec) -> str | None:
+    verdict = access.verdict(access.party(subject), access.party(agent))
+    return verdict.grants(subject.prefixes[0], subject) if verdict else None
+
+
+@pytest.mark.parametrize("part", ["0.0.0.0/0", "::/0", "203.0.113.0/24"])
+def test_only_an_exit_has_the_internet(part: str) -> None:
+    access = access_of("web", f"gw {part}")
+    assert grants_at(access, EXIT, WEB) == f"tcp/443,to={part}"
+    assert grants_at(access, WEB, EXIT) == "", "its own address gets no right, not even to reply"
+    assert grants_at(access, replace(EXIT, is_exit=False), WEB) is None
+
+
+@pytest.mark.parametrize(
+    ("source", "destination"), [("gw 0.0.0.0/0", "web"), ("web", "gw 192.168.7.0/24")]
+)
+def test_the_internet_is_no_source_and_has_no_private_part(source: str, destination: str) -> None:
+    assert grants_at(access_of(source, destination), WEB, EXIT) is None
+
+
+@pytest.mark.parametrize(
+    ("address", "is_allowed"),
+    [("203.0.113.2/32", True), ("192.168.7.1/32", False), ("10.66.0.2/32", False)],
+)
+def test_why_allows_only_public_addresses(address: str, *, is_allowed: bool) -> None:
+    ends = End("web1", WEB), End("gw1", EXIT, prefix(address))
+    explanation = explain(access_of("web", "gw 0.0.0.0/0"), *ends, Service.parse("tcp/443"))
+    assert bool(explanation.allowed_by) == is_allowed
