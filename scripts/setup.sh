@@ -42,7 +42,7 @@ install_lock() { # ENVIRONMENT LOCK
 install_wgmap() { # LOCK
     # Two dependencies have no wheels and are compiled here.
     apt_install wireguard-go wireguard-tools iproute2 iputils-ping nftables procps ethtool \
-        python3-venv python3-dev gcc libc6-dev
+        dnsmasq-base python3-venv python3-dev gcc libc6-dev
     install_lock .venv deploy/requirements-build.lock
     install_lock .venv "$1"
     cmp -s pyproject.toml .venv/pyproject.toml && return 0
@@ -97,6 +97,7 @@ for profile in "$@"; do
         unpack_resolved .venv/resolved
         ;;
     rollout)
+        apt_install keepalived  # Without a configuration file its service does not start.
         install_lock .venv-rollout requirements/rollout.lock
         [[ -x .venv-rollout/bin/promtool ]] || scripts/prometheus.sh .venv-rollout/bin
         ;;

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from wgmap.addresses import control_address
 from wgmap.config import to_toml
 from wgmap.wg.keys import PublicKey
-from wgmap_chaos.lab import founding, shell
+from wgmap_chaos.lab import founding, gateways, shell
 from wgmap_chaos.lab.daemons import Daemons
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.settings import agent_settings, etcd_cluster, server_settings
@@ -59,6 +59,7 @@ def _bring_up(
     if etcd := etcd_cluster(topology):
         etcd.start()
     _start_cluster(topology, daemons)
+    gateways.enrol_group(topology)
     keys = agent_keys()
     submit_all(lambda host: _enrol(host, keys[host.name], topology), topology.agents)()
     for agent in topology.agents:
@@ -66,6 +67,8 @@ def _bring_up(
     daemons.wait_resolved(topology.agents)  # cheaper than polling the agents
     submit_all(daemons.wait_registered, topology.agents)()
     daemons.wait_mesh()
+    if topology.group:
+        daemons.wait_group_resolved()
     return {name: control_address(CONTROL_PREFIX, key) for name, key in keys.items()}
 
 
@@ -116,6 +119,8 @@ def _enrol(agent: Agent, control_key: PublicKey, topology: Topology) -> None:
         argv += ["--prefix", str(eid)]
     for network in (UNDERLAY4, UNDERLAY6):
         argv += ["--allowed-endpoint", str(network)]
+    if topology.group and topology.is_member(agent):
+        argv += ["--group", topology.group.options.name]
     output = shell.run(shell.inside(server.netns, argv))
     try:
         settings = agent_settings(topology, agent, output)

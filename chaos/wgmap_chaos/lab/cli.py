@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ from wgmap.cli.progress import Progress
 from wgmap_chaos.lab import commands, topology
 from wgmap_chaos.lab.inventory import Inventory
 from wgmap_chaos.lab.netem import MAX_DELAY_MS, Quality
-from wgmap_chaos.lab.topology import Engine, Nat, NatGroup
+from wgmap_chaos.lab.topology import Engine, GroupOptions, Nat, NatGroup
 
 
 class _Range(click.FloatRange):
@@ -70,19 +70,44 @@ def lab() -> None:
     metavar="NAMES=KIND",
     help=f"Put agents (a1, or a2,a3 together) behind a NAT of a kind: {', '.join(Nat)}.",
 )
-def up(
+@click.option(
+    "--group",
+    type=GroupOptions.parse,
+    metavar="NAME=MEMBERS",
+    help="Make agents the gateways of a group with a floating address, such as access=a1,a2.",
+)
+@click.option("--devices", default=0, help="Number of the group's devices, which run wg-quick.")
+@click.option("--lan", is_flag=True, help="Make the group's members the routers of a LAN.")
+@click.option("--exit", "is_exit", is_flag=True, help="Make the group an exit node.")
+def up(  # noqa: PLR0913  # one for each option
+    *,
     servers: int,
     agents: int,
     hosts: int,
     engine: Engine,
     nats: tuple[NatGroup, ...],
+    group: GroupOptions | None,
+    devices: int,
+    lan: bool,
+    is_exit: bool,
     **options: float | None,
 ) -> None:
     """Create a lab and leave it running."""
+    if group:
+        group = replace(group, devices=devices, has_lan=lan, is_exit=is_exit)
+    elif devices or lan or is_exit:
+        raise click.UsageError("--devices, --lan and --exit need --group, such as access=a1,a2")
     quality = Quality(**{name: value or 0.0 for name, value in options.items()})
     with _progress("making the lab"):
         inventory = commands.up(
-            _directory(), servers, agents, quality, nats=nats, hosts=hosts, engine=engine
+            _directory(),
+            servers,
+            agents,
+            quality,
+            nats=nats,
+            hosts=hosts,
+            engine=engine,
+            group=group,
         )
     _print_lab(inventory, "the lab is up")
 
@@ -107,6 +132,15 @@ def divert(source: str, target: str, extra_ms: float) -> None:
     commands.divert(_directory(), source, target, extra_ms)
     result = {"source": source, "target": target, "extra_ms": extra_ms}
     print_result(result, f"{source} to {target}: {extra_ms:g} ms later", indent=2)
+
+
+@lab.command()
+@click.argument("group")
+@click.argument("member")
+def move(group: str, member: str) -> None:
+    """Give a group's floating address to one member, as VRRP would."""
+    commands.move(_directory(), group, member)
+    print_result({"group": group, "member": member}, f"{member} has the address of {group}")
 
 
 @lab.command("start-servers")

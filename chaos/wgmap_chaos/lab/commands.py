@@ -8,17 +8,25 @@ from pathlib import Path
 from typing import TypeVar
 
 from wgmap.errors import ConflictError, NotFoundError
-from wgmap_chaos.lab import discovery, environment, interruption, inventory, removal
+from wgmap_chaos.lab import (
+    devices,
+    discovery,
+    environment,
+    gateways,
+    interruption,
+    inventory,
+    removal,
+)
 from wgmap_chaos.lab import topology as topologies
 from wgmap_chaos.lab.bringup import bring_up
 from wgmap_chaos.lab.daemons import Daemons
 from wgmap_chaos.lab.environment import Environments
 from wgmap_chaos.lab.errors import LabError
-from wgmap_chaos.lab.inventory import Inventory
+from wgmap_chaos.lab.inventory import DeviceEntry, Inventory
 from wgmap_chaos.lab.locking import locked
 from wgmap_chaos.lab.netem import Counters, Quality, RelayControl
 from wgmap_chaos.lab.settings import etcd_cluster
-from wgmap_chaos.lab.topology import Engine, Host, NatGroup, Topology
+from wgmap_chaos.lab.topology import Engine, GroupOptions, Host, NatGroup, Topology
 from wgmap_chaos.lab.underlay import RELAY_NAME, Underlay
 from wgmap_chaos.lab.waiting import Deadline
 
@@ -38,6 +46,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     *,
     hosts: int = 0,
     engine: Engine = Engine.EMBEDDED,
+    group: GroupOptions | None = None,
 ) -> Inventory:
     """Create a lab and leave it running; undo everything if that fails.
 
@@ -45,7 +54,7 @@ def up(  # noqa: PLR0913  # the options of `lab up`
     the number of hosts that have not joined. Raises ConfigError for numbers out of bounds,
     ConflictError if the directory has a lab already, and LabError.
     """
-    topology = topologies.plan(directory, servers, agents, nats, hosts, engine)
+    topology = topologies.plan(directory, servers, agents, nats, hosts, engine, group=group)
     _require_root()
     topology.paths.directory.mkdir(parents=True, exist_ok=True)
     with locked(topology.paths.directory) as lock, interruption.interruptible():
@@ -67,10 +76,13 @@ def _up(topology: Topology, quality: Quality, lock: int, environments: Environme
         environment.add(topology.paths, host.name, environments(topology, host))
     underlay = Underlay(topology, lock)
     underlay.make()
+    gateways.prepare(topology)
     if not quality.perfect:
         underlay.set(quality)
     controls = bring_up(topology, Daemons(topology, deadline))
-    lab = discovery.take(topology, controls)
+    count = topology.group.options.devices if topology.group else 0
+    added = [devices.add(topology, number) for number in range(1, count + 1)]
+    lab = discovery.take(topology, controls, added)
     inventory.write(topology.paths.inventory, lab)
     return lab
 
@@ -186,8 +198,43 @@ def start_etcd(directory: Path) -> Inventory:
         return _update_inventory(topology, old)
 
 
+def move(directory: Path, group: str, member: str) -> None:
+    """Give a group's floating address to one member. Raises NotFoundError or LabError."""
+    _require_root()
+    with _running(directory) as (topology, _, _):
+        if topology.group is None or topology.group.options.name != group:
+            raise NotFoundError(f"no group {group!r} in this lab; see `groups` in lab.json")
+        gateways.FloatingAddress(topology.group).move(member)
+
+
+def add_device(directory: Path, options: Sequence[str] = ()) -> DeviceEntry:
+    """Enrol the next device with these options of ``wgmap device add``, and connect it.
+
+    Raises NotFoundError, ConfigError or LabError.
+    """
+    _require_root()
+    with _running(directory) as (topology, old, _):
+        device = devices.add(topology, len(old.devices) + 1, options)
+        updated = old.model_copy(update={"devices": (*old.devices, device)})
+        inventory.write(topology.paths.inventory, updated)
+    return device
+
+
+def reenrol_device(directory: Path, name: str, options: Sequence[str] = ()) -> DeviceEntry:
+    """Enrol a device again after its peer was deleted. Raises NotFoundError or LabError."""
+    _require_root()
+    with _running(directory) as (topology, old, _):
+        index = old.devices.index(old.device(name))
+        devices.StockDevice(old.devices[index]).down()
+        entries = list(old.devices)
+        entries[index] = devices.enrol(topology, topology.device(index + 1), options)
+        inventory.write(topology.paths.inventory, old.model_copy(update={"devices": (*entries,)}))
+    return entries[index]
+
+
 def _update_inventory(topology: Topology, old: Inventory) -> Inventory:
-    updated = discovery.take(topology, {agent.name: agent.control for agent in old.agents})
+    controls = {agent.name: agent.control for agent in old.agents}
+    updated = discovery.take(topology, controls, old.devices)
     inventory.write(topology.paths.inventory, updated)
     return updated
 
@@ -207,7 +254,11 @@ def planned(directory: Path, lab: Inventory) -> Topology:
     """Recompute the topology of a lab from its inventory."""
     servers, agents, hosts = map(len, (lab.servers, lab.agents, lab.hosts))
     engine = Engine.ETCD if lab.etcd else Engine.EMBEDDED
-    return topologies.plan(directory, servers, agents, lab.nats, hosts, engine)
+    group = None
+    for entry in lab.groups:
+        has_lan = entry.lan_netns is not None
+        group = GroupOptions(entry.name, entry.members, len(lab.devices), has_lan, entry.is_exit)
+    return topologies.plan(directory, servers, agents, lab.nats, hosts, engine, group=group)
 
 
 def _select(hosts: Iterable[HostT], names: Sequence[str]) -> list[HostT]:

@@ -11,7 +11,7 @@ from wgmap_chaos.lab import environment, interruption, observation, removal, she
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.founding import INVITE_PATH
 from wgmap_chaos.lab.settings import etcd_cluster
-from wgmap_chaos.lab.topology import Agent, Host, Paths, Server, Topology
+from wgmap_chaos.lab.topology import RESOLVERS, Agent, Host, Paths, Server, Topology
 from wgmap_chaos.lab.waiting import POLL_S, Deadline
 from wgmap_cluster.cli.client import Client
 
@@ -92,6 +92,12 @@ class Daemons:
                         partial(self._resolves, server, str(eid.network_address)),
                         f"it resolves {eid}",
                     )
+
+    def wait_group_resolved(self) -> None:
+        """Wait until every server knows a member that holds the group's prefixes."""
+        for server in self._topology.servers:
+            resolves = partial(self._resolves, server, str(RESOLVERS[0]))
+            self._wait(server, resolves, "a member holds the group")
 
     def wait_answering(self, agent: Agent) -> None:
         """Wait until an agent has started, registered or not, or says why it cannot start."""

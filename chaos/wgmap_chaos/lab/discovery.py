@@ -1,28 +1,34 @@
 """Inspect a running lab to produce the content of ``lab.json``."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from ipaddress import IPv6Address
 
+from wgmap.protocol.devices import DEVICE_PORT
+from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab import observation
 from wgmap_chaos.lab.inventory import (
     AgentEntry,
     BareHost,
+    DeviceEntry,
     EtcdEntry,
+    GroupEntry,
     Inventory,
     Pids,
     ServerEntry,
     UnderlayBridge,
 )
 from wgmap_chaos.lab.settings import etcd_cluster
-from wgmap_chaos.lab.topology import Agent, Paths, Server, Topology
+from wgmap_chaos.lab.topology import FLOATING, Agent, Paths, Server, Topology
 
 
-def take(topology: Topology, controls: Mapping[str, IPv6Address]) -> Inventory:
+def take(
+    topology: Topology, controls: Mapping[str, IPv6Address], devices: Sequence[DeviceEntry] = ()
+) -> Inventory:
     """Describe the lab; ``controls`` are the agents' control addresses by name."""
     paths = topology.paths
     return Inventory(
         servers=tuple(_server(server, paths) for server in topology.servers),
-        agents=tuple(_agent(agent, paths, controls[agent.name]) for agent in topology.agents),
+        agents=tuple(_agent(agent, topology, controls[agent.name]) for agent in topology.agents),
         nats=topology.nats,
         hosts=tuple(
             BareHost(
@@ -34,8 +40,29 @@ def take(topology: Topology, controls: Mapping[str, IPv6Address]) -> Inventory:
             for host in topology.bare
         ),
         etcd=_etcd(topology),
+        groups=_groups(topology),
+        devices=tuple(devices),
         underlay_bridge=UnderlayBridge(netns=topology.netns, name=topology.bridge),
     )
+
+
+def _groups(topology: Topology) -> tuple[GroupEntry, ...]:
+    group = topology.group
+    if group is None:
+        return ()
+    entry = GroupEntry(
+        name=group.options.name,
+        address=FLOATING,
+        port=DEVICE_PORT,
+        prefixes=group.prefixes,
+        members=group.options.members,
+        key=str(PrivateKey.parse(topology.paths.gateway_key.read_text()).public),
+        is_exit=group.options.is_exit,
+        home_netns=group.home.netns,
+        internet_netns=group.internet.netns,
+        lan_netns=group.lan_netns,
+    )
+    return (entry,)
 
 
 def _etcd(topology: Topology) -> tuple[EtcdEntry, ...]:
@@ -67,7 +94,8 @@ def _server(server: Server, paths: Paths) -> ServerEntry:
     )
 
 
-def _agent(agent: Agent, paths: Paths, control: IPv6Address) -> AgentEntry:
+def _agent(agent: Agent, topology: Topology, control: IPv6Address) -> AgentEntry:
+    paths = topology.paths
     return AgentEntry(
         name=agent.name,
         netns=agent.netns,
@@ -84,6 +112,7 @@ def _agent(agent: Agent, paths: Paths, control: IPv6Address) -> AgentEntry:
         state_dir=paths.state(agent.name),
         socket=paths.socket(agent.name),
         config=paths.config(agent.name),
+        gateway_interface=agent.gateway_interface if topology.is_member(agent) else None,
     )
 
 

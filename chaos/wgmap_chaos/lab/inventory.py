@@ -11,7 +11,7 @@ from wgmap.errors import NotFoundError
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.topology import Nat, NatGroup
 
-EntryT = TypeVar("EntryT", "ServerEntry", "AgentEntry")
+EntryT = TypeVar("EntryT", "ServerEntry", "AgentEntry", "DeviceEntry")
 # Pids are null where nothing runs.
 Pids = dict[str, int | None]
 
@@ -59,11 +59,13 @@ class AgentEntry(HostEntry):
     tun: str
     nat: Nat | None
     socket: Path
+    gateway_interface: str | None = None  # Only a member of the group has one.
 
     @property
     def interfaces(self) -> tuple[str, ...]:
         """All its possible WireGuard interfaces; key rotations alternate between two for data."""
-        return (self.control_interface, self.data_interface, f"{self.data_interface}2")
+        gateway = [self.gateway_interface] if self.gateway_interface else []
+        return (self.control_interface, self.data_interface, f"{self.data_interface}2", *gateway)
 
 
 class BareHost(_Entry):
@@ -84,6 +86,31 @@ class EtcdEntry(_Entry):
     endpoint: str  # HOST:PORT, for clients
 
 
+class GroupEntry(_Entry):
+    """A group whose members are gateways."""
+
+    name: str
+    address: ipaddress.IPv4Address  # the floating one
+    port: int  # for devices
+    prefixes: tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...]
+    members: tuple[str, ...]
+    key: str  # the gateway's public key
+    is_exit: bool
+    home_netns: str  # of the NAT in front of the devices
+    internet_netns: str  # of the host with the addresses ``topology.PUBLIC``
+    lan_netns: str | None  # of the host with the address ``topology.PRINTER``
+
+
+class DeviceEntry(_Entry):
+    """A machine that runs wg-quick; its addresses are those in the overlay, IPv4 first."""
+
+    name: str
+    netns: str
+    addresses: tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, ...]
+    interface: str
+    file: Path
+
+
 class Inventory(_Entry):
     """The whole file."""
 
@@ -92,6 +119,8 @@ class Inventory(_Entry):
     nats: tuple[NatGroup, ...] = ()
     hosts: tuple[BareHost, ...] = ()
     etcd: tuple[EtcdEntry, ...] = ()  # empty with the embedded engine
+    groups: tuple[GroupEntry, ...] = ()  # at most one
+    devices: tuple[DeviceEntry, ...] = ()
     underlay_bridge: UnderlayBridge
 
     @property
@@ -106,6 +135,10 @@ class Inventory(_Entry):
     def agent(self, name: str) -> AgentEntry:
         """Find an agent; raises NotFoundError."""
         return _named(self.agents, name, "agent")
+
+    def device(self, name: str) -> DeviceEntry:
+        """Find a device; raises NotFoundError."""
+        return _named(self.devices, name, "device")
 
 
 def _named(entries: tuple[EntryT, ...], name: str, kind: str) -> EntryT:

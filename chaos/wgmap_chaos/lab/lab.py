@@ -25,17 +25,19 @@ from wgmap.addresses import IPAddress
 from wgmap.errors import UnavailableError, WgmapError
 from wgmap_agent.host.control_client import request
 from wgmap_chaos.lab import commands, environment, inventory, observation, shell, topology
+from wgmap_chaos.lab.devices import StockDevice
 from wgmap_chaos.lab.environment import Environments
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
-from wgmap_chaos.lab.inventory import AgentEntry, Inventory, ServerEntry
+from wgmap_chaos.lab.gateways import FloatingAddress
+from wgmap_chaos.lab.inventory import AgentEntry, GroupEntry, Inventory, ServerEntry
 from wgmap_chaos.lab.mover import Mover
 from wgmap_chaos.lab.namespace import Namespace
 from wgmap_chaos.lab.netem import Quality
 from wgmap_chaos.lab.observation import SERVER_ROLES
 from wgmap_chaos.lab.ping import first_reply_ms
 from wgmap_chaos.lab.settings import etcd_cluster
-from wgmap_chaos.lab.topology import Engine, NatGroup, Paths, Topology
+from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup, Paths, Topology
 from wgmap_chaos.lab.waiting import Deadline, until, until_true
 from wgmap_cluster.cli.client import Client, Values
 
@@ -61,6 +63,7 @@ class Lab:
         hosts: int = 0,
         nats: Sequence[NatGroup] = (),
         engine: Engine = Engine.EMBEDDED,
+        group: GroupOptions | None = None,
         delay_ms: float = 0.0,
         environments: Environments = environment.nothing,
     ) -> None:
@@ -77,6 +80,7 @@ class Lab:
             hosts=hosts,
             nats=nats,
             engine=engine,
+            group=group,
             quality=Quality(delay_ms),
             environments=environments,
         )
@@ -253,6 +257,34 @@ class Lab:
         """Return the server that an agent asks first; raises UnavailableError."""
         servers = request(agent.socket, {"op": "status"})["servers"]
         return self.server(next(server["name"] for server in servers if server["preferred"]))
+
+    # The group and its devices
+
+    @property
+    def group(self) -> GroupEntry:
+        """The lab's group; raises LabError if it has none."""
+        for group in self.file.groups:
+            return group
+        raise LabError("this lab has no group: create one with `lab up --group access=a1,a2`")
+
+    @property
+    def floating(self) -> FloatingAddress:
+        """The group's address, as in ``lab.floating.move("a2")``."""
+        assert self.plan.group is not None, "this lab has a group"
+        return FloatingAddress(self.plan.group)
+
+    @property
+    def devices(self) -> list[StockDevice]:
+        """The devices d1, d2 and so on."""
+        return [StockDevice(entry) for entry in self.file.devices]
+
+    def add_device(self, *options: str) -> StockDevice:
+        """Enrol the next device with options of ``wgmap device add``, and run ``wg-quick up``."""
+        return StockDevice(commands.add_device(self.directory, options))
+
+    def reenrol(self, device: StockDevice, *options: str) -> StockDevice:
+        """Give a device whose peer was deleted a new key and file, and run ``wg-quick up``."""
+        return StockDevice(commands.reenrol_device(self.directory, device.name, options))
 
     # Servers
 

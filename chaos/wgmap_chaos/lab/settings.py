@@ -54,6 +54,10 @@ def agent_settings(topology: Topology, agent: Agent, printed: str) -> dict[str, 
     _section(document, "tun")["interface"] = agent.tun
     _section(document, "control")["interface"] = agent.control_interface
     _section(document, "data")["interface"] = agent.data_interface
+    if topology.is_member(agent):
+        _section(document, "gateway").update(
+            interface=agent.gateway_interface, key_file=str(topology.paths.gateway_key)
+        )
     return document
 
 

@@ -11,6 +11,10 @@ Agents behind a NAT are plugged into the bridge of a router. On the underlay, th
 IPv4 address that its first agent would otherwise have. There is no IPv6 behind a NAT.
 With the engine etcd, one more host runs all of etcd's members, and the servers create no mesh.
 
+A lab with a group has two more nodes on the underlay: a home router, behind which all devices are,
+and "the Internet", which is everybody's default route. The group's LAN is a bridge in the namespace
+of its only host, the printer, with a link to each member.
+
 Every name carries an id derived from the real path of the lab's directory, so a lab's resources
 can be found by name alone, and labs never collide. Interface names are unique on the whole machine,
 because the sockets of userspace WireGuard are in one directory for all namespaces.
@@ -24,6 +28,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from ipaddress import (
+    IPv4Address,
     IPv4Interface,
     IPv4Network,
     IPv6Address,
@@ -51,6 +56,18 @@ HOME = IPv4Network("192.168.1.0/24")  # the same behind every home router, as in
 CARRIER = IPv4Network("100.64.0.0/24")  # RFC 6598
 DATA_PORT = 51820  # of every agent's data interface
 RUN_ROOT = Path("/run")
+
+MAX_AGENTS_WITH_GROUP = 39  # More would take the addresses below, at the latest when they move.
+MAX_DEVICES = 200
+FLOATING = UNDERLAY4[100]  # the group's address
+POOLS: tuple[IPNetwork, ...] = (IPv4Network("10.66.128.0/18"), IPv6Network("fd66::1:0:0/96"))
+RESOLVERS = tuple(pool[1] for pool in POOLS)  # the gateway's own addresses
+LAN = IPv4Network("10.66.200.0/24")
+LAN_ROUTER = IPv4Interface((LAN[1], LAN.prefixlen))  # It moves together with FLOATING.
+PRINTER = LAN[9]
+PUBLIC = (IPv4Address("203.0.113.7"), IPv6Address("2001:db8:7::7"))  # of a host in "the Internet"
+_HOME_LAST_BYTE = 110
+_INTERNET_LAST_BYTE = 160
 
 _ID_LENGTH = 6  # base32: 30 bits, and room for "-a244-ctl" in the 15 characters of a name
 
@@ -90,6 +107,25 @@ class NatGroup:
         """Read ``a2,a3=keep``; raises ValueError."""
         names, _, kind = text.partition("=")
         return cls(Nat(kind), tuple(names.split(",")))
+
+
+@dataclass(frozen=True, slots=True)
+class GroupOptions:
+    """Agents that are the members of a group, and thus gateways for devices."""
+
+    name: str
+    members: tuple[str, ...]  # The first one has the floating address at the start.
+    devices: int = 0  # at the start
+    has_lan: bool = False
+    is_exit: bool = False
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Read ``access=a1,a2``; raises ValueError."""
+        name, _, members = text.partition("=")
+        if not (name and members):
+            raise ValueError(f"{text!r} is not NAME=MEMBERS, such as access=a1,a2")
+        return cls(name, tuple(members.split(",")))
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +188,39 @@ class Agent(Host):
     eids: tuple[IPNetwork, ...]  # host prefixes, IPv4 first
     nat: Nat | None
 
+    @property
+    def gateway_interface(self) -> str:
+        """The WireGuard interface for devices, which only a member of the group has."""
+        return f"{self.tun.removesuffix('-tun')}-gtw"
+
+    @property
+    def lan_interface(self) -> str:
+        """Both ends of the link between a member and the group's LAN."""
+        return f"{self.tun.removesuffix('-tun')}-lan"
+
+
+@dataclass(frozen=True, slots=True)
+class Device(Node):
+    """A machine with stock WireGuard and no agent."""
+
+    interface: str
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """A group, and the networks around it."""
+
+    options: GroupOptions
+    members: tuple[Agent, ...]
+    home: Router  # the NAT of the devices
+    internet: Node
+    lan_netns: str | None  # of the printer; None without a LAN
+
+    @property
+    def prefixes(self) -> tuple[IPNetwork, ...]:
+        """The prefixes with which the group is enrolled."""
+        return (*POOLS, LAN) if self.lan_netns else POOLS
+
 
 @dataclass(frozen=True, slots=True)
 class Paths:
@@ -191,6 +260,15 @@ class Paths:
         """Return the file with one host's extra environment variables (``lab.environment``)."""
         return self.directory / "config" / f"{name}.environment"
 
+    @property
+    def gateway_key(self) -> Path:
+        """The file with the group's private key."""
+        return self.directory / "config" / "gateway.key"
+
+    def wg_quick(self, interface: str) -> Path:
+        """Return the file of a device, from whose name wg-quick takes that of the interface."""
+        return self.directory / "config" / f"{interface}.conf"
+
     def socket(self, name: str) -> Path:
         """Return the unix socket of one daemon."""
         return self.run / f"{name}.sock"
@@ -210,6 +288,7 @@ class Topology:
     routers: tuple[Router, ...]  # outer routers come first
     bare: tuple[Agent, ...]  # hosts that have not joined: no EIDs
     etcd: Node | None  # the host of etcd's members
+    group: Group | None = None
 
     @property
     def engine(self) -> Engine:
@@ -223,8 +302,30 @@ class Topology:
 
     @property
     def nodes(self) -> tuple[Node, ...]:
-        """All routers and hosts, each after the router that it is behind."""
-        return (*self.routers, *self.hosts, *([self.etcd] if self.etcd else []))
+        """All routers and hosts but the devices, each after the router that it is behind."""
+        etcd = [self.etcd] if self.etcd else []
+        around_group = [self.group.home, self.group.internet] if self.group else []
+        return (*self.routers, *self.hosts, *etcd, *around_group)
+
+    def is_member(self, agent: Agent) -> bool:
+        """Return whether an agent is a member of the group."""
+        return self.group is not None and agent in self.group.members
+
+    def device(self, number: int) -> Device:
+        """Return the device ``dNUMBER``; raises ConfigError. A running lab can get more devices."""
+        if self.group is None:
+            raise ConfigError("devices need a group: `lab up --group access=a1,a2`")
+        if not 1 <= number <= MAX_DEVICES:
+            raise ConfigError(f"a lab has at most {MAX_DEVICES} devices")
+        name = f"d{number}"
+        return Device(
+            name=name,
+            netns=f"{netns_prefix(self.id)}{name}",
+            port=_port(self.id, name),
+            underlay=_addresses(number, self.group.home),
+            router=self.group.home,
+            interface=f"{interface_prefix(self.id)}{name}-wg",
+        )
 
     def behind(self, router: Router | None) -> tuple[Node, ...]:
         """Return the nodes on a router's bridge, or for None those on the underlay's bridge."""
@@ -252,15 +353,17 @@ def paths(directory: Path) -> Paths:
     return Paths(directory=real, run=RUN_ROOT / f"wgmap-lab-{lab_id(real)}")
 
 
-def plan(
+def plan(  # noqa: PLR0913  # the options of `lab up`
     directory: Path,
     servers: int,
     agents: int,
     nats: Sequence[NatGroup] = (),
     bare: int = 0,
     engine: Engine = Engine.EMBEDDED,
+    *,
+    group: GroupOptions | None = None,
 ) -> Topology:
-    """Compute the plan of a lab; raises ConfigError for numbers out of bounds or invalid NATs."""
+    """Compute the plan of a lab; raises ConfigError for numbers out of bounds or unknown names."""
     if not 1 <= servers <= MAX_SERVERS:
         raise ConfigError(f"--servers must be 1 to {MAX_SERVERS}, not {servers}")
     max_agents = ETCD_LAST_BYTE - FIRST_AGENT if engine is Engine.ETCD else MAX_AGENTS
@@ -269,19 +372,19 @@ def plan(
     if not 0 <= bare <= max_agents - agents:
         raise ConfigError(f"--hosts must be 0 to {max_agents - agents}, not {bare}")
     numbers = {f"a{number}": number for number in range(1, agents + 1)}
-    for name, count in Counter(name for group in nats for name in group.agents).items():
+    for name, count in Counter(name for nat in nats for name in nat.agents).items():
         if name not in numbers or count > 1:
             reason = "twice" if name in numbers else f"there are {agents} agents"
             raise ConfigError(f"--nat {name}: {reason}")
     lab = lab_id(directory)
     routers: list[Router] = []
     nat_by_agent: dict[int, tuple[Nat, Router | None]] = {}
-    for group in nats:
-        members = [numbers[name] for name in group.agents]
-        routers += _routers(lab, members[0], group.kind)
-        router = None if group.kind is Nat.FIREWALL else routers[-1]
-        nat_by_agent |= dict.fromkeys(members, (group.kind, router))
-    return Topology(
+    for nat in nats:
+        members = [numbers[name] for name in nat.agents]
+        routers += _routers(lab, members[0], nat.kind)
+        router = None if nat.kind is Nat.FIREWALL else routers[-1]
+        nat_by_agent |= dict.fromkeys(members, (nat.kind, router))
+    topology = Topology(
         id=lab,
         paths=paths(directory),
         netns=f"{netns_prefix(lab)}net",
@@ -298,6 +401,42 @@ def plan(
         nats=tuple(nats),
         routers=tuple(routers),
         etcd=_etcd_host(lab) if engine is Engine.ETCD else None,
+    )
+    return replace(topology, group=_group(topology, group)) if group else topology
+
+
+def _group(topology: Topology, options: GroupOptions) -> Group:
+    if len(topology.agents) + len(topology.bare) > MAX_AGENTS_WITH_GROUP:
+        raise ConfigError(f"--group allows at most {MAX_AGENTS_WITH_GROUP} agents and hosts")
+    if not 0 <= options.devices <= MAX_DEVICES:
+        raise ConfigError(f"--devices must be 0 to {MAX_DEVICES}, not {options.devices}")
+    candidates = {agent.name: agent for agent in topology.agents if agent.nat is None}
+    for name, count in Counter(options.members).items():
+        if name not in candidates or count > 1:
+            reason = "twice" if name in candidates else "there is no such agent without a NAT"
+            raise ConfigError(f"--group {name}: {reason}")
+    lab = topology.id
+    return Group(
+        options=options,
+        members=tuple(candidates[name] for name in options.members),
+        home=Router(
+            name="home",
+            netns=f"{netns_prefix(lab)}home",
+            port=_port(lab, "home"),
+            underlay=_interfaces(_HOME_LAST_BYTE)[:1],
+            router=None,
+            kind=Nat.KEEP,
+            lan=f"{interface_prefix(lab)}home-lan",
+            gateway=IPv4Interface((HOME[1], HOME.prefixlen)),
+        ),
+        internet=Node(
+            name="www",
+            netns=f"{netns_prefix(lab)}www",
+            port=_port(lab, "www"),
+            underlay=_interfaces(_INTERNET_LAST_BYTE),
+            router=None,
+        ),
+        lan_netns=f"{netns_prefix(lab)}lan" if options.has_lan else None,
     )
 
 

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from wgmap_chaos.lab import interruption, nat, netem, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.netem import Detour, Quality, RelayControl, RelayError
+from wgmap_chaos.lab.removal import NETNS_ROOT
 from wgmap_chaos.lab.topology import Agent, Host, Nat, Node, Router, Topology
 from wgmap_chaos.lab.waiting import Deadline
 
@@ -58,14 +59,30 @@ def _bridge(name: str, nodes: Iterable[Node]) -> list[str]:
         f"link set dev {name} up",
     ]
     for node in nodes:
-        near = node.port.near
-        lines += [
-            f"link add name {near} type veth peer name {node.port.host} netns {node.netns}",
-            f"link set dev {near} addrgenmode none",
-            f"link set dev {near} up",
-            f"link set dev {near} master {name}",
-        ]
+        lines += _link(name, node)
     return lines
+
+
+def _link(bridge: str, node: Node) -> list[str]:
+    near = node.port.near
+    return [
+        f"link add name {near} type veth peer name {node.port.host} netns {node.netns}",
+        f"link set dev {near} addrgenmode none",
+        f"link set dev {near} up",
+        f"link set dev {near} master {bridge}",
+    ]
+
+
+def plug_in(node: Node) -> None:
+    """Create a node behind a router of a running lab, unless it exists. Raises LabError."""
+    router = node.router
+    assert router is not None, "the relay knows the underlay's ports from its start"
+    if (NETNS_ROOT / node.netns).exists():
+        return
+    shell.run(["ip", "netns", "add", node.netns])
+    shell.run(["ip", "-n", router.netns, "-batch", "-"], text=_lines(_link(router.lan, node)))
+    shell.run(["ip", "-n", node.netns, "-batch", "-"], text=port_script(node))
+    shell.run(shell.inside(node.netns, ["ethtool", "-K", node.port.host, *_OFFLOADS.split()]))
 
 
 def forward_rules(topology: Topology) -> str:

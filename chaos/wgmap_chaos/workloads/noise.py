@@ -29,7 +29,7 @@ _CONSTRUCTION = hashlib.blake2s(b"Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s").digest
 _IDENTIFIER = b"WireGuard v1 zx2c4 Jason@zx2c4.com"
 _TAI64 = 1 << 62  # the TAI64 label of second 0
 _TRANSPORT = struct.Struct("<B3xIQ")
-_MAC_BYTES = 16
+MAC_BYTES = 16
 _CHACHA_CONSTANT = b"expand 32-byte k"
 _CHACHA_WORDS = struct.Struct("<8I")
 
@@ -186,7 +186,7 @@ class Handshake:
         timestamp = self._timestamp_cipher.encrypt(bytes(12), _tai64n(at), self._hash_of_keys)
         self._state.hash = _hash(self._hash_of_keys, timestamp)
         head = struct.pack("<B3xI", INITIATION, index) + self._keys + timestamp
-        self.message = head + _mac(self.peer, head) + bytes(_MAC_BYTES)
+        self.message = head + _mac(self.peer, head) + bytes(MAC_BYTES)
 
     def finish(self, response: bytes) -> Session:
         """Read the response; raises NoiseError."""
@@ -209,6 +209,33 @@ class Handshake:
     def answer(self, initiation: bytes, index: int) -> "Answered":
         """Do the same as ``answer`` in a third of the time, by using our ephemeral key again."""
         return _answer(self._static, self._ephemeral, initiation, index)
+
+
+class Forger:
+    """Makes initiations without a private key, for which a responder's public key is enough."""
+
+    def __init__(self, peer: PublicKey) -> None:
+        """All messages share an ephemeral key, which makes them cheap only for us."""
+        self._peer = peer
+        ephemeral = _KeyPair(X25519PrivateKey.generate())
+        self._ephemeral = ephemeral.public
+        self._state = _State(peer, ephemeral.public)
+        self._static_cipher = self._state.key(ephemeral.shared_with(peer))
+
+    def naming(self, key: bytes) -> bytes:
+        """Return an initiation that names a public key, and fails only at its timestamp."""
+        return self._message(self._static_cipher.encrypt(bytes(12), key, self._state.hash))
+
+    def without_content(self) -> bytes:
+        """Return an initiation in which only the first MAC is valid."""
+        return self._message(os.urandom(32 + MAC_BYTES))
+
+    def _message(self, static: bytes) -> bytes:
+        timestamp = os.urandom(12 + MAC_BYTES)
+        head = (
+            struct.pack("<B3x", INITIATION) + os.urandom(4) + self._ephemeral + static + timestamp
+        )
+        return head + _mac(self._peer, head) + bytes(MAC_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,7 +277,7 @@ def read_cookie(peer: PublicKey, sent: bytes, reply: bytes) -> bytes:
     Raises NoiseError.
     """
     nonce = reply[8:32]
-    mac1 = sent[-2 * _MAC_BYTES : -_MAC_BYTES]
+    mac1 = sent[-2 * MAC_BYTES : -MAC_BYTES]
     cipher = ChaCha20Poly1305(_hchacha20(_hash(b"cookie--", peer), nonce[:16]))
     try:
         return cipher.decrypt(bytes(4) + nonce[16:], reply[32:], mac1)
@@ -260,8 +287,8 @@ def read_cookie(peer: PublicKey, sent: bytes, reply: bytes) -> bytes:
 
 def with_cookie(message: bytes, cookie: bytes) -> bytes:
     """Return a handshake message with the second MAC, without which a busy peer refuses it."""
-    head = message[:-_MAC_BYTES]
-    return head + hashlib.blake2s(head, digest_size=_MAC_BYTES, key=cookie).digest()
+    head = message[:-MAC_BYTES]
+    return head + hashlib.blake2s(head, digest_size=MAC_BYTES, key=cookie).digest()
 
 
 def _hchacha20(key: bytes, nonce: bytes) -> bytes:

@@ -5,10 +5,11 @@ from pathlib import Path
 import pytest
 
 from wgmap.errors import NotFoundError
+from wgmap.wg.keys import PrivateKey
 from wgmap_chaos.lab import commands, discovery, inventory
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.inventory import Inventory
-from wgmap_chaos.lab.topology import Engine, Nat, NatGroup, plan
+from wgmap_chaos.lab.topology import Engine, GroupOptions, Nat, NatGroup, plan
 
 CONTROL = ipaddress.IPv6Address("fd77:676d:6170::abcd")
 
@@ -24,7 +25,8 @@ def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_pat
     path = tmp_path / "lab.json"
     inventory.write(path, planned)
     document = json.loads(path.read_text())
-    assert set(document) == {"servers", "agents", "nats", "hosts", "etcd", "underlay_bridge"}
+    lists = {"servers", "agents", "nats", "hosts", "etcd", "groups", "devices"}
+    assert set(document) == {*lists, "underlay_bridge"}
     host = {"name", "netns", "underlay", "state_dir"}
     assert [set(host) for host in document["hosts"]] == [host]
     assert set(document["underlay_bridge"]) == {"netns", "name"}
@@ -67,6 +69,7 @@ def test_the_file_has_the_fields_that_others_rely_on(planned: Inventory, tmp_pat
         "state_dir": str(tmp_path / "state/a2"),
         "socket": str(lab.paths.socket("a2")),
         "config": str(tmp_path / "config/a2.toml"),
+        "gateway_interface": None,
     }
 
 
@@ -86,6 +89,20 @@ def test_the_members_of_etcd_are_listed_and_tell_the_engine(tmp_path: Path) -> N
         ("etcd3", None, "192.0.2.253:2383"),
     ]
     assert listed.etcd[0].netns in lab.namespaces
+    assert commands.planned(tmp_path, listed) == lab
+
+
+def test_a_group_is_listed_and_planned_again(tmp_path: Path) -> None:
+    lab = plan(tmp_path, 1, 2, group=GroupOptions("access", ("a2",), has_lan=True, is_exit=True))
+    key = PrivateKey.generate()
+    lab.paths.gateway_key.parent.mkdir()
+    lab.paths.gateway_key.write_text(key.encode())
+    listed = discovery.take(lab, {"a1": CONTROL, "a2": CONTROL})
+    [group] = listed.model_dump(mode="json")["groups"]
+    assert group["address"] == "192.0.2.100"
+    assert group["prefixes"] == ["10.66.128.0/18", "fd66::1:0:0/96", "10.66.200.0/24"]
+    assert (group["members"], group["key"]) == (["a2"], str(key.public))
+    assert [len(agent.interfaces) for agent in listed.agents] == [3, 4]
     assert commands.planned(tmp_path, listed) == lab
 
 

@@ -27,6 +27,13 @@ from wgmap_chaos.main import main
         ["lab", "up", "--nat", "a1"],
         ["lab", "up", "--nat", "a1=cone"],
         ["lab", "up", "--engine", "consul"],
+        ["lab", "up", "--group", "access"],
+        ["lab", "up", "--group", "access=a9"],
+        ["lab", "up", "--group", "access=a1,a1"],
+        ["lab", "up", "--group", "access=a1", "--nat", "a1=keep"],
+        ["lab", "up", "--group", "access=a1", "--agents", "40"],
+        ["lab", "up", "--group", "access=a1", "--devices", "201"],
+        ["lab", "up", "--devices", "1"],
         ["lab", "down", "a1"],
         ["run", "--scenario", "absent"],
         ["run", "--scenario", "raft", "--agents", "1"],
@@ -54,7 +61,7 @@ def test_up_has_the_defaults_of_the_contract_and_takes_nats(
     assert main(["lab", "up", "--nat", "a1=keep", "--nat", "a2,a3=cgnat"]) == 0
     nats = (NatGroup(Nat.KEEP, ("a1",)), NatGroup(Nat.CGNAT, ("a2", "a3")))
     up.assert_called_once_with(
-        Path(".lab"), 3, 4, Quality(), nats=nats, hosts=0, engine=Engine.EMBEDDED
+        Path(".lab"), 3, 4, Quality(), nats=nats, hosts=0, engine=Engine.EMBEDDED, group=None
     )
 
 
