@@ -47,7 +47,7 @@ def assignment(peer: Peer, state: State) -> Assignment:
     # An agent accepts packets only for its overlay, which must therefore include its own prefixes.
     outside_overlay = [prefix for prefix in peer.spec.prefixes if not is_covered(prefix, overlay)]
     instance = state.instance(peer.instance)
-    group = state.peers.get(peer.spec.group)
+    group = state.group_of(peer)
     return Assignment(
         name=peer.name,
         instance=peer.instance,

@@ -324,6 +324,7 @@ class RowConverter:
         self._peers: list[Peer] = []
         self._instance_names = {0: DEFAULT_INSTANCE.name}
         self._revoked_keys: dict[int, bytes] = {}  # by number: data keys of the peers to revoke
+        self._revoked_group_prefixes: set[tuple[int, bytes]] = set()  # with their instances
         self.revoked_names: set[str] = set()  # the names of ``revoked`` that are in the backup
 
     def convert(self, rows: Iterable[Row]) -> Iterator[Row]:
@@ -346,12 +347,15 @@ class RowConverter:
                     self._revoked_keys[peer] = row.data_key
                 case Registration():  # Each peer gets its whole TTL again.
                     yield replace(row, seen=self._clock)
-                case Mapping() if row.peer not in self._revoked_keys:
+                case Mapping() if not self._is_revoked(row):
                     yield replace(row, version=ahead(row.version))
                 case Mapping(instance, prefix):  # The prefix's next owner continues from here.
                     yield VersionFloor(instance, prefix, ahead(row.version))
                 case _:
                     yield row
+
+    def _is_revoked(self, mapping: Mapping) -> bool:
+        return mapping.peer in self._revoked_keys or mapping.key in self._revoked_group_prefixes
 
     def _hold_back(self, peer: Peer) -> None:
         # The new cluster's clock is behind, and no ephemeral peer would go until it has caught up.
@@ -363,10 +367,13 @@ class RowConverter:
         if listed := {given for name in names for given in self._revoke.get(name.lower(), ())}:
             self.revoked_names |= listed
             self._revoked_keys[peer.number] = b""
+            if peer.spec.as_group is not None and not peer.revoked:
+                self._revoked_group_prefixes |= {(peer.instance, own) for own in peer.spec.prefixes}
 
     def finish(self) -> Iterator[Row]:
         """Yield the peers, and a revocation for each peer that was revoked since the backup."""
-        for peer in self._peers:
+        # Groups come first, or a member could be told for a moment that it has none.
+        for peer in sorted(self._peers, key=lambda peer: peer.spec.as_group is None):
             if peer.number in self._revoked_keys and not peer.revoked:
                 self._last_revocation += 1
                 key = self._revoked_keys[peer.number]

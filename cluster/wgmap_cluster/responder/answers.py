@@ -145,7 +145,7 @@ class Answers:
         with_holes = []
         for mapping in mappings:
             # A single step yields a piece only if the mapping has no hole.
-            if is_host(mapping.prefix) or self._space(mapping).split(mapping, 1, 1)[0]:
+            if is_host(mapping.prefix) or self._split_one(mapping, 1, 1)[0]:
                 pieces.append(mapping)
             else:
                 with_holes.append(mapping)
@@ -153,11 +153,17 @@ class Answers:
         for mapping in with_holes:
             max_pieces = min(MAX_PIECES_PER_MAPPING, MAX_RECORDS_PER_PEER - len(pieces))
             max_steps = MAX_SPLIT_STEPS // len(with_holes)
-            prefixes, is_complete = self._space(mapping).split(mapping, max_pieces, max_steps)
+            prefixes, is_complete = self._split_one(mapping, max_pieces, max_steps)
             pieces += [replace(mapping, prefix=prefix) for prefix in prefixes]
             if not is_complete:
                 truncated.append(mapping.key)
         return pieces, truncated
+
+    def _split_one(
+        self, mapping: Mapping, max_pieces: int, max_steps: int
+    ) -> tuple[list[bytes], bool]:
+        own = self._tables.served_owners(mapping.peer)
+        return self._space(mapping).split(mapping, own, max_pieces, max_steps)
 
     def _space(self, mapping: Mapping) -> AddressSpace:
         return self._tables.space(mapping.instance, len(mapping.prefix) - 1)
@@ -198,7 +204,8 @@ class Answers:
     def piece_around(self, mapping: Mapping, eid: Place) -> Mapping:
         """Return the largest piece of a mapping that contains ``eid``."""
         address = eid[1][1:]
-        prefix = self._space(mapping).largest_free_prefix(address, mapping.prefix[0], mapping.peer)
+        own = self._tables.served_owners(mapping.peer)
+        prefix = self._space(mapping).largest_free_prefix(address, mapping.prefix[0], own)
         return replace(mapping, prefix=prefix)
 
     def encode_under_policy(self, eid: Place, *, is_allowed: bool) -> bytes:

@@ -95,6 +95,7 @@ def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects
     old = tables.peers.get(number)
     if new is not None and new.report is not None:
         effects.reassigned_peers[number] = None
+    effects.reassigned_peers |= dict.fromkeys(tables.groups.members(number))
     if new is None or not new.is_active or (old and old.instance != new.instance):
         effects.removed_peers[number] = None
     elif _is_renamed(old, new):
@@ -114,7 +115,7 @@ def _is_renamed(old: Peer | None, new: Peer | None) -> bool:
 
 
 def _enrolled_prefixes(peer: Peer | None) -> set[Place]:
-    if peer is None or peer.revoked:
+    if peer is None or peer.revoked or peer.spec.is_device:
         return set()
     return {(peer.instance, prefix) for prefix in peer.spec.prefixes}
 

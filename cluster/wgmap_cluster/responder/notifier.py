@@ -198,8 +198,8 @@ class Notifier:
         """Queue the notifications for a batch of changes, and send the first few."""
         for peer in effects.removed_peers:
             self.outboxes.discard(peer)
-        if effects.revocations:
-            self._queue_revocations(list(effects.revocations.values()), now)
+        if revocations := [row for row in effects.revocations.values() if row.is_for_agents]:
+            self._queue_revocations(revocations, now)
         if effects.reassigned_instances:
             self._waiting_broadcast().reassigned |= effects.reassigned_instances
         for subject in effects.changed:

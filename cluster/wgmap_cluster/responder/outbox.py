@@ -236,7 +236,7 @@ class NotifyEncoder:
         last_covered = since
         records: list[bytes] = []
         for revocation in self._follower.tables.revoked_since(since, MAX_SCANNED_REVOCATIONS):
-            if revocation.instance == instance:
+            if revocation.instance == instance and revocation.is_for_agents:
                 if len(records) == MAX_REVOCATION_RECORDS:
                     break
                 records.append(encode_revocation(revocation))

@@ -43,7 +43,7 @@ from wgmap_cluster.responder.answers import encode_mapping
 from wgmap_cluster.responder.cookies import Cookies
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import WIDE_PREFIX_PRICE, Budget
-from wgmap_cluster.state import commands, registration
+from wgmap_cluster.state import commands, holding, registration
 from wgmap_cluster.state.commands import MAX_BATCH, Offer, Reason, Register, Renew
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, covers, host, is_host
 from wgmap_cluster.state.registration import Effect, classify, is_in_force
@@ -414,7 +414,7 @@ class Registrations:
         command = valid.command
         instance_row = state.instances.get(command.instance)
         early = instance_row is None or instance_row.early_packets
-        mappings = state.peer_mappings.get(valid.peer.number, {})
+        mappings = holding.own_mappings(state, valid.peer)
         offered = [(command.instance, offer.prefix) for offer in command.offers]
         for instance, prefix in sorted(mappings) if outcome is Effect.OUTDATED else offered:
             if (mapping := mappings.get((instance, prefix))) is None:

@@ -63,11 +63,13 @@ class AddressSpace:
         mapping: Mapping | None = self._trie.get(address)
         return mapping
 
-    def largest_free_prefix(self, address: bytes, min_length: int, peer: int = 0) -> bytes:
+    def largest_free_prefix(
+        self, address: bytes, min_length: int, own: Collection[int] = ()
+    ) -> bytes:
         """Return the largest prefix around an address that contains no other peer's prefix.
 
         Its length is at least ``min_length``. The caller must ensure that no longer prefix of
-        another peer contains the address. With ``peer`` 0, every enrolled prefix counts.
+        another peer contains the address. The prefixes of the peers in ``own`` do not count.
         """
         value = int.from_bytes(address)
         widest = around(address, min_length)
@@ -75,14 +77,16 @@ class AddressSpace:
         after = self._enrolled.irange(address + _AFTER_ALL_LENGTHS, self._upper_bound(widest))
         length = min_length
         for keys in (before, after):
-            for neighbour in islice(self._foreign_prefixes(keys, peer), 1):
+            for neighbour in islice(self._foreign_prefixes(keys, own), 1):
                 differing_bits = int.from_bytes(neighbour[1:]) ^ value
                 common_length = self._bits - differing_bits.bit_length()
                 length = max(length, common_length + 1)
         return around(address, length)
 
-    def split(self, mapping: Mapping, max_pieces: int, max_steps: int) -> tuple[list[bytes], bool]:
-        """Split a mapping into the largest prefixes that contain no other peer's prefix.
+    def split(
+        self, mapping: Mapping, own: Collection[int], max_pieces: int, max_steps: int
+    ) -> tuple[list[bytes], bool]:
+        """Split a mapping into the largest prefixes that contain none of a peer outside ``own``.
 
         Each step examines one prefix, and halves it if it has a hole. Returns the pieces, largest
         first, and whether the split was completed within the two limits.
@@ -94,7 +98,7 @@ class AddressSpace:
                 break
             prefix = candidates.popleft()
             inside = self._enrolled.irange(_sort_key(prefix), self._upper_bound(prefix))
-            hole = next(self._foreign_prefixes(inside, mapping.peer), None)
+            hole = next(self._foreign_prefixes(inside, own), None)
             if hole is None:
                 pieces.append(prefix)
             elif hole != prefix:
@@ -107,11 +111,11 @@ class AddressSpace:
         upper_address = (int.from_bytes(prefix[1:]) + half_size).to_bytes(self._bits // 8)
         return bytes((length,)) + prefix[1:], bytes((length,)) + upper_address
 
-    def _foreign_prefixes(self, keys: Iterable[bytes], peer: int) -> Iterator[bytes]:
-        """Yield the prefixes for those sort keys that do not belong to ``peer``."""
+    def _foreign_prefixes(self, keys: Iterable[bytes], own: Collection[int]) -> Iterator[bytes]:
+        """Yield the prefixes for those sort keys that belong to no peer in ``own``."""
         for count, key in enumerate(keys):
             prefix = key[-1:] + key[:-1]
-            if count == MAX_SCANNED_PREFIXES or self._owners[prefix] != peer:
+            if count == MAX_SCANNED_PREFIXES or self._owners[prefix] not in own:
                 yield prefix
 
     def _upper_bound(self, prefix: bytes) -> bytes:
@@ -136,7 +140,7 @@ class Tables(State):
     def _index_peer(self, peer: Peer | None, by: int) -> None:
         """Add a peer to the indexes if ``by`` is positive, and otherwise remove it."""
         super()._index_peer(peer, by)
-        if peer is None:
+        if peer is None or peer.spec.is_device:
             return
         for prefix in peer.spec.prefixes:
             self.space(peer.instance, len(prefix) - 1).index_enrolled(prefix)

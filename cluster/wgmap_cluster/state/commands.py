@@ -120,7 +120,10 @@ class Bootstrap(Command, frozen=True, tag=1):
 
 
 class NewPeer(Struct, frozen=True, array_like=True):
-    """A peer to enrol: an agent by its control key, or a plain LISP client by its address."""
+    """A peer to enrol: an agent by its control key, or a plain LISP client by its address.
+
+    A group or a device has neither. A device without prefixes gets the next free addresses.
+    """
 
     name: Name
     instance: Word
@@ -226,6 +229,14 @@ class Register(Command, frozen=True, tag=5):
         offers = sorted(self.offers, key=lambda offer: offer.prefix)
         content = msgspec.msgpack.encode((self.instance, self.data_key, offers))
         return sha256(content).digest()[:16]
+
+
+class Hold(Command, frozen=True, tag=42):
+    """Give a group's prefixes to a member, if they are at a ``holding.held_version``."""
+
+    group: Long
+    member: Long
+    version: Word
 
 
 class Renew(Command, frozen=True, tag=6):
@@ -551,6 +562,7 @@ class Reason(StrEnum):
     SUSPENDED = "the peer is suspended"
     NAME_TAKEN = "the name is taken"
     KEY_TAKEN = "the control key is taken"
+    STOCK_KEY_TAKEN = "the key is taken"  # of a device or a gateway
     DATA_KEY_TAKEN = "the data key is another peer's"
     ADDRESS_TAKEN = "the control address is taken"
     PREFIX_TAKEN = "the prefix is another peer's"

@@ -1,12 +1,57 @@
 """The indexes of ``State`` that lead to the members and the devices of groups (ADR 26)."""
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from sortedcontainers import SortedDict
 
 from wgmap_cluster.state.prefixes import covers, overlaps
 from wgmap_cluster.state.rows import Peer, Place
+
+
+class DisjointPrefixes:
+    """Prefixes of which no two overlap, each with the number of its peer."""
+
+    def __init__(self) -> None:
+        """Start without any prefix."""
+        self._peers = SortedDict()  # by instance, size, address and length
+
+    def add(self, instance: int, prefixes: Iterable[bytes], peer: int) -> None:
+        """Add the prefixes of a peer."""
+        for prefix in prefixes:
+            self._peers[_sort_key((instance, prefix))] = peer
+
+    def remove(self, instance: int, prefixes: Iterable[bytes]) -> None:
+        """Remove prefixes."""
+        for prefix in prefixes:
+            self._peers.pop(_sort_key((instance, prefix)), None)
+
+    def prefix_at(self, place: Place) -> bytes:
+        """Return the prefix that contains or equals this one, or b""."""
+        key = _sort_key(place)
+        if key in self._peers:
+            return place[1]
+        before = next(self._peers.irange(maximum=key, reverse=True), None)
+        if before is None or before[:2] != key[:2] or not covers(_prefix_of(before), place[1]):
+            return b""
+        return _prefix_of(before)
+
+    def at(self, place: Place) -> int:
+        """Return the peer with a prefix that contains or equals this one, or 0."""
+        prefix = self.prefix_at(place)
+        return int(self._peers[_sort_key((place[0], prefix))]) if prefix else 0
+
+    def overlapping(self, place: Place, ignored: int = 0) -> int:
+        """Return a peer other than ``ignored`` that shares an address with a prefix, or 0."""
+        if (covering := self.at(place)) and covering != ignored:
+            return covering
+        key = _sort_key(place)
+        for later in self._peers.irange(key):
+            if later[:2] != key[:2] or not overlaps(_prefix_of(later), place[1]):
+                break
+            if (number := int(self._peers[later])) != ignored:
+                return number
+        return 0
 
 
 class GroupIndex:
@@ -19,27 +64,37 @@ class GroupIndex:
     def __init__(self) -> None:
         """Start without any peer."""
         self.device_keys: dict[bytes, int] = {}  # by the whole public key
+        self.gateway_keys: dict[bytes, int] = {}  # of groups
+        self.device_prefixes = DisjointPrefixes()
+        self.pools = DisjointPrefixes()
         self._members: dict[int, set[int]] = {}
         self._devices: dict[int, set[int]] = {}
         self._device_tags: dict[int, Counter[str]] = {}
-        # By instance, size, address and length. No two of these prefixes overlap.
-        self._device_prefixes = SortedDict()
 
     def add(self, peer: Peer) -> None:
-        """Add a peer that has a group."""
+        """Add a peer. A host without a group leaves no trace."""
+        if pools := peer.spec.pools:
+            self.gateway_keys[peer.spec.stock_key] = peer.number
+            self.pools.add(peer.instance, pools, peer.number)
         group = peer.spec.group
+        if not group:
+            return
         if not peer.spec.is_device:
             self._members.setdefault(group, set()).add(peer.number)
             return
         self._devices.setdefault(group, set()).add(peer.number)
         self._device_tags.setdefault(group, Counter()).update(peer.spec.tags)
         self.device_keys[peer.spec.device_key] = peer.number
-        for prefix in peer.spec.prefixes:
-            self._device_prefixes[_sort_key((peer.instance, prefix))] = peer.number
+        self.device_prefixes.add(peer.instance, peer.spec.prefixes, peer.number)
 
     def remove(self, peer: Peer) -> None:
         """Remove a peer that was added."""
+        if pools := peer.spec.pools:
+            self.gateway_keys.pop(peer.spec.stock_key, None)
+            self.pools.remove(peer.instance, pools)
         group = peer.spec.group
+        if not group:
+            return
         numbers = self._devices if peer.spec.is_device else self._members
         numbers[group].remove(peer.number)
         if not numbers[group]:
@@ -54,8 +109,7 @@ class GroupIndex:
         if group not in self._devices:
             del self._device_tags[group]
         self.device_keys.pop(peer.spec.device_key, None)
-        for prefix in peer.spec.prefixes:
-            self._device_prefixes.pop(_sort_key((peer.instance, prefix)), None)
+        self.device_prefixes.remove(peer.instance, peer.spec.prefixes)
 
     def members(self, group: int) -> Collection[int]:
         """Return the hosts that may hold a group's prefixes."""
@@ -71,23 +125,11 @@ class GroupIndex:
 
     def device_at(self, place: Place) -> int:
         """Return the device with a prefix that contains or equals this one, or 0."""
-        key = _sort_key(place)
-        before = next(self._device_prefixes.irange(maximum=key, reverse=True), None)
-        if before is None or before[:2] != key[:2] or not covers(_prefix_of(before), place[1]):
-            return 0
-        return int(self._device_prefixes[before])
+        return self.device_prefixes.at(place)
 
     def overlapping_device(self, place: Place, ignored: int = 0) -> int:
         """Return a device other than ``ignored`` that shares an address with a prefix, or 0."""
-        if (covering := self.device_at(place)) and covering != ignored:
-            return covering
-        key = _sort_key(place)
-        for later in self._device_prefixes.irange(key):
-            if later[:2] != key[:2] or not overlaps(_prefix_of(later), place[1]):
-                break
-            if (number := int(self._device_prefixes[later])) != ignored:
-                return number
-        return 0
+        return self.device_prefixes.overlapping(place, ignored)
 
 
 def _sort_key(place: Place) -> tuple[int, int, bytes, int]:

@@ -10,7 +10,7 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import commands, peers
+from wgmap_cluster.state import commands, groups, peers
 from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.peer_spec import PeerSpec
@@ -48,7 +48,8 @@ def invite(state: State, command: commands.Invite) -> Applied:
     else:
         replaced, spec = _check_host_invitation(state, command, spec)
         _check_share(state, command)
-        detail = "; ".join((f"{name}, {command.uses} to join", *spec.describe_options()))
+        options = *spec.describe_options(), *groups.describe_group(state, spec)
+        detail = "; ".join((f"{name}, {command.uses} to join", *options))
         entry = ("invite", command.id, detail, command.instance)
     invitation = Invitation(
         id=command.id,
@@ -98,6 +99,8 @@ def _check_host_invitation(
     if command.replaces and spec != PeerSpec():
         detail = f"a host that replaces {name} keeps its settings; change them with wgmap peer set"
         raise RefusedError(Reason.INVALID, detail)
+    if not spec.is_host or (existing and command.replaces and not existing.spec.is_host):
+        raise RefusedError(Reason.INVALID, "only hosts join with an invitation")
     if existing is not None and not existing.revoked:
         return existing, spec
     if existing is not None and command.replaces:
@@ -106,7 +109,9 @@ def _check_host_invitation(
     if not spec.prefixes and spec.effective_limit < families:
         detail = f"a host gets {families} addresses; raise --limit, or give --prefix"
         raise RefusedError(Reason.LIMIT, detail)
-    peers.check_conflicts(state, Peer(0, name, b"", b"", command.instance, spec))
+    future = Peer(0, name, b"", b"", command.instance, spec)
+    peers.check_conflicts(state, future)
+    groups.Admission(state).admit(future)
     peers.check_room(state, command.instance)
     return None, spec
 

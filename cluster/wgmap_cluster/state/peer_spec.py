@@ -11,7 +11,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from wgmap.protocol.devices import DEVICE_PORT
-from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefixes, is_host, is_prefix, text
+from wgmap.wg.keys import KEY_BYTES
+from wgmap_cluster.state.prefixes import MAX_PREFIXES, Prefixes, host, is_host, is_prefix, text
 
 MAX_TAGS = 32
 # A tag is WORD or KEY=VALUE. Without spaces, "*", "/" and ":", it cannot be mistaken for a list of
@@ -27,6 +28,15 @@ class GroupSpec(Struct, frozen=True, gc=False, array_like=True):
     address: Annotated[bytes, Meta(max_length=16)] = b""
     gateway_key: Annotated[bytes, Meta(max_length=32)] = b""  # public; b"": it has no devices
     port: Annotated[int, Meta(ge=1, le=65535)] = DEVICE_PORT  # at which devices reach it
+
+    def describe_changes(self, old: "GroupSpec") -> Iterator[str]:
+        """Yield a phrase for the audit trail for each changed setting."""
+        if self.address != old.address:
+            yield f"address {text(host(self.address))}" if self.address else "no address"
+        if self.gateway_key != old.gateway_key:
+            yield "gateway key" if self.gateway_key else "no gateway key"
+        if self.port != old.port:
+            yield f"port {self.port}"
 
 
 class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
@@ -50,6 +60,23 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
         return bool(self.device_key)
 
     @property
+    def is_host(self) -> bool:
+        """Whether the peer is neither a group nor a device, and so has a control address."""
+        return self.as_group is None and not self.device_key
+
+    @property
+    def kind(self) -> str:
+        """The word for the peer in messages: "host", "group" or "device"."""
+        if self.is_host:
+            return "host"
+        return "device" if self.is_device else "group"
+
+    @property
+    def stock_key(self) -> bytes:
+        """The public key of a device, or of a group's gateway, or else b""."""
+        return self.as_group.gateway_key if self.as_group else self.device_key
+
+    @property
     def pools(self) -> tuple[bytes, ...]:
         """The networks for the devices of a gateway's group: its widest one of each family."""
         if self.as_group is None or not self.as_group.gateway_key:
@@ -68,6 +95,10 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
         if not all(map(is_prefix, (*self.prefixes, *self.allowed_endpoints))):
             raise ValueError("not a prefix")
         check_tag_keys(self.tags)
+        if self.stock_key and (len(self.stock_key) != KEY_BYTES or not any(self.stock_key)):
+            raise ValueError("not a WireGuard public key")
+        if self.as_group is not None and len(self.as_group.address) not in {0, 4, 16}:
+            raise ValueError("not an address")
 
     def tag_filters(self) -> set[str]:
         """Return the filters that match the peer: its tags, and the bare KEY of each KEY=VALUE."""
@@ -96,6 +127,12 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
             yield f"tags {' '.join(self.tags)}" if self.tags else "no tags"
         if self.ephemeral != old.ephemeral:
             yield "ephemeral" if self.ephemeral else "not ephemeral"
+        if self.is_exit != old.is_exit:
+            yield "exit" if self.is_exit else "no exit"
+        if self.device_key != old.device_key:
+            yield "device key"
+        if self.as_group is not None:
+            yield from self.as_group.describe_changes(old.as_group or GroupSpec())
 
     def describe_options(self) -> Iterator[str]:
         """Yield a phrase for each setting, other than the prefixes, that is not the default."""

@@ -10,7 +10,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import commands
+from wgmap_cluster.state import commands, groups, holding
 from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.instances import require_instance
@@ -44,9 +44,10 @@ def enrol(state: State, command: commands.Enrol) -> Applied:
     claimed = set[object]()
     growth = Counter[int]()  # by instance
     last_number = state.cluster.last_peer
+    admission = groups.Admission(state)
     for position, requested in enumerate(command.peers):
         try:
-            peer = _make_row(state, requested, last_number + 1)
+            peer = _make_row(state, requested, last_number + 1, admission)
             claim_in_batch(peer, claimed)
             if peer.number > last_number:
                 growth[peer.instance] += 1
@@ -63,29 +64,41 @@ def enrol(state: State, command: commands.Enrol) -> Applied:
     rows = list(withdraw(state, displaced.values()))
     for peer in added:
         rows += [*_claim_name(state, peer), peer]
-    rows += record(state, command.origin, *map(_enrolment_entry, added), cluster=cluster)
+    rows += admission.rows()
+    entries = (_enrolment_entry(state, peer) for peer in added)
+    rows += record(state, command.origin, *entries, cluster=cluster)
     return Applied(tuple(rows), len(added))
 
 
-def _make_row(state: State, requested: commands.NewPeer, number: int) -> Peer:
+def _make_row(
+    state: State, requested: commands.NewPeer, number: int, admission: groups.Admission
+) -> Peer:
     """Return the row for a new peer, or the existing row if it has the same values."""
-    if bool(requested.control_key) == bool(requested.control_address):
+    control_address = requested.control_address
+    if requested.spec.is_host and bool(requested.control_key) == bool(control_address):
         raise RefusedError(Reason.INVALID, "either a control key or a control address")
+    if requested.control_key:
+        control_address = derive_address(state, requested.control_key)
     peer = Peer(
         number,
         requested.name,
         requested.control_key,
-        requested.control_address or derive_address(state, requested.control_key),
+        control_address,
         requested.instance,
-        requested.spec.normalize(),
+        groups.with_gateway_addresses(requested.spec),
         id=peer_id(state.cluster.id, number),
         enrolled_at=state.cluster.clock,
     )
     existing = state.peer(peer.name, peer.instance)
     if existing is None or existing.revoked:
+        require_instance(state, peer.instance)
+        peer = admission.admit(peer)
         check_conflicts(state, peer)
         return peer
-    identity = peer.name, peer.control_address, peer.spec
+    spec = peer.spec
+    if spec.is_device and not spec.prefixes:
+        spec = replace(spec, prefixes=existing.spec.prefixes)
+    identity = peer.name, peer.control_address, spec
     if identity == (existing.name, existing.control_address, existing.spec):
         return existing
     raise RefusedError(Reason.NAME_TAKEN, f"{existing.name}: by a peer with other values")
@@ -101,8 +114,9 @@ def _claim_name(state: State, peer: Peer) -> list[Row]:
     return [tombstone(holder)]
 
 
-def _enrolment_entry(peer: Peer) -> Entry:
-    detail = "; ".join((describe_prefixes(peer.spec.prefixes), *peer.spec.describe_options()))
+def _enrolment_entry(state: State, peer: Peer) -> Entry:
+    options = *peer.spec.describe_options(), *groups.describe_group(state, peer.spec)
+    detail = "; ".join((describe_prefixes(peer.spec.prefixes), *options))
     return "enrol", peer.name, detail, peer.instance
 
 
@@ -150,15 +164,11 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
         raise RefusedError(Reason.REVOKED, old.name)
     check_revision(old, command.if_match)
     instance = old.instance if command.move_to is None else command.move_to
-    new = replace(old, name=command.name, instance=instance, spec=command.spec.normalize())
+    spec = groups.with_gateway_addresses(command.spec)
+    new = replace(old, name=command.name, instance=instance, spec=spec)
     has_new_key = command.control_key != old.control_key
     if has_new_key:
-        if not (old.control_key and command.control_key):
-            raise RefusedError(Reason.INVALID, "a peer enrolled by its address has no key")
-        control_address = derive_address(state, command.control_key)
-        new = replace(
-            new, control_key=command.control_key, control_address=control_address, report=None
-        )
+        new = _with_control_key(state, new, command.control_key)
     if new == old:
         return Applied(subjects=0)
     new = replace(new, revision=old.revision + 1)
@@ -166,17 +176,43 @@ def set_peer(state: State, command: commands.SetPeer) -> Applied:
         # Its registration goes, without which an ephemeral peer would count as long gone.
         new = replace(new, enrolled_at=state.cluster.clock)
     rows = _claim_name(state, new)
+    if new.instance != old.instance and (group := state.group_of(old)) and new.spec.group:
+        raise RefusedError(Reason.IN_USE, f"{old.name} must leave group {group.name} first")
+    admission = groups.Admission(state)
+    new = admission.admit(new, old)
+    rows += admission.rows()
     check_conflicts(state, new)
     if new.instance != old.instance:
         return Applied((*rows, *_move(state, old, new, command.origin)))
-    mappings = state.peer_mappings.get(old.number, {}).values()
-    lost = [mapping for mapping in mappings if has_new_key or not _will_own(state, new, mapping)]
-    rows += [*withdraw(state, [*lost, *_displaced_by(state, new)]), new]
+    rows += [*withdraw(state, [*_lost_mappings(state, old, new), *_displaced_by(state, new)]), new]
+    for model in holding.group_mappings(state, old)[:1]:
+        rows += holding.copies_for_group(state, new, model)
     rows += _forget_spare_floors(state, old, new)
     if has_new_key and old.number in state.registrations:
         rows.append(tombstone(state.registrations[old.number]))
-    entry = "set", old.name, _describe_change(old, new), new.instance
+    entry = "set", old.name, _describe_change(state, old, new), new.instance
     return Applied((*rows, *record(state, command.origin, entry)))
+
+
+def _with_control_key(state: State, peer: Peer, key: bytes) -> Peer:
+    if not peer.spec.is_host:
+        raise RefusedError(Reason.INVALID, f"a {peer.spec.kind} has no control key")
+    if not (peer.control_key and key):
+        raise RefusedError(Reason.INVALID, "a peer enrolled by its address has no key")
+    return replace(peer, control_key=key, control_address=derive_address(state, key), report=None)
+
+
+def _lost_mappings(state: State, old: Peer, new: Peer) -> list[Mapping]:
+    """Return the mappings that end when a peer changes: its own, and those of a group."""
+    if old.spec.as_group is not None:
+        mappings = holding.group_mappings(state, old)
+        return [mapping for mapping in mappings if mapping.prefix not in new.spec.prefixes]
+    own = holding.own_mappings(state, old).values()
+    has_new_key = new.control_key != old.control_key
+    lost = [mapping for mapping in own if has_new_key or not _will_own(state, new, mapping)]
+    if has_new_key or new.spec.group != old.spec.group:
+        lost += holding.group_mappings(state, state.held_group(old))
+    return lost
 
 
 def record_reports(state: State, command: commands.RecordReports) -> Applied:
@@ -196,16 +232,17 @@ def _move(state: State, old: Peer, new: Peer, origin: commands.Origin) -> list[R
     moved = with_new_id(state, replace(new, was_moved=True))
     rows += [*withdraw(state, _displaced_by(state, new)), moved]
     left = "move away", old.name, f"number {cluster.last_revocation}", old.instance
-    return [*rows, *record(state, origin, left, _enrolment_entry(new), cluster=cluster)]
+    return [*rows, *record(state, origin, left, _enrolment_entry(state, new), cluster=cluster)]
 
 
-def _describe_change(old: Peer, new: Peer) -> str:
+def _describe_change(state: State, old: Peer, new: Peer) -> str:
     phrases = []
     if new.name != old.name:
         phrases.append(f"renamed to {new.name}")
     if new.control_key != old.control_key:
         phrases.append("control key")
     phrases += new.spec.describe_changes(old.spec)
+    phrases += groups.describe_group(state, new.spec, old.spec.group)
     return "; ".join(phrases)
 
 
@@ -215,7 +252,11 @@ def cut_off(state: State, peer: Peer, cause: Cause) -> tuple[list[Row], Cluster]
     Returns the changed rows, which lack the peer's own, and the cluster's row for ``record``.
     """
     rows = list(_forget_old_revocations(state, peer.instance))
+    if cause is not Cause.SUSPENDED:
+        groups.check_unused(state, peer)
+        rows += groups.forget_allocation(state, peer)
     rows += withdraw(state, state.peer_mappings.get(peer.number, {}).values())
+    rows += withdraw(state, holding.group_mappings(state, peer))
     registration = state.registrations.get(peer.number)
     if registration is not None and cause is Cause.SUSPENDED:  # The data key stays reserved.
         rows.append(replace(registration, ttl_minutes=0))
@@ -233,11 +274,12 @@ def revocation_of(peer: Peer, number: int, data_key: bytes, cause: Cause) -> Rev
         peer=peer.number,
         instance=peer.instance,
         prefixes=peer.spec.prefixes,
-        data_key=data_key,
+        data_key=data_key or peer.spec.stock_key,
         peer_id=peer.id,
         name=peer.name,
         cause=cause,
-        barred_key=peer.control_key if cause is Cause.REVOKED else b"",
+        barred_key=(peer.control_key or peer.spec.stock_key) if cause is Cause.REVOKED else b"",
+        is_for_agents=peer.spec.is_host,
     )
 
 
@@ -279,13 +321,16 @@ def claim_in_batch(peer: Peer, claimed: set[object]) -> None:
     Raises RefusedError if an earlier peer of the batch has one of them.
     """
     claims: list[tuple[Reason, object]] = [(Reason.NAME_TAKEN, (peer.instance, peer.name.lower()))]
-    if peer.control_key:
-        claims.append((Reason.KEY_TAKEN, peer.control_key))
-    claims.append((Reason.ADDRESS_TAKEN, peer.control_address))
+    if key := peer.control_key or peer.spec.stock_key:
+        claims.append((Reason.KEY_TAKEN, key))
+    if peer.control_address:
+        claims.append((Reason.ADDRESS_TAKEN, peer.control_address))
     claims += [(Reason.PREFIX_TAKEN, (peer.instance, prefix)) for prefix in peer.spec.prefixes]
     for reason, value in claims:
         if (reason, value) in claimed:
-            raise RefusedError(reason, f"{peer.name}: by an earlier peer of the same batch")
+            is_stock_key = value == peer.spec.stock_key
+            detail = f"{peer.name}: by an earlier peer of the same batch"
+            raise RefusedError(Reason.STOCK_KEY_TAKEN if is_stock_key else reason, detail)
     claimed.update(claims)
 
 
@@ -298,25 +343,19 @@ def check_conflicts(state: State, peer: Peer) -> None:
 
 def _check_identity(state: State, peer: Peer) -> None:
     """Keys are unique in the cluster, but a refusal says nothing about a peer of another tenant."""
-    if revocation := state.barred.get(peer.control_key):
-        if revocation.instance != peer.instance:
-            raise RefusedError(Reason.KEY_TAKEN)
-        raise RefusedError(Reason.REVOKED, f"this was the key of {revocation.name}")
-    for reason, index, value in (
-        (Reason.KEY_TAKEN, state.keys, peer.control_key),
-        (Reason.ADDRESS_TAKEN, state.addresses, peer.control_address),
-    ):
-        holder = state.peers.get(index.get(value, 0))
-        if holder is not None and holder.number != peer.number:
-            is_neighbour = holder.instance == peer.instance
-            raise RefusedError(reason, f"by peer {holder.name}" if is_neighbour else "")
+    if peer.control_key:
+        groups.check_key_is_free(state, peer, peer.control_key, Reason.KEY_TAKEN)
+    if peer.spec.stock_key:
+        groups.check_key_is_free(state, peer, peer.spec.stock_key, Reason.STOCK_KEY_TAKEN)
+    holder = state.peers.get(state.addresses.get(peer.control_address, 0))
+    if holder is not None and holder.number != peer.number:
+        is_neighbour = holder.instance == peer.instance
+        raise RefusedError(Reason.ADDRESS_TAKEN, f"by peer {holder.name}" if is_neighbour else "")
     if peer.control_address in state.invited:  # Both would share one control tunnel.
         raise RefusedError(Reason.KEY_TAKEN, "by an invitation")
     for server in state.servers.values():
         if peer.control_address == server.control_address:
             raise RefusedError(Reason.ADDRESS_TAKEN, f"by server {server.name}")
-        if peer.control_key and peer.control_key in {server.control_key, server.mesh_key}:
-            raise RefusedError(Reason.KEY_TAKEN, f"by server {server.name}")
 
 
 def _check_prefixes(state: State, peer: Peer) -> None:

@@ -1,9 +1,10 @@
-"""The addresses that joining hosts get.
+"""The addresses that joining hosts and new devices get.
 
 The ranges of each family form one sequence, whose addresses are numbered from 1. A host gets the
 address of the same *host number* in each family, so the smaller family limits the pool.
 """
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from wgmap_cluster.state.commands import Reason, RefusedError
@@ -23,6 +24,13 @@ class Pool(NamedTuple):
 
     families: tuple[Prefixes, ...]
 
+    @classmethod
+    def of(cls, ranges: Prefixes) -> "Pool":
+        """Return the pool that consists of these ranges."""
+        lengths = sorted({len(prefix) for prefix in ranges})
+        families = (tuple(each for each in ranges if len(each) == length) for length in lengths)
+        return cls(tuple(sorted(families, key=_capacity)))
+
     @property
     def capacity(self) -> int:
         """The number of hosts that fit."""
@@ -39,6 +47,14 @@ class Pool(NamedTuple):
         )
 
 
+class Found(NamedTuple):
+    """A free address of each family, their host number, and the steps that passed taken ones."""
+
+    addresses: Prefixes
+    number: int
+    steps: int
+
+
 def pool_of(state: State, instance: int) -> Pool:
     """Return an instance's pool: its own, or else the first prefix of each family of its overlay.
 
@@ -48,35 +64,54 @@ def pool_of(state: State, instance: int) -> Pool:
     ranges = row.pool if row else ()
     if not ranges:
         ranges = tuple({len(each): each for each in reversed(state.overlay(instance))}.values())
-    lengths = sorted({len(prefix) for prefix in ranges})
-    families = (tuple(prefix for prefix in ranges if len(prefix) == length) for length in lengths)
-    return Pool(tuple(sorted(families, key=_capacity)))
+    return Pool.of(ranges)
 
 
 def find_free_addresses(state: State, instance: int) -> tuple[Prefixes, int]:
-    """Return one free address of each family, and their host number. Raises RefusedError.
+    """Return one free address of each family, and their host number. Raises RefusedError."""
+    found = search(
+        pool_of(state, instance),
+        state.allocations.get(instance, Allocation(instance, 0)).last,
+        search_steps(state, instance),
+        lambda address: _count_taken(state, (instance, address)),
+    )
+    if found is None:
+        label = state.instance_label(instance)
+        advice = f"add a range with wgmap instance set {label} --pool, or delete peers"
+        raise RefusedError(Reason.LIMIT, f"no address of instance {label} is free; {advice}")
+    return found.addresses, found.number
 
-    The search starts after the last allocation, so a freed address is reused only after all others.
+
+def search_steps(state: State, instance: int) -> int:
+    """Return the number of steps that one command may take in search of free addresses."""
+    if not instance:
+        return MAX_SEARCH_STEPS
+    return min(MAX_SEARCH_STEPS, TENANT_STEPS + TENANT_STEPS_PER_PEER * state.members[instance])
+
+
+def search(pool: Pool, last: int, steps: int, count_taken: Callable[[bytes], int]) -> Found | None:
+    """Find a host number that is free in each family, or return None.
+
+    The search starts after the ``last`` number, so a freed address is reused only after all others.
+    ``count_taken`` says how many addresses are taken, from the given one on.
     """
-    pool = pool_of(state, instance)
     capacity = pool.capacity
-    start = state.allocations.get(instance, Allocation(instance, 0)).last
     skipped = 0
-    steps = MAX_SEARCH_STEPS
-    if instance:
-        steps = min(steps, TENANT_STEPS + TENANT_STEPS_PER_PEER * state.members[instance])
-    for _ in range(steps):
+    for step in range(steps):
         if skipped >= capacity:
             break
-        number = (start + skipped) % capacity + 1
+        number = (last + skipped) % capacity + 1
         found = [_locate(ranges, number) for ranges in pool.families]
-        taken = max(min(_count_taken(state, (instance, host)), left) for host, left in found)
+        taken = max(min(count_taken(host), left) for host, left in found)
         if not taken:
-            return tuple(sorted(host for host, _ in found)), number
+            return Found(tuple(sorted(host for host, _ in found)), number, step)
         skipped += min(taken, capacity + 1 - number)
-    label = state.instance_label(instance)
-    advice = f"add a range with wgmap instance set {label} --pool, or delete peers"
-    raise RefusedError(Reason.LIMIT, f"no address of instance {label} is free; {advice}")
+    return None
+
+
+def count_from(address: bytes, prefix: bytes) -> int:
+    """Count the addresses from a host prefix to the end of a prefix that contains it."""
+    return size(prefix) - int.from_bytes(address[1:]) % size(prefix)
 
 
 def _usable(pool_range: bytes) -> int:
@@ -100,7 +135,4 @@ def _locate(ranges: Prefixes, number: int) -> tuple[bytes, int]:
 def _count_taken(state: State, host: Place) -> int:
     """Count the addresses from this one to the end of its enrolled prefix; 0 if it is free."""
     (_, enrolled), owner = state.owner(host)
-    if not owner:
-        return 0
-    _, prefix = host
-    return size(enrolled) - int.from_bytes(prefix[1:]) % size(enrolled)
+    return count_from(host[1], enrolled) if owner else 0

@@ -4,7 +4,7 @@ from enum import StrEnum
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import commands
+from wgmap_cluster.state import commands, holding
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.invitations import delete_old, expire_overdue
 from wgmap_cluster.state.peers import withdraw
@@ -142,8 +142,8 @@ def expire(state: State, command: commands.Expire) -> Applied:
 def _plan_mappings(
     state: State, peer: Peer, command: commands.Register
 ) -> tuple[list[Row], dict[Place, Mapping]]:
-    """Return the changes to the peer's mappings, and the mappings afterwards."""
-    mappings = dict(state.peer_mappings.get(peer.number, {}))
+    """Return the changes to the peer's and its group's mappings, and its own ones afterwards."""
+    mappings = holding.own_mappings(state, peer)
     offers = {(command.instance, offer.prefix): offer for offer in command.offers}
     removed = [
         place for place, offer in offers.items() if not offer.ttl_minutes and place in mappings
@@ -157,6 +157,11 @@ def _plan_mappings(
             if mappings.get(place) != new:
                 rows.append(new)
             mappings[place] = new
+    group = state.held_group(peer)
+    if group is not None and mappings:
+        rows += holding.copies_for_group(state, group, mappings[min(mappings)])
+    elif group is not None:
+        rows += withdraw(state, holding.group_mappings(state, group))
     return rows, mappings
 
 
@@ -172,7 +177,7 @@ def _next_mapping(
 
 def _check_limits(state: State, peer: Peer, instance: int, count: int) -> None:
     """Refuse to add mappings beyond a limit; a registration that adds none always passes."""
-    added = count - len(state.peer_mappings.get(peer.number, ()))
+    added = count - len(holding.own_mappings(state, peer))
     if added <= 0:
         return
     limit = peer.spec.effective_limit

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from wgmap_cluster.state import commands, peers
+from wgmap_cluster.state import commands, groups, peers
 from wgmap_cluster.state.audit import record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError, check
 from wgmap_cluster.state.prefixes import text
@@ -134,6 +134,7 @@ def _validate_rows(state: State, data: bytes) -> Iterator[Row]:
         except ValueError as error:
             raise RefusedError(Reason.INVALID, f"{type(row).__name__}: {error}") from error
         if isinstance(row, Peer) and not row.revoked:
+            groups.check_kind(row)
             peers.check_conflicts(state, row)
             peers.claim_in_batch(row, claimed)
         yield row

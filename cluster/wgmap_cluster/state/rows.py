@@ -212,7 +212,8 @@ class Revocation(Base, frozen=True, tag=7):
     peer_id: Long = 0  # agents use only this, because the peer could not choose it
     name: str = ""  # of the peer, whose row may be gone
     cause: Cause = Cause.REVOKED
-    barred_key: Key = b""  # a control key that cannot be enrolled again
+    barred_key: Key = b""  # a control, device or gateway key that cannot be enrolled again
+    is_for_agents: bool = True  # No agent has ever seen the ID of a group or a device.
 
 
 class Instance(Base, frozen=True, tag=8):
@@ -259,10 +260,18 @@ class Invitation(Base, frozen=True, tag=9):
 
 
 class Allocation(Base, frozen=True, tag=10):
-    """The position at which the search for an instance's next free addresses starts."""
+    """The position at which the search for an instance's or a group's next addresses starts."""
 
     number: Word  # of the instance
     last: Long  # the last host number that was assigned
+    group: Long = 0  # the group whose devices it numbers; 0: it numbers the hosts that join
+
+    key = property(lambda row: allocation_key(row.number, row.group))
+
+
+def allocation_key(instance: int, group: int) -> int | tuple[int, bytes]:
+    """Return the primary key of an ``Allocation``, in a form that a tombstone can hold."""
+    return (instance, group.to_bytes(8)) if group else instance
 
 
 class SigningKey(Base, frozen=True, tag=11):

@@ -12,7 +12,7 @@ from msgspec.structs import force_setattr
 from sortedcontainers import SortedDict, SortedList
 
 from wgmap_cluster.state.group_index import GroupIndex
-from wgmap_cluster.state.prefixes import MESH_BITS, around
+from wgmap_cluster.state.prefixes import MESH_BITS, around, covers, is_host
 from wgmap_cluster.state.rows import (
     DEFAULT_INSTANCE,
     NO_VERSION,
@@ -114,7 +114,7 @@ class State:
         self.revocations: dict[int, Revocation] = self._revocations
         self.instances: dict[int, Instance] = {}
         self.invitations: dict[str, Invitation] = {}
-        self.allocations: dict[int, Allocation] = {}
+        self.allocations: dict[int | tuple[int, bytes], Allocation] = {}
         self._signing_keys = SortedDict()
         self.signing_keys: dict[int, SigningKey] = self._signing_keys
         self.tokens: dict[str, Token] = {}
@@ -139,7 +139,7 @@ class State:
         )
         # Peer numbers by instance, then by name in lower case. Revoked peers are included.
         self.names: dict[int, dict[str, int]] = {}
-        self.barred: dict[bytes, Revocation] = {}  # by control key
+        self.barred: dict[bytes, Revocation] = {}  # by the barred key
         self.audit_numbers: dict[int | None, SortedList] = {}  # by instance
         self.revocation_numbers: dict[int | None, SortedList] = {}  # by instance
         self.keys: dict[bytes, int] = {}  # peer numbers by control key
@@ -154,6 +154,7 @@ class State:
         self.groups = GroupIndex()
         self._numbers = SortedList()  # of all peers
         self._owners: dict[int, dict[bytes, int]] = {}  # by instance, then by prefix
+        self._sorted_prefixes: dict[int, SortedList] = {}  # see ``first_owner_inside``
         self._enrolled_lengths = PrefixLengths()
         self._mapping_lengths = PrefixLengths()
         self._floor_lengths = PrefixLengths()
@@ -268,9 +269,9 @@ class State:
 
     def _index_enrolment(self, peer: Peer, delta: int) -> None:
         self.members[peer.instance] += delta
-        if peer.spec.group and delta < 0:
+        if delta < 0:
             self.groups.remove(peer)
-        elif peer.spec.group:
+        else:
             self.groups.add(peer)
         if peer.spec.is_device:
             return
@@ -281,6 +282,10 @@ class State:
                 owners.pop(prefix, None)
             else:
                 owners[prefix] = peer.number
+        if (in_order := self._sorted_prefixes.get(peer.instance)) is not None:
+            for prefix in peer.spec.prefixes:
+                change = in_order.discard if delta < 0 else in_order.add
+                change(_in_address_order(prefix))
 
     def _index_mapping(self, place: Place, old: Mapping | None, new: Mapping | None) -> None:
         if old is not None and (new is None or new.peer != old.peer):
@@ -336,6 +341,25 @@ class State:
             if mapping := self.mappings.get((group.instance, prefix)):
                 return self.peers.get(mapping.peer)
         return None
+
+    def group_of(self, peer: Peer) -> Peer | None:
+        """Return the group of a member or a device, unless it is revoked or elsewhere."""
+        group = self.peers.get(peer.spec.group)
+        if group is None or group.spec.as_group is None or group.revoked:
+            return None
+        return group if group.instance == peer.instance else None
+
+    def held_group(self, peer: Peer) -> Peer | None:
+        """Return the group whose prefixes a peer holds, if any."""
+        group = self.group_of(peer)
+        holder = self.holder(group) if group else None
+        return group if holder and holder.number == peer.number else None
+
+    def served_owners(self, number: int) -> tuple[int, ...]:
+        """Return the peers whose enrolled prefixes lead to a peer: itself, and a group it holds."""
+        peer = self.peers.get(number)
+        group = self.held_group(peer) if peer else None
+        return (number, group.number) if group else (number,)
 
     def instance(self, number: int) -> Instance | None:
         """Return an instance, or None if it does not exist. Instance 0 always exists."""
@@ -399,6 +423,23 @@ class State:
         exact = self._owners.get(place[0], {}).get(place[1])
         return (place, exact) if exact else next(self.owners(place), (place, 0))
 
+    def first_owner_inside(self, place: Place) -> int:
+        """Return the peer of the first enrolled prefix that a network contains or equals, or 0.
+
+        Only devices with a network need the sorted index, so an instance gets it on first use.
+        """
+        instance, network = place
+        owners = self.enrolled_prefixes(instance)
+        if is_host(network):
+            return owners.get(network, 0)
+        if instance not in self._sorted_prefixes:
+            self._sorted_prefixes[instance] = SortedList(map(_in_address_order, owners))
+        for key in islice(self._sorted_prefixes[instance].irange(_in_address_order(network)), 1):
+            prefix = key[-1:] + key[1:-1]
+            if covers(network, prefix):
+                return owners[prefix]
+        return 0
+
     def match(self, place: Place) -> Mapping | None:
         """Return the most specific mapping that covers a prefix, if it applies to that prefix."""
         candidates = (
@@ -414,7 +455,7 @@ class State:
         have no mapping: their packets must be dropped rather than go to the wrong peer.
         """
         return all(
-            owner == mapping.peer
+            owner in self.served_owners(mapping.peer)
             for (_, enrolled), owner in self.owners(place)
             if enrolled[0] > mapping.prefix[0]
         )
@@ -450,6 +491,11 @@ class State:
         """Return the sizes of the tables."""
         revoked = len(self.peers) - sum(self.members.values())
         return Counts(len(self.peers) - revoked, revoked, len(self.mappings), len(self.servers))
+
+
+def _in_address_order(prefix: bytes) -> bytes:
+    """Return a sort key of family, address and length: a network precedes the prefixes in it."""
+    return bytes((len(prefix),)) + prefix[1:] + prefix[:1]
 
 
 def _index_number(

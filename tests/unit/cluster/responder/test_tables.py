@@ -82,14 +82,14 @@ def test_longest_match_pieces_and_room_are_what_a_simple_model_says(
             assert any(wider.overlaps(prefix_from_bytes(p)) for p in owner)
         return
     foreign = {p for p in owner if owner[p] != owner[best] and p[0] > best[0]}
-    part = prefix_from_bytes(space.largest_free_prefix(address, best[0], owner[best]))
+    part = prefix_from_bytes(space.largest_free_prefix(address, best[0], (owner[best],)))
     assert ipaddress.ip_address(address) in part
     assert part.prefixlen >= best[0]
     inside = [p for p in foreign if prefix_from_bytes(p).subnet_of(prefix_from_bytes(best))]  # type: ignore[arg-type]
     assert not any(part.overlaps(prefix_from_bytes(p)) for p in inside)
     if part.prefixlen > best[0]:
         assert any(part.supernet().overlaps(prefix_from_bytes(p)) for p in inside)
-    pieces, are_all = space.split(found, 64, 256)
+    pieces, are_all = space.split(found, (found.peer,), 64, 256)
     assert are_all
     left = {a for piece in pieces for a in prefix_from_bytes(piece)}
     taken = {a for p in inside for a in prefix_from_bytes(p)}

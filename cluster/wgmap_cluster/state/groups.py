@@ -1,0 +1,276 @@
+"""Rules for groups, their members and their devices (ADR 26). ``peers`` calls them.
+
+They keep three things true. A member or a device refers to a group of its own instance. No two
+pools overlap. A device's prefixes lie inside a pool of its group, and overlap neither another
+device's nor any prefix that is enrolled inside that pool.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from wgmap_cluster.state.commands import Reason, RefusedError
+from wgmap_cluster.state.group_index import GroupIndex
+from wgmap_cluster.state.peer_spec import PeerSpec, describe_prefixes
+from wgmap_cluster.state.pools import Pool, count_from, search, search_steps
+from wgmap_cluster.state.prefixes import covers, host, is_covered, nth_host, overlaps, problem, text
+from wgmap_cluster.state.rows import Allocation, Peer, Place, Row, allocation_key, tombstone
+from wgmap_cluster.state.state import State
+
+MAX_MEMBERS = 16
+
+
+def with_gateway_addresses(spec: PeerSpec) -> PeerSpec:
+    """Return normalized settings, with the first host address of each pool among the prefixes."""
+    addresses = (nth_host(pool, 1) for pool in spec.pools)
+    return replace(spec, prefixes=(*spec.prefixes, *addresses)).normalize()
+
+
+def check_kind(peer: Peer, old: Peer | None = None) -> None:
+    """Raise RefusedError if a peer's values contradict each other, or change its kind."""
+    spec = peer.spec
+    reason = ""
+    if old is not None and old.spec.kind != spec.kind:
+        reason = f"a {old.spec.kind} cannot become a {spec.kind}; delete it, and add a new one"
+    elif spec.is_host:
+        if spec.group and (spec.lisp_key or (peer.control_address and not peer.control_key)):
+            reason = "a plain LISP client cannot be a member of a group"
+    elif peer.control_key or peer.control_address or spec.lisp_key or spec.allowed_endpoints:
+        reason = f"a {spec.kind} has no control key, control address, LISP key or endpoints"
+    elif spec.ephemeral:
+        reason = f"a {spec.kind} cannot be ephemeral, because it never registers"
+    elif spec.is_device:
+        reason = _device_contradiction(spec)
+    else:
+        reason = _group_contradiction(spec)
+    if reason:
+        raise RefusedError(Reason.INVALID, f"{peer.name}: {reason}")
+
+
+def _device_contradiction(spec: PeerSpec) -> str:
+    if spec.as_group is not None:
+        return "a group has no device key"
+    if not spec.group:
+        return "a device needs a group; name one with --group"
+    return "a device cannot be an exit, but its group can" if spec.is_exit else ""
+
+
+def _group_contradiction(spec: PeerSpec) -> str:
+    assert spec.as_group is not None
+    address = spec.as_group.address
+    if spec.group:
+        return "a group cannot be a member of a group"
+    if not spec.prefixes:
+        return "a group needs a prefix; give one with --prefix"
+    if spec.as_group.gateway_key and not address:
+        return "a gateway needs an address at which devices reach it; give one with --address"
+    if spec.as_group.gateway_key and not spec.pools:
+        return "a gateway needs a network for its devices; give one with --prefix"
+    if address and is_covered(host(address), spec.pools):
+        return "the group's address is inside a pool, where no device could reach it"
+    return (problem(host(address), ()) or "") if address else ""
+
+
+def check_unused(state: State, group: Peer) -> None:
+    """Raise RefusedError if a peer is a group with members or devices."""
+    if devices := state.groups.devices(group.number):
+        advice = "delete them first (wgmap device list), or suspend the group"
+        raise RefusedError(Reason.IN_USE, f"{group.name} has {len(devices)} devices; {advice}")
+    if members := state.groups.members(group.number):
+        names = ", ".join(sorted(state.peers[member].name for member in members))
+        advice = "take them out first (wgmap peer set), or suspend the group"
+        raise RefusedError(Reason.IN_USE, f"{group.name} has the members {names}; {advice}")
+
+
+def forget_allocation(state: State, group: Peer) -> list[Row]:
+    """Return the tombstone of a group's ``Allocation``, if it has one."""
+    allocation = state.allocations.get(allocation_key(group.instance, group.number))
+    return [tombstone(allocation)] if allocation else []
+
+
+def describe_group(state: State, spec: PeerSpec, former: int = 0) -> list[str]:
+    """Return a phrase for the audit trail if a peer's group is not the ``former`` one."""
+    if spec.group == former:
+        return []
+    return [f"group {state.peers[spec.group].name}" if spec.group else "no group"]
+
+
+def check_key_is_free(state: State, peer: Peer, key: bytes, reason: Reason) -> None:
+    """Raise RefusedError if a key is another peer's control, device or gateway key, or barred.
+
+    Keys are unique in the cluster, but a refusal says nothing about a peer of another tenant.
+    """
+    if revocation := state.barred.get(key):
+        if revocation.instance != peer.instance:
+            raise RefusedError(reason)
+        raise RefusedError(Reason.REVOKED, f"this was the key of {revocation.name}")
+    indexes = state.keys, state.groups.device_keys, state.groups.gateway_keys
+    _refuse_other_owner(state, peer, (index.get(key, 0) for index in indexes), reason)
+    for server in state.servers.values():
+        if key in {server.control_key, server.mesh_key}:
+            raise RefusedError(reason, f"by server {server.name}")
+
+
+def _refuse_other_owner(state: State, peer: Peer, owners: Iterable[int], reason: Reason) -> None:
+    for owner in filter(None, map(state.peers.get, owners)):
+        if owner.number != peer.number:
+            is_neighbour = owner.instance == peer.instance
+            raise RefusedError(reason, f"by peer {owner.name}" if is_neighbour else "")
+
+
+class Admission:
+    """Checks the peers of one command against the state and each other, and numbers its devices.
+
+    The searches for free addresses share one budget of steps, however many devices there are.
+    """
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._earlier = GroupIndex()  # the groups, members and devices that were admitted
+        self._earlier_prefixes = State()  # all peers that were admitted inside a pool
+        self._allocations: dict[int, Allocation] = {}  # by group
+        self._steps_taken = 0
+
+    def rows(self) -> list[Row]:
+        """Return the rows that record the addresses that devices were given."""
+        return list(self._allocations.values())
+
+    def admit(self, peer: Peer, old: Peer | None = None) -> Peer:
+        """Return a new or changed peer, with addresses if it is a device without any.
+
+        Raises RefusedError.
+        """
+        check_kind(peer, old)
+        if old is not None and old.instance != peer.instance:
+            check_unused(self._state, old)
+        self._check_key(peer, old)
+        if peer.spec.is_device:
+            peer = self._admit_device(peer)
+        elif peer.spec.group:
+            self._check_member(peer)
+        elif peer.spec.as_group is not None:
+            self._check_pools(peer, old)
+        if not peer.spec.is_device:
+            self._check_clear_of_devices(peer)
+        self._earlier.add(peer)
+        return peer
+
+    def _check_key(self, peer: Peer, old: Peer | None) -> None:
+        # A host may register any data key later, so only a new key is compared with those.
+        key = peer.spec.stock_key
+        if key and (old is None or key != old.spec.stock_key):
+            owners = self._state.data_keys.get(key, ())
+            _refuse_other_owner(self._state, peer, owners, Reason.STOCK_KEY_TAKEN)
+
+    def _require_group(self, peer: Peer) -> Peer:
+        group = self._state.group_of(peer)
+        if group is None:
+            detail = f"{peer.name}: its instance has no such group; see wgmap group list"
+            raise RefusedError(Reason.INVALID, detail)
+        return group
+
+    def _check_member(self, peer: Peer) -> None:
+        group = self._require_group(peer)
+        members = {*self._state.groups.members(group.number), *self._earlier.members(group.number)}
+        if len(members | {peer.number}) > MAX_MEMBERS:
+            raise RefusedError(Reason.LIMIT, f"group {group.name} has {MAX_MEMBERS} members")
+
+    def _check_pools(self, group: Peer, old: Peer | None) -> None:
+        for pool in group.spec.pools:
+            place = group.instance, pool
+            indexes = self._state.groups, self._earlier
+            if any(index.pools.overlapping(place, group.number) for index in indexes):
+                detail = f"the pool {text(pool)} overlaps the pool of another group"
+                raise RefusedError(Reason.PREFIX_TAKEN, detail)
+        if old is None or not self._state.groups.devices(old.number):
+            return
+        if not group.spec.pools:
+            advice = "delete them before you remove its gateway key"
+            raise RefusedError(Reason.IN_USE, f"{old.name} has devices; {advice}")
+        for pool in old.spec.pools:
+            if not is_covered(pool, group.spec.pools):
+                detail = f"{old.name} has devices, so its pool {text(pool)} can only grow"
+                raise RefusedError(Reason.IN_USE, detail)
+            for (_, wider), owner in self._state.owners((old.instance, pool)):
+                if owner != old.number and is_covered(wider, group.spec.pools):
+                    raise self._overlap(wider, owner)
+
+    def _check_clear_of_devices(self, peer: Peer) -> None:
+        """Refuse a prefix that would take addresses from a device."""
+        pools = peer.spec.pools
+        places = ((peer.instance, prefix) for prefix in peer.spec.prefixes if prefix not in pools)
+        in_pools = [
+            place
+            for place in places
+            if is_covered(place[1], pools) or self._state.groups.pools.at(place)
+        ]
+        for place in in_pools:
+            self._check_no_device(place)
+        if in_pools:
+            self._earlier_prefixes.put(peer)
+
+    def _check_no_device(self, place: Place, ignored: int = 0) -> None:
+        if device := self._state.groups.overlapping_device(place, ignored):
+            raise self._overlap(place[1], device)
+        if self._earlier.overlapping_device(place):
+            raise self._overlap(place[1], 0)
+
+    def _overlap(self, prefix: bytes, other: int) -> RefusedError:
+        peer = self._state.peers.get(other)
+        owner = f"{peer.spec.kind} {peer.name}" if peer else "an earlier peer of the same batch"
+        return RefusedError(Reason.PREFIX_TAKEN, f"{text(prefix)} overlaps a prefix of {owner}")
+
+    def _admit_device(self, device: Peer) -> Peer:
+        group = self._require_group(device)
+        pools = group.spec.pools
+        if not pools:
+            advice = "set one with wgmap group set --gateway-key"
+            raise RefusedError(Reason.INVALID, f"group {group.name} has no gateway key; {advice}")
+        if not device.spec.prefixes:
+            return replace(device, spec=replace(device.spec, prefixes=self._allocate(group)))
+        for position, prefix in enumerate(device.spec.prefixes):
+            if not is_covered(prefix, pools):
+                networks = describe_prefixes(pools)
+                detail = f"{text(prefix)} is outside the pools of group {group.name} ({networks})"
+                raise RefusedError(Reason.PREFIX_RESERVED, detail)
+            if any(overlaps(prefix, other) for other in device.spec.prefixes[:position]):
+                raise RefusedError(Reason.INVALID, f"{device.name}: its prefixes overlap")
+            place = device.instance, prefix
+            self._check_no_device(place, device.number)
+            for state in (self._state, self._earlier_prefixes):
+                (_, around), owner = state.owner(place)
+                if owner and around not in pools:
+                    raise self._overlap(prefix, owner)
+                if owner := state.first_owner_inside(place):
+                    raise self._overlap(prefix, owner)
+        return device
+
+    def _allocate(self, group: Peer) -> tuple[bytes, ...]:
+        """Return the next free address of each pool. Both have the same host number."""
+        state = self._state
+        key = allocation_key(group.instance, group.number)
+        allocation = self._allocations.get(group.number) or state.allocations.get(key)
+        found = search(
+            Pool.of(group.spec.pools),
+            allocation.last if allocation else 0,
+            search_steps(state, group.instance) - self._steps_taken,
+            lambda address: self._count_taken(group, address),
+        )
+        if found is None:
+            advice = "widen its pool with wgmap group set --prefix, or delete devices"
+            raise RefusedError(Reason.LIMIT, f"no address of group {group.name} is free; {advice}")
+        self._steps_taken += found.steps
+        self._allocations[group.number] = Allocation(group.instance, found.number, group.number)
+        return found.addresses
+
+    def _count_taken(self, group: Peer, address: bytes) -> int:
+        """Count the addresses from this one to the end of the prefix that has it; 0: it is free."""
+        place = group.instance, address
+        for index in (self._state.groups, self._earlier):
+            if prefix := index.device_prefixes.prefix_at(place):
+                return count_from(address, prefix)
+        for state in (self._state, self._earlier_prefixes):
+            (_, prefix), owner = state.owner(place)
+            if owner and not any(covers(prefix, pool) for pool in group.spec.pools):
+                return count_from(address, prefix)
+        return 0

@@ -1,0 +1,64 @@
+"""Rules for the mappings of a group's prefixes, which belong to the member that holds it (ADR 26).
+
+No member registers them. They are copies of the holder's own mappings, with its data key, locators
+and TTL, and so they follow its registrations and end with them. ``Hold`` moves them to another
+member in one command; ``responder.holders`` decides when.
+"""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from wgmap_cluster.state import commands
+from wgmap_cluster.state.commands import Applied, Reason, RefusedError
+from wgmap_cluster.state.rows import NO_VERSION, Mapping, Peer, Place, next_version
+from wgmap_cluster.state.state import State
+
+
+def group_mappings(state: State, group: Peer | None) -> list[Mapping]:
+    """Return the mappings of a group's prefixes; none for any other peer, or without a holder."""
+    if group is None or group.spec.as_group is None:
+        return []
+    mappings = (state.mappings.get((group.instance, prefix)) for prefix in group.spec.prefixes)
+    return [mapping for mapping in mappings if mapping is not None]
+
+
+def own_mappings(state: State, peer: Peer) -> dict[Place, Mapping]:
+    """Return a copy of the mappings that a peer has registered, without those of its group."""
+    mappings = dict(state.peer_mappings.get(peer.number, {}))
+    for mapping in group_mappings(state, state.held_group(peer)):
+        del mappings[mapping.key]
+    return mappings
+
+
+def copies_for_group(state: State, group: Peer, model: Mapping) -> Iterator[Mapping]:
+    """Yield the rows that make the mappings of a group's prefixes equal to a member's ``model``."""
+    for prefix in group.spec.prefixes:
+        place = group.instance, prefix
+        current = state.mappings.get(place)
+        version = current.version if current else state.last_version(place)
+        new = replace(model, prefix=prefix, version=version)
+        if new != current:
+            yield replace(new, version=next_version(version))
+
+
+def held_version(state: State, group: Peer) -> int:
+    """Return the Map-Version of a group's first prefix, which changes with its holder."""
+    mapping = state.mappings.get((group.instance, group.spec.prefixes[0]))
+    return mapping.version if mapping else NO_VERSION
+
+
+def hold(state: State, command: commands.Hold) -> Applied:
+    """Give a group's prefixes to a registered member, unless they have changed hands meanwhile."""
+    member = state.peers.get(command.member)
+    group = state.group_of(member) if member else None
+    if member is None or group is None or group.number != command.group:
+        raise RefusedError(Reason.NOT_OWNER, "it is no member of the group")
+    if group.suspended:
+        raise RefusedError(Reason.SUSPENDED, group.name)
+    mappings = own_mappings(state, member)
+    if not mappings:
+        raise RefusedError(Reason.INVALID, f"{member.name} is not registered")
+    if held_version(state, group) != command.version:
+        raise RefusedError(Reason.CHANGED, group.name)
+    return Applied(tuple(copies_for_group(state, group, mappings[min(mappings)])))

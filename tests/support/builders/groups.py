@@ -1,0 +1,38 @@
+"""Builders for the commands that enrol groups, members and devices, and move a group's prefixes."""
+
+from ipaddress import ip_address
+from typing import Any
+
+from support.builders.state_machine import ORIGIN, key, prefix
+from wgmap_cluster.state.commands import Enrol, Hold, NewPeer
+from wgmap_cluster.state.holding import held_version
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+from wgmap_cluster.state.state import State
+
+FLOATING = ip_address("192.0.2.100")
+GATEWAY = GroupSpec(FLOATING.packed, key(900))
+
+
+def group(name: str, *prefixes: str, settings: GroupSpec = GATEWAY, instance: int = 0) -> NewPeer:
+    return NewPeer(name, instance, PeerSpec(tuple(map(prefix, prefixes)), as_group=settings))
+
+
+def member(name: str, number: int, *prefixes: str, of: int = 1) -> NewPeer:
+    return NewPeer(name, 0, PeerSpec(tuple(map(prefix, prefixes)), group=of), key(number))
+
+
+def device(
+    name: str, number: int, *prefixes: str, of: int = 1, instance: int = 0, **settings: Any
+) -> NewPeer:
+    spec = PeerSpec(tuple(map(prefix, prefixes)), group=of, device_key=key(number), **settings)
+    return NewPeer(name, instance, spec)
+
+
+def add(*peers: NewPeer) -> Enrol:
+    return Enrol(peers, ORIGIN)
+
+
+def hold(state: State, name: str, of: int = 1) -> Hold:
+    peer = state.peer(name)
+    assert peer is not None
+    return Hold(of, peer.number, held_version(state, state.peers[of]))
