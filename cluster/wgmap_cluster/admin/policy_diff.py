@@ -12,6 +12,7 @@ from wgmap.internet import DEFAULT_ROUTES
 from wgmap.protocol.grants import Service
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy.access import Access, Flow, Party
+from wgmap_cluster.policy.groups import judged_spec
 from wgmap_cluster.policy.rules import OWN, RuleSet
 from wgmap_cluster.state.rows import Peer
 from wgmap_cluster.state.state import State
@@ -52,7 +53,7 @@ def warnings(rule_set: RuleSet, peers: Iterable[Peer]) -> list[str]:
     plain_clients = []
     for peer in peers:
         unused.difference_update(peer.spec.tags)
-        if not peer.control_key or peer.spec.lisp_key:
+        if (peer.control_address and not peer.control_key) or peer.spec.lisp_key:
             plain_clients.append(peer.name)
     findings = {
         "no peer has the tags": sorted(unused),
@@ -127,12 +128,13 @@ class Losses:
             after = page.after
 
     def _compare(self, source: Peer, destination: Peer) -> None:
-        parties = self._new.party(source.spec), self._new.party(destination.spec)
+        specs = judged_spec(self._state, source), judged_spec(self._state, destination)
+        parties = tuple(map(self._new.party, specs))
         kept = self._new.flows(*parties)
         if self._old is None:
             had = _all_flows(*parties)
         else:
-            had = self._old.flows(self._old.party(source.spec), self._old.party(destination.spec))
+            had = self._old.flows(*map(self._old.party, specs))
         lost = [flow for flow in set(had) - set(kept) if not _is_kept(flow, kept)]
         if not lost:
             return

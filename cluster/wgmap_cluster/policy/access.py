@@ -170,7 +170,8 @@ class Access:
         self._destination_mask = lru_cache(cache_size)(
             lambda tag: _mask(rule_set.by_destination_tag, tag)
         )
-        self._cached_verdict = lru_cache(cache_size)(self._verdict)
+        # ``verdict`` for two profiles, and the keys of tags for which they have equal values.
+        self.verdict_of = lru_cache(cache_size)(self._verdict)
 
     def party(self, spec: PeerSpec) -> Party:
         """Return the properties of a peer that these rules depend on."""
@@ -191,7 +192,7 @@ class Access:
         They may meet if either may connect to the other: a destination must find the source too.
         """
         equal_keys = subject.equal_keys(agent) if subject.values else ()
-        return self._cached_verdict(subject.profile, agent.profile, equal_keys)
+        return self.verdict_of(subject.profile, agent.profile, equal_keys)
 
     def _verdict(
         self, subject: Profile, agent: Profile, equal_keys: tuple[str, ...]

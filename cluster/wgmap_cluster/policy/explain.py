@@ -6,28 +6,13 @@ from itertools import product
 from typing import NamedTuple
 
 from wgmap.protocol.grants import MAX_GRANTS, Service
-from wgmap_cluster.policy.access import Access, Flow, flows_of, has_public_addresses, networks_of
+from wgmap_cluster.policy.access import Access, Flow, flows_of
+from wgmap_cluster.policy.ends import End
 from wgmap_cluster.policy.rules import OWN, Rule, Selector
 from wgmap_cluster.state import prefixes
 from wgmap_cluster.state.peer_spec import PeerSpec
 
 MAX_RULES = 3  # in one explanation
-
-
-class End(NamedTuple):
-    """One end of a connection: a peer, and optionally one address that belongs to it."""
-
-    name: str
-    spec: PeerSpec
-    address: bytes = OWN  # a host prefix
-
-    def parts(self) -> list[bytes]:
-        """Return the ends of flows that stand for it. A router's address may be both kinds."""
-        is_own = self.address == OWN or self.address in self.spec.prefixes
-        if not is_own and self.spec.is_exit and has_public_addresses(self.address):
-            return [self.address]
-        is_routed = self.address and prefixes.is_covered(self.address, networks_of(self.spec))
-        return [part for part, applies in ((OWN, is_own), (self.address, is_routed)) if applies]
 
 
 class NearRule(NamedTuple):

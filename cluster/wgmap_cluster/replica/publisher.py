@@ -182,6 +182,8 @@ class Session:
                 )
                 if rows:
                     self._sent_index = change.index
+                # The index counts too, because gateways compare it between servers.
+                if rows or self._has_full_copy:
                     self._link.send(Frame(change.index, rows))
         return False
 

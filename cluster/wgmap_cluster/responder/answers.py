@@ -40,6 +40,7 @@ from wgmap.protocol.grants import NOTHING
 from wgmap.wg.keys import KEY_BYTES, PublicKey
 from wgmap_cluster.endpoints import control_endpoints
 from wgmap_cluster.policy.access import UNRESTRICTED, Verdict
+from wgmap_cluster.policy.groups import announced_spec
 from wgmap_cluster.responder.tables import AddressSpace, Tables
 from wgmap_cluster.state import rows
 from wgmap_cluster.state.prefixes import covers, host, is_covered, is_host
@@ -133,7 +134,8 @@ class Answers:
         records: list[bytes] = []
         room = MAX_GRANTS_BYTES
         for piece in pieces:
-            grants = verdict.grants(piece.prefix, self._tables.peers[piece.peer].spec)
+            spec = announced_spec(self._tables, self._tables.peers[piece.peer])
+            grants = verdict.grants(piece.prefix, spec)
             if grants is not None:
                 room -= len(grants)
                 records.append(self._encode(piece, len(records), grants if room >= 0 else NOTHING))

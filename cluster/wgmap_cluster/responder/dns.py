@@ -20,6 +20,7 @@ from dns.rdatatype import AAAA, OPT, PTR, A
 from wgmap.clock import now
 from wgmap.net.udp import SocketAddress, UdpEndpoint
 from wgmap.protocol.dns import DOMAIN, MAX_ADDRESSES, MAX_BYTES
+from wgmap_cluster.policy.ends import peer_with
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.limits import Budget, packet_count
@@ -155,9 +156,9 @@ class DnsServer:
             values = _host_addresses(peer, query.record_type) if peer else []
         else:
             address = _parse_reverse_name(query.labels)
-            (_, enrolled_prefix), owner = tables.owner((sender.instance, host(address)))
-            peer = tables.peers.get(owner) if is_host(enrolled_prefix) else None
-            peer = self._visible(peer, sender)
+            owner = peer_with(tables, (sender.instance, host(address)))
+            is_own_address = owner is not None and host(address) in owner.spec.prefixes
+            peer = self._visible(owner, sender) if is_own_address else None
             values = [_encode_domain_name(peer)] if peer and query.record_type == PTR else []
         return encode_response(query, NOERROR if peer else NXDOMAIN, values)
 

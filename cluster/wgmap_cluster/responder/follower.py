@@ -10,6 +10,7 @@ from itertools import islice
 
 from wgmap.wg.keys import PublicKey
 from wgmap_cluster.responder.answers import Answers
+from wgmap_cluster.responder.change_feed import ChangeFeed
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.responder.verdicts import Verdicts
 from wgmap_cluster.state.prefixes import is_host
@@ -110,6 +111,24 @@ def _collect_peer_effects(tables: Tables, number: int, new: Peer | None, effects
         effects.changed |= {mapping.peer: None for mapping in tables.covering_mappings(place)}
 
 
+def _affected_groups(tables: Tables, old: object, new: object) -> Iterator[Peer]:
+    """Yield the groups under a policy whose rights may change if a peer's row replaces another."""
+    versions = [peer for peer in (old, new) if isinstance(peer, Peer) and not peer.revoked]
+    if len(versions) == 2 and versions[0].spec == versions[1].spec:
+        return
+    for peer in versions:
+        if peer.instance not in tables.policies:
+            continue
+        if peer.spec.as_group is not None:
+            yield peer
+        elif peer.spec.is_device and peer.spec.group in tables.peers:
+            # Only the first and the last device with a tag change the tags of the pool.
+            counts = tables.groups.device_tags(peer.spec.group)
+            critical_count = 1 if peer is old else 0
+            if any(counts.get(tag, 0) == critical_count for tag in peer.spec.tags):
+                yield tables.peers[peer.spec.group]
+
+
 def _is_renamed(old: Peer | None, new: Peer | None) -> bool:
     return old is not None and new is not None and old.name != new.name
 
@@ -156,6 +175,7 @@ class Follower:
         self.tables = Tables()
         self.answers = Answers(self.tables, relay)
         self.verdicts = Verdicts(self.tables)
+        self.change_feed = ChangeFeed(self.tables)
         self.lease_until = 0.0
         self.has_tables = False  # True after the first complete snapshot
         self.is_attached = False  # True while the replica is connected
@@ -195,8 +215,8 @@ class Follower:
         for row in frame.rows:
             if self._loading is None:
                 _collect_effects(tables, row, effects)
-                if tables.policies:
-                    self._invalidate_verdicts(row)
+                if tables.policies or self.change_feed:
+                    self._invalidate_rights(frame.index, row, effects)
             tables.put(row)
         tables.index = frame.index
         for peer in effects.changed:
@@ -207,16 +227,24 @@ class Follower:
             self.tables = tables
             self.answers = Answers(tables, self._relay)
             self.verdicts = Verdicts(tables)
+            self.change_feed = ChangeFeed(tables)
             self.has_tables = True
             self._loading = None
         return effects
 
-    def _invalidate_verdicts(self, row: Row) -> None:
+    def _invalidate_rights(self, index: int, row: Row, effects: Effects) -> None:
         """Forget the conclusions from the row that ``row`` is about to replace or delete."""
         table = row.table if isinstance(row, Tombstone) else table_of(type(row))
-        match self.tables.tables[table].get(row.key):
+        old = self.tables.tables[table].get(row.key)
+        new = None if isinstance(row, Tombstone) else row
+        self.change_feed.record(index, old, new)
+        match old or new:
             case Peer() as peer:
                 self.verdicts.invalidate_peer(peer.instance, peer.number)
+                for group in _affected_groups(self.tables, old, new):
+                    for number in (group.number, *self.tables.groups.members(group.number)):
+                        self.verdicts.invalidate_peer(group.instance, number)
+                        effects.reviewed_peers.add(number)
             case Policy(instance):
                 self.verdicts.invalidate_instance(instance)
             case _:

@@ -32,6 +32,7 @@ from wgmap.lisp.codec import encode
 from wgmap.lisp.messages import LISP_PORT, NOTIFIES, Eid, MapRequest, RequestRecord
 from wgmap.lisp.sync_token import NOTHING_HELD
 from wgmap_cluster.policy.access import Verdict
+from wgmap_cluster.policy.groups import announced_spec
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, Send
 from wgmap_cluster.responder.answers import SERVERS_TTL_MINUTES, UNKNOWN_TTL_MINUTES
@@ -429,8 +430,9 @@ class Notifier:
             if verdict is None:
                 self._subscriptions.discard(subject, client.number)
             elif not _is_revised(subscription, verdict):
+                spec = announced_spec(self._tables, peer)
                 mappings = [
-                    each for each in mappings if verdict.grants(each.prefix, peer.spec) is not None
+                    each for each in mappings if verdict.grants(each.prefix, spec) is not None
                 ]
         return self._send_smrs(client, mappings)
 

@@ -21,10 +21,11 @@ from wgmap.lisp.codec import (
 )
 from wgmap.lisp.messages import CodecError
 from wgmap.lisp.sync_token import SYNC_TOKEN_BYTES
-from wgmap.protocol import following
+from wgmap.protocol import devices, following
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.responder.actions import Action, RefusedError
 from wgmap_cluster.responder.cookies import Cookies
+from wgmap_cluster.responder.devices import Devices
 from wgmap_cluster.responder.follower import Follower
 from wgmap_cluster.responder.joining import Joining
 from wgmap_cluster.responder.limits import (
@@ -85,6 +86,7 @@ class Service:
         self.searches = Searches(self.follower, self.counters)
         self._joining = Joining(self.follower, self.counters)
         self._reports = Reports(self.follower)
+        self._devices = Devices(self.follower, self.counters, self.budget)
         self._join_limit = RateLimiter(*settings.joins)
         self._next_note_at = 0.0
         self._heard_this_period: set[int] = set()
@@ -166,6 +168,8 @@ class Service:
             return self._reports.serve(peer, data, source, now)
         if peer.suspended:
             return self._reports.answer_suspended(peer, source)
+        if data.startswith(devices.MESSAGE):
+            return self._devices.serve(peer, data, source, now)
         return self._dispatch_lisp(peer, data, source, now, deadline)
 
     def _dispatch_lisp(

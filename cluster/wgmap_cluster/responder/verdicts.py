@@ -1,6 +1,9 @@
 """The verdicts of the instances' policies about pairs of peers (``wgmap_cluster.policy``)."""
 
+from typing import NamedTuple
+
 from wgmap_cluster.policy.access import DEFAULT_CACHE_SIZE, UNRESTRICTED, Access, Party, Verdict
+from wgmap_cluster.policy.groups import Pool, announced_spec, judged_spec, merged_verdict, pool_of
 from wgmap_cluster.policy.rules import Document
 from wgmap_cluster.responder.tables import Tables
 from wgmap_cluster.state.policies import content
@@ -10,23 +13,36 @@ from wgmap_cluster.state.rows import Peer
 MAIN_CACHE_SIZE = 1 << 16  # for instance 0; each of thousands of tenants gets the default
 
 
+class _Judged(NamedTuple):
+    """The policy of an instance, and the peers that were judged under it, by number."""
+
+    access: Access
+    parties: dict[int, Party]
+    pools: dict[int, Pool]  # of those that speak for devices
+
+
 class Verdicts:
     """Evaluates the policies in the tables. Each is decoded when it is first needed."""
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        # By instance: its policy, and the peers that were judged under it, by number.
-        self._instances: dict[int, tuple[Access, dict[int, Party]]] = {}
+        self._instances: dict[int, _Judged] = {}
 
     def invalidate_instance(self, instance: int) -> None:
         """Forget an instance's policy, after it has changed."""
         self._instances.pop(instance, None)
 
     def invalidate_peer(self, instance: int, peer: int) -> None:
-        """Forget a peer of an instance, after its row has changed."""
-        if instance in self._instances:
-            _, parties = self._instances[instance]
-            parties.pop(peer, None)
+        """Forget a peer of an instance, after its row, its group or its devices have changed."""
+        if judged := self._instances.get(instance):
+            judged.parties.pop(peer, None)
+            judged.pools.pop(peer, None)
+
+    def access(self, instance: int) -> Access | None:
+        """Return the policy of an instance, if it has one."""
+        if instance not in self._tables.policies:
+            return None
+        return (self._instances.get(instance) or self._load(instance)).access
 
     def about(self, subject: Peer, agent: Peer) -> Verdict | None:
         """Return the verdict about a peer for an agent, or None if the two may not meet."""
@@ -35,11 +51,14 @@ class Verdicts:
             return None
         if instance not in self._tables.policies or subject.number == agent.number:
             return UNRESTRICTED
-        access, parties = self._instances.get(instance) or self._load(instance)
+        judged = self._instances.get(instance) or self._load(instance)
+        access, parties, pools = judged
         if subject.number not in parties:
-            parties[subject.number] = access.party(subject.spec)
+            self._judge(judged, subject)
         if agent.number not in parties:
-            parties[agent.number] = access.party(agent.spec)
+            self._judge(judged, agent)
+        if subject.number in pools or agent.number in pools:
+            return merged_verdict(access, _sides(judged, subject), _sides(judged, agent))
         return access.verdict(parties[subject.number], parties[agent.number])
 
     def about_prefix(self, owner: int, prefix: bytes, agent: Peer) -> Verdict | None:
@@ -50,10 +69,22 @@ class Verdicts:
             return verdict
         if is_host(prefix) and prefix in subject.spec.prefixes:
             return verdict
-        return None if verdict.grants(prefix, subject.spec) is None else verdict
+        grants = verdict.grants(prefix, announced_spec(self._tables, subject))
+        return None if grants is None else verdict
 
-    def _load(self, instance: int) -> tuple[Access, dict[int, Party]]:
+    def _judge(self, judged: _Judged, peer: Peer) -> None:
+        judged.parties[peer.number] = judged.access.party(judged_spec(self._tables, peer))
+        if pool := pool_of(judged.access, self._tables, peer):
+            judged.pools[peer.number] = pool
+
+    def _load(self, instance: int) -> _Judged:
         data = content(self._tables, instance, self._tables.policies[instance].digest)
         cache_size = DEFAULT_CACHE_SIZE if instance else MAIN_CACHE_SIZE
-        self._instances[instance] = Access(Document.decode(data).rule_set, cache_size), {}
+        access = Access(Document.decode(data).rule_set, cache_size)
+        self._instances[instance] = _Judged(access, {}, {})
         return self._instances[instance]
+
+
+def _sides(judged: _Judged, peer: Peer) -> tuple[Party | Pool, ...]:
+    party = judged.parties[peer.number]
+    return (party, judged.pools[peer.number]) if peer.number in judged.pools else (party,)

@@ -1,7 +1,7 @@
 """The indexes of ``State`` that lead to the members and the devices of groups (ADR 26)."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 from sortedcontainers import SortedDict
 
@@ -119,9 +119,9 @@ class GroupIndex:
         """Return the devices of a group."""
         return self._devices.get(group, ())
 
-    def device_tags(self, group: int) -> Collection[str]:
-        """Return the tags that at least one device of a group has."""
-        return self._device_tags.get(group, ())
+    def device_tags(self, group: int) -> Mapping[str, int]:
+        """Return the tags of a group's devices, each with the number of devices that have it."""
+        return self._device_tags.get(group, {})
 
     def device_at(self, place: Place) -> int:
         """Return the device with a prefix that contains or equals this one, or 0."""

@@ -102,7 +102,7 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
 
     def tag_filters(self) -> set[str]:
         """Return the filters that match the peer: its tags, and the bare KEY of each KEY=VALUE."""
-        return {*self.tags, *map(_tag_key, self.tags)}
+        return {*self.tags, *map(tag_key, self.tags)}
 
     def normalize(self) -> Self:
         """Sort the lists and remove duplicates, so that equal settings compare equal."""
@@ -143,12 +143,13 @@ def check_tag_keys(tags: Iterable[str]) -> None:
     """Raise ValueError if two different tags have the same key. A plain word is its own key."""
     by_key: dict[str, str] = {}
     for tag in tags:
-        earlier = by_key.setdefault(_tag_key(tag), tag)
+        earlier = by_key.setdefault(tag_key(tag), tag)
         if earlier != tag:
             raise ValueError(f"{earlier} and {tag} have the same key; give only one of them")
 
 
-def _tag_key(tag: str) -> str:
+def tag_key(tag: str) -> str:
+    """Return the KEY of KEY=VALUE. A plain word is its own key."""
     return tag.partition("=")[0]
 
 

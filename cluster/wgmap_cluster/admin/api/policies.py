@@ -26,7 +26,8 @@ from wgmap_cluster.admin.policy_diff import LossView, RuleChanges
 from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
-from wgmap_cluster.policy.explain import End, explain
+from wgmap_cluster.policy.ends import End, peer_with
+from wgmap_cluster.policy.explain import explain
 from wgmap_cluster.policy.rules import Document, RuleSet
 from wgmap_cluster.rate_limit import RateLimiter
 from wgmap_cluster.state import policies
@@ -278,12 +279,11 @@ class Policies:
         state = self._machine.state
         peer = state.peer(given, instance)
         if peer is not None and not peer.revoked:
-            return End(peer.name, peer.spec)
+            return End.of(state, peer)
         if _is_address(given):
             address = host(ip_address(given).packed)
-            _, owner = state.owner((instance, address))
-            if owner:
-                return End(state.peers[owner].name, state.peers[owner].spec, address)
+            if owner := peer_with(state, (instance, address)):
+                return End.of(state, owner, address)
         label = state.instance_label(instance)
         raise NotFoundError(f"no peer of instance {label} has the name or address {given!r}")
 

@@ -8,7 +8,8 @@ from support.builders.state_machine import prefix
 from wgmap.protocol.grants import Service
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access
-from wgmap_cluster.policy.explain import End, explain
+from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.explain import explain
 from wgmap_cluster.state.peer_spec import PeerSpec
 
 WEB = PeerSpec((prefix("10.66.0.1/32"),), tags=("web",))

@@ -22,7 +22,8 @@ from wgmap.protocol.grants import (
 )
 from wgmap_cluster.policy import file
 from wgmap_cluster.policy.access import Access, Verdict
-from wgmap_cluster.policy.explain import End, Explanation, explain
+from wgmap_cluster.policy.ends import End
+from wgmap_cluster.policy.explain import Explanation, explain
 from wgmap_cluster.state.peer_spec import PeerSpec
 
 

@@ -1,0 +1,103 @@
+"""The recent changes that may make the answers to gateways outdated (``protocol.devices``).
+
+Gateways poll this feed. Subscriptions would need room for each connected device and pair at every
+server, while the feed has a fixed size.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+from itertools import takewhile
+from typing import NamedTuple
+
+from wgmap.protocol.devices import MAX_CHANGED_PREFIXES
+from wgmap_cluster.policy.groups import announced_spec, group_of
+from wgmap_cluster.responder.tables import Tables
+from wgmap_cluster.state.rows import Mapping, Peer, Policy
+
+
+class _Change(NamedTuple):
+    index: int  # of the log
+    prefix: bytes
+
+
+class _History:
+    """The changes of one instance. It has all those after the index ``start``."""
+
+    def __init__(self, start: int) -> None:
+        self.start = start
+        self.changes = deque[_Change]()
+
+    def add(self, index: int, prefixes: Iterable[bytes]) -> None:
+        self.changes.extend(_Change(index, prefix) for prefix in prefixes)
+        while len(self.changes) > MAX_CHANGED_PREFIXES:
+            self.start = self.changes.popleft().index
+
+
+class ChangeFeed:
+    """Records the changes of those instances whose gateways have asked for them."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._histories: dict[int, _History] = {}  # by instance
+
+    def __bool__(self) -> bool:
+        return bool(self._histories)
+
+    def since(self, instance: int, position: int) -> tuple[int, tuple[bytes, ...] | None]:
+        """Return the new position, and the prefixes that have changed: None if any may have."""
+        if instance not in self._histories:
+            self._histories[instance] = _History(self._tables.index)
+        history = self._histories[instance]
+        newest = history.changes[-1].index if history.changes else history.start
+        if position < history.start:
+            return newest, None
+        later = takewhile(lambda change: change.index > position, reversed(history.changes))
+        return max(position, newest), tuple({change.prefix for change in later})
+
+    def record(self, index: int, old: object, new: object) -> None:
+        """Record that a row is about to replace another. Either may be None."""
+        match old or new:
+            case Policy(instance) if instance in self._histories:
+                self._histories[instance] = _History(index)
+            case Peer() if _rights(old) != _rights(new):
+                for peer in (old, new):
+                    if isinstance(peer, Peer):
+                        self._record_peer(index, peer, is_new=old is None)
+            case Mapping() as mapping if _registrant(old) != _registrant(new):
+                self._record_failover(index, mapping)
+            case _:
+                pass
+
+    def _record_peer(self, index: int, peer: Peer, *, is_new: bool) -> None:
+        tables = self._tables
+        history = self._histories.get(peer.instance)
+        if history is None:
+            return
+        # Without a policy a gateway keeps only the answers about connected devices.
+        has_policy = peer.instance in tables.policies
+        if not has_policy and (is_new or not (peer.spec.group or peer.spec.as_group)):
+            return
+        history.add(index, announced_spec(tables, peer).prefixes)
+        for member in tables.groups.members(peer.number):
+            history.add(index, tables.peers[member].spec.prefixes)
+
+    def _record_failover(self, index: int, mapping: Mapping) -> None:
+        """Record a prefix of a group, whose rights include those of the member that holds it."""
+        history = self._histories.get(mapping.instance)
+        peer = self._tables.peers.get(mapping.peer)
+        group = group_of(self._tables, peer) if peer else None
+        if history is None or group is None or mapping.instance not in self._tables.policies:
+            return
+        if mapping.prefix in group.spec.prefixes and mapping.prefix not in group.spec.pools:
+            history.add(index, (mapping.prefix,))
+
+
+def _rights(peer: object) -> object:
+    """Return the values of a peer's row on which the answers to gateways depend."""
+    if not isinstance(peer, Peer):
+        return None
+    return peer.name, peer.instance, peer.spec, peer.is_active
+
+
+def _registrant(mapping: object) -> int:
+    return mapping.peer if isinstance(mapping, Mapping) else 0

@@ -1,0 +1,165 @@
+"""Answers the queries of gateways about their devices, and passes their hints on (ADR 26).
+
+``wgmap.protocol.devices`` defines the messages. Nothing here writes to the log, or keeps any state
+for a device.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+
+from wgmap.protocol.devices import (
+    GATEWAY_PORT,
+    ChangeQuery,
+    Changes,
+    Device,
+    DeviceAnswer,
+    DeviceQuery,
+    Hint,
+    Hinted,
+    PairAnswer,
+    PairQuery,
+    decode_to_server,
+    encode,
+)
+from wgmap.protocol.grants import MAX_GRANTS, NOTHING, Service
+from wgmap_cluster.policy.access import Flow, networks_of
+from wgmap_cluster.policy.ends import End, allowed_services, peer_with
+from wgmap_cluster.policy.groups import judged_spec
+from wgmap_cluster.policy.rules import OWN
+from wgmap_cluster.responder.actions import Action, RefusedError, Send
+from wgmap_cluster.responder.follower import Follower
+from wgmap_cluster.responder.limits import Budget, packet_count
+from wgmap_cluster.responder.tables import format_control_address
+from wgmap_cluster.state.prefixes import host, is_covered, is_host
+from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.stream.messages import Source
+
+ANY_EXIT_TRAFFIC = "*,to=0.0.0.0/0 *,to=::/0"
+_ADDRESS_SIZES = (4, 16)
+
+
+class Devices:
+    """Serves the members of groups that have a gateway key."""
+
+    def __init__(self, follower: Follower, counters: Counter[str], budget: Budget) -> None:
+        self._follower = follower
+        self._counters = counters
+        self._budget = budget
+
+    def serve(self, member: Peer, data: bytes, source: Source, now: float) -> Iterator[Action]:
+        """Serve a datagram of an active peer. Raises RefusedError."""
+        group = self._follower.tables.peers.get(member.spec.group)
+        if group is None or not group.spec.pools:
+            raise RefusedError("no_gateway", member.name)
+        try:
+            message = decode_to_server(data)
+        except ValueError as error:
+            raise RefusedError("malformed") from error
+        if not self._follower.is_authoritative(now):
+            raise RefusedError("device_no_lease", member.name)
+        if isinstance(message, Hint):
+            sends = list(self._pass_on(message, member, group))
+        else:
+            sends = [Send(source, encode(self._answer(message, member, group)))]
+        # ``Service.admit`` has charged for one packet.
+        packets = sum(packet_count(len(send.datagram)) for send in sends)
+        self._budget.requests.charge(member.number, now, max(packets - 1, 0))
+        yield from sends
+
+    def _answer(
+        self, query: DeviceQuery | PairQuery | ChangeQuery, member: Peer, group: Peer
+    ) -> DeviceAnswer | PairAnswer | Changes:
+        index = self._follower.tables.index
+        match query:
+            case DeviceQuery(key):
+                self._counters["device.lookup"] += 1
+                return DeviceAnswer(index, key, self._describe(key, member, group))
+            case PairQuery(source, destination):
+                self._counters["device.pair_lookup"] += 1
+                return PairAnswer(index, source, destination, self._services(query, group))
+            case ChangeQuery():
+                return self._changes(query, member.instance)
+
+    def _describe(self, key: bytes, member: Peer, group: Peer) -> Device | None:
+        tables = self._follower.tables
+        device = tables.peers.get(tables.groups.device_keys.get(key, 0))
+        if device is None or not _is_served(device, group):
+            return None
+        return Device(device.name, device.spec.prefixes, self._exit_grants(device, member))
+
+    def _exit_grants(self, device: Peer, member: Peer) -> str:
+        """Return the connections that a device may open outside the overlay."""
+        tables = self._follower.tables
+        gateway = judged_spec(tables, member)
+        if not gateway.is_exit:
+            return NOTHING
+        access = self._follower.verdicts.access(member.instance)
+        if access is None:
+            return ANY_EXIT_TRAFFIC
+        overlay = tables.overlay(member.instance)
+        flows = access.flows(access.party(device.spec), access.party(gateway))
+        words = (
+            str(Flow(flow.service, source, flow.destination))
+            for flow in flows
+            if flow.destination != OWN and not is_covered(flow.destination, overlay)
+            for source in _sources(flow, device)
+        )
+        return " ".join(sorted(set(islice(words, MAX_GRANTS))))
+
+    def _services(self, query: PairQuery, group: Peer) -> str:
+        """Return the services that one address may open at another."""
+        tables = self._follower.tables
+        if len(query.source) != len(query.destination) or len(query.source) not in _ADDRESS_SIZES:
+            raise RefusedError("malformed")
+        addresses = host(query.source), host(query.destination)
+        source, destination = (peer_with(tables, (group.instance, each)) for each in addresses)
+        if not (source and source.is_active and destination and destination.is_active):
+            return NOTHING
+        if not (_is_served(source, group) or _is_served(destination, group)):
+            return NOTHING
+        access = self._follower.verdicts.access(group.instance)
+        if access is None:
+            return str(Service())
+        ends = End.of(tables, source, addresses[0]), End.of(tables, destination, addresses[1])
+        return " ".join(sorted(map(str, allowed_services(access, *ends))))
+
+    def _changes(self, query: ChangeQuery, instance: int) -> Changes:
+        tables = self._follower.tables
+        position = query.position if query.cluster == tables.cluster.id else 0
+        if position > tables.index:  # Our word on the policy could be older than the gateway's.
+            raise RefusedError("device_behind")
+        position, prefixes = self._follower.change_feed.since(instance, position)
+        has_policy = instance in tables.policies
+        return Changes(query.nonce, tables.cluster.id, position, has_policy, prefixes)
+
+    def _pass_on(self, hint: Hint, sender: Peer, group: Peer) -> Iterator[Send]:
+        """Send a hint of the group's holder to the other members."""
+        tables = self._follower.tables
+        holder = tables.holder(group)
+        if holder is None or holder.number != sender.number:
+            raise RefusedError("hint_not_holder", sender.name)
+        if len(hint.address) not in _ADDRESS_SIZES:
+            raise RefusedError("malformed")
+        self._counters["device.hint"] += 1
+        for number in tables.groups.members(group.number):
+            member = tables.peers[number]
+            if number == sender.number or not member.is_active:
+                continue
+            if device := self._describe(hint.key, member, group):
+                destination = format_control_address(member), GATEWAY_PORT
+                yield Send(destination, encode(Hinted(tables.index, hint, device)))
+
+
+def _is_served(peer: Peer, group: Peer) -> bool:
+    """Return whether a peer is a device that may connect to a group's gateway."""
+    is_device_of_group = peer.spec.is_device and peer.spec.group == group.number
+    return is_device_of_group and peer.is_active and group.is_active
+
+
+def _sources(flow: Flow, device: Peer) -> list[bytes]:
+    """Return the sources of a flow's grants. Without a network behind the device, none is named."""
+    if flow.source != OWN or not networks_of(device.spec):
+        return [flow.source]
+    size = len(flow.destination)
+    return [prefix for prefix in device.spec.prefixes if is_host(prefix) and len(prefix) == size]

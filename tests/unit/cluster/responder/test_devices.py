@@ -1,0 +1,336 @@
+"""A responder's answers to gateways, and the meaning of a policy for groups and devices."""
+
+import socket
+from collections import Counter
+from ipaddress import ip_address
+from itertools import permutations, product
+from random import Random
+
+import dns.message
+import pytest
+from msgspec.structs import replace
+
+from support.builders.policies import policy_rows, rule
+from support.builders.tables import (
+    Network,
+    control,
+    enrolled,
+    key,
+    mapped,
+    notifies,
+    number,
+    packed,
+    prefix,
+    replies,
+    sent,
+)
+from support.properties.policy import SERVICES, random_peer, random_policy
+from wgmap.protocol import devices
+from wgmap.protocol.devices import (
+    ChangeQuery,
+    Changes,
+    Device,
+    DeviceAnswer,
+    DeviceQuery,
+    Hint,
+    Hinted,
+    PairAnswer,
+    PairQuery,
+)
+from wgmap.protocol.grants import Grant, Service, parse_grants
+from wgmap_cluster.responder.actions import Action
+from wgmap_cluster.responder.dns import DnsServer
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+from wgmap_cluster.state.rows import Peer, Row, tombstone
+
+POOL = "10.66.128.0/18"
+RESOLVER = "10.66.128.1/32"
+LAN = "10.66.200.0/24"
+HINT = Hint(key("d10"), packed("198.51.100.7"), 40000, b"i" * devices.INITIATION_BYTES)
+
+
+def group(name: str = "g50", tags: str = "", *, is_exit: bool = False) -> Peer:
+    spec = PeerSpec(
+        tuple(map(prefix, (POOL, LAN, RESOLVER))),
+        tags=tuple(tags.split()),
+        is_exit=is_exit,
+        as_group=GroupSpec(packed("192.0.2.100"), key(name)),
+    )
+    return Peer(number(name), name, b"", b"", 0, spec, id=number(name))
+
+
+def device(name: str, tags: str = "", *networks: str, of: int = 50) -> Peer:
+    prefixes = tuple(map(prefix, (f"10.66.128.{number(name)}/32", *networks)))
+    spec = PeerSpec(prefixes, tags=tuple(tags.split()), group=of, device_key=key(name))
+    return Peer(number(name), name, b"", b"", 0, spec, id=number(name))
+
+
+def host(name: str, tags: str = "", *, of: int = 0) -> list[Row]:
+    address = f"10.66.0.{number(name)}/32"
+    row = enrolled(name, address)
+    spec = replace(row.spec, tags=tuple(tags.split()), group=of)
+    return [replace(row, spec=spec), mapped(name, address)]
+
+
+def held_by(name: str) -> list[Row]:
+    return [mapped(name, each) for each in (POOL, LAN, RESOLVER)]
+
+
+def start(*rows: Row) -> Network:
+    """Return a network in which a1 holds the group, a2 stands by, and a3 is a web server."""
+    members = *host("a1", of=50), *host("a2", of=50), *held_by("a1")
+    return Network(group(), *members, *host("a3", "web"), device("d10", "phone"), *rows)
+
+
+def tell(network: Network, name: str, message: devices.ToServer) -> list[devices.ToGateway]:
+    actions = network.send(name, devices.encode(message))
+    return [devices.decode_to_gateway(action.datagram) for action in sent(actions)]
+
+
+def look_up(network: Network, name: str) -> Device | None:
+    [answer] = tell(network, "a1", DeviceQuery(key(name)))
+    assert isinstance(answer, DeviceAnswer)
+    return answer.device
+
+
+def services(network: Network, source: str, destination: str) -> str:
+    [answer] = tell(network, "a1", PairQuery(packed(source), packed(destination)))
+    assert isinstance(answer, PairAnswer)
+    return answer.services
+
+
+def poll(network: Network, last: Changes | None = None) -> Changes:
+    query = ChangeQuery(1, last.cluster, last.position) if last else ChangeQuery(1)
+    [answer] = tell(network, "a1", query)
+    assert isinstance(answer, Changes)
+    return answer
+
+
+def grants(actions: list[Action], to: str = "") -> dict[str, str | None]:
+    """Return the grants by prefix: in the replies, or in the notifications to an agent."""
+    pushed = [notify for address, notify in notifies(actions) if to and address == control(to)]
+    messages = pushed if to else replies(actions)
+    return {str(record.eid.prefix): record.grants for each in messages for record in each.records}
+
+
+def test_a_member_learns_only_the_active_devices_of_its_group() -> None:
+    network = start(
+        replace(group("g51"), spec=replace(group("g51").spec, prefixes=())),
+        device("d11", of=51),
+        replace(device("d12"), suspended=True),
+        replace(device("d13"), revoked=True),
+    )
+    assert look_up(network, "d10") == Device("d10", (prefix("10.66.128.10/32"),), "")
+    assert [look_up(network, name) for name in ("d11", "d12", "d13", "d14")] == [None] * 4
+    network.change(replace(group(), suspended=True))
+    assert look_up(network, "d10") is None
+
+
+def test_only_members_get_answers_and_only_under_a_lease() -> None:
+    network = start()
+    query = DeviceQuery(key("d10"))
+    assert tell(network, "a2", query)
+    assert not tell(network, "a3", query)
+    network.lease(-1)
+    assert not tell(network, "a2", query)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        devices.MESSAGE,
+        devices.MESSAGE + b"\x91" * 200,
+        devices.encode(DeviceQuery(key("d10"))) + bytes(devices.MAX_QUERY_BYTES),
+        devices.encode(PairQuery(bytes(5), bytes(5))),
+        devices.encode(PairQuery(bytes(4), bytes(16))),
+        devices.encode(replace(HINT, address=bytes(7))),
+        devices.encode(DeviceAnswer(1, key("d10"), None)),
+    ],
+)
+def test_a_malformed_query_is_counted(data: bytes) -> None:
+    network = start()
+    assert network.send("a1", data) == []
+    assert network.service.counters["rejected.malformed"] == 1
+
+
+def test_only_the_holders_hints_reach_the_other_members() -> None:
+    network = start()
+    [send] = sent(network.send("a1", devices.encode(HINT)))
+    assert send.destination == (control("a2"), devices.GATEWAY_PORT)
+    described = look_up(network, "d10")
+    assert described is not None
+    assert devices.decode_to_gateway(send.datagram) == Hinted(network.index, HINT, described)
+    assert not tell(network, "a2", HINT)
+    assert not tell(network, "a3", HINT)
+    assert not tell(network, "a1", replace(HINT, key=key("d99")))
+
+
+def test_the_feed_names_each_change_once() -> None:
+    network = start()
+    first = poll(network)
+    assert first.prefixes is None
+    network.change(*host("a4"), device("d11"))  # Without a policy, no answer depends on these.
+    assert poll(network, first) == replace(first, prefixes=())
+    network.change(replace(device("d10", "phone"), revoked=True))
+    second = poll(network, first)
+    assert second.prefixes == (prefix("10.66.128.10/32"),)
+    assert second.position == network.index
+    assert poll(network, second).prefixes == ()
+
+
+def test_the_feed_admits_what_it_does_not_know() -> None:
+    network = start()
+    last = poll(network)
+    network.change(*policy_rows(rule("all", "*", "*", "*")))
+    last = poll(network, last)
+    assert (last.prefixes, last.has_policy) == (None, True)
+    for _ in range(devices.MAX_CHANGED_PREFIXES // 2 + 1):
+        network.change(tombstone(device("d10")))
+        network.change(device("d10"))
+    assert poll(network, last).prefixes is None
+    assert poll(network, replace(poll(network), cluster=b"another")).prefixes is None
+    assert not tell(network, "a1", ChangeQuery(1, last.cluster, network.index + 1))
+
+
+def test_under_a_policy_the_feed_names_all_addresses_whose_rights_change() -> None:
+    network = start(*policy_rows(rule("all", "*", "*", "*")))
+    last = poll(network)
+    for rows, expected in (
+        (host("a3", "db"), {"10.66.0.3/32"}),
+        (held_by("a2"), {LAN, RESOLVER}),
+        ([group(tags="gw")], {POOL, LAN, RESOLVER, "10.66.0.1/32", "10.66.0.2/32"}),
+    ):
+        network.change(*rows)
+        last = poll(network, last)
+        assert set(last.prefixes or ()) == set(map(prefix, expected))
+
+
+def test_a_pair_has_the_rights_of_its_own_device() -> None:
+    policy = rule("web", "phone", "web", "tcp/443") + rule("lan", "phone", f"* {LAN}", "icmp")
+    network = start(device("d11", "guest"), *policy_rows(policy))
+    assert services(network, "10.66.128.10", "10.66.0.3") == "tcp/443"
+    assert services(network, "10.66.128.10", "10.66.200.9") == "icmp"
+    assert services(network, "10.66.128.11", "10.66.0.3") == ""
+    assert services(network, "10.66.0.3", "10.66.128.10") == ""
+
+
+def test_a_gateway_learns_nothing_about_pairs_without_its_devices() -> None:
+    network = start(*host("a4"), *policy_rows(rule("all", "*", "*", "*")))
+    assert services(network, "10.66.128.10", "10.66.0.3") == "*"
+    assert services(network, "10.66.0.4", "10.66.0.3") == ""
+    assert services(network, "10.66.128.10", "10.66.128.99") == ""  # Nobody has this address.
+
+
+def test_a_host_grants_the_pool_but_not_the_gateway_what_a_device_may_open() -> None:
+    network = start(*policy_rows(rule("web", "phone", "web", "tcp/443")))
+    at_host = grants(network.ask("a1", "10.66.0.3/32"), to="a3")
+    assert (at_host[POOL], at_host["10.66.0.1/32"]) == ("tcp/443", "")
+    assert LAN not in at_host
+
+
+def test_the_first_and_last_device_with_a_tag_change_the_grants_of_the_pool() -> None:
+    policy = rule("web", "phone", "web", "tcp/443") + rule("ssh", "admin", "web", "tcp/22")
+    network = start(*policy_rows(policy))
+    network.acknowledge(network.ask("a1", "10.66.0.3/32"))
+
+    def pushed_after(row: Row) -> str | None:
+        actions = network.change(row) + network.tick(0.01)
+        network.acknowledge(actions)
+        return grants(actions, to="a3").get(POOL)
+
+    assert pushed_after(device("d11", "admin")) == "tcp/22 tcp/443"
+    assert pushed_after(device("d12", "admin")) is None
+    assert pushed_after(tombstone(device("d11"))) is None
+    assert pushed_after(device("d12", "phone")) == "tcp/443"
+
+
+def test_a_device_with_a_customers_tag_gives_that_customer_no_right_at_the_gateway() -> None:
+    policy = rule("customers", "*", "*", "*", same=["customer"])
+    network = start(
+        group(tags="customer=isp"),
+        device("d11", "customer=1"),
+        *host("a4", "customer=1"),
+        *host("a5", "customer=2"),
+        *policy_rows(policy),
+    )
+    at_gateway = grants(network.ask("a4", "10.66.0.1/32"), to="a1")
+    assert at_gateway == {"10.66.0.4/32": f"*,reply *,to={POOL}"}
+    assert grants(network.ask("a5", "10.66.0.1/32"), to="a1") == {}
+
+
+def test_a_member_has_the_tags_of_its_group() -> None:
+    network = start(*policy_rows(rule("office", "web", f"office {LAN}", "tcp/22")))
+    assert LAN not in grants(network.ask("a3", "10.66.0.1/32"))
+    network.change(group(tags="office"))
+    assert grants(network.ask("a3", "10.66.0.1/32"))[LAN] == "tcp/22,reply"
+
+
+def test_a_device_may_use_only_an_exit() -> None:
+    network = start(device("d11", "guest"), device("d12", "phone", "10.66.129.0/28"))
+
+    def exit_grants(name: str) -> str:
+        described = look_up(network, name)
+        assert described is not None
+        return described.exit_grants
+
+    assert exit_grants("d10") == ""
+    network.change(group(tags="gw", is_exit=True))
+    assert exit_grants("d10") == "*,to=0.0.0.0/0 *,to=::/0"
+    network.change(*policy_rows(rule("web", "phone", "gw 0.0.0.0/0", "tcp/443")))
+    assert exit_grants("d10") == "tcp/443,to=0.0.0.0/0"
+    assert exit_grants("d11") == ""
+    assert exit_grants("d12") == "tcp/443,from=10.66.128.12/32,to=0.0.0.0/0"  # not its network
+
+
+def test_names_of_devices_resolve_for_those_who_may_meet_them() -> None:
+    network = start(*host("a4"), *policy_rows(rule("web", "phone", "web", "tcp/443")))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread:
+        names = DnsServer(unread, network.service.follower, Counter(), network.service.budget)
+
+    def resolve(sender: str, name: str, kind: str) -> list[str]:
+        query = dns.message.make_query(name, kind).to_wire()
+        response = dns.message.from_wire(names.answer(query, control(sender), network.now) or b"")
+        return [str(value) for values in response.answer for value in values]
+
+    assert resolve("a3", "d10.wgmap", "A") == ["10.66.128.10"]
+    assert resolve("a3", "10.128.66.10.in-addr.arpa", "PTR") == ["d10.wgmap."]
+    assert resolve("a1", "a3.wgmap", "A") == ["10.66.0.3"]  # on behalf of the device
+    assert resolve("a4", "d10.wgmap", "A") == []
+    assert resolve("a1", "a4.wgmap", "A") == []
+
+
+def _allows(text: str | None, service: tuple[str, int], source: str, destination: str) -> bool:
+    """Return whether grants, at a gateway or a host, allow a connection."""
+    name, port = service
+    wanted = Service.parse("icmp" if name == "icmp" else f"{name}/{port}")
+
+    def matches(grant: Grant) -> bool:
+        has_source = grant.source is None or ip_address(source) in grant.source
+        has_destination = grant.destination is None or ip_address(destination) in grant.destination
+        return has_source and has_destination and grant.service.covers(wanted)
+
+    return any(matches(grant) for grant in parse_grants(text or "") if not grant.is_reply)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_random_policies_mean_for_devices_what_they_mean_for_hosts(seed: int) -> None:
+    """A pair's answer is exact, and the grants between host and gateway include it."""
+    rng = Random(seed)
+    policy = random_policy(rng)
+    models = {f"d{n}": random_peer(rng, n, is_router=False) for n in (10, 11, 12)}
+    models["a3"] = random_peer(rng, 3, is_router=False)
+    rows = [device(name, " ".join(models[name].tags)) for name in ("d10", "d11", "d12")]
+    network = start(*rows, *host("a3", " ".join(models["a3"].tags)), *policy_rows(policy.text))
+    actions = network.ask("a1", "10.66.0.3/32")
+    outer = {"a3": grants(actions, to="a3").get(POOL), "": grants(actions).get("10.66.0.3/32")}
+
+    def address(name: str) -> str:
+        return f"10.66.{128 if name in {row.name for row in rows} else 0}.{number(name)}"
+
+    for (source, destination), service in product(permutations(models, 2), SERVICES):
+        pair = address(source), address(destination)
+        first, second = ((models[name], models[name].own[0]) for name in (source, destination))
+        expected = policy.allows(first, second, service)
+        assert _allows(services(network, *pair), service, *pair) == expected
+        if expected and "a3" in (source, destination):
+            assert _allows(outer["a3" if destination == "a3" else ""], service, *pair)
