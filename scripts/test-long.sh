@@ -6,6 +6,7 @@ cd "$(dirname "$0")/.."
 usage() {
     cat <<'END'
 usage: make test-long SUITE=NAME [ARGS=...]
+  drills         restores, replaced servers, a change of engine, idle tunnels, a huge UI (15 min)
   guarantees     the invariants, thousands of times under faults (1 h)
   first-contact  tunnel setup under every fault and delay (10 min)
   rotations      key rotations under flows; ARGS is their number in each of 8 cases (500)
@@ -46,6 +47,10 @@ suite=$1
 shift
 
 case $suite in
+drills)
+    scripts/setup.sh browser
+    pytest_verbosely -m drill "$@"
+    ;;
 guarantees)
     WGMAP_LONG=1 pytest_verbosely tests/e2e/guarantees tests/e2e/interfaces/test_reboot.py \
         tests/e2e/interfaces/test_clock_back.py tests/e2e/test_agent_status.py \

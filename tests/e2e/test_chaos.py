@@ -39,6 +39,7 @@ def test_every_promise_is_put_to_the_test_and_holds(tmp_path: Path) -> None:
     assert len({*names}) >= min(len(names) // 3, len(MAIN) - 3), "they are of all kinds"
 
 
+@pytest.mark.drill
 async def test_an_agent_that_is_cut_from_a_server_finds_its_replacement(tmp_path: Path) -> None:
     """Two faults may be drawn for the same server; that must not end a run."""
     with running_lab(tmp_path, "--servers", "3", "--agents", "1") as lab:

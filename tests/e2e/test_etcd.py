@@ -112,7 +112,7 @@ async def test_one_server_and_two_members_of_etcd_are_enough(tmp_path: Path) -> 
         await eventually(has_no_tunnel, "the tunnel to the revoked peer ends")
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 async def test_the_engine_changes_without_touching_a_host_or_losing_a_packet(
     tmp_path: Path,
 ) -> None:
@@ -133,7 +133,7 @@ async def test_the_engine_changes_without_touching_a_host_or_losing_a_packet(
         assert [agent.pids for agent in lab.file.agents] == [agent.pids for agent in agents]
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 async def test_nothing_acknowledged_is_lost_when_etcd_is_restored_from_an_old_snapshot(
     tmp_path: Path,
 ) -> None:

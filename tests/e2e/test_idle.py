@@ -49,6 +49,7 @@ def removed(lab: Lab, *agents: AgentEntry, within_s: float) -> None:
         assert lab.agent_status(agent)["peers"] == []
 
 
+@pytest.mark.drill
 def test_idle_tunnels_are_removed_on_both_sides_and_come_back(
     lab: Lab, pair: tuple[AgentEntry, AgentEntry]
 ) -> None:

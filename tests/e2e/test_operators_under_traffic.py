@@ -152,7 +152,7 @@ def comparable(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{key: value for key, value in row.items() if key != "time"} for row in rows]
 
 
-@pytest.mark.slow
+@pytest.mark.drill
 def test_the_drill_of_a_restore(tmp_path: Path) -> None:
     """All servers lose their state and are restored from backups, without losing a packet."""
     with running_lab(tmp_path / "lab", "--agents", "2") as lab:

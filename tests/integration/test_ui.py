@@ -137,6 +137,7 @@ def open_berlin(window: Browser) -> None:
     window.says("#panel h1", "cpe-berlin-01")
 
 
+@pytest.mark.drill
 def test_a_hundred_thousand_peers(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, MANY) as server:
         window.says("h1", "90,004 of 100,004 peers online")
