@@ -4,7 +4,7 @@ import tomllib
 from typing import Any
 
 from wgmap_chaos.lab.etcd.cluster import EtcdCluster
-from wgmap_chaos.lab.topology import CONTROL_PREFIX, OVERLAY, Agent, Server, Topology
+from wgmap_chaos.lab.topology import CONTROL_PREFIX, LAN, OVERLAY, Agent, Server, Topology
 
 # As etcd's operators must, but soon enough that every run of chaos meets compactions.
 ETCD_FLAGS = ("--auto-compaction-retention=1m",)
@@ -54,10 +54,14 @@ def agent_settings(topology: Topology, agent: Agent, printed: str) -> dict[str, 
     _section(document, "tun")["interface"] = agent.tun
     _section(document, "control")["interface"] = agent.control_interface
     _section(document, "data")["interface"] = agent.data_interface
-    if topology.is_member(agent):
+    if topology.group and topology.is_member(agent):
         _section(document, "gateway").update(
             interface=agent.gateway_interface, key_file=str(topology.paths.gateway_key)
         )
+        if topology.group.options.has_lan:
+            _section(document, "agent")["routes"] = [str(LAN)]
+        if topology.group.options.is_exit:
+            _section(document, "agent")["offer_exit"] = True
     return document
 
 
