@@ -82,7 +82,7 @@ for profile in "$@"; do
         install_wgmap requirements/demo.lock
         ;;
     dev)
-        apt_install strace jq curl openssl zsh fish groff-base
+        apt_install strace jq curl openssl zsh fish groff-base zbar-tools
         install_wgmap requirements/dev.lock
         install_etcd
         ;;

@@ -1,8 +1,9 @@
 """The index of all peers for operators: their order, who is online, and how full the pools are.
 
-The cluster and each instance have a sorted list of their peers for each *facet*: a state, a tag,
-online or offline. A page is a slice of such a list, so its cost does not depend on the size of the
-fleet. Only a search for a text or a wide prefix, or a combination of facets, reads a whole list.
+The cluster and each instance have a sorted list of their peers for each *facet*: a state, a kind,
+a tag, a group, online or offline. A page is a slice of such a list, so its cost does not depend on
+the size of the fleet. Only a search for a text or a wide prefix, or a combination of facets, reads
+a whole list.
 
 The index is computed from the tables and from the replica's ``Presence``, and follows both.
 """
@@ -22,7 +23,15 @@ from typing import Literal, NamedTuple, NoReturn, TypeAlias
 from wgmap.clock import now
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.pools import Pool, pool_of
-from wgmap_cluster.state.rows import Instance, Peer, Registration, Row, Tombstone, filter_rows
+from wgmap_cluster.state.rows import (
+    Instance,
+    Mapping,
+    Peer,
+    Registration,
+    Row,
+    Tombstone,
+    filter_rows,
+)
 from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.messages import Presence
 
@@ -35,9 +44,14 @@ ENTRIES_PER_TURN = 2000  # likewise in a scan, which does far less for each peer
 LOW_POOL_PERCENT = 10  # of its addresses are free
 ALL = "all"
 ONLINE = "online"
-OFFLINE = "offline"  # A revoked peer is neither.
-PeerState: TypeAlias = Literal["registered", "enrolled", "suspended", "revoked"]
+OFFLINE = "offline"  # Only a host that is not revoked is either.
+DEVICES = "devices"  # those that are not revoked
+GATEWAY = "gateway"  # a group with a gateway key that is not revoked
+UNHELD = "unheld"  # an active group with members, of which none holds its prefixes
+# Groups and devices never register, so they are "active" in place of the first two.
+PeerState: TypeAlias = Literal["registered", "enrolled", "active", "suspended", "revoked"]
 _ListKey: TypeAlias = tuple[str, int | None]  # a facet, and an instance or None for the cluster
+_PoolKey: TypeAlias = tuple[int, int]  # an instance, and a group or 0 for the pool of its hosts
 _DIGITS = re.compile("[0-9]+")
 _BY_ORDER = attrgetter("order")
 
@@ -46,6 +60,8 @@ def peer_state(state: State, peer: Peer) -> PeerState:
     """Return a peer's state, which is also one of its facets."""
     if not peer.is_active:
         return "revoked" if peer.revoked else "suspended"
+    if not peer.spec.is_host:
+        return "active"
     registration = state.registrations.get(peer.number)
     return "registered" if registration and registration.ttl_minutes else "enrolled"
 
@@ -53,6 +69,11 @@ def peer_state(state: State, peer: Peer) -> PeerState:
 def tag_facet(tag: str) -> str:
     """Return the facet of the peers that have a tag, or a tag with this key."""
     return f"tag {tag}"
+
+
+def group_facet(group: int) -> str:
+    """Return the facet of a group's members and devices, given its peer number."""
+    return f"group {group}"
 
 
 def natural_order(name: str, instance: int) -> str:
@@ -74,15 +95,18 @@ class Entry:
     peer: Peer
     text: str = ""  # the name and the tags in lower case, for searches
     facets: tuple[str, ...] = ()
+    pool: _PoolKey = (0, 0)
     pool_used: int = 0
 
 
 class PoolUsage(NamedTuple):
-    """The number of hosts that fit into an instance's pool, and how many more can join."""
+    """The number of peers that fit into a pool, and how many more can be added."""
 
     instance: int
     capacity: int
-    free: int  # too low if one peer's prefix lies inside another's
+    # For hosts it is too low if one peer's prefix lies inside another's. For devices it is too high
+    # if the pool contains a prefix of a host or of another group.
+    free: int
 
     @property
     def is_low(self) -> bool:
@@ -108,8 +132,8 @@ class Fleet:
         self._dirty: dict[int, None] = {}  # peers to index again, the next one last
         self._entries: dict[int, Entry] = {}  # by peer number
         self._lists: dict[_ListKey, list[Entry]] = {}  # None of them is empty.
-        self._pools: dict[int, Pool] = {}
-        self._pool_used = Counter[int]()
+        self._pools: dict[int, Pool] = {}  # by instance
+        self._pool_used = Counter[_PoolKey]()
 
     # Following.
 
@@ -139,7 +163,9 @@ class Fleet:
         """Index a few changed peers, and return whether more are waiting."""
         self._read_presence()
         self._read_changes()
-        for _ in range(min(PEERS_PER_TURN, len(self._dirty))):
+        for _ in range(PEERS_PER_TURN):
+            if not self._dirty:  # An update may mark further peers.
+                break
             self._update(self._dirty.popitem()[0])
         return bool(self._dirty)
 
@@ -184,6 +210,11 @@ class Fleet:
     def _mark(self, state: State, rows: Collection[Row]) -> None:
         for row in filter_rows(rows, (Peer, Registration)):
             self._dirty[row.key] = None
+        for row in filter_rows(rows, (Mapping,)):
+            instance, prefix = row.key
+            owner = state.peers.get(state.enrolled_prefixes(instance).get(prefix, 0))
+            if owner is not None and owner.spec.as_group is not None:  # Its holder may be new.
+                self._dirty[owner.number] = None
         for row in filter_rows(rows, (Instance,)):
             former = self._pools.pop(row.key, None)
             if not isinstance(row, Tombstone) and former != self._pool(row.key):
@@ -193,24 +224,50 @@ class Fleet:
         peer = self._machine.state.peers.get(number)
         entry = self._entries.get(number)
         order = "" if peer is None else natural_order(peer.name, peer.instance)
+        self._mark_related(entry.peer if entry else None, peer)
         if entry is not None and entry.order != order:
-            self._file(entry, (), 0)
+            self._file(entry, (), entry.pool, 0)
             del self._entries[number]
         if peer is None:
             return
         entry = self._entries.setdefault(number, Entry(order, peer))
         entry.peer = peer
         entry.text = " ".join((peer.name, *peer.spec.tags)).lower()
-        tags = map(tag_facet, peer.spec.tag_filters())
-        facets = (peer_state(self._machine.state, peer), ALL, *tags)
-        if peer.revoked:
-            self._file(entry, facets, 0)
-        else:
-            presence = ONLINE if self._is_heard(peer) else OFFLINE
-            pool_used = self._pool(peer.instance).count_used(peer.spec.prefixes)
-            self._file(entry, (presence, *facets), pool_used)
+        self._file(entry, tuple(self._facets(peer)), *self._count_used(peer))
 
-    def _file(self, entry: Entry, facets: tuple[str, ...], pool_used: int) -> None:
+    def _mark_related(self, old: Peer | None, new: Peer | None) -> None:
+        """Mark the groups that a host joins or leaves, and the devices in pools that change."""
+        for peer in (old, new):
+            if peer is not None and peer.spec.is_host and peer.spec.group:
+                self._dirty[peer.spec.group] = None
+        if old is not None and new is not None and old.spec.pools != new.spec.pools:
+            self._dirty |= dict.fromkeys(self._machine.state.groups.devices(new.number))
+
+    def _facets(self, peer: Peer) -> Iterator[str]:
+        state = self._machine.state
+        yield from (ALL, peer_state(state, peer), peer.spec.kind)
+        yield from map(tag_facet, peer.spec.tag_filters())
+        if peer.spec.group:
+            yield group_facet(peer.spec.group)
+        if peer.revoked:
+            return
+        if peer.spec.is_host:
+            yield ONLINE if self._is_heard(peer) else OFFLINE
+        if peer.spec.is_device:
+            yield DEVICES
+        if peer.spec.pools:
+            yield GATEWAY
+        if peer.is_active and state.groups.members(peer.number) and state.holder(peer) is None:
+            yield UNHELD
+
+    def _count_used(self, peer: Peer) -> tuple[_PoolKey, int]:
+        """Return the pool from which a peer takes addresses, and their number."""
+        group = self._machine.state.group_of(peer) if peer.spec.is_device else None
+        pool = self._pool(peer.instance) if group is None else Pool.of(group.spec.pools)
+        used = 0 if peer.revoked else pool.count_used(peer.spec.prefixes)
+        return (peer.instance, group.number if group else 0), used
+
+    def _file(self, entry: Entry, facets: tuple[str, ...], pool: _PoolKey, pool_used: int) -> None:
         """Move an entry to the lists of these facets, and count its addresses."""
         instance = entry.peer.instance
         for key in product(set(entry.facets).difference(facets), (instance, None)):
@@ -221,8 +278,13 @@ class Fleet:
                 del self._lists[key]
         for key in product(set(facets).difference(entry.facets), (instance, None)):
             insort(self._lists.setdefault(key, []), entry, key=_BY_ORDER)
-        self._pool_used[instance] += pool_used - entry.pool_used
+        self._pool_used[entry.pool] -= entry.pool_used
+        if not self._pool_used[entry.pool]:  # The numbers of groups are never used again.
+            del self._pool_used[entry.pool]
+        if pool_used:
+            self._pool_used[pool] += pool_used
         entry.facets = facets
+        entry.pool = pool
         entry.pool_used = pool_used
 
     def _pool(self, instance: int) -> Pool:
@@ -258,6 +320,10 @@ class Fleet:
         """Return the number of peers with a facet."""
         return len(self._lists.get((facet, instance), ()))
 
+    def first(self, facet: str, instance: int | None, limit: int) -> list[Peer]:
+        """Return the first few peers with a facet, as they were when they were last indexed."""
+        return [entry.peer for entry in self._lists.get((facet, instance), [])[:limit]]
+
     async def select(self, facets: Collection[str], instance: int | None) -> list[Entry]:
         """Return the entries with all these facets, in order.
 
@@ -283,11 +349,20 @@ class Fleet:
     def pool_usage(self, instance: int) -> PoolUsage:
         """Return how full an instance's pool is."""
         capacity = self._pool(instance).capacity
-        return PoolUsage(instance, capacity, max(0, capacity - self._pool_used[instance]))
+        return PoolUsage(instance, capacity, max(0, capacity - self._pool_used[instance, 0]))
+
+    def device_pool_usage(self, group: Peer) -> PoolUsage:
+        """Return how full a group's pools are. Without a gateway key the capacity is 0."""
+        pools = group.spec.pools
+        pool = Pool.of(pools)
+        own = pool.count_used(tuple(each for each in group.spec.prefixes if each not in pools))
+        used = own + self._pool_used[group.instance, group.number]
+        return PoolUsage(group.instance, pool.capacity, max(0, pool.capacity - used))
 
     def low_pools(self, instance: int | None = None) -> list[PoolUsage]:
-        """Return the pools that are empty or nearly so, the emptiest first."""
-        instances = list(+self._pool_used) if instance is None else [instance]
+        """Return the pools of hosts that are empty or nearly so, the emptiest first."""
+        in_use = [number for number, group in self._pool_used if not group]
+        instances = in_use if instance is None else [instance]
         low = (usage for usage in map(self.pool_usage, instances) if usage.is_low)
         return sorted(low, key=attrgetter("free", "instance"))
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import NamedTuple, NoReturn
 
 from typing_extensions import TypedDict
@@ -11,6 +12,8 @@ from wgmap.clock import now
 from wgmap.errors import UnavailableError
 from wgmap_cluster.log.interface import Cause, Problem, Refusal
 from wgmap_cluster.log.raft.settings import MIB, Settings
+from wgmap_cluster.state.rows import Peer
+from wgmap_cluster.state.state import State
 from wgmap_cluster.stream.proposer import ServerNote
 
 # The Raft log and a snapshot each exist twice while they are rewritten.
@@ -63,6 +66,7 @@ class ClusterFacts(NamedTuple):
     retiring: Collection[str] = ()  # the servers that are being removed
     has_votes: bool = True  # False on etcd, where one server is enough
     log_problems: Sequence[Problem] = ()
+    group_problems: Sequence[Problem] = ()
 
 
 class HealthMonitor:
@@ -116,6 +120,17 @@ def disk_problem(name: str, free_bytes: int | None) -> Problem | None:
         return None
     level = f"almost full ({free_bytes // MIB} MiB free)" if free_bytes >= MIB else "full"
     return Problem(f"the disk of {name} is {level}", f"free disk space on {name}")
+
+
+def unheld_problem(state: State, group: Peer) -> Problem:
+    """Describe a group with members, of which none holds its prefixes."""
+    label = f" of instance {state.instance_label(group.instance)}" if group.instance else ""
+    numbers = state.groups.members(group.number)
+    members = " or ".join(sorted(state.peers[number].name for number in numbers))
+    fix = f"check wgmap-agent status on {members}"
+    if group.spec.as_group and group.spec.as_group.address:
+        fix += f", and that the address {ip_address(group.spec.as_group.address)} is there"
+    return Problem(f"no member holds the group {group.name}{label}, so it gets no traffic", fix)
 
 
 def _unreachable(cluster: ClusterFacts) -> list[str]:
@@ -177,6 +192,7 @@ def _all_problems(cluster: ClusterFacts) -> Iterator[Problem]:
     for peer, detail in sorted(cluster.clones.items()):
         fix = f"run wgmap-agent join --new on the copy of {peer}"
         yield Problem(f"{peer} is cloned; {detail}", fix)
+    yield from cluster.group_problems
     current_notes = {name: note for name, note in notes.items() if name not in unreachable}
     yield from _clock_problems(current_notes)
     yield from _subscription_problems(current_notes)

@@ -15,7 +15,7 @@ from wgmap.daemon.metrics.histogram import Buckets
 from wgmap.daemon.metrics.listener import Health, MetricsServer
 from wgmap_cluster.admin.api.alerts import TestAlert
 from wgmap_cluster.admin.api.root import AdminApi
-from wgmap_cluster.admin.fleet import ONLINE, Fleet
+from wgmap_cluster.admin.fleet import DEVICES, ONLINE, UNHELD, Fleet
 from wgmap_cluster.admin.replica import Replica
 from wgmap_cluster.config import ControlSection
 from wgmap_cluster.interfaces.firewall import FirewallError, read_relay_counters
@@ -291,8 +291,10 @@ def families(
 
 def _fleet_families(fleet: Fleet | None) -> Iterator[Metric]:
     for facet, text in (
-        (ONLINE, "Peers that were heard within the last three minutes."),
+        (ONLINE, "Hosts that were heard within the last three minutes."),
         ("suspended", "Suspended peers."),
+        (DEVICES, "Devices that are not revoked. They count as peers, but never as online."),
+        (UNHELD, "Groups with members, of which none holds the group's prefixes."),
     ):
         yield gauge(f"{PREFIX}_peers_{facet}", text, fleet.count(facet) if fleet else None)
     low = fleet.low_pools()[:MAX_INSTANCES] if fleet else []

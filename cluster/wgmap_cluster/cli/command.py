@@ -118,8 +118,8 @@ def _name_options(message: str) -> str:
         )
         for parameter in click.get_current_context().command.params
     }
-    message = _FIELD.sub(lambda field: options.get(field[1] or field[2], field[0]), message)
-    return message.removeprefix("the body: ")
+    message = message.removeprefix("the body: ")
+    return _FIELD.sub(lambda field: options.get(field[1] or field[2], field[0]), message)
 
 
 def confirm(client: Client, question: str, *, yes: bool) -> None:
@@ -171,6 +171,16 @@ def clear_list(fields: dict[str, Any], name: str, flag: str) -> None:
     if name in fields:
         raise ConfigError(f"{flag} clears the list, so it cannot be combined with new values")
     fields[name] = []
+
+
+def clear_value(fields: dict[str, Any], name: str, flag: str) -> None:
+    """Set a field to the empty text, which removes its value, as a ``--no-...`` flag asks.
+
+    Raises ConfigError if a value was given for the field as well.
+    """
+    if name in fields:
+        raise ConfigError(f"{flag} removes the value, so it cannot be combined with a new one")
+    fields[name] = ""
 
 
 def require_change(fields: Mapping[str, Any]) -> None:

@@ -49,7 +49,8 @@ def resolve(client: Client, eid: str, instance: str | None) -> Report:
     The exit code is 1 if there is no mapping.
     """
     view = resolve_eid(client, eid, instance)
-    value = {field: item for field, item in view.items() if field not in ("prefix", "peer")}
+    hidden = "prefix", "peer", "owner"
+    value = {field: item for field, item in view.items() if field not in hidden}
     notice = "" if view["authoritative"] else "no quorum confirms this: it may be out of date"
     if view["found"]:
         return Report(value, _format_mapping(view), notice=notice)
@@ -100,6 +101,8 @@ def resolve_eid(client: Client, eid: str, instance: str | None) -> "ResolveView"
     if _PEER_NAME.fullmatch(eid):
         peer = fetch_peer(client, eid.removesuffix(".wgmap"), instance)
         eid = peer["prefixes"][0]
+        if peer["kind"] != "host":  # A gateway's first prefix is a pool, where nothing answers.
+            eid = min(peer["prefixes"], key=lambda prefix: parse_network(prefix).num_addresses)
         instance = str(peer["instance"])
     view: ResolveView = client.get("/v1/resolve", given({"eid": eid, "instance": instance}))
     return view

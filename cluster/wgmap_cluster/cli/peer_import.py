@@ -25,6 +25,7 @@ MAX_BATCH_PEERS = 200
 assert MAX_BATCH_PEERS <= MAX_ENROLLED
 _ENVELOPE_BYTES = 1024  # reserved in a request or command for everything but the peers
 _SEPARATOR = b", "
+_LARGEST_GROUP = (1 << 63) - 1  # Only the server knows the number of a group.
 _NO_ORIGIN = Origin("", "", "")
 
 
@@ -81,7 +82,8 @@ def _validate_lines(lines: Iterator[bytes], source: str) -> Iterator[PeerLine]:
         except ConfigError as error:
             raise ConfigError(f"{source}: line {number}: {error}") from error
         line_numbers[peer.instance or 0, peer.name] = number
-        yield PeerLine(number, text, len(encode(Enrol((peer.peer(MAX_INSTANCE),), _NO_ORIGIN))))
+        largest = peer.peer(MAX_INSTANCE, lambda _name: _LARGEST_GROUP)
+        yield PeerLine(number, text, len(encode(Enrol((largest,), _NO_ORIGIN))))
 
 
 def _parse_peer(text: bytes, line_numbers: dict[object, int]) -> Enrolment:

@@ -17,6 +17,7 @@ from wgmap_cluster.cli.client import Client, path_segment, with_query
 from wgmap_cluster.cli.command import (
     Report,
     clear_list,
+    clear_value,
     combine,
     confirm,
     confirmed_report,
@@ -27,7 +28,7 @@ from wgmap_cluster.cli.command import (
     with_client,
     yes_option,
 )
-from wgmap_cluster.cli.tables import format_fields, format_table, instance_label
+from wgmap_cluster.cli.tables import Columns, format_fields, format_table, instance_label
 
 if TYPE_CHECKING:
     from wgmap_cluster.admin.api.peers import AddedView, PeerDetailView, PeerView, SetView
@@ -42,12 +43,14 @@ LIST_COLUMNS = {
     "seen": "last_seen_s",
     "connection": "connection",
     "version": "version",
+    "kind": "kind",
     "prefixes": "prefixes",
     "tags": "tags",
 }
 DETAIL_FIELDS = {
     "name": "name",
     "state": "state",
+    "kind": "kind",
     "online": "online",
     "last seen": "last_seen_s",
     "connection": "connection",
@@ -55,6 +58,9 @@ DETAIL_FIELDS = {
     "instance": "instance",
     "control key": "control_key",
     "control address": "control_address",
+    "device key": "device_key",
+    "group": "group",
+    "exit": "exit",
     "prefixes": "prefixes",
     "offered routes": "offered_routes",
     "applied": "applied",
@@ -65,6 +71,14 @@ DETAIL_FIELDS = {
     "limit": "limit",
     "revision": "revision",
     "revocation": "revocation",
+}
+_COMMON_FIELDS = {
+    *("name", "kind", "state", "instance", "exit", "prefixes", "tags", "revision", "revocation")
+}
+FIELDS_OF_KIND = {
+    "host": set(DETAIL_FIELDS.values()) - {"device_key"},
+    "group": _COMMON_FIELDS,
+    "device": _COMMON_FIELDS | {"device_key", "group"},
 }
 MAPPING_COLUMNS = {
     "mapping": "prefix",
@@ -108,6 +122,12 @@ shared_settings = combine(
         "--ephemeral/--no-ephemeral",
         default=None,
         help="Delete the peer when its host has been gone for 15 minutes.",
+    ),
+    click.option("--group", metavar="GROUP", help="Group whose prefixes the host may hold."),
+    click.option(
+        "--exit/--no-exit",
+        default=None,
+        help="Make the host an exit node. For a device: use its group as the exit.",
     ),
 )
 # `peer add` and `peer set` also take the credentials, which an invitation cannot carry:
@@ -176,6 +196,7 @@ def add_peer(client: Client, **options: Any) -> Report:
 @click.option("--no-routes", is_flag=True, help="Remove all networks behind the peer.")
 @click.option("--no-allowed-endpoints", is_flag=True, help="Clear the list of allowed endpoints.")
 @click.option("--no-tags", is_flag=True, help="Remove all tags.")
+@click.option("--no-group", is_flag=True, help="Take the host out of its group.")
 @click.option("--move-to", metavar="INSTANCE", help="Move the peer to another instance.")
 @instance_option
 @revision_option
@@ -194,9 +215,12 @@ def set_peer(
     A repeatable option replaces the whole list. A new control key removes the peer's mappings until
     the peer registers again.
     """
-    path = _peer_path(current_name, instance)
+    path = peer_path(current_name, instance)
     no_routes = options.pop("no_routes")
+    no_group = options.pop("no_group")
     changes = _request_body(client, options)
+    if no_group:
+        clear_value(changes, "group", "--no-group")
     if no_routes:
         clear_list(changes, "routes", "--no-routes")
     if no_allowed_endpoints:
@@ -208,43 +232,52 @@ def set_peer(
     return Report({**result["peer"], "changed": result["changed"]}, _format_peer(result["peer"]))
 
 
+# `peer list` and `device list` take these:
+list_options = combine(
+    instance_filter,
+    click.option(
+        "--tag",
+        multiple=True,
+        metavar="TAG",
+        help="List only peers with this tag; KEY also matches KEY=VALUE."
+        " Repeatable: all must match.",
+    ),
+    click.option(
+        "--search",
+        metavar="TEXT",
+        help="Match a part of a name or tag, an address, a prefix or a key.",
+    ),
+    click.option("--group", metavar="GROUP", help="List only peers of this group."),
+    click.option(
+        "--state",
+        type=click.Choice(["registered", "enrolled", "active", "suspended", "revoked"]),
+        help="List only peers in this state. Groups and devices do not register; they are active.",
+    ),
+    click.option(
+        "--limit",
+        type=click.IntRange(min=0),
+        metavar="N",
+        help=f"Maximum number of rows; 0: all. Default: {TERMINAL_ROWS} on a terminal,"
+        " or else all.",
+    ),
+    click.option(
+        "--after", metavar="NAME[,N]", help="Begin after this name (of instance number N)."
+    ),
+)
+
+
 @peer.command("list")
-@instance_filter
+@list_options
 @click.option(
-    "--tag",
-    multiple=True,
-    metavar="TAG",
-    help="List only peers with this tag; KEY also matches KEY=VALUE. Repeatable: all must match.",
+    "--online/--offline", default=None, help="List only hosts that were lately heard, or were not."
 )
 @click.option(
-    "--search", metavar="TEXT", help="Match a part of a name or tag, an address, a prefix or a key."
+    "--kind", type=click.Choice(["host", "group", "device"]), help="List only peers of this kind."
 )
-@click.option(
-    "--online/--offline", default=None, help="List only peers that were lately heard, or were not."
-)
-@click.option(
-    "--state",
-    type=click.Choice(["registered", "enrolled", "suspended", "revoked"]),
-    help="List only peers in this state.",
-)
-@click.option(
-    "--limit",
-    type=click.IntRange(min=0),
-    metavar="N",
-    help=f"Maximum number of rows; 0: all. Default: {TERMINAL_ROWS} on a terminal, or else all.",
-)
-@click.option("--after", metavar="NAME[,N]", help="Begin after this name (of instance number N).")
 @with_client
 def list_peers(client: Client, limit: int | None, **filters: Any) -> Report:
     """List peers in the natural order of their names."""
-    if limit is None:
-        limit = TERMINAL_ROWS if sys.stdout.isatty() and not wants_json() else 0
-    found = _fetch_peers(client, given(filters), min(limit + 1, PAGE_SIZE) if limit else PAGE_SIZE)
-    peers = list(islice(found, limit or None))
-    notice = ""
-    if next(found, None):
-        notice = f"there are more; use --after {_cursor(peers[-1])}, a filter, or --limit 0"
-    return Report(peers, format_table(map(_row, peers), LIST_COLUMNS), notice=notice)
+    return list_report(client, filters, limit, LIST_COLUMNS)
 
 
 @peer.command("show")
@@ -255,8 +288,8 @@ def show_peer(client: Client, name: str, instance: str | None) -> Report:
     """Show a peer and its mappings."""
     if _is_address(name):
         resolved = client.get("/v1/resolve", given({"eid": name, "instance": instance}))
-        if resolved["peer"] is not None:
-            name = resolved["peer"]
+        if resolved["owner"] is not None:
+            name = resolved["owner"]
             instance = resolved["instance"]
         elif ":" in name:  # Otherwise it may be a name.
             raise NotFoundError(f"no peer has {name} in instance {resolved['instance']}")
@@ -275,7 +308,7 @@ def suspend_peer(client: Client, name: str, instance: str | None, revision: int 
 
     It keeps its name and addresses. The exit code is 3 if a server has not confirmed it in time.
     """
-    result = client.change("POST", _peer_path(name, instance, "/suspend"), {}, revision)
+    result = client.change("POST", peer_path(name, instance, "/suspend"), {}, revision)
     return confirmed_report(result, "suspended")
 
 
@@ -284,7 +317,7 @@ def suspend_peer(client: Client, name: str, instance: str | None, revision: int 
 @with_client
 def resume_peer(client: Client, name: str, instance: str | None, revision: int | None) -> Report:
     """Let a suspended peer take part again."""
-    result = client.change("POST", _peer_path(name, instance, "/resume"), {}, revision)
+    result = client.change("POST", peer_path(name, instance, "/resume"), {}, revision)
     return confirmed_report(result, "resumed")
 
 
@@ -302,7 +335,7 @@ def revoke_peer(
     """
     confirm(client, f"Cut {name} off, and bar its key permanently?", yes=yes)
     client.progress.say(f"waiting until every server has revoked {name}")
-    result = client.change("POST", _peer_path(name, instance, "/revoke"), {}, revision)
+    result = client.change("POST", peer_path(name, instance, "/revoke"), {}, revision)
     return confirmed_report(result, "revoked")
 
 
@@ -319,7 +352,7 @@ def delete_peer(
     the deletion in time.
     """
     confirm(client, f"Cut {name} off, and delete it?", yes=yes)
-    result = client.change("DELETE", _peer_path(name, instance), {}, revision)
+    result = client.change("DELETE", peer_path(name, instance), {}, revision)
     return confirmed_report(result, "deleted")
 
 
@@ -335,9 +368,23 @@ def import_peers(client: Client, file: Path) -> Report:
     return Report({"enrolled": enrolled, "unchanged": unchanged}, text)
 
 
+def list_report(
+    client: Client, filters: Mapping[str, Any], limit: int | None, columns: Columns
+) -> Report:
+    """Return the table of the peers that match the filters of ``GET /v1/peers``."""
+    if limit is None:
+        limit = TERMINAL_ROWS if sys.stdout.isatty() and not wants_json() else 0
+    found = _fetch_peers(client, given(filters), min(limit + 1, PAGE_SIZE) if limit else PAGE_SIZE)
+    peers = list(islice(found, limit or None))
+    notice = ""
+    if next(found, None):
+        notice = f"there are more; use --after {_cursor(peers[-1])}, a filter, or --limit 0"
+    return Report(peers, format_table(map(_row, peers), columns), notice=notice)
+
+
 def fetch_peer(client: Client, name: str, instance: int | str | None = None) -> "PeerDetailView":
     """Return a peer with its mappings. Raises NotFoundError if no peer has that name."""
-    view: PeerDetailView = client.get(_peer_path(name, instance))
+    view: PeerDetailView = client.get(peer_path(name, instance))
     return view
 
 
@@ -357,7 +404,8 @@ def _cursor(view: "PeerView") -> str:
     return f"{view['name']},{view['instance']}"
 
 
-def _peer_path(name: str, instance: int | str | None, action: str = "") -> str:
+def peer_path(name: str, instance: int | str | None, action: str = "") -> str:
+    """Return the path of a peer in the API, or that of an action on it."""
     return with_query(f"/v1/peers/{path_segment(name)}{action}", given({"instance": instance}))
 
 
@@ -395,7 +443,9 @@ def _row(view: "PeerView") -> dict[str, Any]:
 
 
 def _format_peer(view: "PeerDetailView") -> str:
-    paragraphs = [format_fields(_row(view), DETAIL_FIELDS)]
+    shown = FIELDS_OF_KIND[view["kind"]]
+    fields = {title: field for title, field in DETAIL_FIELDS.items() if field in shown}
+    paragraphs = [format_fields(_row(view), fields)]
     if view["refusal"]:
         paragraphs.append(bad(f"its host says: {view['refusal']}"))
     if view["cloned"]:

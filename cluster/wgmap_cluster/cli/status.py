@@ -20,6 +20,7 @@ CLUSTER_FIELDS = {
     "leader": "leader",
     "peers": "peers",
     "online": "online",
+    "devices": "devices",
     "suspended": "suspended",
     "revoked": "revoked",
     "mappings": "mappings",

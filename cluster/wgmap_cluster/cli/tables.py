@@ -13,6 +13,7 @@ Columns: TypeAlias = Mapping[str, str]  # title -> field of a row
 STATE_COLOURS = {
     "registered": good,
     "enrolled": warn,
+    "active": good,
     "online": good,
     "offline": warn,
     "suspended": warn,

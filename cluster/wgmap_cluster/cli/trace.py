@@ -7,6 +7,7 @@ the trace of an agent on this host, which knows the state of its tunnel.
 
 import json
 from collections.abc import Iterator
+from ipaddress import ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -18,6 +19,7 @@ from wgmap.net import unix
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.command import Report, instance_option, with_client
 from wgmap_cluster.cli.events import format_event, receive_events
+from wgmap_cluster.cli.groups import fetch_group
 from wgmap_cluster.cli.mappings import eid_argument, resolve_eid
 from wgmap_cluster.cli.peers import fetch_peer
 from wgmap_cluster.cli.policies import describe_decision
@@ -67,14 +69,16 @@ def trace(client: Client, eid: str, source: str | None, instance: str | None) ->
     if source is not None and "/" in source:
         agent_trace = _ask_agent(client, Path(source), eid)
     elif source is not None:
-        steps.insert(0, _source_step(client, source, number))
-        if peer is not None and steps[0].ok:
+        sender = _fetch_source(client, source, number)
+        steps.insert(0, _source_step(sender, number))
+        if peer is not None and steps[0].ok is not False:
             steps += _policy_steps(client, source, eid, number)
         # The servers' notifications are not among the things that a tenant may see.
-        if peer is not None and client.get("/v1/whoami")["instance"] is None:
+        is_notified = peer is not None and sender["kind"] == "host"
+        if is_notified and client.get("/v1/whoami")["instance"] is None:
             query = {"peer": source, "other": peer, "instance": number}
             contacts = client.get("/v1/contacts", query)
-            steps += _contact_steps(contacts, source, peer)
+            steps += _contact_steps(contacts, source, str(peer))
     recent = receive_events(client, follow=False)
     events = [event for event in recent if (event["subject"], event["instance"]) == (peer, number)]
     events = events[-MAX_EVENTS:]
@@ -95,16 +99,22 @@ def trace(client: Client, eid: str, source: str | None, instance: str | None) ->
     return Report(value, text, ExitCode.OK if arrives else ExitCode.FAILED)
 
 
-def _source_step(client: Client, name: str, instance: int) -> Step:
+def _fetch_source(client: Client, name: str, instance: int) -> "PeerView":
     try:
-        peer = fetch_peer(client, name, instance)
+        return fetch_peer(client, name, instance)
     except NotFoundError:
-        peer = fetch_peer(client, name)
+        return fetch_peer(client, name)
+
+
+def _source_step(peer: "PeerView", instance: int) -> Step:
+    name = peer["name"]
     if peer["revoked"] or peer["suspended"]:
         return Step("source", False, f"{name} is {peer['state']}")
     if peer["instance"] != instance:
         detail = f"{name} is in instance {peer['instance']}, which has addresses of its own"
         return Step("source", False, detail)
+    if peer["kind"] != "host":
+        return Step("source", None, _describe_last_seen(peer))
     if not peer["registered"]:
         return Step("source", False, f"{name} is not registered: its agent is not connected")
     return Step("source", True, _describe_last_seen(peer))
@@ -124,18 +134,35 @@ def _enrolment_step(client: Client, resolved: "ResolveView") -> Step:
     eid = resolved["eid"]
     query = {"search": eid, "limit": 1000, "instance": resolved["instance"]}
     matches: list[PeerView] = client.get("/v1/peers", query)
-    owner = next((peer for peer in matches if peer["name"] == resolved["peer"]), None)
+    owner = next((peer for peer in matches if peer["name"] == resolved["owner"]), None)
     if owner is not None and owner["suspended"]:
         return Step("enrolled", False, f"{owner['name']} is suspended: wgmap peer resume")
-    if owner is not None:
+    if owner is not None and not _is_free_in_pool(client, owner, eid):
         return Step("enrolled", True, _describe_last_seen(owner))
     matches = client.get("/v1/peers", query | {"state": "revoked"})
     revoked = ", ".join(peer["name"] for peer in matches)
-    detail = f"it belonged to {revoked}, now revoked" if revoked else f"nobody may register {eid}"
+    nobody = f"no device of {owner['name']} has {eid}" if owner else f"nobody may register {eid}"
+    detail = f"it belonged to {revoked}, now revoked" if revoked else nobody
     return Step("enrolled", False, detail)
 
 
+def _is_free_in_pool(client: Client, owner: "PeerView", eid: str) -> bool:
+    """Return whether an address belongs to a group only because it lies in a pool for devices."""
+    if owner["kind"] != "group":
+        return False
+    group = fetch_group(client, owner["name"], owner["instance"])
+    wanted = ip_network(eid)
+    covering = {prefix for prefix in group["prefixes"] if ip_network(prefix).overlaps(wanted)}
+    return covering <= set(group["pools"])
+
+
 def _describe_last_seen(peer: "PeerView") -> str:
+    if peer["kind"] == "group":
+        return f"the group {peer['name']}"
+    if peer["kind"] == "device":
+        return (
+            f"{peer['name']}, a device; only the gateway {peer['group']} knows if it is connected"
+        )
     age_s = peer["last_seen_s"]
     last_seen = "never seen" if age_s is None else f"seen {format_duration(age_s)} ago"
     return f"{peer['name']}, {last_seen}"

@@ -122,7 +122,7 @@ class Bootstrap(Command, frozen=True, tag=1):
 class NewPeer(Struct, frozen=True, array_like=True):
     """A peer to enrol: an agent by its control key, or a plain LISP client by its address.
 
-    A group or a device has neither. A device without prefixes gets the next free addresses.
+    A group or a device has neither. A device without a host prefix gets the next free addresses.
     """
 
     name: Name

@@ -13,7 +13,17 @@ from wgmap_cluster.state.commands import Reason, RefusedError
 from wgmap_cluster.state.group_index import GroupIndex
 from wgmap_cluster.state.peer_spec import PeerSpec, describe_prefixes
 from wgmap_cluster.state.pools import Pool, count_from, search, search_steps
-from wgmap_cluster.state.prefixes import covers, host, is_covered, nth_host, overlaps, problem, text
+from wgmap_cluster.state.prefixes import (
+    Prefixes,
+    covers,
+    host,
+    is_covered,
+    is_host,
+    nth_host,
+    overlaps,
+    problem,
+    text,
+)
 from wgmap_cluster.state.rows import Allocation, Peer, Place, Row, allocation_key, tombstone
 from wgmap_cluster.state.state import State
 
@@ -145,6 +155,7 @@ class Admission:
             check_unused(self._state, old)
         self._check_key(peer, old)
         if peer.spec.is_device:
+            self._check_exit(peer, old)
             peer = self._admit_device(peer)
         elif peer.spec.group:
             self._check_member(peer)
@@ -220,14 +231,29 @@ class Admission:
         owner = f"{peer.spec.kind} {peer.name}" if peer else "an earlier peer of the same batch"
         return RefusedError(Reason.PREFIX_TAKEN, f"{text(prefix)} overlaps a prefix of {owner}")
 
+    def _check_exit(self, device: Peer, old: Peer | None) -> None:
+        """Refuse to begin using an exit that is none. An exit may end while it has devices."""
+        group = self._require_group(device)
+        is_new = old is None or not old.spec.uses_exit or old.spec.group != group.number
+        if device.spec.uses_exit and is_new and not group.spec.is_exit:
+            advice = f"make it one with wgmap group set {group.name} --exit"
+            raise RefusedError(Reason.INVALID, f"group {group.name} is no exit; {advice}")
+
     def _admit_device(self, device: Peer) -> Peer:
         group = self._require_group(device)
         pools = group.spec.pools
         if not pools:
             advice = "set one with wgmap group set --gateway-key"
             raise RefusedError(Reason.INVALID, f"group {group.name} has no gateway key; {advice}")
-        if not device.spec.prefixes:
-            return replace(device, spec=replace(device.spec, prefixes=self._allocate(group)))
+        self._check_device_prefixes(device, group)
+        if any(map(is_host, device.spec.prefixes)):
+            return device
+        networks = device.spec.prefixes
+        spec = replace(device.spec, prefixes=(*networks, *self._allocate(group, networks)))
+        return replace(device, spec=spec.normalize())
+
+    def _check_device_prefixes(self, device: Peer, group: Peer) -> None:
+        pools = group.spec.pools
         for position, prefix in enumerate(device.spec.prefixes):
             if not is_covered(prefix, pools):
                 networks = describe_prefixes(pools)
@@ -243,10 +269,9 @@ class Admission:
                     raise self._overlap(prefix, owner)
                 if owner := state.first_owner_inside(place):
                     raise self._overlap(prefix, owner)
-        return device
 
-    def _allocate(self, group: Peer) -> tuple[bytes, ...]:
-        """Return the next free address of each pool. Both have the same host number."""
+    def _allocate(self, group: Peer, networks: Prefixes) -> Prefixes:
+        """Return the next free address of each pool, outside a new device's own ``networks``."""
         state = self._state
         key = allocation_key(group.instance, group.number)
         allocation = self._allocations.get(group.number) or state.allocations.get(key)
@@ -254,7 +279,7 @@ class Admission:
             Pool.of(group.spec.pools),
             allocation.last if allocation else 0,
             search_steps(state, group.instance) - self._steps_taken,
-            lambda address: self._count_taken(group, address),
+            lambda address: self._count_taken(group, networks, address),
         )
         if found is None:
             advice = "widen its pool with wgmap group set --prefix, or delete devices"
@@ -263,8 +288,11 @@ class Admission:
         self._allocations[group.number] = Allocation(group.instance, found.number, group.number)
         return found.addresses
 
-    def _count_taken(self, group: Peer, address: bytes) -> int:
+    def _count_taken(self, group: Peer, networks: Prefixes, address: bytes) -> int:
         """Count the addresses from this one to the end of the prefix that has it; 0: it is free."""
+        for network in networks:
+            if covers(network, address):
+                return count_from(address, network)
         place = group.instance, address
         for index in (self._state.groups, self._earlier):
             if prefix := index.device_prefixes.prefix_at(place):

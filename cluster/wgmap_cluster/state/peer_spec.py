@@ -5,7 +5,7 @@ CONTRIBUTING.md. A peer's identity (name, instance, control key and address) is 
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self, TypeAlias
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ MAX_TAGS = 32
 # tags, a wildcard or a prefix.
 TAG_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}(=[A-Za-z0-9][A-Za-z0-9_.-]{0,62})?"
 Tag = Annotated[str, Meta(pattern=rf"\A{TAG_PATTERN}\Z")]
+PeerKind: TypeAlias = Literal["host", "group", "device"]
 
 
 class GroupSpec(Struct, frozen=True, gc=False, array_like=True):
@@ -53,6 +54,7 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
     as_group: GroupSpec | None = None  # Only a group has this.
     group: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0  # the peer number of its group, or 0
     device_key: Annotated[bytes, Meta(max_length=32)] = b""  # Only a device has this public key.
+    uses_exit: bool = False  # A device's file sends all traffic to the gateway. It grants nothing.
 
     @property
     def is_device(self) -> bool:
@@ -65,8 +67,8 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
         return self.as_group is None and not self.device_key
 
     @property
-    def kind(self) -> str:
-        """The word for the peer in messages: "host", "group" or "device"."""
+    def kind(self) -> PeerKind:
+        """The word for the peer in messages and in the API."""
         if self.is_host:
             return "host"
         return "device" if self.is_device else "group"
@@ -127,8 +129,8 @@ class PeerSpec(Struct, frozen=True, gc=False, array_like=True):
             yield f"tags {' '.join(self.tags)}" if self.tags else "no tags"
         if self.ephemeral != old.ephemeral:
             yield "ephemeral" if self.ephemeral else "not ephemeral"
-        if self.is_exit != old.is_exit:
-            yield "exit" if self.is_exit else "no exit"
+        if (self.is_exit, self.uses_exit) != (old.is_exit, old.uses_exit):
+            yield "exit" if self.is_exit or self.uses_exit else "no exit"
         if self.device_key != old.device_key:
             yield "device key"
         if self.as_group is not None:

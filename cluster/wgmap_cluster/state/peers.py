@@ -15,7 +15,7 @@ from wgmap_cluster.state.audit import Entry, record
 from wgmap_cluster.state.commands import Applied, Reason, RefusedError
 from wgmap_cluster.state.instances import require_instance
 from wgmap_cluster.state.peer_spec import describe_prefixes
-from wgmap_cluster.state.prefixes import covers, is_covered, problem, text
+from wgmap_cluster.state.prefixes import covers, is_covered, is_host, problem, text
 from wgmap_cluster.state.rows import (
     Cause,
     Cluster,
@@ -96,8 +96,9 @@ def _make_row(
         check_conflicts(state, peer)
         return peer
     spec = peer.spec
-    if spec.is_device and not spec.prefixes:
-        spec = replace(spec, prefixes=existing.spec.prefixes)
+    if spec.is_device and not any(map(is_host, spec.prefixes)):
+        addresses = filter(is_host, existing.spec.prefixes)
+        spec = replace(spec, prefixes=(*spec.prefixes, *addresses)).normalize()
     identity = peer.name, peer.control_address, spec
     if identity == (existing.name, existing.control_address, existing.spec):
         return existing

@@ -1,6 +1,7 @@
 """Run a program with a pseudo-terminal as standard error, and a pipe as standard output."""
 
 import asyncio
+import codecs
 import os
 import re
 import signal
@@ -24,6 +25,7 @@ class Terminal:
         self._process = process
         self._master = master
         self._changed = asyncio.Event()
+        self._decoder = codecs.getincrementaldecoder("utf-8")()  # A read may end in a character.
         self.text = ""
 
     def read(self) -> None:
@@ -34,7 +36,7 @@ class Terminal:
             data = b""
         if not data:
             asyncio.get_running_loop().remove_reader(self._master)
-        self.text += data.decode()
+        self.text += self._decoder.decode(data)
         self._changed.set()
 
     async def shows(self, text: str) -> None:

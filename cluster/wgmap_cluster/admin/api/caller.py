@@ -7,6 +7,7 @@ A tenant's token is bound to one instance. Handlers find instances and peers onl
 from typing import NamedTuple
 
 from wgmap.errors import ConflictError, ForbiddenError, NotFoundError
+from wgmap_cluster.state.peer_spec import PeerKind
 from wgmap_cluster.state.rows import Peer, Role
 from wgmap_cluster.state.state import State
 
@@ -39,16 +40,20 @@ class Caller(NamedTuple):
         """Return the instance to use: by default the caller's, or 0. Raises NotFoundError."""
         return self.select_instance(state, given) or 0
 
-    def find_peer(self, state: State, name: str, given: int | str | None) -> Peer:
+    def find_peer(
+        self, state: State, name: str, given: int | str | None, kind: PeerKind | None = None
+    ) -> Peer:
         """Return a peer. The instance may be left out if only one has a peer of that name.
 
-        Raises NotFoundError, or ConflictError if the name is ambiguous.
+        With ``kind``, other peers are ignored. Raises NotFoundError, or ConflictError if the name
+        is ambiguous.
         """
         instance = self.select_instance(state, given)
         candidates = sorted(state.names) if instance is None else [instance]
         peers = [peer for each in candidates if (peer := state.peer(name, each))]
+        peers = [peer for peer in peers if kind in (None, peer.spec.kind)]
         if not peers:
-            raise NotFoundError(f"no peer named {name!r}")
+            raise NotFoundError(f"no {kind or 'peer'} named {name!r}")
         if len(peers) > 1:
             labels = " and ".join(state.instance_label(peer.instance) for peer in peers[:2])
             raise ConflictError(f"the instances {labels} both have a peer {name}; give --instance")

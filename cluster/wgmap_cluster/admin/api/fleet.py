@@ -5,7 +5,9 @@ from typing_extensions import TypedDict
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.fields import InstanceRef
 from wgmap_cluster.admin.api.route import Route
-from wgmap_cluster.admin.fleet import OFFLINE, ONLINE, Fleet
+from wgmap_cluster.admin.fleet import DEVICES, OFFLINE, ONLINE, UNHELD, Fleet
+from wgmap_cluster.admin.health import unheld_problem
+from wgmap_cluster.log.interface import Problem
 from wgmap_cluster.state.machine import Machine
 from wgmap_cluster.state.rows import Role
 
@@ -21,11 +23,12 @@ class WarningView(TypedDict):
 
 
 class FleetView(TypedDict):
-    """The numbers of peers. ``peers`` is ``online`` plus ``offline``, and lacks the revoked."""
+    """The numbers of peers. ``peers`` counts hosts: it is ``online`` plus ``offline``."""
 
     peers: int
     online: int
     offline: int
+    devices: int  # that are not revoked
     suspended: int
     revoked: int
     warnings: list[WarningView]  # the most urgent first
@@ -45,15 +48,24 @@ class FleetSummary:
     async def show_fleet(
         self, instance: InstanceRef | None = None, caller: Caller = ROOT
     ) -> FleetView:
-        """Count the peers of all instances or of one, and warn of pools that run empty."""
+        """Count the peers of all instances or of one, and warn of groups and pools that fail."""
         await self._fleet.settle()
         return self.summarize(caller.select_instance(self._machine.state, instance))
+
+    def group_problems(self) -> list[Problem]:
+        """Describe the groups that nobody holds. Tenants' groups are left to the warnings."""
+        self._fleet.step()
+        groups = self._fleet.first(UNHELD, 0, MAX_WARNINGS)
+        return [unheld_problem(self._machine.state, group) for group in groups]
 
     def summarize(self, instance: int | None = None) -> FleetView:
         """Return the figures without waiting. Just after a start they may be incomplete."""
         fleet = self._fleet
         fleet.step()
         warnings: list[WarningView] = []
+        for group in fleet.first(UNHELD, instance, MAX_WARNINGS):
+            what, fix = unheld_problem(self._machine.state, group)
+            warnings.append({"instance": group.instance, "what": what, "fix": fix})
         for usage in fleet.low_pools(instance)[:MAX_WARNINGS]:
             label = self._machine.state.instance_label(usage.instance)
             level = f"has {usage.free} of {usage.capacity} addresses left"
@@ -66,6 +78,7 @@ class FleetSummary:
             "peers": online + offline,
             "online": online,
             "offline": offline,
+            "devices": fleet.count(DEVICES, instance),
             "suspended": fleet.count("suspended", instance),
             "revoked": fleet.count("revoked", instance),
             "warnings": warnings,

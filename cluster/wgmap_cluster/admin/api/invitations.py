@@ -14,7 +14,7 @@ from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.cluster_key import current_key
 from wgmap_cluster.admin.api.executor import Execute
 from wgmap_cluster.admin.api.fields import InstanceRef, Prefixes, validity
-from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, settings_view
+from wgmap_cluster.admin.api.peers import PeerSettings, SettingsView, group_finder, settings_view
 from wgmap_cluster.admin.api.route import Route
 from wgmap_cluster.endpoints import invited_server
 from wgmap_cluster.log.interface import OperatorsLog
@@ -132,7 +132,7 @@ class Invitations:
             id=secrets.token_hex(4),
             name=body.name,
             instance=instance,
-            spec=body.merge_into(PeerSpec()),
+            spec=body.merge_into(PeerSpec(), group_finder(state, instance)),
             keys=tuple(bytes(key.public) for key in invitation.private_keys()),
             valid_s=body.valid_s,
             uses=body.uses,
@@ -173,7 +173,7 @@ class Invitations:
             "name": row.name,
             "for_server": row.for_server,
             "instance": row.instance,
-            **settings_view(row.spec),
+            **settings_view(row.spec, state),
             "state": _STATES[closed[0]] if closed else "open",
             "uses": row.uses,
             "joined": row.joined,

@@ -52,7 +52,7 @@ class MappingView(TypedDict):
 
 
 class ResolveView(TypedDict):
-    """The result of ``wgmap resolve``. ``prefix`` is the mapping's, and ``peer`` its owner."""
+    """The result of ``wgmap resolve``. ``prefix`` is the mapping's."""
 
     instance: int
     eid: str
@@ -63,7 +63,8 @@ class ResolveView(TypedDict):
     key: str | None
     endpoints: list[LocatorView]
     prefix: str | None
-    peer: str | None
+    peer: str | None  # who has registered the mapping, or else may register it
+    owner: str | None  # the host, group or device for which the address is enrolled
 
 
 def mapping_view(row: Mapping, state: State) -> MappingView:
@@ -179,7 +180,9 @@ class Mappings:
         number = caller.find_instance(state, instance)
         place = (number, prefix_to_bytes(eid))
         row = state.match(place)
-        owner = row.peer if row else state.owner(place)[1]
+        _, enrolled = state.owner(place)
+        peer = row.peer if row else enrolled
+        owner = state.groups.device_at(place) or enrolled
         return {
             "instance": number,
             "eid": str(eid if eid.num_addresses > 1 else eid.network_address),
@@ -190,7 +193,8 @@ class Mappings:
             "key": format_key(row.data_key) if row else None,
             "endpoints": _locator_views(row.locators) if row else [],
             "prefix": str(prefix_from_bytes(row.prefix)) if row else None,
-            "peer": peer_name(state, owner) if owner else None,
+            "peer": peer_name(state, peer) if peer else None,
+            "owner": peer_name(state, owner) if owner else None,
         }
 
 

@@ -2,7 +2,7 @@
 
 import ipaddress
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from operator import itemgetter
@@ -13,9 +13,10 @@ from pydantic import AfterValidator, Field, StrictBool, StringConstraints, model
 from typing_extensions import TypedDict
 
 from wgmap.config import AddressField, KeyField, NameField, NetworkField, Section
-from wgmap.errors import ChangedError, ConfigError, UnavailableError, WgmapError
+from wgmap.errors import ChangedError, ConfigError, NotFoundError, UnavailableError, WgmapError
 from wgmap.lisp.messages import AuthAlgorithm
 from wgmap_cluster import agent_config
+from wgmap_cluster.admin import device_config
 from wgmap_cluster.admin.api.caller import ROOT, Caller
 from wgmap_cluster.admin.api.executor import Execute, catch_up
 from wgmap_cluster.admin.api.fields import (
@@ -43,6 +44,7 @@ from wgmap_cluster.admin.fleet import (
     Fleet,
     PeerState,
     entries_after,
+    group_facet,
     narrow,
     natural_order,
     peer_state,
@@ -52,7 +54,7 @@ from wgmap_cluster.log.interface import OperatorsLog
 from wgmap_cluster.state.audit import clones
 from wgmap_cluster.state.commands import MAX_ENROLLED, Enrol, NewPeer, Origin, Reason, SetPeer
 from wgmap_cluster.state.machine import Machine
-from wgmap_cluster.state.peer_spec import MAX_TAGS, TAG_PATTERN, PeerSpec, check_tag_keys
+from wgmap_cluster.state.peer_spec import MAX_TAGS, TAG_PATTERN, PeerKind, PeerSpec, check_tag_keys
 from wgmap_cluster.state.prefixes import MAX_PREFIXES, is_host
 from wgmap_cluster.state.registration import sorted_mappings
 from wgmap_cluster.state.rows import Peer, Role
@@ -113,7 +115,23 @@ OwnPrefixes: TypeAlias = Annotated[
     tuple[NetworkField, ...], Field(min_length=1, max_length=MAX_PREFIXES)
 ]
 LispAuth: TypeAlias = Literal["sha256", "sha1"]
-Online: TypeAlias = Annotated[bool, Field(description="Only peers that are online, or offline.")]
+Online: TypeAlias = Annotated[bool, Field(description="Only hosts that are online, or offline.")]
+InGroup: TypeAlias = Annotated[NameField, Field(description="Only this group's hosts and devices.")]
+GroupFinder: TypeAlias = Callable[[str], int]  # from the name of a group to its number
+
+
+def find_group(state: State, instance: int, name: str) -> Peer:
+    """Return a group of an instance. Raises NotFoundError, also for one of another instance."""
+    group = state.peer(name, instance)
+    if group is None or group.revoked or group.spec.as_group is None:
+        label = state.instance_label(instance)
+        raise NotFoundError(f"instance {label} has no group named {name!r}; see wgmap group list")
+    return group
+
+
+def group_finder(state: State, instance: int) -> GroupFinder:
+    """Return the function that finds the groups of an instance, as ``find_group`` does."""
+    return lambda name: find_group(state, instance, name).number
 
 
 class PeerSettings(Section):
@@ -127,14 +145,16 @@ class PeerSettings(Section):
     limit: Limit | None = None  # of prefixes and of mappings; 0 means the default
     tags: Tags | None = None
     ephemeral: StrictBool | None = None  # delete the peer when its host has been gone for 15 min
+    group: NameField | Literal[""] | None = None  # the empty text: none
+    exit: StrictBool | None = None  # A host or group is an exit node; a device uses its group's.
 
     def check_rights(self, caller: Caller) -> None:
         """Raise ForbiddenError for a setting that reaches beyond the caller's instance."""
         if self.allowed_endpoints:  # The tenant's hosts would send to any victim.
             caller.forbid_tenant("set allowed endpoints")
 
-    def merge_into(self, spec: PeerSpec) -> PeerSpec:
-        """Return ``spec`` with the settings that this request gives."""
+    def merge_into(self, spec: PeerSpec, groups: GroupFinder) -> PeerSpec:
+        """Return ``spec`` with the settings that this request gives. Raises NotFoundError."""
         if self.prefixes is not None:
             spec = replace(spec, prefixes=pack_prefixes(self.prefixes))
         if self.allowed_endpoints is not None:
@@ -145,6 +165,12 @@ class PeerSettings(Section):
             spec = replace(spec, tags=self.tags)
         if self.ephemeral is not None:
             spec = replace(spec, ephemeral=self.ephemeral)
+        if self.group is not None:
+            spec = replace(spec, group=groups(self.group) if self.group else 0)
+        if self.exit is not None and spec.is_device:
+            spec = replace(spec, uses_exit=self.exit)
+        elif self.exit is not None:
+            spec = replace(spec, is_exit=self.exit)
         return spec
 
 
@@ -152,12 +178,15 @@ class SettingsWithKeys(PeerSettings):
     """The settings and the credentials. An invitation has none: a host brings its own key."""
 
     control_key: KeyField | None = None
+    device_key: KeyField | None = None  # the public key of a device
     lisp_key: Annotated[Secret | None, Field(repr=False)] = None
     lisp_auth: LispAuth | None = None
 
-    def merge_into(self, spec: PeerSpec) -> PeerSpec:
-        """Merge the LISP key as well; raises ConfigError for an algorithm without a key."""
-        spec = super().merge_into(spec)
+    def merge_into(self, spec: PeerSpec, groups: GroupFinder) -> PeerSpec:
+        """Merge the keys as well; raises ConfigError for an algorithm without a LISP key."""
+        if self.device_key is not None:  # First, because it decides what ``exit`` means.
+            spec = replace(spec, device_key=bytes(self.device_key))
+        spec = super().merge_into(spec, groups)
         if self.lisp_key is not None:
             algorithm = spec.lisp_auth if spec.lisp_key else LISP_AUTH["sha256"]
             spec = replace(spec, lisp_key=self.lisp_key.encode(), lisp_auth=algorithm)
@@ -169,17 +198,21 @@ class SettingsWithKeys(PeerSettings):
 
 
 class Enrolment(SettingsWithKeys):
-    """A peer to enrol: an agent by its control key, or a plain LISP client by its address."""
+    """A peer to enrol: an agent or a device by its key, or a plain LISP client by its address."""
 
     name: NameField
-    prefixes: OwnPrefixes
     instance: InstanceRef | None = None  # by default the token's instance, or else 0
     control_address: AddressField | None = None
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if (self.control_key is None) == (self.control_address is None):
+        if self.device_key is not None:
+            if self.control_key or self.control_address:
+                raise ValueError("a device has neither control_key nor control_address")
+        elif (self.control_key is None) == (self.control_address is None):
             raise ValueError("give either control_key or control_address")
+        elif self.prefixes is None:
+            raise ValueError("prefixes: is required")
         if self.lisp_auth is not None and self.lisp_key is None:
             raise ValueError("lisp_auth without lisp_key")
         address = self.control_address
@@ -193,12 +226,12 @@ class Enrolment(SettingsWithKeys):
         if self.control_address is not None:
             caller.forbid_tenant("enrol a peer by its control address")
 
-    def peer(self, instance: int) -> NewPeer:
+    def peer(self, instance: int, groups: GroupFinder) -> NewPeer:
         """Return the peer as an Enrol command carries it, given the number of its instance."""
         return NewPeer(
             self.name,
             instance,
-            self.merge_into(PeerSpec()),
+            self.merge_into(PeerSpec(), groups),
             control_key=bytes(self.control_key or b""),
             control_address=self.control_address.packed if self.control_address else b"",
         )
@@ -211,9 +244,9 @@ class PeerChange(SettingsWithKeys):
     move_to: InstanceRef | None = None  # another instance
     routes: Prefixes | None = None  # They replace the prefixes that are wider than one address.
 
-    def merge_into(self, spec: PeerSpec) -> PeerSpec:
+    def merge_into(self, spec: PeerSpec, groups: GroupFinder) -> PeerSpec:
         """Merge the routes as well; raises ConfigError."""
-        spec = super().merge_into(spec)
+        spec = super().merge_into(spec, groups)
         if self.routes is None:
             return spec
         routes = pack_prefixes(self.routes)
@@ -232,14 +265,16 @@ class PeerChange(SettingsWithKeys):
 
     def command(self, state: State, peer: Peer, origin: Origin) -> SetPeer:
         """Return the command that makes these changes, provided the row is still ``peer``."""
+        move_to = ROOT.select_instance(state, self.move_to)
+        groups = group_finder(state, peer.instance if move_to is None else move_to)
         return SetPeer(
             peer.number,
             self.name or peer.name,
             bytes(self.control_key or peer.control_key),
-            self.merge_into(peer.spec),
+            self.merge_into(peer.spec, groups),
             origin,
             if_match=peer.revision,
-            move_to=ROOT.select_instance(state, self.move_to),
+            move_to=move_to,
         )
 
 
@@ -260,16 +295,21 @@ class SettingsView(TypedDict):
     limit: int  # the maximum number of prefixes, and of mappings
     tags: list[str]  # sorted; each is WORD or KEY=VALUE
     ephemeral: bool
+    group: str | None
+    exit: bool  # A host or group is an exit node; a device uses its group's.
 
 
-def settings_view(spec: PeerSpec) -> SettingsView:
+def settings_view(spec: PeerSpec, state: State) -> SettingsView:
     """Convert settings to JSON, without the LISP key."""
+    group = state.peers.get(spec.group)
     return {
         "prefixes": format_prefixes(spec.prefixes),
         "allowed_endpoints": format_prefixes(spec.allowed_endpoints),
         "limit": spec.effective_limit,
         "tags": list(spec.tags),
         "ephemeral": spec.ephemeral,
+        "group": group.name if group else None,
+        "exit": spec.is_exit or spec.uses_exit,
     }
 
 
@@ -279,13 +319,17 @@ class PeerView(SettingsView):
     name: str
     instance: int
     instance_name: str | None
-    control_key: str | None  # null for a plain LISP client
-    control_address: str
+    kind: PeerKind
+    control_key: str | None  # null for a plain LISP client, a group and a device
+    control_address: str | None  # null for a group and a device
+    device_key: str | None
     state: PeerState
     registered: bool
     suspended: bool
     revoked: bool
-    online: bool  # whether a server has heard from its host lately; it follows within 3 minutes
+    # Whether a server has heard from the host lately; it follows within 3 minutes. It is null for
+    # groups and devices, which never talk to a server.
+    online: bool | None
     last_seen_s: float | None  # null if it was never seen
     connection: Literal["direct", "nat", "relay"] | None  # as registered; null without a mapping
     version: str | None  # the release of its agent; null until that has reported
@@ -308,7 +352,7 @@ class AddedView(TypedDict):
     """The result of ``wgmap peer add``."""
 
     peer: PeerView
-    config: str  # the agent's configuration file
+    config: str  # the agent's configuration file, or a device's without its private key
     changed: bool  # false if the peer was already enrolled with these values
 
 
@@ -354,10 +398,12 @@ def _parse_cursor(cursor: str) -> str:
 def _identified_peers(state: State, term: SearchTerm, instance: int | None) -> Iterator[int]:
     """Yield the numbers of the peers that have a key or an address, or are named like it."""
     yield state.keys.get(term.key or b"", 0)
+    yield state.groups.device_keys.get(term.key or b"", 0)
     yield state.addresses.get(term.address or b"", 0)
     if term.prefix is not None:
         for number in state.names if instance is None else [instance]:
             yield state.names.get(number, {}).get(term.text, 0)
+            yield state.groups.device_at((number, term.prefix))
             yield from (owner for _, owner in state.owners((number, term.prefix)))
 
 
@@ -411,6 +457,8 @@ class Peers:
         instance: InstanceRef | None = None,
         tag: TagFilter = (),
         online: Online | None = None,
+        kind: PeerKind | None = None,
+        group: InGroup | None = None,
         after: Cursor | None = None,
         limit: PageSize | None = None,
         caller: Caller = ROOT,
@@ -425,18 +473,23 @@ class Peers:
             facets.append(state)
         if online is not None:
             facets.append(ONLINE if online else OFFLINE)
+        if kind is not None:
+            facets.append(kind)
+        if group is not None:
+            found = caller.find_peer(self._machine.state, group, instance, "group")
+            facets.append(group_facet(found.number))
         selected = caller.select_instance(self._machine.state, instance)
         order = _parse_cursor(after) if after else ""
         entries = await self._search(SearchTerm(search), facets, selected)
         if not (search or facets) and (instance, after, limit) == (None, None, None):
-            return (self._view(peer) for _, peer in self._remaining(entries.copy(), selected))
+            return (self.view(peer) for _, peer in self._remaining(entries.copy(), selected))
         remaining = self._remaining(entries_after(entries, order), selected)
         page = list(islice(remaining, limit or DEFAULT_PAGE_SIZE))
         cursor = None
         if next(remaining, None):
             last, _ = page[-1]
             cursor = f"{last.peer.name},{last.peer.instance}"
-        return Page([self._view(peer) for _, peer in page], len(entries), cursor)
+        return Page([self.view(peer) for _, peer in page], len(entries), cursor)
 
     async def _search(
         self, term: SearchTerm, facets: list[str], instance: int | None
@@ -471,7 +524,7 @@ class Peers:
         # An outdated refusal may be about another instance, from which the peer was moved.
         current = None if agent_config.is_outdated(peer, state) else report
         return {
-            **self._view(peer),
+            **self.view(peer),
             "lisp_auth": LISP_AUTH_NAMES[peer.spec.lisp_auth] if peer.spec.lisp_key else None,
             "revision": peer.revision,
             "revocation": _revocation_number(peer, state),
@@ -485,17 +538,11 @@ class Peers:
     async def add_peer(self, body: Enrolment, origin: Origin, caller: Caller = ROOT) -> AddedView:
         """Enrol a peer and return its agent's configuration: 201, or 200 if it already exists."""
         new = self._new_peer(body, caller)
-        try:
-            done = await self._execute(Enrol((new,), origin))
-        except WgmapError as error:
-            error.position = None  # A position makes sense only in a batch.
-            raise
-        peer = caller.find_peer(self._machine.state, new.name, new.instance)
-        return {
-            "peer": self._view(peer),
-            "config": agent_config.render(peer, self._machine.state),
-            "changed": done.count > 0,
-        }
+        changed = await self.enrol(new, origin)
+        state = self._machine.state
+        peer = caller.find_peer(state, new.name, new.instance)
+        render = device_config.render if peer.spec.is_device else agent_config.render
+        return {"peer": self.view(peer), "config": render(peer, state), "changed": changed}
 
     async def import_peers(
         self, body: Import, origin: Origin, caller: Caller = ROOT
@@ -526,41 +573,73 @@ class Peers:
         mappings.
         """
         body.check_rights(caller)
+        new_name, home, changed = await self.change(
+            lambda: caller.find_peer(self._machine.state, name, instance),
+            lambda peer: body.command(self._machine.state, peer, origin),
+            revision,
+        )
+        return {"peer": self.show_peer(new_name, home, caller), "changed": changed}
+
+    def _new_peer(self, enrolment: Enrolment, caller: Caller) -> NewPeer:
+        enrolment.check_rights(caller)
+        state = self._machine.state
+        instance = caller.find_instance(state, enrolment.instance)
+        return enrolment.peer(instance, group_finder(state, instance))
+
+    # The handlers of groups and devices use the following as well.
+
+    async def enrol(self, new: NewPeer, origin: Origin) -> bool:
+        """Enrol one peer. The result is False if it was enrolled with these values already."""
+        try:
+            done = await self._execute(Enrol((new,), origin))
+        except WgmapError as error:
+            error.position = None  # A position makes sense only in a batch.
+            raise
+        return done.count > 0
+
+    async def change(
+        self, find: Callable[[], Peer], merge: Callable[[Peer], SetPeer], revision: int | None
+    ) -> tuple[str, int, bool]:
+        """Read a peer and apply the merged command, again if another request came in between.
+
+        Returns the peer's new name and instance, and whether it has changed. Raises ChangedError
+        if ``revision`` is given, and is not the peer's.
+        """
         for _ in range(MAX_MERGE_ATTEMPTS):
             await catch_up(self._machine, self._log)
-            peer = caller.find_peer(self._machine.state, name, instance)
+            peer = find()
             if revision not in (None, peer.revision) and not peer.revoked:
-                raise ChangedError(f"{Reason.CHANGED}: {name} is at revision {peer.revision}")
-            command = body.command(self._machine.state, peer, origin)
+                raise ChangedError(f"{Reason.CHANGED}: {peer.name} is at revision {peer.revision}")
+            command = merge(peer)
             try:
                 done = await self._execute(command)
             except ChangedError:
                 continue  # Another request changed the peer after it was read here.
             home = peer.instance if command.move_to is None else command.move_to
-            return {"peer": self.show_peer(command.name, home, caller), "changed": done.count > 0}
-        raise UnavailableError(f"not done: other requests keep changing {name}; try again")
+            return command.name, home, done.count > 0
+        raise UnavailableError(f"not done: other requests keep changing {find().name}; try again")
 
-    def _new_peer(self, enrolment: Enrolment, caller: Caller) -> NewPeer:
-        enrolment.check_rights(caller)
-        return enrolment.peer(caller.find_instance(self._machine.state, enrolment.instance))
-
-    def _view(self, peer: Peer) -> PeerView:
+    def view(self, peer: Peer) -> PeerView:
+        """Convert a peer to JSON."""
         state = self._machine.state
         instance = state.instance(peer.instance)
         last_seen_s = self._fleet.last_seen_s(peer)
         status = peer_state(state, peer)
+        address = peer.control_address
         return {
             "name": peer.name,
             "instance": peer.instance,
             "instance_name": (instance and instance.name) or None,
+            "kind": peer.spec.kind,
             "control_key": format_key(peer.control_key),
-            "control_address": str(ipaddress.ip_address(peer.control_address)),
-            **settings_view(peer.spec),
+            "control_address": str(ipaddress.ip_address(address)) if address else None,
+            "device_key": format_key(peer.spec.device_key),
+            **settings_view(peer.spec, state),
             "state": status,
             "registered": status == "registered",
             "suspended": peer.suspended,
             "revoked": peer.revoked,
-            "online": self._fleet.is_online(peer),
+            "online": self._fleet.is_online(peer) if peer.spec.is_host else None,
             "last_seen_s": None if last_seen_s is None else round(last_seen_s, 3),
             "connection": _connection(peer, state),
             "version": peer.report.version if peer.report else None,

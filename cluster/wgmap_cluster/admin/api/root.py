@@ -9,9 +9,11 @@ from wgmap_cluster.admin.api.audit import AuditTrail
 from wgmap_cluster.admin.api.backup import Backups
 from wgmap_cluster.admin.api.confirmations import Confirmations
 from wgmap_cluster.admin.api.contacts import Contacts
+from wgmap_cluster.admin.api.devices import Devices
 from wgmap_cluster.admin.api.events import EventHub
 from wgmap_cluster.admin.api.executor import BARRIER_TIMEOUT_S, Executor
 from wgmap_cluster.admin.api.fleet import FleetSummary
+from wgmap_cluster.admin.api.groups import Groups
 from wgmap_cluster.admin.api.history import History
 from wgmap_cluster.admin.api.instances import Instances
 from wgmap_cluster.admin.api.invitations import Invitations
@@ -67,6 +69,8 @@ class AdminApi:
         )
         confirmations = Confirmations(machine, execute, self.status.collect_notes, staleness_s)
         self.peers = Peers(machine, log, execute, self.fleet)
+        self.groups = Groups(machine, self.peers, self.fleet)
+        self.devices = Devices(machine, log, self.peers, self.fleet)
         self.revocations = Revocations(machine, log, confirmations)
         self.mappings = Mappings(machine, log, staleness_s)
         self.instances = Instances(machine, execute, self.fleet)
@@ -95,6 +99,8 @@ class AdminApi:
                 *self.status.routes(),
                 *self.fleet_summary.routes(),
                 *self.peers.routes(),
+                *self.groups.routes(),
+                *self.devices.routes(),
                 *self.revocations.routes(),
                 *self.mappings.routes(),
                 *self.instances.routes(),

@@ -37,6 +37,7 @@ class StatusView(TypedDict):
     warnings: list[WarningView]  # They do not affect the health, because a tenant can cause them.
     peers: int
     online: int
+    devices: int
     suspended: int
     revoked: int
     last_revocation: int  # its number; 0 if there is none
@@ -92,6 +93,7 @@ class Status:
         state = self._machine.state
         counts = state.counts()
         fleet = self._fleet.summarize()
+        reported = {problem["what"] for problem in problems}
         return {
             "health": summarize(facts, problems),
             "problems": problems,
@@ -100,9 +102,10 @@ class Status:
             "term": log_status.term if self._voters else None,
             "cluster_id": state.cluster.id.hex() or None,
             "servers": facts.servers,
-            "warnings": fleet["warnings"],
+            "warnings": [each for each in fleet["warnings"] if each["what"] not in reported],
             "peers": counts.peers,
             "online": fleet["online"],
+            "devices": fleet["devices"],
             "suspended": fleet["suspended"],
             "revoked": counts.revoked,
             "last_revocation": state.cluster.last_revocation,
@@ -161,6 +164,7 @@ class Status:
             retiring=retiring,
             has_votes=self._voters is not None,
             log_problems=log_status.problems,
+            group_problems=self._fleet.group_problems(),
         )
 
     def _server_view(self, name: str, note: ServerNote | None, log_status: LogStatus) -> ServerView:

@@ -17,7 +17,7 @@ import pytest
 from aiohttp import ClientSession, TCPConnector, UnixConnector
 from msgspec.structs import replace
 
-from support.builders import state_machine
+from support.builders import groups, state_machine
 from support.builders.state_machine import ORIGIN
 from support.builders.tls_api import Opened, issue, opening
 from support.processes.ui_proxy import proxied
@@ -34,16 +34,22 @@ READERS = ("read", "operate", "admin")
 OPERATORS = ("operate", "admin")
 ADMINS = ("admin",)
 # The permitted roles, their status, and that of a tenant's token with such a role. Requests have no
-# body, so routes that need one answer 400; a1 is a peer, but no server, invitation or token.
+# body, so routes that need one answer 400; a1 is a peer, but nothing else.
 ALLOWED: dict[tuple[str, str], tuple[tuple[str | None, ...], int, int]] = {
     **{("GET", path): (ANYBODY, 200, 200) for path in ui_files.FILES},
     ("GET", "/v1/audit"): (READERS, 200, 200),
     ("GET", "/v1/backup"): (ADMINS, 200, 403),
     ("GET", "/v1/contacts"): (READERS, 200, 403),
     ("GET", "/v1/counters"): (READERS, 200, 403),
+    ("POST", "/v1/devices"): (OPERATORS, 400, 400),
+    ("GET", "/v1/devices/{name}"): (READERS, 404, 404),
     ("GET", "/v1/digest"): (READERS, 200, 403),
     ("GET", "/v1/events"): (READERS, 200, 200),
     ("GET", "/v1/fleet"): (READERS, 200, 200),
+    ("GET", "/v1/groups"): (READERS, 200, 200),
+    ("POST", "/v1/groups"): (OPERATORS, 400, 400),
+    ("GET", "/v1/groups/{name}"): (READERS, 404, 404),
+    ("PATCH", "/v1/groups/{name}"): (OPERATORS, 400, 400),
     ("GET", "/v1/history"): (READERS, 200, 403),
     ("POST", "/v1/imports"): (OPERATORS, 400, 400),
     ("GET", "/v1/instances"): (READERS, 200, 200),
@@ -249,6 +255,13 @@ Request: TypeAlias = tuple[str, str, object]  # the method, the target and the b
 OTHER_KEY = str(PublicKey(state_machine.key(2)))
 NEW_KEY = str(PublicKey(state_machine.key(5)))
 NEW_PEER = {"name": "b1", "prefixes": ["10.66.5.5/32"], "control_key": NEW_KEY}
+NEW_GROUP = {
+    "name": "gw",
+    "prefixes": ["10.66.6.0/24"],
+    "address": "192.0.2.6",
+    "gateway_key": str(PublicKey(state_machine.key(6))),
+}
+NEW_DEVICE = {"name": "d1", "key": str(PublicKey(state_machine.key(7)))}
 POLICY = 'rules.all = { from = ["secret"], to = ["*"], ports = ["*"] }'
 ELSEWHERE = ("other", OTHER, "default", 0)
 IN_OTHER = ("", *(f"?instance={instance}" for instance in ELSEWHERE))
@@ -259,7 +272,7 @@ FILTERS = (*IN_OTHER, *(f"?search={search}" for search in SEARCHES))
 PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     **{
         ("GET", f"/v1/{name}"): [(f"~{query}", None) for query in IN_OTHER]
-        for name in ("events", "fleet", "invitations")
+        for name in ("events", "fleet", "groups", "invitations")
     },
     **{
         ("GET", f"/v1/{name}"): [("~", None)]
@@ -276,7 +289,26 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
     ],
     ("GET", "/v1/peers"): [
         (f"~{query}", None)
-        for query in (*FILTERS, "?limit=1", "?tag=secret", "?online=1", "?state=revoked")
+        for query in (
+            *FILTERS,
+            "?limit=1",
+            "?tag=secret",
+            "?online=1",
+            "?state=revoked",
+            "?kind=device",
+            "?group=gate",
+            "?search=10.66.8.2",
+        )
+    ],
+    ("GET", "/v1/groups/{name}"): [(f"/v1/groups/gate{query}", None) for query in IN_OTHER],
+    ("PATCH", "/v1/groups/{name}"): [
+        (f"/v1/groups/gate{query}", {"exit": True}) for query in IN_OTHER
+    ],
+    ("POST", "/v1/groups"): [("~", NEW_GROUP | {"instance": each}) for each in ELSEWHERE],
+    ("GET", "/v1/devices/{name}"): [(f"/v1/devices/phone{query}", None) for query in IN_OTHER],
+    ("POST", "/v1/devices"): [
+        ("~", NEW_DEVICE | {"group": "gate"}),
+        *(("~", NEW_DEVICE | {"instance": each}) for each in ELSEWHERE),
     ],
     **{
         (method, f"/v1/peers/{{name}}{action}"): [
@@ -303,12 +335,16 @@ PROBES: dict[tuple[str, str], list[tuple[str, object]]] = {
         for source, destination in (("a1", "secret"), ("secret", "a1"), ("a1", "10.66.2.1"))
         for query in IN_OTHER
     ],
-    ("POST", "/v1/peers"): [("~", NEW_PEER | {"instance": each}) for each in ELSEWHERE],
+    ("POST", "/v1/peers"): [
+        ("~", NEW_PEER | {"group": "gate"}),
+        *(("~", NEW_PEER | {"instance": each}) for each in ELSEWHERE),
+    ],
     ("POST", "/v1/imports"): [
         ("~", {"peers": [NEW_PEER | {"instance": each}]}) for each in ELSEWHERE
     ],
     ("POST", "/v1/invitations"): [
         ("~", {"name": "secret", "replace": True}),
+        ("~", {"group": "gate"}),
         *(("~", {"instance": each}) for each in ELSEWHERE),
         *(("~", {"name": "a1", "replace": True, "instance": each}) for each in ELSEWHERE),
     ],
@@ -333,6 +369,9 @@ async def populate_other_tenant(opened: Opened) -> str:
         own = f"10.66.{number}.1/32"
         await cluster.apply(state_machine.enrol(name, number, own, instance=OTHER))
     await cluster.apply(replace(state_machine.register(2, 1, "10.66.2.1/32"), instance=OTHER))
+    await cluster.apply(groups.add(groups.group("gate", "10.66.8.0/24", instance=OTHER)))
+    phone = {"name": "phone", "key": str(PublicKey(state_machine.key(8))), "instance": OTHER}
+    assert (await opened.ask("POST", "/v1/devices", admin, json=phone))[0] == 201
     await cluster.apply(Revoke("gone", ORIGIN, instance=OTHER))
     await cluster.apply(Note("cloned", "a1", "two hosts have its keys", ORIGIN, OTHER))
     await opened.ask("PATCH", "/v1/peers/secret", admin, json={"tags": ["secret"]})
@@ -361,7 +400,7 @@ async def test_to_a_tenant_another_is_like_one_that_does_not_exist(opened: Opene
     async with opened.session(token) as session:
         with_other = [await answer(session, request) for request in requests]
         assert cluster.machine.copies() == before
-        for name in ("secret", "a1"):
+        for name in ("secret", "a1", "phone", "gate"):
             await cluster.apply(DeletePeer(name, OTHER, ORIGIN))
         await cluster.apply(DeleteInstance(OTHER, ORIGIN))
         assert cluster.machine.state.instance(OTHER) is None
@@ -387,6 +426,10 @@ async def test_a_tenant_uses_the_names_and_addresses_of_another_and_touches_noth
     by_address = {"name": "r1", "prefixes": ["10.66.9.0/24"], "control_address": "192.0.2.9"}
     requests: list[tuple[Request, int]] = [
         (("POST", "/v1/peers", twin), 201),
+        (("POST", "/v1/devices", NEW_DEVICE), 400),  # The other's gateway is not its default.
+        (("PATCH", "/v1/peers/a1", {"group": "gate"}), 404),
+        (("POST", "/v1/groups", NEW_GROUP | {"name": "gate", "prefixes": ["10.66.8.0/24"]}), 201),
+        (("POST", "/v1/devices", NEW_DEVICE | {"name": "phone"}), 201),
         (("PATCH", "/v1/peers/secret", {"name": "gone"}), 200),
         (("POST", "/v1/invitations", {"name": "secret"}), 200),
         (("PATCH", "/v1/peers/a1", {"move_to": OTHER}), 403),
@@ -435,6 +478,9 @@ REPEATED: list[tuple[str, str, str, object, int, int]] = [
     ("POST", "/v1/imports", "", {"peers": [NEW_PEER]}, 200, 200),
     ("PATCH", "/v1/peers/{name}", "b1", {"name": "b2"}, 200, 404),
     ("POST", "/v1/peers/{name}/revoke", "b2", None, 200, 200),
+    ("POST", "/v1/groups", "", NEW_GROUP, 201, 200),
+    ("PATCH", "/v1/groups/{name}", "gw", {"exit": True}, 200, 200),
+    ("POST", "/v1/devices", "", NEW_DEVICE, 201, 200),
     ("PUT", "/v1/policy", "", {"text": POLICY}, 200, 200),
     ("DELETE", "/v1/policy", "", None, 200, 200),
     ("DELETE", "/v1/invitations/{invitation}", "ms4", None, 200, 200),

@@ -110,7 +110,7 @@ async def test_filter_and_search(cluster: Cluster) -> None:
 
 async def test_a_long_filter_reads_each_tag_only_once(cluster: Cluster) -> None:
     query = "&".join(["tag=web"] * peer_spec.MAX_TAGS)
-    with patch.object(peer_spec, "_tag_key", wraps=peer_spec._tag_key) as tag_key:
+    with patch.object(peer_spec, "tag_key", wraps=peer_spec.tag_key) as tag_key:
         _, peers = await request(cluster, "GET", f"/v1/peers?{query}")
     assert [peer["name"] for peer in peers] == ["a1", "a3"]
     assert tag_key.call_count <= sum(map(len, TAGS.values()))

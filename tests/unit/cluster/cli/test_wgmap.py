@@ -178,12 +178,16 @@ async def test_peer_list(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
             "state": "registered",
             "suspended": False,
             "online": True,
+            "kind": "host",
+            "group": None,
+            "exit": False,
+            "device_key": None,
             "connection": "direct",
             "version": None,
         }
     ]
     head, row = (await wgmap(cluster, "peer", "list")).out.splitlines()
-    titles = "NAME INSTANCE STATE ONLINE SEEN CONNECTION VERSION PREFIXES TAGS"
+    titles = "NAME INSTANCE STATE ONLINE SEEN CONNECTION VERSION KIND PREFIXES TAGS"
     assert " ".join(head.split()) == titles
     assert row.startswith("a1 ")
     assert "registered" in row
@@ -268,6 +272,7 @@ async def test_status(cluster: Cluster) -> None:
         "warnings": [],
         "peers": 0,
         "online": 0,
+        "devices": 0,
         "suspended": 0,
         "revoked": 0,
         "last_revocation": 0,

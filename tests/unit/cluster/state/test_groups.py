@@ -80,8 +80,9 @@ def test_a_gateway_has_the_first_addresses_and_devices_get_the_next(driver: Driv
     driver.done(DeletePeer("phone", 0, ORIGIN))
     batch = new("host", 3, "10.66.0.3/32"), device("box", 11, "10.66.0.4/30"), device("pad", 12)
     driver.done(add(*batch, device("tv", 13)))
-    assert prefixes_of(driver, "pad") == {"10.66.0.8/32", "fd66::1:8/128"}
-    assert prefixes_of(driver, "tv") == {"10.66.0.9/32", "fd66::1:9/128"}
+    assert prefixes_of(driver, "box") == {"10.66.0.4/30", "10.66.0.8/32", "fd66::1:8/128"}
+    assert prefixes_of(driver, "pad") == {"10.66.0.9/32", "fd66::1:9/128"}
+    assert prefixes_of(driver, "tv") == {"10.66.0.10/32", "fd66::1:a/128"}
 
 
 def test_a_full_pool_is_refused_and_a_freed_address_is_used_again(driver: Driver) -> None:

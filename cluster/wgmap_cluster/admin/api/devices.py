@@ -1,0 +1,118 @@
+"""Devices, which run stock WireGuard and connect through a gateway: add them, and show their files.
+
+A device is a peer, so ``peers`` lists, imports and changes it, and ``revocations`` ends its access.
+No request and no response has a private key.
+"""
+
+from typing import Annotated, TypeAlias
+
+from pydantic import Field, StrictBool
+
+from wgmap.config import HostPortField, KeyField, NameField, Section
+from wgmap.errors import ConfigError, ConflictError
+from wgmap_cluster.admin import device_config
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.executor import catch_up
+from wgmap_cluster.admin.api.fields import InstanceRef, Prefixes, pack_prefixes
+from wgmap_cluster.admin.api.peers import Peers, PeerView, Tags, find_group
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.fleet import GATEWAY, Fleet
+from wgmap_cluster.log.interface import OperatorsLog
+from wgmap_cluster.state.commands import NewPeer, Origin, Reason
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_spec import PeerSpec
+from wgmap_cluster.state.rows import Peer, Role
+
+FileEndpoint: TypeAlias = Annotated[
+    HostPortField, Field(description="The file's Endpoint, in place of the group's address.")
+]
+
+
+class NewDevice(Section):
+    """A device to add. Unless it is given an address, it gets the next free one of each pool."""
+
+    name: NameField
+    key: KeyField  # its public key
+    group: NameField | None = None  # by default the instance's only group with a gateway key
+    prefixes: Prefixes = ()  # fixed addresses, and the networks behind it; all inside a pool
+    exit: StrictBool = False  # whether its file sends all traffic to the gateway
+    tags: Tags = ()
+    instance: InstanceRef | None = None  # by default the token's instance, or else 0
+    endpoint: FileEndpoint | None = None  # It is not stored.
+
+
+class DeviceView(PeerView):
+    """A device in ``wgmap device show``."""
+
+    config: str  # its file for wg-quick. The line with the private key belongs after the first.
+
+
+class AddedDeviceView(DeviceView):
+    """The result of ``wgmap device add``."""
+
+    changed: bool  # false if the device was already enrolled with these values
+
+
+class Devices:
+    """The handlers of /v1/devices."""
+
+    def __init__(self, machine: Machine, log: OperatorsLog, peers: Peers, fleet: Fleet) -> None:
+        self._machine = machine
+        self._log = log
+        self._peers = peers
+        self._fleet = fleet
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        return [
+            Route("POST", "/v1/devices", self.add_device, Role.OPERATE, creates=True),
+            Route("GET", "/v1/devices/{name}", self.show_device, Role.READ),
+        ]
+
+    async def add_device(
+        self, body: NewDevice, origin: Origin, caller: Caller = ROOT
+    ) -> AddedDeviceView:
+        """Enrol a device by its public key, and return its file: 201, or 200 if it exists."""
+        await catch_up(self._machine, self._log)  # Another server may just have set the group up.
+        instance = caller.find_instance(self._machine.state, body.instance)
+        group = await self._choose_group(body.group, instance)
+        spec = PeerSpec(
+            prefixes=pack_prefixes(body.prefixes),
+            tags=body.tags,
+            uses_exit=body.exit,
+            group=group.number,
+            device_key=bytes(body.key),
+        )
+        changed = await self._peers.enrol(NewPeer(body.name, instance, spec), origin)
+        return {**self.show_device(body.name, instance, body.endpoint, caller), "changed": changed}
+
+    def show_device(
+        self,
+        name: NameField,
+        instance: InstanceRef | None = None,
+        endpoint: FileEndpoint | None = None,
+        caller: Caller = ROOT,
+    ) -> DeviceView:
+        """Show a device with its file, which lacks the private key."""
+        state = self._machine.state
+        device = caller.find_peer(state, name, instance, "device")
+        if device.revoked:
+            raise ConflictError(f"{Reason.REVOKED}: {device.name}; add it again, with a new key")
+        if state.group_of(device) is None:
+            raise ConflictError(f"the group of {device.name} was revoked in a restore; delete it")
+        return {**self._peers.view(device), "config": device_config.render(device, state, endpoint)}
+
+    async def _choose_group(self, name: str | None, instance: int) -> Peer:
+        """Return the named group, or the only gateway. Raises NotFoundError or ConfigError."""
+        if name is not None:
+            return find_group(self._machine.state, instance, name)
+        await self._fleet.settle()
+        gateways = self._fleet.first(GATEWAY, instance, 2)
+        label = self._machine.state.instance_label(instance)
+        if not gateways:
+            advice = "set one up with wgmap group add (docs/devices.md)"
+            raise ConfigError(f"no group of instance {label} has a gateway key; {advice}")
+        if len(gateways) > 1:
+            names = " and ".join(gateway.name for gateway in gateways)
+            raise ConfigError(f"group: it is needed, because {names} both have a gateway key")
+        return gateways[0]

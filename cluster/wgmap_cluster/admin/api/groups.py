@@ -1,0 +1,191 @@
+"""Groups, whose prefixes one member at a time holds: add, list, show and change them.
+
+A group is a peer, so ``revocations`` suspends and deletes it, and a host joins it by a change of
+its own settings.
+"""
+
+from collections.abc import Iterator
+from ipaddress import ip_address
+from operator import itemgetter
+from typing import Annotated, Literal, TypeAlias
+
+from msgspec.structs import replace
+from pydantic import Field, StrictBool
+from typing_extensions import TypedDict
+
+from wgmap.config import AddressField, KeyField, NameField, Section
+from wgmap_cluster.admin.api.caller import ROOT, Caller
+from wgmap_cluster.admin.api.fields import InstanceRef, format_key, format_prefixes, pack_prefixes
+from wgmap_cluster.admin.api.peers import OwnPrefixes, Peers, Tags
+from wgmap_cluster.admin.api.route import Route
+from wgmap_cluster.admin.fleet import Fleet, PeerState, peer_state
+from wgmap_cluster.state.commands import NewPeer, Origin, SetPeer
+from wgmap_cluster.state.machine import Machine
+from wgmap_cluster.state.peer_spec import GroupSpec, PeerSpec
+from wgmap_cluster.state.rows import Peer, Role
+
+Port: TypeAlias = Annotated[int, Field(strict=True, ge=1, le=65535)]
+
+
+class GroupChange(Section):
+    """Changes to a group. Absent fields keep their values, and the empty text removes a value."""
+
+    name: NameField | None = None
+    prefixes: OwnPrefixes | None = None
+    address: AddressField | Literal[""] | None = None  # the member that has it holds the prefixes
+    gateway_key: KeyField | Literal[""] | None = None  # the public key at which devices connect
+    port: Port | None = None  # at which devices connect
+    exit: StrictBool | None = None
+    tags: Tags | None = None
+
+    def merge_into(self, spec: PeerSpec) -> PeerSpec:
+        """Return ``spec`` with the settings that this request gives."""
+        settings = spec.as_group or GroupSpec()
+        if self.address == "":
+            settings = replace(settings, address=b"")
+        elif self.address is not None:
+            settings = replace(settings, address=self.address.packed)
+        if self.gateway_key is not None:
+            settings = replace(settings, gateway_key=bytes(self.gateway_key or b""))
+        if self.port is not None:
+            settings = replace(settings, port=self.port)
+        if self.prefixes is not None:
+            spec = replace(spec, prefixes=pack_prefixes(self.prefixes))
+        if self.exit is not None:
+            spec = replace(spec, is_exit=self.exit)
+        if self.tags is not None:
+            spec = replace(spec, tags=self.tags)
+        return replace(spec, as_group=settings)
+
+
+class NewGroup(GroupChange):
+    """A group to add."""
+
+    name: NameField
+    prefixes: OwnPrefixes
+    instance: InstanceRef | None = None  # by default the token's instance, or else 0
+
+
+class GroupView(TypedDict):
+    """A group in ``wgmap group list`` and ``wgmap group show``."""
+
+    name: str
+    instance: int
+    instance_name: str | None
+    state: PeerState
+    prefixes: list[str]
+    address: str | None
+    gateway_key: str | None
+    port: int
+    exit: bool
+    tags: list[str]
+    members: list[str]
+    holder: str | None  # the member to which the traffic of the prefixes goes
+    devices: int  # that are not revoked
+    pools: list[str]  # the networks for devices; empty without a gateway key
+    pool_size: int  # the number of devices that fit
+    pool_free: int
+    revision: int  # rises with every change by an operator
+
+
+class ChangedGroupView(GroupView):
+    """The result of ``wgmap group add`` and ``wgmap group set``."""
+
+    changed: bool  # false if the group already had these values
+
+
+class Groups:
+    """The handlers of /v1/groups."""
+
+    def __init__(self, machine: Machine, peers: Peers, fleet: Fleet) -> None:
+        self._machine = machine
+        self._peers = peers
+        self._fleet = fleet
+
+    def routes(self) -> list[Route]:
+        """Return the routes of this resource."""
+        path = "/v1/groups/{name}"
+        return [
+            Route("GET", "/v1/groups", self.list_groups, Role.READ, list[GroupView]),
+            Route("POST", "/v1/groups", self.add_group, Role.OPERATE, creates=True),
+            Route("GET", path, self.show_group, Role.READ, etag=itemgetter("revision")),
+            Route("PATCH", path, self.set_group, Role.OPERATE, etag=itemgetter("revision")),
+        ]
+
+    async def list_groups(
+        self, instance: InstanceRef | None = None, caller: Caller = ROOT
+    ) -> Iterator[GroupView]:
+        """List the groups in the natural order of their names."""
+        await self._fleet.settle()
+        selected = caller.select_instance(self._machine.state, instance)
+        entries = await self._fleet.select(["group"], selected)
+        # The response is streamed, and meanwhile a group may be deleted or moved.
+        groups = map(self._machine.state.peers.get, [entry.peer.number for entry in entries])
+        return (
+            self._view(group) for group in groups if group and selected in (None, group.instance)
+        )
+
+    async def show_group(
+        self, name: NameField, instance: InstanceRef | None = None, caller: Caller = ROOT
+    ) -> GroupView:
+        """Show a group with its members and its pool. The ETag is its revision."""
+        await self._fleet.settle()
+        return self._view(caller.find_peer(self._machine.state, name, instance, "group"))
+
+    async def add_group(
+        self, body: NewGroup, origin: Origin, caller: Caller = ROOT
+    ) -> ChangedGroupView:
+        """Add a group: 201, or 200 if it already exists with these settings."""
+        instance = caller.find_instance(self._machine.state, body.instance)
+        new = NewPeer(body.name, instance, body.merge_into(PeerSpec()))
+        changed = await self._peers.enrol(new, origin)
+        return {**await self.show_group(body.name, instance, caller), "changed": changed}
+
+    async def set_group(
+        self,
+        name: NameField,
+        body: GroupChange,
+        origin: Origin,
+        revision: int | None = None,
+        instance: InstanceRef | None = None,
+        caller: Caller = ROOT,
+    ) -> ChangedGroupView:
+        """Change a group. After a new address, key or port, each device needs a new file."""
+
+        def find() -> Peer:
+            return caller.find_peer(self._machine.state, name, instance, "group")
+
+        def command(group: Peer) -> SetPeer:
+            spec = body.merge_into(group.spec)
+            return SetPeer(group.number, body.name or group.name, b"", spec, origin, group.revision)
+
+        new_name, home, changed = await self._peers.change(find, command, revision)
+        return {**await self.show_group(new_name, home, caller), "changed": changed}
+
+    def _view(self, group: Peer) -> GroupView:
+        state = self._machine.state
+        settings = group.spec.as_group
+        assert settings is not None, "it was found as a group"
+        instance = state.instance(group.instance)
+        holder = state.holder(group)
+        usage = self._fleet.device_pool_usage(group)
+        members = (state.peers[number].name for number in state.groups.members(group.number))
+        return {
+            "name": group.name,
+            "instance": group.instance,
+            "instance_name": (instance and instance.name) or None,
+            "state": peer_state(state, group),
+            "prefixes": format_prefixes(group.spec.prefixes),
+            "address": str(ip_address(settings.address)) if settings.address else None,
+            "gateway_key": format_key(settings.gateway_key),
+            "port": settings.port,
+            "exit": group.spec.is_exit,
+            "tags": list(group.spec.tags),
+            "members": sorted(members),
+            "holder": holder.name if holder and group.is_active else None,
+            "devices": len(state.groups.devices(group.number)),
+            "pools": format_prefixes(group.spec.pools),
+            "pool_size": usage.capacity,
+            "pool_free": usage.free,
+            "revision": group.revision,
+        }

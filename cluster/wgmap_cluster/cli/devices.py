@@ -1,0 +1,213 @@
+"""``wgmap device``: phones and routers with stock WireGuard, which connect through a gateway.
+
+A device's private key is made here and printed. It is not stored, and not sent to any server.
+"""
+
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from wgmap.cli.program import PATH, print_result
+from wgmap.errors import ConfigError, ConflictError, UnavailableError, WgmapError
+from wgmap_cluster.cli import qr_code
+from wgmap_cluster.cli.client import Client, path_segment
+from wgmap_cluster.cli.command import (
+    Report,
+    combine,
+    confirm,
+    given,
+    instance_option,
+    with_client,
+    yes_option,
+)
+from wgmap_cluster.cli.peers import list_options, list_report, peer_path
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.api.devices import DeviceView
+    from wgmap_cluster.admin.api.peers import SetView
+
+LIST_COLUMNS = {
+    "name": "name",
+    "instance": "instance",
+    "state": "state",
+    "group": "group",
+    "exit": "exit",
+    "prefixes": "prefixes",
+    "tags": "tags",
+}
+NO_PRIVATE_KEY = "the file lacks the line PrivateKey, which only the device has"
+
+name_argument = click.argument("name", help="Name of the device.")
+endpoint_option = click.option(
+    "--endpoint",
+    metavar="HOST[:PORT]",
+    help="Endpoint in the file, such as a DNS name. Default: the group's address and port.",
+)
+file_options = combine(
+    click.option(
+        "--key", metavar="KEY", help="Public key that the device has made. Default: a new key pair."
+    ),
+    click.option(
+        "--qr",
+        type=PATH,
+        metavar="FILE",
+        help="Also write the QR code to a .png or .svg file, which only its owner can read.",
+    ),
+    endpoint_option,
+)
+
+
+@click.group()
+def device() -> None:
+    """Add, list and show devices with stock WireGuard, and replace their keys.
+
+    A device is a peer, so `wgmap peer` renames, tags, suspends, revokes and deletes it.
+    """
+
+
+@device.command("add")
+@name_argument
+@file_options
+@click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    metavar="PREFIX",
+    help="Network behind the device, or a fixed address for it, inside a pool. Repeatable.",
+)
+@click.option("--exit", is_flag=True, help="Send all of its traffic through the gateway.")
+@click.option(
+    "--group", metavar="GROUP", help="Its gateway. Default: the only group with a gateway key."
+)
+@click.option(
+    "--tag",
+    "tags",
+    multiple=True,
+    metavar="TAG",
+    help="Tag of the device: WORD or KEY=VALUE. Repeatable, up to 32 times.",
+)
+@instance_option
+@with_client
+def add_device(client: Client, key: str | None, qr: Path | None, **options: Any) -> None:
+    """Enrol a device, and print its file for wg-quick and the WireGuard apps.
+
+    On a terminal, the QR code follows on standard error. Both hold the private key, which is shown
+    only this once.
+    """
+    rekey = _rekey_command(options["name"], options["instance"])
+
+    def enrol(public_key: str) -> "DeviceView":
+        try:
+            view: DeviceView = client.change(
+                "POST", "/v1/devices", given(options) | {"key": public_key}
+            )
+        except ConflictError as error:
+            if str(error).startswith("the name is taken"):
+                error.args = (f"{error}; if that is this device and its file is lost: {rekey}",)
+            raise
+        return view
+
+    _issue_file(client, enrol, key, qr, rekey)
+
+
+@device.command("rekey")
+@name_argument
+@file_options
+@instance_option
+@yes_option
+@with_client
+def rekey_device(
+    client: Client, name: str, key: str | None, qr: Path | None, yes: bool, **query: Any
+) -> None:
+    """Replace the key of a device that was lost, or whose file was, and print its new file.
+
+    The old key stops working. The device keeps its name, addresses and tags.
+    """
+
+    def replace_key(public_key: str) -> "DeviceView":
+        # The file is fetched first, so that no request can fail after the key has changed.
+        view = _fetch_device(client, name, query)
+        confirm(client, f"Cut off whoever has the present key of {name}?", yes=yes)
+        path = peer_path(name, view["instance"])
+        result: SetView = client.change("PATCH", path, {"device_key": public_key})
+        return {**view, "device_key": result["peer"]["device_key"]}
+
+    _issue_file(client, replace_key, key, qr, _rekey_command(name, query["instance"]))
+
+
+@device.command("list")
+@list_options
+@with_client
+def list_devices(client: Client, limit: int | None, **filters: Any) -> Report:
+    """List devices in the natural order of their names."""
+    return list_report(client, filters | {"kind": "device"}, limit, LIST_COLUMNS)
+
+
+@device.command("show")
+@name_argument
+@endpoint_option
+@instance_option
+@with_client
+def show_device(client: Client, name: str, **query: Any) -> Report:
+    """Print the file of a device again, without its private key."""
+    view = _fetch_device(client, name, query)
+    return Report(view, view["config"].rstrip("\n"), notice=NO_PRIVATE_KEY)
+
+
+def _fetch_device(client: Client, name: str, query: dict[str, Any]) -> "DeviceView":
+    view: DeviceView = client.get(f"/v1/devices/{path_segment(name)}", given(query))
+    return view
+
+
+def _rekey_command(name: str, instance: str | None) -> str:
+    return f"wgmap device rekey {name}" + ("" if instance is None else f" --instance {instance}")
+
+
+def _issue_file(
+    client: Client,
+    enrol: Callable[[str], "DeviceView"],
+    own_key: str | None,
+    qr: Path | None,
+    rekey: str,
+) -> None:
+    """Enrol the device's own public key or a new one, and print the file and its codes.
+
+    Every failure that may leave a new key enrolled but unprinted says so, and names ``rekey``.
+    """
+    from wgmap.wg.keys import PrivateKey  # noqa: PLC0415  # slow to import
+
+    if own_key is not None:
+        if qr is not None:
+            raise ConfigError("--qr: the apps scan only files with a private key; leave out --key")
+        view = enrol(own_key)
+        client.progress.stop()
+        click.echo(f"wgmap: {NO_PRIVATE_KEY}", err=True)
+        print_result(view, view["config"].rstrip("\n"), indent=2)
+        return
+    if sys.stdout is None:
+        raise ConfigError("standard output is closed, so the private key would be lost")
+    private_key = PrivateKey.generate()
+    advice = f"the device may now have a key that nobody knows; if it is listed, run: {rekey}"
+    with ExitStack() as stack:
+        write_image = None if qr is None else stack.enter_context(qr_code.image_file(qr))
+        try:
+            view = enrol(str(private_key.public))
+            section, _, rest = view["config"].partition("\n")
+            config = f"{section}\nPrivateKey = {private_key.encode()}\n{rest}"
+            client.progress.stop()
+            print_result({**view, "config": config}, config.rstrip("\n"), indent=2)
+        except UnavailableError as error:
+            raise UnavailableError(f"{error}; {advice}") from error
+        except OSError as error:  # Other commands take a closed pipe for success.
+            raise WgmapError(f"the file was not printed: {error.strerror}; {advice}") from error
+        except KeyboardInterrupt:
+            client.progress.stop()
+            click.echo(f"wgmap: interrupted; {advice}", err=True)
+            raise
+        qr_code.show_on_terminal(config)
+        if write_image is not None:
+            write_image(config)

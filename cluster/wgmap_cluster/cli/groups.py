@@ -1,0 +1,207 @@
+"""``wgmap group``: prefixes that one of several hosts holds, such as a gateway's or a LAN's."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from wgmap.protocol.devices import DEVICE_PORT
+from wgmap_cluster.cli.client import Client, path_segment, with_query
+from wgmap_cluster.cli.command import (
+    Report,
+    clear_list,
+    clear_value,
+    combine,
+    confirm,
+    confirmed_report,
+    given,
+    instance_filter,
+    instance_option,
+    require_change,
+    with_client,
+    yes_option,
+)
+from wgmap_cluster.cli.peers import peer_path, revision_option
+from wgmap_cluster.cli.tables import Row, format_fields, format_table, instance_label
+
+if TYPE_CHECKING:
+    from wgmap_cluster.admin.api.groups import ChangedGroupView, GroupView
+
+LIST_COLUMNS = {
+    "name": "name",
+    "instance": "instance",
+    "state": "state",
+    "address": "address",
+    "holder": "holder",
+    "members": "member_count",
+    "devices": "devices",
+    "exit": "exit",
+    "prefixes": "prefixes",
+}
+DETAIL_FIELDS = {
+    "name": "name",
+    "instance": "instance",
+    "state": "state",
+    "prefixes": "prefixes",
+    "address": "address",
+    "members": "members",
+    "holder": "holder",
+    "exit": "exit",
+    "tags": "tags",
+    "revision": "revision",
+}
+GATEWAY_FIELDS = {
+    "gateway key": "gateway_key",
+    "port": "port",
+    "devices": "devices",
+    "pools": "pools",
+    "free addresses": "free",
+}
+
+name_argument = click.argument("name", help="Name of the group.")
+settings = combine(
+    click.option(
+        "--address",
+        metavar="ADDRESS",
+        help="Floating address in the underlay. The member that has it holds the prefixes.",
+    ),
+    click.option(
+        "--prefix",
+        "prefixes",
+        multiple=True,
+        metavar="PREFIX",
+        help="Overlay prefix of the group. With a gateway key, its widest network of each family is"
+        " the pool for devices. Repeatable.",
+    ),
+    click.option(
+        "--gateway-key",
+        metavar="KEY",
+        help="Public WireGuard key at which devices connect. The members have its private key.",
+    ),
+    click.option(
+        "--port", type=int, metavar="N", help=f"UDP port for devices. New groups use {DEVICE_PORT}."
+    ),
+    click.option(
+        "--exit/--no-exit", default=None, help="Let the group forward to the Internet for peers."
+    ),
+    click.option(
+        "--tag",
+        "tags",
+        multiple=True,
+        metavar="TAG",
+        help="Tag of the group: WORD or KEY=VALUE. Repeatable, up to 32 times.",
+    ),
+)
+
+
+@click.group()
+def group() -> None:
+    """Add, change, list, show and delete groups: gateways, and routers in pairs."""
+
+
+@group.command("add")
+@name_argument
+@settings
+@instance_option
+@with_client
+def add_group(client: Client, **options: Any) -> Report:
+    """Add a group.
+
+    Hosts become its members with `wgmap peer set HOST --group NAME`.
+    """
+    view: ChangedGroupView = client.change("POST", "/v1/groups", given(options))
+    return Report(view, _format_group(view))
+
+
+@group.command("set")
+@click.argument("current_name", metavar="NAME", help="Name of the group.")
+@click.option("--name", metavar="NEW", help="Rename the group.")
+@settings
+@click.option("--no-address", is_flag=True, help="Remove the floating address.")
+@click.option("--no-gateway-key", is_flag=True, help="Remove the gateway key.")
+@click.option("--no-tags", is_flag=True, help="Remove all tags.")
+@instance_option
+@revision_option
+@with_client
+def set_group(
+    client: Client, current_name: str, instance: str | None, revision: int | None, **options: Any
+) -> Report:
+    """Change the settings of a group.
+
+    A repeatable option replaces the whole list. After a new address, gateway key or port, each
+    device needs that value in its file.
+    """
+    no_address = options.pop("no_address")
+    no_gateway_key = options.pop("no_gateway_key")
+    no_tags = options.pop("no_tags")
+    changes = given(options)
+    if no_address:
+        clear_value(changes, "address", "--no-address")
+    if no_gateway_key:
+        clear_value(changes, "gateway_key", "--no-gateway-key")
+    if no_tags:
+        clear_list(changes, "tags", "--no-tags")
+    require_change(changes)
+    view: ChangedGroupView = client.change(
+        "PATCH", _path(current_name, instance), changes, revision
+    )
+    return Report(view, _format_group(view))
+
+
+@group.command("list")
+@instance_filter
+@with_client
+def list_groups(client: Client, **filters: Any) -> Report:
+    """List the groups, and the members that hold them."""
+    views: list[GroupView] = client.get("/v1/groups", given(filters))
+    return Report(views, format_table(map(_row, views), LIST_COLUMNS))
+
+
+@group.command("show")
+@name_argument
+@instance_option
+@with_client
+def show_group(client: Client, name: str, instance: str | None) -> Report:
+    """Show a group with its members, and the room for devices."""
+    view = fetch_group(client, name, instance)
+    return Report(view, _format_group(view))
+
+
+@group.command("delete")
+@name_argument
+@instance_option
+@revision_option
+@yes_option
+@with_client
+def delete_group(
+    client: Client, name: str, instance: str | None, revision: int | None, yes: bool
+) -> Report:
+    """Delete a group that has neither members nor devices, and free its prefixes."""
+    view = fetch_group(client, name, instance)
+    confirm(client, f"Delete the group {name}?", yes=yes)
+    result = client.change("DELETE", peer_path(name, view["instance"]), {}, revision)
+    return confirmed_report(result, "deleted")
+
+
+def fetch_group(client: Client, name: str, instance: int | str | None) -> "GroupView":
+    """Return a group. Raises NotFoundError if no group has that name."""
+    view: GroupView = client.get(_path(name, instance))
+    return view
+
+
+def _path(name: str, instance: int | str | None) -> str:
+    return with_query(f"/v1/groups/{path_segment(name)}", given({"instance": instance}))
+
+
+def _row(view: "GroupView") -> Row:
+    return {
+        **view,
+        "instance": instance_label(view),
+        "member_count": len(view["members"]),
+        "free": f"{view['pool_free']} of {view['pool_size']}",
+    }
+
+
+def _format_group(view: "GroupView") -> str:
+    return format_fields(
+        _row(view), DETAIL_FIELDS | (GATEWAY_FIELDS if view["gateway_key"] else {})
+    )

@@ -1,0 +1,407 @@
+"""``wgmap group`` and ``wgmap device``, and what other commands say about groups and devices."""
+
+import asyncio
+import base64
+import json
+import os
+import re
+import stat
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support import qr_codes
+from support.builders import groups, state_machine
+from support.builders.admin_cluster import WGMAP, Cluster, serving, wgmap
+from support.processes.terminal import terminal
+from wgmap.errors import UnavailableError
+from wgmap.protocol.devices import DEVICE_PORT
+from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.cli.client import Client
+from wgmap_cluster.state.commands import Expire
+
+
+def key(number: int) -> str:
+    return str(PublicKey(state_machine.key(number)))
+
+
+POOLS = "--prefix 10.66.128.0/24 --prefix fd66::1:0:0/96"
+ADD_GROUP = f"group add access --address 192.0.2.100 {POOLS} --gateway-key {key(900)}"
+FILE = f"""\
+[Interface]
+Address = 10.66.128.2/32, fd66::1:0:2/128
+DNS = 10.66.128.1, wgmap
+
+[Peer]
+PublicKey = {key(900)}
+Endpoint = 192.0.2.100:{DEVICE_PORT}
+AllowedIPs = 10.66.0.0/16, fd66::/64
+PersistentKeepalive = 25
+"""
+PRIVATE_KEY = re.compile(r"PrivateKey = (\S+)\n")
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    """Return a healthy cluster with the gateway's group "access", and a registered host gw1."""
+    async with serving(tmp_path / "admin.sock", servers=1) as cluster:
+        await run(cluster, ADD_GROUP)
+        await cluster.apply(state_machine.enrol("gw1", 1, "10.66.1.1/32"))
+        await cluster.apply(state_machine.register(1, 1, "10.66.1.1/32"))
+        yield cluster
+
+
+async def run(cluster: Cluster, command: str) -> str:
+    ended = await wgmap(cluster, *command.split())
+    assert ended.code == 0, ended.err
+    return ended.out
+
+
+async def json_of(cluster: Cluster, command: str) -> Any:
+    return json.loads(await run(cluster, f"{command} --json"))
+
+
+async def refusal(cluster: Cluster, command: str) -> str:
+    before = dict(cluster.machine.state.peers)
+    ended = await wgmap(cluster, *command.split())
+    assert (ended.code in (1, 2), ended.out) == (True, "")
+    assert cluster.machine.state.peers == before
+    return ended.err
+
+
+async def hold(cluster: Cluster) -> None:
+    await run(cluster, "peer set gw1 --group access")
+    await cluster.apply(groups.hold(cluster.machine.state, "gw1"))
+
+
+def private_key(file: str) -> PrivateKey:
+    (text,) = PRIVATE_KEY.findall(file)
+    return PrivateKey.parse(text)
+
+
+# Groups.
+
+
+async def test_a_group_is_changed_shown_and_deleted(cluster: Cluster) -> None:
+    assert not (await json_of(cluster, ADD_GROUP))["changed"]
+    await hold(cluster)
+    await run(cluster, "device add box --prefix 10.66.128.16/28")
+    await run(cluster, "group set access --port 443 --exit --tag gw")
+    assert await json_of(cluster, "group list") == [
+        {
+            "name": "access",
+            "instance": 0,
+            "instance_name": "default",
+            "state": "active",
+            "prefixes": ["10.66.128.0/24", "10.66.128.1/32", "fd66::1:0:0/96", "fd66::1:0:1/128"],
+            "address": "192.0.2.100",
+            "gateway_key": key(900),
+            "port": 443,
+            "exit": True,
+            "tags": ["gw"],
+            "members": ["gw1"],
+            "holder": "gw1",
+            "devices": 1,
+            "pools": ["10.66.128.0/24", "fd66::1:0:0/96"],
+            "pool_size": 254,
+            "pool_free": 254 - 1 - 1 - 16,
+            "revision": 2,
+        }
+    ]
+    assert re.search(r"free addresses: +236 of 254", await run(cluster, "group show access"))
+    assert "access" in await run(cluster, "group list")
+    assert "has 1 devices" in await refusal(cluster, "group delete access")
+    assert "has devices" in await refusal(cluster, "group set access --no-gateway-key")
+    await run(cluster, "peer delete box")
+    assert (await json_of(cluster, "group show access"))["pool_free"] == 253
+    unset = "--no-gateway-key --no-address --no-exit --no-tags"
+    view = await json_of(cluster, f"group set access --name lan {unset}")
+    assert (view["gateway_key"], view["address"], view["exit"]) == (None, None, False)
+    assert (view["tags"], view["pool_size"]) == ([], 0)
+    assert "has the members gw1" in await refusal(cluster, "group delete lan")
+    assert (await json_of(cluster, "peer set gw1 --no-group"))["group"] is None
+    await run(cluster, "group delete lan")
+    assert await json_of(cluster, "group list") == []
+
+
+async def test_hosts_get_a_group_and_an_exit_in_every_way(cluster: Cluster, tmp_path: Path) -> None:
+    settings = "--group access --exit"
+    await run(cluster, f"peer set gw1 {settings}")
+    await run(cluster, f"peer add gw2 --prefix 10.66.1.2/32 --control-key {key(2)} {settings}")
+    line = {"name": "gw3", "prefixes": ["10.66.1.3/32"], "control_key": key(3)}
+    (tmp_path / "peers").write_text(json.dumps(line | {"group": "access", "exit": True}))
+    await run(cluster, f"peer import {tmp_path}/peers")
+    await run(cluster, f"invite {settings}")
+    views = await json_of(cluster, "peer list --group access")
+    views += await json_of(cluster, "invitation list")
+    assert [(view["group"], view["exit"]) for view in views] == [("access", True)] * 4
+    assert not (await json_of(cluster, "peer set gw1 --no-exit"))["exit"]
+
+
+async def test_a_group_that_nobody_holds_is_a_problem(cluster: Cluster) -> None:
+    async def problems() -> list[str]:
+        status = await json_of(cluster, "status")
+        assert status["warnings"] == []
+        assert (status["health"]["state"] == "healthy") == (not status["problems"])
+        return [f"{each['what']}; {each['fix']}" for each in status["problems"]]
+
+    unheld = [
+        "no member holds the group access, so it gets no traffic; check wgmap-agent status on gw1,"
+        " and that the address 192.0.2.100 is there"
+    ]
+    assert await problems() == []
+    await run(cluster, "peer set gw1 --group access")
+    assert await problems() == unheld
+    await hold(cluster)
+    assert await problems() == []
+    await cluster.apply(Expire(1e6, (2,)))
+    assert await problems() == unheld
+    await run(cluster, "peer suspend access")
+    assert await problems() == []
+    await run(cluster, "peer resume access")
+    assert await problems() == unheld
+    await run(cluster, "peer delete gw1")
+    assert await problems() == []
+
+
+async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Cluster) -> None:
+    await cluster.set_instance(7, name="acme")
+    await run(cluster, "group add lan --prefix 10.66.7.0/24 --instance acme")
+    member = f"--prefix 10.66.1.1/32 --control-key {key(2)} --group lan --instance acme"
+    await run(cluster, f"peer add r1 {member}")
+    status = await json_of(cluster, "status --check")
+    assert "holds the group lan of instance acme" in status["warnings"][0]["what"]
+
+
+# Devices.
+
+
+async def test_the_file_is_printed_once_with_its_private_key(cluster: Cluster) -> None:
+    ended = await wgmap(cluster, "device", "add", "phone1")
+    secret = private_key(ended.out)
+    assert ended.out == FILE.replace("\n", f"\nPrivateKey = {secret.encode()}\n", 1)
+    assert ended.err == "", "no code, because it is no terminal"
+    assert await run(cluster, "device show phone1") == FILE
+    (view,) = await json_of(cluster, "device list")
+    assert (view["device_key"], view["group"]) == (str(secret.public), "access")
+    assert (view["kind"], view["state"], view["online"]) == ("device", "active", None)
+    assert "phone1" in await run(cluster, "device list")
+    added = await json_of(cluster, "device add phone2")
+    assert added["device_key"] == str(private_key(added["config"]).public)
+
+
+async def test_a_device_with_its_own_key_can_be_added_again(cluster: Cluster) -> None:
+    for _ in range(2):
+        assert await run(cluster, f"device add phone1 --key {key(10)}") == FILE
+
+
+async def test_a_router_gets_addresses_beside_its_network(cluster: Cluster) -> None:
+    for _ in range(2):
+        view = await json_of(cluster, f"device add box --key {key(10)} --prefix 10.66.128.2/31")
+        assert view["prefixes"] == ["10.66.128.2/31", "10.66.128.4/32", "fd66::1:0:4/128"]
+        assert "Address = 10.66.128.4/32, fd66::1:0:4/128\n" in view["config"]
+    fixed = await run(cluster, "device add fixed --prefix 10.66.128.77/32")
+    assert "Address = 10.66.128.77/32\n" in fixed
+
+
+async def test_the_file_follows_the_settings(cluster: Cluster) -> None:
+    await run(cluster, "group set access --exit --address 2001:db8::1 --port 443")
+    await run(cluster, "instance set 0 --domain corp.example")
+    await run(cluster, "device add phone1 --exit")
+    lines = (await run(cluster, "device show phone1")).splitlines()
+    assert "AllowedIPs = 0.0.0.0/0, ::/0" in lines
+    assert "Endpoint = [2001:db8::1]:443" in lines
+    assert "DNS = 10.66.128.1, corp.example" in lines
+    assert not cluster.machine.state.peers[3].spec.is_exit, "rules would take it for an exit node"
+    await run(cluster, "group set access --no-exit")
+    await run(cluster, "peer set phone1 --tag gold")
+    await run(cluster, "peer set phone1 --no-exit")
+    assert "is no exit" in await refusal(cluster, "peer set phone1 --exit")
+    file = await run(cluster, "device show phone1 --endpoint vpn.example")
+    assert "Endpoint = vpn.example:443\nAllowedIPs = 10.66.0.0/16, fd66::/64\n" in file
+
+
+async def test_each_refusal_names_its_cause(cluster: Cluster) -> None:
+    await cluster.set_instance(7, name="acme")
+    await run(cluster, "group add lan --prefix 10.66.7.0/24")
+    await run(cluster, f"device add phone1 --key {key(10)}")
+    await run(cluster, f"device add stolen --key {key(11)}")
+    await run(cluster, "peer revoke stolen")
+    refusals = {
+        "device add d --key short": "--key: a WireGuard key is 44 characters of base64",
+        f"device add d --key {key(0)}": "cannot be all zeros",
+        f"device add d --key {key(1)}": "the key is taken: by peer gw1",
+        f"device add d --key {key(10)}": "the key is taken: by peer phone1",
+        f"device add d --key {key(900)}": "the key is taken: by peer access",
+        f"device add d --key {key(11)}": "this was the key of stolen",
+        "device add d --prefix 10.66.9.0/24": "outside the pools of group access",
+        "device add d --prefix 10.66.128.2/31": "overlaps a prefix of device phone1",
+        "device add d --group access --instance acme": "instance acme has no group named 'access'",
+        "device add d --instance acme": "no group of instance acme has a gateway key",
+        "device add d --group lan": "group lan has no gateway key",
+        "device add d --group gw1": "has no group named 'gw1'",
+        "device add d --exit": "group access is no exit; make it one with",
+        "device add d --endpoint a;b": "--endpoint: ",
+        "device add d --qr code.jpg": "ends in .png or .svg",
+        "device add d --qr /nonexistent/code.png": "No such file or directory",
+        f"device add d --qr code.png --key {key(12)}": "leave out --key",
+        "device add phone1": "its file is lost: wgmap device rekey phone1",
+        "device show gw1": "no device named 'gw1'",
+        "device show stolen": "the peer is revoked",
+        "device rekey gw1": "no device named 'gw1'",
+        "group show gw1": "no group named 'gw1'",
+        "group set gw1 --exit": "no group named 'gw1'",
+        "group delete gw1": "no group named 'gw1'",
+        "group set access --gateway-key short": "--gateway-key: a WireGuard key is 44",
+        "group set access --address nowhere": "--address: ",
+        "group set access --address 224.0.0.1": "is not unicast",
+        "group set access --address 192.0.2.1 --no-address": "cannot be combined",
+        "group set access --exit --if-match 9": "access is at revision 1",
+        "group add g": "--prefix: ",
+        "peer set gw1 --group phone1": "has no group named 'phone1'",
+        "peer set phone1 --no-group": "a device needs a group",
+        "invite --group access --instance acme": "instance acme has no group named 'access'",
+    }
+    for command, cause in refusals.items():
+        assert cause in await refusal(cluster, command), command
+    tiny = f"--prefix 10.66.9.0/30 --address 192.0.2.9 --gateway-key {key(901)}"
+    await run(cluster, f"group add tiny {tiny}")
+    assert "--group: it is needed, because access and" in await refusal(cluster, "device add d")
+    await run(cluster, "device add last --group tiny")
+    assert "no address of group tiny is free" in await refusal(cluster, "device add d --group tiny")
+
+
+async def test_a_new_key_keeps_everything_else(cluster: Cluster) -> None:
+    old = await run(cluster, "device add phone1")
+    new = await json_of(cluster, "device rekey phone1")
+    assert PRIVATE_KEY.sub("", new["config"]) == FILE
+    assert set(cluster.machine.state.groups.device_keys) == {private_key(new["config"]).public}
+    assert new["device_key"] == str(private_key(new["config"]).public)
+    assert new["device_key"] != str(private_key(old).public)
+
+
+async def test_a_lost_answer_does_not_lose_the_key_silently(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    change = Client.change
+
+    def lose_answer(*arguments: Any) -> None:
+        change(*arguments)
+        raise UnavailableError("no answer")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "change", lose_answer)
+        ended = await wgmap(cluster, "device", "add", "phone1")
+    assert (ended.code, ended.out) == (1, "")
+    advice = ended.err.rpartition("run: wgmap ")[2]
+    assert PRIVATE_KEY.sub("", await run(cluster, advice)) == FILE
+
+
+async def test_a_closed_pipe_does_not_lose_the_key_silently(cluster: Cluster) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    command = "--socket", str(cluster.socket), "device", "add", "phone1"
+    process = await asyncio.create_subprocess_exec(
+        WGMAP, *command, stdout=writer, stderr=asyncio.subprocess.PIPE
+    )
+    os.close(writer)
+    _, error = await process.communicate()
+    assert process.returncode == 1
+    assert error.endswith(b"run: wgmap device rekey phone1\n")
+
+
+@qr_codes.needs_decoder
+async def test_a_decoder_reads_the_printed_file_from_both_codes(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    image = tmp_path / "phone1.png"
+    image.touch(mode=0o644)
+    command = "--socket", str(cluster.socket), "device", "add", "phone1", "--qr", str(image)
+    async with terminal("wgmap", *command) as shown:
+        code, file = await shown.ends()
+    assert (code, PRIVATE_KEY.sub("", file)) == (0, FILE)
+    assert qr_codes.decode_terminal(shown.text, tmp_path) == file
+    assert max(map(len, shown.left.splitlines())) <= 80
+    assert qr_codes.decode(image) == file
+    assert stat.S_IMODE(image.stat().st_mode) == 0o600
+    drawing = tmp_path / "phone1.svg"
+    await run(cluster, f"device rekey phone1 --qr {drawing}")
+    assert "<svg" in drawing.read_text()
+    assert stat.S_IMODE(drawing.stat().st_mode) == 0o600
+
+
+async def test_the_private_key_never_reaches_the_server(
+    cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    traffic = bytearray()
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while data := await reader.read(4096):
+            traffic.extend(data)
+            writer.write(data)
+        writer.close()
+
+    async def tap(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        from_server, to_server = await asyncio.open_unix_connection(cluster.socket)
+        await asyncio.gather(copy(reader, to_server), copy(from_server, writer))
+
+    async with await asyncio.start_unix_server(tap, tmp_path / "tap"):
+        first = private_key(await run(cluster, f"--socket {tmp_path}/tap device add phone1"))
+        second = private_key(await run(cluster, f"--socket {tmp_path}/tap device rekey phone1"))
+    await run(cluster, f"backup {tmp_path}/backup")
+    backup = (tmp_path / "backup").read_bytes()
+    assert base64.b64encode(first.public) in traffic
+    assert base64.b64encode(second.public) in traffic
+    assert bytes(second.public) in backup
+    everything = traffic + backup + "".join(capfd.readouterr()).encode()
+    for secret in (first, second):
+        assert secret.reveal() not in everything
+        assert secret.encode().encode() not in everything
+
+
+async def test_imported_devices_are_no_offline_hosts(cluster: Cluster, tmp_path: Path) -> None:
+    await hold(cluster)
+    free = (await json_of(cluster, "instance list"))[0]["pool_free"]
+    lines = ({"name": f"d{n}", "group": "access", "device_key": key(1000 + n)} for n in range(250))
+    (tmp_path / "peers").write_text("\n".join(map(json.dumps, lines)))
+    assert (await json_of(cluster, f"peer import {tmp_path}/peers"))["enrolled"] == 250
+    assert (await json_of(cluster, f"peer import {tmp_path}/peers"))["unchanged"] == 250
+    assert await json_of(cluster, "peer list --offline") == []
+    assert await json_of(cluster, "peer list --state enrolled") == []
+    assert len(await json_of(cluster, "peer list --kind host")) == 1
+    status = await json_of(cluster, "status --check")
+    assert (status["peers"], status["online"], status["devices"]) == (252, 1, 250)
+    assert (await json_of(cluster, "instance list"))[0]["pool_free"] == free
+    assert (await json_of(cluster, "group show access"))["pool_free"] == 3
+    for search in ("10.66.128.9", key(1007)):
+        (found,) = await json_of(cluster, f"device list --search {search}")
+        assert found["name"] == "d7"
+
+
+async def test_an_address_leads_to_its_device_and_its_gateway(cluster: Cluster) -> None:
+    async def trace(arguments: str) -> dict[str, tuple[bool | None, str]]:
+        ended = await wgmap(cluster, "trace", "--json", *arguments.split())
+        steps = json.loads(ended.out)["steps"]
+        assert ended.code == any(step["ok"] is False for step in steps)
+        return {step["step"]: (step["ok"], step["detail"]) for step in steps}
+
+    await run(cluster, "device add phone1")
+    assert (await trace("phone1"))["mapping"][0] is False
+    await hold(cluster)
+    shown = await run(cluster, "peer show 10.66.128.2")
+    assert ("phone1" in shown, "online" in shown) == (True, False)
+    assert "gw1" in await run(cluster, "resolve phone1")
+    steps = await trace("phone1")
+    assert (steps["enrolled"][0], steps["mapping"][0]) == (True, True)
+    assert (await trace("access"))["enrolled"] == (True, "the group access")
+    assert (await trace("gw1 --from phone1"))["source"][0] is None
+    assert (await trace("10.66.128.3"))["enrolled"] == (
+        False,
+        "no device of access has 10.66.128.3",
+    )
+    await run(cluster, "peer suspend phone1")
+    assert "phone1 is suspended" in (await trace("phone1"))["enrolled"][1]
+    await run(cluster, "peer revoke phone1")
+    assert "belonged to phone1" in (await trace("10.66.128.2"))["enrolled"][1]
