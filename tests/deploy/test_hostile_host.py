@@ -20,7 +20,7 @@ WGMAP = """#!/bin/sh
 echo "$*" >> {asked}
 case "$*" in
 *"server list") echo '{{"servers": []}}' ;;
-*"peer list") echo '{peers}' ;;
+*"peer list"*) echo '{peers}' ;;
 esac
 """
 
@@ -38,6 +38,7 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
     asked = directory / "asked"
     asked.touch()
     peer = {"instance": 0, "revoked": False, "prefixes": [], "allowed_endpoints": [], "tags": []}
+    peer["group"] = None
     peers = json.dumps([peer | {"name": "liar"}, peer | {"name": "victim"}])
     write_script(directory / "root/current/bin/wgmap", WGMAP.format(asked=asked, peers=peers))
     facts = {
@@ -70,7 +71,7 @@ def enrol_liar(control: ControlHost, **variables: str) -> tuple[Done, list[str]]
         }
     }
     played = control.play(inventory, "enrol")
-    return played, [line for line in asked.read_text().splitlines() if not line.endswith(" list")]
+    return played, [line for line in asked.read_text().splitlines() if " list" not in line]
 
 
 @pytest.fixture

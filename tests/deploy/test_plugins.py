@@ -26,6 +26,7 @@ CLUSTER = load("filter", "cluster")
 ENROLMENT = load("filter", "enrolment")
 MONITORING = load("filter", "monitoring")
 CONTACT = load("filter", "contact")
+GROUPS = load("filter", "groups")
 MESH = load("filter", "mesh")
 SETTINGS = load("filter", "settings")
 
@@ -99,8 +100,9 @@ AGENT = {
     "allowed_endpoints": ["192.0.2.0/24"],
     "tags": [],
     "policy": "",
+    "group": {"name": ""},
 }
-PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False}
+PEER = {**AGENT, "prefixes": ["fd66::1/128", "10.66.1.1/32"], "revoked": False, "group": None}
 INSTANCES = json.dumps([{"instance": 0, "name": "default"}, {"instance": 7, "name": "acme"}])
 
 
@@ -144,6 +146,88 @@ def test_tags_follow_the_inventory(
 ) -> None:
     todo = ENROLMENT.enrolment([AGENT | {"tags": wanted}], json.dumps([PEER | {"tags": present}]))
     assert [change["arguments"][2:] for change in todo["changed"]] == arguments
+
+
+@pytest.mark.parametrize(
+    ("wanted", "present", "arguments"),
+    [("Edge", "edge", []), ("edge", "core", [["--group", "edge"]]), ("", "edge", [["--no-group"]])],
+)
+def test_membership_follows_the_inventory(
+    wanted: str, present: str, arguments: list[list[str]]
+) -> None:
+    agent = AGENT | {"group": {"name": wanted}}
+    todo = ENROLMENT.enrolment([agent], json.dumps([PEER | {"group": present}]))
+    assert [change["arguments"][2:] for change in todo["changed"]] == arguments
+
+
+GROUP = {
+    "name": "edge",
+    "prefixes": ["10.66.200.0/24", "10.66.128.0/18"],
+    "address": "2001:DB8::1",
+    "key": "KEY",
+    "port": 51824,
+    "exit": False,
+    "tags": [],
+}
+GROUP_ROW = GROUP | {
+    "instance": 7,
+    "instance_name": "acme",
+    "state": "active",
+    "prefixes": ["10.66.128.0/18", "10.66.200.0/24", "10.66.128.1/32"],
+    "address": "2001:db8::1",
+    "gateway_key": "KEY",
+    "devices": 0,
+}
+
+
+def group_changes(row: dict[str, Any], *members: dict[str, Any]) -> Any:
+    agents = [{"name": "a1", "instance": "acme", "group": GROUP | member} for member in members]
+    return GROUPS.group_changes(agents, json.dumps([GROUP_ROW | row]))
+
+
+@pytest.mark.parametrize(
+    ("wanted", "options"),
+    [
+        ({}, []),
+        ({"exit": True, "tags": ["gw"], "port": "443"}, ["--port=443", "--exit", "--tag=gw"]),
+        ({"key": "NEW"}, ["--gateway-key=NEW"]),
+        (
+            {"key": "", "address": "", "prefixes": ["10.66.200.0/24"]},
+            ["--prefix=10.66.200.0/24", "--no-address", "--no-gateway-key"],
+        ),
+    ],
+)
+def test_a_group_follows_the_inventory(wanted: dict[str, Any], options: list[str]) -> None:
+    commands = [["set", "edge", "--instance", "acme", *options]] if options else []
+    assert group_changes({}, wanted, wanted) == {"commands": commands, "refused": []}
+
+
+def test_a_group_of_another_instance_is_another_group() -> None:
+    [command] = group_changes({"instance_name": "blue"}, {})["commands"]
+    assert command[0] == "add"
+
+
+@pytest.mark.parametrize(
+    ("row", "members", "says"),
+    [
+        ({"devices": 2}, [{"key": "NEW"}], "its 2 devices know the key KEY"),
+        ({"devices": 2}, [{"key": ""}], "its 2 devices know the key KEY"),
+        ({"state": "revoked"}, [{}], "was revoked"),
+        ({}, [{}, {"port": 443}], "another value for its port"),
+    ],
+)
+def test_a_harmful_change_of_a_group_is_refused(
+    row: dict[str, Any], members: list[dict[str, Any]], says: str
+) -> None:
+    found = group_changes(row, *members)
+    assert found["commands"] == []
+    assert says in found["refused"][0]
+
+
+def test_members_offer_the_networks_that_are_no_pools() -> None:
+    prefixes = ["10.66.200.0/24", "10.66.128.0/18", "10.66.0.53/32"]
+    assert GROUPS.group_routes(prefixes, has_devices=True) == prefixes[:1]
+    assert GROUPS.group_routes(prefixes, has_devices=False) == prefixes[:2]
 
 
 def test_a_new_host_has_its_tags_from_its_invitation() -> None:
@@ -266,6 +350,13 @@ GOOD = {
     "agent_tun_interface": "wgm-tun",
     "agent_control_interface": "wgm-agent",
     "agent_data_interface": "wgm-data",
+    "agent_group": "edge",
+    "agent_group_prefixes": ["10.66.128.0/18"],
+    "agent_group_address": "192.0.2.100",
+    "agent_group_key_file": "/gateway.key",
+    "agent_group_interface": "eth0",
+    "agent_group_lans": {"eth1": "10.66.200.1/24"},
+    "agent_group_dns": ["192.0.2.53", "2001:db8::53"],
 }
 PORTS: list[Any] = [0, 65536, "many", -1, 1.5]
 INTERFACES: list[Any] = ["", "a name", "wgm-data-of-agent", "a/b", ".."]
@@ -308,6 +399,17 @@ WRONG: dict[str, list[Any]] = {
     "agent_tun_interface": INTERFACES,
     "agent_control_interface": INTERFACES,
     "agent_data_interface": INTERFACES,
+    "agent_gateway_interface": INTERFACES,
+    "agent_group": ["a b"],
+    "agent_group_prefixes": ["10.66.128.0/18", ["10.67.0.0/24"], []],
+    "agent_group_address": ["192.0.2.100/24", "gw.example", 7],
+    "agent_group_key_file": ["gateway.key", "/no/such/gateway.key", "/"],
+    "agent_group_port": [*PORTS, 51823],
+    "agent_group_tags": [["a b"]],
+    "agent_group_interface": ["a name", ""],
+    "agent_group_vrrp_id": [0, 256],
+    "agent_group_lans": [["eth1"], {"eth1": "10.66.200.1"}, {"a b": "10.66.200.1/24"}],
+    "agent_group_dns": ["192.0.2.53", ["dns.example"]],
 }
 
 

@@ -35,6 +35,8 @@ PACKAGES = (
     "docker.io",
     "systemd-resolved",
     "polkitd",
+    "keepalived",
+    "dnsmasq-base",
     "cloud-init",
 )
 OFF = ("firewalld", "ufw", "docker", "docker.socket", "containerd")  # until a test needs them

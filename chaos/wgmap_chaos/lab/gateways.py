@@ -47,7 +47,7 @@ def prepare(topology: Topology) -> None:
         if node != group.internet:
             route_to_internet(group, node)
     if group.lan_netns:
-        _make_lan(group.lan_netns, group.members)
+        make_lan(group)
     for member in group.members:
         forwarding = ("net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         Namespace(member.netns).run("sysctl", "-qw", *forwarding)
@@ -62,7 +62,10 @@ def route_to_internet(group: Group, node: Node) -> None:
     Namespace(node.netns).ip("-batch", "-", text=script)
 
 
-def _make_lan(netns: str, members: tuple[Agent, ...]) -> None:
+def make_lan(group: Group) -> None:
+    """Create the LAN with its printer, and connect the members to it. Raises LabError."""
+    netns = group.lan_netns
+    assert netns is not None, "the group has a LAN"
     shell.run(["ip", "netns", "add", netns])
     lines = [
         "link set lo up",
@@ -70,12 +73,12 @@ def _make_lan(netns: str, members: tuple[Agent, ...]) -> None:
         f"address add {PRINTER}/{LAN.prefixlen} dev lan",
         f"route add default via {LAN_ROUTER.ip}",
     ]
-    for member in members:
+    for member in group.members:
         link = member.lan_interface
         lines.append(f"link add name {link} type veth peer name {link} netns {member.netns}")
         lines.append(f"link set dev {link} up master lan")
     Namespace(netns).ip("-batch", "-", text="\n".join(lines) + "\n")
-    for member in members:
+    for member in group.members:
         link = member.lan_interface
         address = LAN[member.underlay[0].packed[-1]]
         script = f"address add {address}/{LAN.prefixlen} dev {link}\nlink set dev {link} up\n"

@@ -45,6 +45,13 @@
         apply: {tags: [agents, enrol]}
       tags: [agents, enrol]
 
+    - name: Set up the members of groups
+      ansible.builtin.include_role:
+        name: wgmap.rollout.agent
+        tasks_from: member
+        apply: {tags: [agents, enrol]}
+      tags: [agents, enrol]
+
     - name: Start
       ansible.builtin.include_role:
         name: wgmap.rollout.agent

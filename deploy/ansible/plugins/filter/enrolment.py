@@ -10,8 +10,8 @@ DOCUMENTATION = """
 name: enrolment
 short_description: Say what must be done so that agents are enrolled
 description:
-  - Compares agents (name, joined, instance, overlay, prefixes, allowed_endpoints, tags, policy)
-    with the peers and the instances of the cluster.
+  - Compares agents (name, joined, instance, overlay, prefixes, allowed_endpoints, tags, policy,
+    group) with the peers and the instances of the cluster.
 options:
   _input:
     description: The agents.
@@ -19,7 +19,7 @@ options:
     elements: dict
     required: true
   known:
-    description: The output of C(wgmap --json peer list).
+    description: The output of C(wgmap --json peer list --kind=host).
     type: str
     required: true
   instances:
@@ -39,7 +39,8 @@ _value:
       C(invitations) maps INSTANCE/NAME of each host that must join to the options of
       C(wgmap invite), C(changed) lists the options of C(wgmap peer set) for peers that differ
       from the inventory, C(policies) has C(instance), C(file) and C(is_new) for each instance with
-      a policy file, and C(refused) has a sentence for each host that cannot join.
+      a policy file, C(has_groups) says whether a host is a member of one, and
+      C(refused) has a sentence for each host that cannot join.
   type: dict
 """
 
@@ -74,7 +75,8 @@ def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -
                 missing.setdefault(instance, _creation(instance, agent["overlay"]))
             prefixes = _repeat_option("--prefix", agent["prefixes"])
             tags = _repeat_option("--tag", agent["tags"])
-            invitations[f"{instance}/{name}"] = [*selection, *prefixes, *tags]
+            group = ["--group", agent["group"]["name"]] if agent["group"]["name"] else []
+            invitations[f"{instance}/{name}"] = [*selection, *prefixes, *tags, *group]
         else:
             if not agent["joined"]:  # the machine was reinstalled
                 invitations[f"{instance}/{name}"] = [*selection, "--replace"]
@@ -86,6 +88,7 @@ def enrolment(agents: list[dict[str, Any]], known: str, instances: str = "[]") -
         "invitations": invitations,
         "changed": changed,
         "policies": policies,
+        "has_groups": any(agent["group"]["name"] for agent in agents),
         "refused": refused + conflicts,
     }
 
@@ -135,6 +138,9 @@ def _changes(agent: dict[str, Any], peer: dict[str, Any]) -> list[str]:
         arguments += _repeat_option("--allowed-endpoint", allowed) or ["--no-allowed-endpoints"]
     if set(agent["tags"]) != set(peer["tags"]):
         arguments += _repeat_option("--tag", agent["tags"]) or ["--no-tags"]
+    group = agent["group"]["name"]
+    if group.lower() != (peer["group"] or "").lower():
+        arguments += ["--group", group] if group else ["--no-group"]
     return arguments
 
 

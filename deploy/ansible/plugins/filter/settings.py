@@ -50,6 +50,12 @@ LOOPBACK = re.compile(r"::1|(localhost|127[0-9.]+|\[::1\])(:[0-9]+)?")
 ETCD_PREFIX = re.compile(r"/[A-Za-z0-9._/-]+/")
 ETCD_FILES = ("map_server_etcd_ca", "map_server_etcd_certificate", "map_server_etcd_key")
 MESH_SETTINGS = ("map_server_mesh_port", "map_server_mesh_interface", "map_server_raft_port")
+GROUP_NEEDS = {
+    "agent_group": "agent_group_prefixes",
+    "agent_group_key_file": "agent_group_address",
+    "agent_group_interface": "agent_group_address",
+    "agent_group_lans": "agent_group_interface",
+}
 PREFIX_FORM = "a prefix (ADDRESS/LENGTH without host bits)"
 
 
@@ -63,15 +69,66 @@ def wrong_settings(settings: dict[str, Any]) -> list[str]:
         if reason:
             problems.append(f"{name}: {reason}")
     problems = problems or _duplicates(settings) + _missing_credentials(settings)
-    prefixes = settings.get("agent_prefixes")
     overlay = settings.get("agent_overlay")
-    if not problems and prefixes and overlay:
+    if not problems and overlay:
         problems += [
-            f"agent_prefixes: {prefix} is outside of agent_overlay ({', '.join(overlay)})"
-            for prefix in prefixes
+            f"{name}: {prefix} is outside of agent_overlay ({', '.join(overlay)})"
+            for name in ("agent_prefixes", "agent_group_prefixes")
+            for prefix in settings.get(name, ())
             if not _is_inside(prefix, overlay)
         ]
-    return problems
+    return problems or _incomplete_group(settings)
+
+
+def _incomplete_group(settings: dict[str, Any]) -> list[str]:
+    """Return a sentence for each variable of a group that another one needs, and that is empty."""
+    if not settings.get("agent_group"):
+        return []
+    return [
+        f"{needed}: {name} needs it"
+        for name, needed in GROUP_NEEDS.items()
+        if settings.get(name) and not settings.get(needed)
+    ]
+
+
+def _is_address(value: Any) -> bool:
+    try:
+        ipaddress.ip_address(value)
+    except ValueError:
+        return False
+    return isinstance(value, str) and "%" not in value
+
+
+def _address(value: Any) -> str | None:
+    return None if _is_address(value) else f"{value} is not an address"
+
+
+def _addresses(value: Any) -> str | None:
+    if not isinstance(value, list):
+        return f"{value} is not a list ([ONE, ANOTHER])"
+    return next(filter(None, map(_address, value)), None)
+
+
+def _lans(value: Any) -> str | None:
+    if not isinstance(value, dict):
+        return f"{value} is not a dictionary ({{INTERFACE: ADDRESS/LENGTH}})"
+    for interface, text in value.items():
+        address, _, length = str(text).partition("/")
+        if not (_is_address(address) and length.isdecimal()):
+            return f"{text} is not ADDRESS/LENGTH"
+        if reason := _interface(interface):
+            return reason
+    return None
+
+
+def _key_file(value: Any) -> str | None:
+    path = Path(str(value))
+    is_valid = path.is_absolute() and path.parent.is_dir() and not path.is_dir()
+    return None if is_valid else f"{value} is not an absolute path of a file on the control host"
+
+
+def _unless_empty(check: Callable[[Any], str | None]) -> Callable[[Any], str | None]:
+    return lambda value: None if value == "" else check(value)
 
 
 def _prefixes(value: Any) -> str | None:
@@ -248,6 +305,8 @@ UNIQUE_KINDS = {
     "agent_tun_interface": "interface",
     "agent_control_interface": "interface",
     "agent_data_interface": "interface",
+    "agent_group_port": "port",
+    "agent_gateway_interface": "interface",
 }
 
 # Each check returns the reason why a value is invalid, or None.
@@ -271,6 +330,15 @@ CHECKS: dict[str, Callable[[Any], str | None]] = {
     "agent_allowed_endpoints": _prefixes,
     "agent_tags": _tags,
     "agent_policy": _optional_file,
+    "agent_group": _unless_empty(_name),
+    "agent_group_prefixes": _prefixes,
+    "agent_group_address": _unless_empty(_address),
+    "agent_group_key_file": _unless_empty(_key_file),
+    "agent_group_tags": _tags,
+    "agent_group_interface": _unless_empty(_interface),
+    "agent_group_vrrp_id": _integer_check(1, 255),
+    "agent_group_lans": _lans,
+    "agent_group_dns": _addresses,
     "agent_domain": _domain,
     "agent_metrics": _listen,
     "agent_instance": _instance,

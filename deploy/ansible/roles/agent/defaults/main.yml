@@ -20,6 +20,29 @@ agent_tags: []
 # instance names one, its policy is left alone.
 agent_policy: ""
 
+# The group of which this host is a member. All members have the same values up to agent_group_tags.
+agent_group: ""
+agent_group_prefixes: []
+# The member that has this address holds the prefixes. Without one, the first that registers does.
+agent_group_address: ""
+# The file with the gateway's private key, on the control host; a missing one is made. With it, the
+# group has devices.
+agent_group_key_file: ""
+agent_group_port: 51824
+agent_group_exit: false
+agent_group_tags: []
+
+# The interface on which keepalived moves the address. If empty, something else must move it.
+agent_group_interface: ""
+agent_group_vrrp_id: 66
+# Further addresses that move with it, by interface: the router's address in each LAN.
+agent_group_lans: {}
+# While this command fails, the host gives the address to another member.
+agent_group_check: /usr/bin/systemctl is-active --quiet wgmap-agent.service
+
+# The resolvers to which devices' queries for other names go. If empty, those of the host.
+agent_group_dns: []
+
 agent_state_dir: /var/lib/wgmap-agent
 agent_user: wgmap-agent
 agent_config: /etc/wgmap/agent.toml
@@ -29,6 +52,7 @@ agent_control_interface: wgm-agent
 agent_control_port: 51823
 agent_data_interface: wgm-data
 agent_data_port: 51820
+agent_gateway_interface: wgm-gateway
 
 agent_idle_timeout_s: 900
 

@@ -36,6 +36,57 @@ argument_specs:
         type: str
         default: ""
         description: The file with the access rules of its instance, on the control host; empty, the policy is left alone.
+      agent_group:
+        type: str
+        default: ""
+        description: The group of which it is a member; a missing one is made.
+      agent_group_prefixes:
+        type: list
+        elements: str
+        default: []
+        description: The group's pools for devices, LANs and service addresses.
+      agent_group_address:
+        type: str
+        default: ""
+        description: The group's floating address; empty, it has none.
+      agent_group_key_file:
+        type: str
+        default: ""
+        description: The gateway's private key on the control host, which is made if it is missing; empty, the group has no devices.
+      agent_group_port:
+        type: int
+        default: 51824
+        description: The UDP port at which devices connect.
+      agent_group_exit:
+        type: bool
+        default: false
+        description: Whether the group is an exit node.
+      agent_group_tags:
+        type: list
+        elements: str
+        default: []
+        description: Tags of the group.
+      agent_group_interface:
+        type: str
+        default: ""
+        description: The interface on which keepalived moves the address; empty, keepalived is not set up.
+      agent_group_vrrp_id:
+        type: int
+        default: 66
+        description: The virtual router's ID, which must be unique on that link.
+      agent_group_lans:
+        type: dict
+        default: {}
+        description: Further addresses that keepalived moves, as ADDRESS/LENGTH by interface.
+      agent_group_check:
+        type: str
+        default: /usr/bin/systemctl is-active --quiet wgmap-agent.service
+        description: While this command fails, the host gives the address to another member.
+      agent_group_dns:
+        type: list
+        elements: str
+        default: []
+        description: Addresses of the resolvers to which devices' queries for other names go; empty, those of the host.
       agent_state_dir:
         type: path
         default: /var/lib/wgmap-agent
@@ -72,6 +123,10 @@ argument_specs:
         type: int
         default: 51820
         description: Its own UDP port for these.
+      agent_gateway_interface:
+        type: str
+        default: wgm-gateway
+        description: Interface of the tunnels to devices.
       agent_domain:
         type: str
         default: wgmap
@@ -111,6 +166,9 @@ argument_specs:
     options: *options
   configure:
     short_description: Configuration and units.
+    options: *options
+  member:
+    short_description: The gateway key, the resolver and VRRP of a group's member.
     options: *options
   start:
     short_description: Start it, and wait until it is registered.

@@ -8,9 +8,10 @@
   ansible.builtin.set_fact:
     agent_enroller: "{{ agent_answers | map(attribute='item') | first | default(inventory_hostname) }}"
 
-- name: List the enrolled peers
+# Devices are peers too, but no inventory has them.
+- name: List the enrolled hosts
   ansible.builtin.command:
-    argv: ["{{ common_bin }}/wgmap", --json, peer, list]
+    argv: ["{{ common_bin }}/wgmap", --json, peer, list, --kind=host]
   delegate_to: "{{ agent_enroller }}"
   run_once: true
   register: agent_peers
@@ -31,10 +32,8 @@
 - name: Compare the peers with the inventory
   ansible.builtin.set_fact:
     agent_todo: >-
-      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_record', 'defined')
-         | map(attribute='agent_record') | list
-         | wgmap.rollout.enrolment(agent_peers.stdout | default('[]', true),
-                                   agent_instances.stdout | default('[]', true)) }}
+      {{ agent_records | wgmap.rollout.enrolment(agent_peers.stdout | default('[]', true),
+                                                 agent_instances.stdout | default('[]', true)) }}
   run_once: true
 
 - name: Fail if a host cannot be enrolled
@@ -51,6 +50,10 @@
   delegate_to: "{{ agent_enroller }}"
   run_once: true
   changed_when: true
+
+- name: Set up the groups
+  ansible.builtin.include_tasks: groups.yml
+  when: agent_answers | length > 0 and agent_todo.has_groups
 
 # This comes before the invitations, because a new peer may need a prefix that another gives up.
 - name: Update the peers that differ from the inventory

@@ -30,6 +30,10 @@
     get_checksum: false
   register: agent_identity
 
+- name: Provide the gateway key
+  ansible.builtin.include_tasks: gateway_key.yml
+  when: agent_has_devices
+
 - name: Describe the peer that the inventory defines
   ansible.builtin.set_fact:
     agent_record:
@@ -41,3 +45,11 @@
       allowed_endpoints: "{{ agent_allowed_endpoints }}"
       tags: "{{ agent_tags }}"
       policy: "{{ agent_policy }}"
+      group:
+        name: "{{ agent_group }}"
+        prefixes: "{{ agent_group_prefixes }}"
+        address: "{{ agent_group_address }}"
+        key: "{{ agent_group_public_key | default('') }}"
+        port: "{{ agent_group_port }}"
+        exit: "{{ agent_group_exit | bool }}"
+        tags: "{{ agent_group_tags }}"

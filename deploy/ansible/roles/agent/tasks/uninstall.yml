@@ -1,4 +1,11 @@
 ---
+- name: Remove the resolver and VRRP of a group's member
+  ansible.builtin.include_tasks: remove_companion.yml
+  loop: "{{ agent_companions }}"
+  loop_control:
+    loop_var: agent_companion
+    label: "{{ agent_companion.program }}"
+
 - name: Stop the service
   ansible.builtin.systemd_service:
     name: wgmap-agent.service
@@ -13,10 +20,11 @@
     argv: ["{{ common_bin }}/wgmap-agent", down, --config, "{{ agent_config }}"]
     removes: "{{ agent_state_dir }}/identity.toml"
 
-- name: Remove the agent's right to configure systemd-resolved
+- name: Remove the agent's right to configure systemd-resolved, and the gateway key
   ansible.builtin.file:
-    path: /usr/share/polkit-1/rules.d/50-wgmap-agent.rules
+    path: "{{ item }}"
     state: absent
+  loop: [/usr/share/polkit-1/rules.d/50-wgmap-agent.rules, "{{ agent_gateway_key }}"]
 
 - name: Uninstall the service
   ansible.builtin.include_role:
@@ -30,4 +38,5 @@
     common_interfaces:
       - "{{ agent_data_interface }}"
       - "{{ agent_control_interface }}"
+      - "{{ agent_gateway_interface }}"
       - "{{ agent_tun_interface }}"

@@ -16,7 +16,13 @@
           'agent_control_port': agent_control_port, 'agent_data_port': agent_data_port,
           'agent_tun_interface': agent_tun_interface,
           'agent_control_interface': agent_control_interface,
-          'agent_data_interface': agent_data_interface}
+          'agent_data_interface': agent_data_interface,
+          'agent_gateway_interface': agent_gateway_interface, 'agent_group': agent_group,
+          'agent_group_prefixes': agent_group_prefixes, 'agent_group_address': agent_group_address,
+          'agent_group_key_file': agent_group_key_file, 'agent_group_port': agent_group_port,
+          'agent_group_tags': agent_group_tags, 'agent_group_interface': agent_group_interface,
+          'agent_group_vrrp_id': agent_group_vrrp_id, 'agent_group_lans': agent_group_lans,
+          'agent_group_dns': agent_group_dns}
          | wgmap.rollout.wrong_settings }}
 
 - name: Validate that the prefixes are unique in the virtual network
@@ -28,6 +34,14 @@
     fail_msg: "agent_prefixes: {{ item }} is given to more hosts than {{ inventory_hostname }}"
     quiet: true
   loop: "{{ agent_prefixes }}"
+
+- name: Validate that no map server gets a gateway key
+  ansible.builtin.assert:
+    that: not (agent_has_devices and agent_map_server_group in group_names)
+    fail_msg: >-
+      agent_group_key_file: {{ inventory_hostname }} is a map server, which must not have the key
+      that opens the traffic of devices; choose other members
+    quiet: true
 
 - name: Validate that there is a map server
   ansible.builtin.assert:

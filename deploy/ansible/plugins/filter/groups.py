@@ -1,0 +1,175 @@
+"""Filters for groups: their comparison with the inventory, their prefixes, and the gateway key."""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+import json
+import os
+from typing import Any
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+DOCUMENTATION = """
+name: group_changes
+short_description: Say what must be done so that the cluster has the groups of the inventory
+description:
+  - Compares the groups that agents name with those of the cluster. It removes none.
+options:
+  _input:
+    description: The agents, each with C(name), C(instance) and C(group).
+    type: list
+    elements: dict
+    required: true
+  known:
+    description: The output of C(wgmap --json group list).
+    type: str
+    required: true
+"""
+
+EXAMPLES = """
+todo: "{{ agents | wgmap.rollout.group_changes(groups.stdout) }}"
+"""
+
+RETURN = """
+_value:
+  description:
+    - C(commands) lists the arguments of C(wgmap group) for each group that is missing or differs,
+      and C(refused) has a sentence for each group that must not be changed.
+  type: dict
+"""
+
+KEY_BYTES = 32
+
+
+def group_changes(agents: list[dict[str, Any]], known: str) -> dict[str, list[Any]]:
+    """Return the commands that add or change groups, and the reasons for refusing others.
+
+    ``known`` is the output of ``wgmap --json group list``.
+    """
+    wanted: dict[tuple[str, str], dict[str, Any]] = {}  # by instance and name
+    refused = []
+    for agent in agents:
+        group = agent["group"]
+        if not group["name"]:
+            continue
+        first = wanted.setdefault((str(agent["instance"]), group["name"].lower()), group)
+        if differing := [setting for setting in group if group[setting] != first[setting]]:
+            reason = f"another member of {group['name']} has another value for its {differing[0]}"
+            refused.append(f"{agent['name']}: agent_group: {reason}")
+    present = {
+        (label, row["name"].lower()): row
+        for row in json.loads(known)
+        for label in (str(row["instance"]), row["instance_name"])
+    }
+    commands = []
+    for (instance, name), group in wanted.items():
+        row = present.get((instance, name))
+        if reason := _refusal(group, row):
+            refused.append(f"group {group['name']}: {reason}")
+        elif options := _options(group, row or _ABSENT):
+            verb = "set" if row else "add"
+            commands.append([verb, group["name"], "--instance", instance, *options])
+    return {"commands": commands, "refused": refused}
+
+
+_ABSENT = {
+    "prefixes": [],
+    "address": None,
+    "gateway_key": None,
+    "port": 0,
+    "exit": False,
+    "tags": [],
+}
+
+
+def _refusal(group: dict[str, Any], row: dict[str, Any] | None) -> str:
+    if row is None:
+        return ""
+    if row["state"] == "revoked":
+        return "was revoked; to enrol it anew, run wgmap peer delete"
+    # A control host that lacks the file has just made another key.
+    if row["devices"] and group["key"] != row["gateway_key"]:
+        return (
+            f"its {row['devices']} devices know the key {row['gateway_key']}, which is not that of"
+            " agent_group_key_file; restore the file, or cut them off with wgmap group set"
+            " --gateway-key"
+        )
+    return ""
+
+
+def _options(group: dict[str, Any], row: dict[str, Any]) -> list[str]:
+    """Return the options of ``wgmap group`` that make a group match the inventory."""
+    options = []
+    # The cluster adds the gateway's own addresses to the prefixes.
+    own = resolvers(group["prefixes"]) if group["key"] else []
+    if _networks([*group["prefixes"], *own]) != _networks(row["prefixes"]):
+        options += [f"--prefix={prefix}" for prefix in group["prefixes"]]
+    address = str(ipaddress.ip_address(group["address"])) if group["address"] else None
+    if address != row["address"]:
+        options.append(f"--address={address}" if address else "--no-address")
+    key = group["key"] or None
+    if key != row["gateway_key"]:
+        options.append(f"--gateway-key={key}" if key else "--no-gateway-key")
+    if int(group["port"]) != row["port"]:
+        options.append(f"--port={group['port']}")
+    if group["exit"] != row["exit"]:
+        options.append("--exit" if group["exit"] else "--no-exit")
+    if set(group["tags"]) != set(row["tags"]):
+        options += [f"--tag={tag}" for tag in group["tags"]] or ["--no-tags"]
+    return options
+
+
+def _networks(prefixes: list[str]) -> set[Any]:
+    return {ipaddress.ip_network(prefix) for prefix in prefixes}
+
+
+def _pools(prefixes: list[str]) -> list[Any]:
+    """Return the widest network of each family, and among equals the lowest, as the servers do."""
+    pools: dict[int, Any] = {}
+    for network in sorted(_networks(prefixes), key=lambda net: (net.prefixlen, int(net[0]))):
+        if network.num_addresses > 1:
+            pools.setdefault(network.version, network)
+    return [pools[version] for version in sorted(pools)]
+
+
+def resolvers(prefixes: list[str]) -> list[str]:
+    """Return the addresses of a gateway, at which its devices ask for names."""
+    return [str(pool[1]) for pool in _pools(prefixes)]
+
+
+def group_routes(prefixes: list[str], has_devices: bool) -> list[str]:  # from Jinja
+    """Return the networks that the members of a group must offer: all but the pools."""
+    pools = _pools(prefixes) if has_devices else []
+    networks = map(ipaddress.ip_network, prefixes)
+    return [
+        str(network) for network in networks if network.num_addresses > 1 and network not in pools
+    ]
+
+
+def new_private_key(_input: Any) -> str:
+    """Return a new private key, as ``wg genkey`` prints it."""
+    return base64.b64encode(os.urandom(KEY_BYTES)).decode() + "\n"
+
+
+def public_key(private_key: str) -> str:
+    """Return the public key of a private one, as ``wg pubkey`` prints it. Raises ValueError."""
+    secret = X25519PrivateKey.from_private_bytes(base64.b64decode(private_key))
+    return base64.b64encode(
+        secret.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+    ).decode()
+
+
+class FilterModule:
+    """The entry point through which Ansible finds the filters."""
+
+    def filters(self) -> dict[str, Any]:
+        """Return the filters by name."""
+        return {
+            "group_changes": group_changes,
+            "resolvers": resolvers,
+            "group_routes": group_routes,
+            "new_private_key": new_private_key,
+            "public_key": public_key,
+        }

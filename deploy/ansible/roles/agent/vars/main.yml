@@ -1,0 +1,24 @@
+---
+agent_records: >-
+  {{ ansible_play_hosts | map('extract', hostvars) | selectattr('agent_record', 'defined')
+     | map(attribute='agent_record') | list }}
+agent_has_devices: "{{ agent_group != '' and agent_group_key_file != '' }}"
+agent_gateway_key: /etc/wgmap/gateway.key
+agent_resolvers: "{{ agent_group_prefixes | wgmap.rollout.resolvers if agent_has_devices else [] }}"
+agent_wireguard_interfaces: >-
+  {{ [agent_control_interface, agent_data_interface] + ([agent_gateway_interface] if agent_has_devices else []) }}
+
+# The programs that run beside the agent on a member of a group.
+agent_companions:
+  - program: dnsmasq
+    package: dnsmasq-base  # The package dnsmasq would start one on all addresses.
+    service: wgmap-agent-dns
+    config: /etc/wgmap/dnsmasq.conf
+    validate: dnsmasq --test --conf-file=%s
+    is_wanted: "{{ agent_has_devices }}"
+  - program: keepalived
+    package: keepalived  # Its own service does not start without a file in /etc/keepalived.
+    service: wgmap-agent-vrrp
+    config: /etc/wgmap/keepalived.conf
+    validate: keepalived --config-test --use-file=%s
+    is_wanted: "{{ agent_group != '' and agent_group_interface != '' }}"

@@ -1,0 +1,83 @@
+"""A gateway of two members from the inventory, with a device on the spare machine.
+
+These tests have machines of their own, so this file also runs alone.
+"""
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rollout.fleet import SPARE, Fleet, eid
+from rollout.site import NETWORK, Site
+
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(1800)]
+ADDRESS = f"{NETWORK}.100"
+MEMBERS = ("a2", "a3")
+RESOLVER = "10.66.128.1"
+UNITS = "wgmap-agent-vrrp wgmap-agent-dns"
+ASK = (
+    "import dns.resolver;"
+    f" print(dns.resolver.resolve_at('{RESOLVER}', 'a1.wgmap', source='{eid('a1')}')[0])"
+)
+
+
+@pytest.fixture(scope="module")
+def fleet(wheelhouses: tuple[Path, Path]) -> Iterator[Fleet]:
+    with Site() as site:
+        fleet = Fleet(site, wheelhouses[0], ["ms1", SPARE])
+        fleet.variables = {
+            "agent_group": f"{{{{ 'access' if inventory_hostname in {list(MEMBERS)} else '' }}}}",
+            "agent_group_prefixes": ["10.66.128.0/18"],
+            "agent_group_address": ADDRESS,
+            "agent_group_key_file": str(site.directory / "access.key"),
+            "agent_group_interface": "eth0",
+        }
+        yield fleet
+
+
+def owners(fleet: Fleet) -> list[str]:
+    return [name for name in MEMBERS if fleet.on(name, f"ip address show to {ADDRESS}")]
+
+
+def check_device(fleet: Fleet) -> None:
+    fleet.until(lambda: fleet.on(SPARE, f"ping -nc1 -W2 {eid('a1')}"), "the device reaches a1")
+    ask = f"/opt/wgmap/current/bin/python -c {shlex.quote(ASK)}"
+    assert fleet.until(lambda: fleet.on("a1", ask), "the resolver answers") == eid("a1")
+
+
+def test_a_device_connects_to_a_deployed_group(fleet: Fleet) -> None:
+    fleet.play("deploy")
+    fleet.until(lambda: len(owners(fleet)) == 1, "one member has the address")
+    file = fleet.on("ms1", "wgmap device add phone | grep -v ^DNS")
+    fleet.on(SPARE, f"echo {shlex.quote(file)} > /etc/wireguard/phone.conf")
+    fleet.on(SPARE, "systemctl start wg-quick@phone")
+    check_device(fleet)
+    key = (fleet.site.directory / "access.key").read_text().strip()
+    assert key not in fleet.recaps[-1].output
+    search = f"grep -rlF {shlex.quote(key)} /etc/wgmap /var/lib/wgmap*"
+    holders = [name for name in ("ms1", "a1", *MEMBERS) if fleet.on(name, search, check=False)]
+    assert holders == list(MEMBERS)
+
+
+def test_a_second_deployment_changes_nothing(fleet: Fleet) -> None:
+    assert not any(fleet.play("deploy").changed.values())
+    check_device(fleet)
+
+
+def test_the_address_leaves_a_member_whose_agent_stops(fleet: Fleet) -> None:
+    [owner] = owners(fleet)
+    fleet.on(owner, "systemctl stop wgmap-agent")
+    fleet.until(lambda: owners(fleet) not in ([], [owner], [*MEMBERS]), "the address moves")
+    check_device(fleet)
+    fleet.on(owner, "systemctl start wgmap-agent")
+
+
+def test_nothing_of_a_member_is_left(fleet: Fleet) -> None:
+    assert fleet.on(MEMBERS[0], f"systemctl is-active {UNITS}").split() == ["active", "active"]
+    fleet.play("uninstall", "--tags", "agents", "-e", "confirm=yes")
+    assert owners(fleet) == []
+    for name in MEMBERS:
+        left = "ls -d /etc/wgmap /etc/systemd/system/wgmap*; pgrep -l 'keepalived|dnsmasq'"
+        assert fleet.on(name, left, check=False) == ""
