@@ -6,11 +6,14 @@ from wgmap_chaos.checkers import (
     convergence,
     dataflow,
     durability,
+    failover,
     health,
+    holding,
     hostile,
     mapping,
     notifications,
     revocation,
+    revoked_devices,
     staleness,
 )
 from wgmap_chaos.checkers.result import Result
@@ -29,8 +32,15 @@ CHECKERS = {
     "convergence": convergence,
     "health": health,
 }
+GATEWAY_CHECKERS = {
+    "failovers": failover,
+    "one holder": holding,
+    "revoked devices": revoked_devices,
+}
 
 
 def check(history: History) -> list[Result]:
     """Run the checkers that the history's scenario names; ValueError if it has no header."""
-    return [CHECKERS[name].check(history) for name in history.run.checkers or CHECKERS]
+    available = CHECKERS | GATEWAY_CHECKERS
+    default = available if history.run.devices else CHECKERS
+    return [available[name].check(history) for name in history.run.checkers or default]

@@ -10,6 +10,7 @@ from wgmap_chaos.faults import (
     descriptors,
     disks,
     etcd,
+    gateways,
     hosts,
     links,
     membership,
@@ -36,15 +37,18 @@ KINDS = (
     *nats.KINDS,
     *agents.KINDS,
     *hosts.KINDS,
+    *gateways.KINDS,
 )
 
 
-def choose(
+def choose(  # the size of a lab
     names: Sequence[str],
     server_count: int,
     agent_count: int,
     nat_count: int = 0,
     engine: Engine = Engine.EMBEDDED,
+    *,
+    device_count: int = 0,
 ) -> list[FaultType]:
     """Return the named fault types (default: all) that a lab of this size and engine allows.
 
@@ -65,6 +69,7 @@ def choose(
         and kind.servers <= server_count
         and kind.agents <= agent_count
         and kind.nats <= nat_count
+        and kind.devices <= device_count
     ]
     if not possible:
         raise ConfigError(

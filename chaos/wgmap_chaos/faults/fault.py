@@ -27,6 +27,8 @@ class Effect:
     roles: tuple[str, ...] = ()  # the processes of those hosts that it may end
     data: bool = False  # whether it disturbs tunnels between agents
     rekeys_server: bool = False  # whether a server has new keys once it is healed
+    is_failover: bool = False  # whether the group's address has moved to a working member
+    revokes_device: bool = False  # whether its target is a device that is revoked meanwhile
 
 
 Inject: TypeAlias = Callable[[Lab, Random], AbstractAsyncContextManager[Effect]]
@@ -39,9 +41,10 @@ class FaultType:
     name: str
     area: str  # the part of the lab that it disturbs, such as "servers" or "underlay"
     inject: Inject
-    servers: int = 3  # the smallest lab that it needs: servers, agents and NATs
+    servers: int = 3  # the smallest lab that it needs: servers, agents, NATs and devices
     agents: int = 0
     nats: int = 0
+    devices: int = 0
     engines: tuple[Engine, ...] = tuple(Engine)  # those on which it exists
     also: str = ""  # a second area that it disturbs
     hold_s: float = 0.0  # its minimum duration, whatever the scenario says

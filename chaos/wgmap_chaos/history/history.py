@@ -7,10 +7,12 @@ from wgmap_chaos.history.records import (
     Call,
     Contact,
     DeviceDump,
+    DeviceProbes,
     Digest,
     Fault,
     Final,
     Flow,
+    Holding,
     HostilePeer,
     Late,
     Logged,
@@ -24,6 +26,8 @@ from wgmap_chaos.history.records import (
     Vanished,
 )
 
+RECOVERY_S = 5.0  # After a fault is healed, agents may still be retrying for this long.
+
 
 @dataclass
 class History:
@@ -36,6 +40,8 @@ class History:
     flows: list[Flow] = field(default_factory=list)
     contacts: list[Contact] = field(default_factory=list)
     ports: list[PortProbes] = field(default_factory=list)
+    device_probes: list[DeviceProbes] = field(default_factory=list)
+    holdings: list[Holding] = field(default_factory=list)
     hostile: list[HostilePeer] = field(default_factory=list)
     dumps: list[DeviceDump] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
@@ -55,6 +61,8 @@ class History:
             Flow: self.flows,
             Contact: self.contacts,
             PortProbes: self.ports,
+            DeviceProbes: self.device_probes,
+            Holding: self.holdings,
             HostilePeer: self.hostile,
             DeviceDump: self.dumps,
             Sample: self.samples,
@@ -73,6 +81,14 @@ class History:
             msg = "a history without its first line"
             raise ValueError(msg)
         return self.runs[0]
+
+    def is_alone(self, fault: Fault) -> bool:
+        """Return whether no other fault was active during a fault, nor shortly before it."""
+        return not any(
+            other.begun < fault.healing and fault.begun < other.healed + RECOVERY_S
+            for other in self.faults
+            if other is not fault
+        )
 
     def of(self, op: Op, *outcomes: Outcome) -> list[Call]:
         """Return the calls of one operation, optionally only those with these outcomes."""

@@ -43,6 +43,7 @@ class Run(_Record):
     engine: str = "embedded"
     servers: int
     agents: int
+    devices: tuple[str, ...] = ()  # their names
     clients: int
     probes: bool = False  # whether probe clients ran; their names start with p
     minutes: float
@@ -53,9 +54,10 @@ class Run(_Record):
     push_s: float
     data_grace_s: float
     rotation_gap_s: float = 0.5
+    failover_s: float = 3.0
     grown_mb: float
     grown_fds: int
-    checkers: tuple[str, ...] = ()  # empty: all
+    checkers: tuple[str, ...] = ()  # empty: all that apply to this lab
 
 
 class Call(_Record):
@@ -92,6 +94,8 @@ class Fault(_Record):
     targets: tuple[str, ...]  # hosts
     roles: tuple[str, ...] = ()  # the processes of those hosts that it may end
     data: bool = False  # whether it disturbs tunnels between agents
+    is_failover: bool = False  # whether the group's address has moved to a working member
+    revokes_device: bool = False  # whether its target is a device that is revoked meanwhile
     begun: float
     effective: float  # when its effect was verified
     healing: float
@@ -132,6 +136,26 @@ class PortProbes(_Record):
     is_toggled: bool  # If not, no policy allows the port. If so, the first one does.
     sent: tuple[float, ...]
     arrived: tuple[tuple[float, float], ...] = ()  # the times of sending and of arrival
+
+
+class DeviceProbes(_Record):
+    """The packets in one direction between a host and a device, which every policy allows."""
+
+    kind: Literal["device probes"] = "device probes"
+    name: str  # of the path, as for a flow
+    device: str
+    sent: tuple[float, ...]
+    arrived: tuple[float, ...] = ()  # their times of sending
+
+
+class Holding(_Record):
+    """The members that have the group's address, and its holder as the servers know it."""
+
+    kind: Literal["holding"] = "holding"
+    begun: float
+    ended: float
+    owners: tuple[str, ...]
+    holders: dict[str, str]  # authoritative server -> member, or "" for none
 
 
 class HostilePeer(_Record):
@@ -221,6 +245,8 @@ Record: TypeAlias = Annotated[
     | Flow
     | Contact
     | PortProbes
+    | DeviceProbes
+    | Holding
     | HostilePeer
     | DeviceDump
     | Sample

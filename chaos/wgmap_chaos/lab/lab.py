@@ -157,8 +157,17 @@ class Lab:
         return self.file.agent(name)
 
     def netns(self, name: str) -> str:
-        """Return the name of a host's namespace."""
-        return next(node.netns for node in self.plan.nodes if node.name == name)
+        """Return the name of a host's or a device's namespace; raises NotFoundError."""
+        for node in self.plan.nodes:
+            if node.name == name:
+                return node.netns
+        return self.file.device(name).netns
+
+    def overlay_addresses(self, name: str) -> tuple[IPAddress, ...]:
+        """Return an agent's or a device's addresses in the overlay, IPv4 first."""
+        if name in self.agent_names:
+            return self.agent(name).eids
+        return self.file.device(name).addresses
 
     def addresses(self, name: str) -> tuple[IPAddress, ...]:
         """Return a host's current underlay addresses, IPv4 first, followed by that of its NAT."""

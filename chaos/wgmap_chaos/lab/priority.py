@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from wgmap_chaos.lab.inventory import Inventory
+from wgmap_chaos.lab.observation import wireguard_pids
 
 NICE = -15
 
@@ -16,6 +17,8 @@ def of_lab(lab: Inventory) -> list[int]:
     """Return the processes of a lab."""
     pids = [pid for host in lab.members for pid in (*host.pids.values(), *host.wireguard.values())]
     pids += [member.pid for member in lab.etcd]
+    pids += wireguard_pids(device.interface for device in lab.devices)
+    pids += wireguard_pids(filter(None, (agent.gateway_interface for agent in lab.agents)))
     return [pid for pid in pids if pid is not None]
 
 

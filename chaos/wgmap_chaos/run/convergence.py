@@ -48,6 +48,10 @@ def _conditions(lab: Lab) -> Iterator[tuple[str, Callable[[], Awaitable[str]]]]:
         yield f"{name} is known where it is", partial(lab.mapping_problem, name)
     for source, target in itertools.permutations(lab.agent_names, 2):
         yield f"{source} reaches {target}", partial(_ping_problem, lab, source, target)
+    for device in lab.devices:
+        host = lab.agent_names[0]
+        yield f"{device.name} reaches {host}", partial(_ping_problem, lab, device.name, host)
+        yield f"{host} reaches {device.name}", partial(_ping_problem, lab, host, device.name)
 
 
 async def _compare_servers(lab: Lab) -> str:
@@ -62,9 +66,8 @@ async def _compare_servers(lab: Lab) -> str:
 
 
 async def _ping_problem(lab: Lab, source: str, target: str) -> str:
-    netns = lab.agent(source).netns
-    eids = lab.agent(target).eids
-    for eid in eids:
+    netns = lab.netns(source)
+    for eid in lab.overlay_addresses(target):
         if await asyncio.to_thread(first_reply_ms, netns, str(eid), PING_TIMEOUT_S) is None:
             return f"no reply from {eid}"
     return ""

@@ -63,6 +63,8 @@ class Injector:
             targets=effect.targets,
             roles=effect.roles,
             data=effect.data,
+            is_failover=effect.is_failover,
+            revokes_device=effect.revokes_device,
             begun=begun,
             effective=effective,
             healing=healing,

@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -14,6 +15,7 @@ from wgmap.clock import now
 from wgmap.errors import WgmapError
 from wgmap_chaos.faults import catalogue, releases, wallclock
 from wgmap_chaos.faults.fault import FaultType
+from wgmap_chaos.faults.gateways import DEVICES
 from wgmap_chaos.history import file
 from wgmap_chaos.history.records import Run
 from wgmap_chaos.lab import interruption
@@ -25,7 +27,7 @@ from wgmap_chaos.run import convergence
 from wgmap_chaos.run.injector import Injector
 from wgmap_chaos.run.scenario import Scenario
 from wgmap_chaos.run.watch import Watch, find_tracebacks
-from wgmap_chaos.workloads import agents, client_host, flow_process, probes
+from wgmap_chaos.workloads import agents, client_host, flow_process, gateways, probes
 from wgmap_chaos.workloads.client import SimulatedClient
 from wgmap_chaos.workloads.fleet import Fleet, Rates, identity
 from wgmap_chaos.workloads.hostile import HostilePeers
@@ -60,7 +62,12 @@ def _fault_types(scenario: Scenario) -> list[FaultType]:
     settings = scenario.run
     nats = sum(group.kind is not Nat.FIREWALL for group in settings.nat)
     return catalogue.choose(
-        scenario.faults.kinds, settings.servers, settings.agents, nats, settings.engine
+        scenario.faults.kinds,
+        settings.servers,
+        settings.agents,
+        nats,
+        settings.engine,
+        device_count=DEVICES if settings.group else 0,
     )
 
 
@@ -93,6 +100,7 @@ def _lab(out: Path, scenario: Scenario) -> Iterator[Lab]:
             agents=settings.agents,
             nats=settings.nat,
             engine=settings.engine,
+            group=replace(settings.group, devices=DEVICES) if settings.group else None,
             environments=wallclock.environments(wallclock.build(directory)),
         )
         try:
@@ -136,6 +144,7 @@ class _Run:
             async with (
                 self._policies.enforced(),
                 flow_process.flows(self._lab, rate, path, self._record),
+                gateways.observed(self._lab, self._record),
             ):
                 async with self._probing(), self._load():
                     await asyncio.sleep(self._scenario.run.warm_s)
@@ -168,6 +177,7 @@ class _Run:
             engine=scenario.run.engine,
             servers=scenario.run.servers,
             agents=scenario.run.agents,
+            devices=tuple(device.name for device in self._lab.devices),
             clients=scenario.load.clients,
             probes=scenario.load.probes > 0,
             minutes=scenario.run.minutes,

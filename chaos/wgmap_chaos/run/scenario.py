@@ -10,8 +10,8 @@ from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from wgmap import config
 from wgmap.config import Section
-from wgmap_chaos.checkers.all import CHECKERS
-from wgmap_chaos.lab.topology import Engine, NatGroup
+from wgmap_chaos.checkers.all import CHECKERS, GATEWAY_CHECKERS
+from wgmap_chaos.lab.topology import Engine, GroupOptions, NatGroup
 
 BUILT_IN = Path(__file__).with_name("scenarios")
 
@@ -20,6 +20,10 @@ Rate = Annotated[float, Field(ge=0, le=10_000)]
 Share = Annotated[float, Field(ge=0, le=1)]
 NatField = Annotated[
     NatGroup, BeforeValidator(lambda nat: NatGroup.parse(nat) if isinstance(nat, str) else nat)
+]
+GroupField = Annotated[
+    GroupOptions,
+    BeforeValidator(lambda group: GroupOptions.parse(group) if isinstance(group, str) else group),
 ]
 
 
@@ -32,6 +36,7 @@ class RunSection(Section):
     servers: Annotated[int, Field(ge=1, le=9)] = 3
     agents: Annotated[int, Field(ge=0, le=40)] = 3
     nat: tuple[NatField, ...] = ()  # as in ``lab up --nat``: "a2,a3=keep"
+    group: GroupField | None = None  # as in ``lab up --group``: "access=a2,a3"; it gets devices
     warm_s: Seconds = 15.0  # load without faults at the start
     upgrade_from: str = ""  # the commit of the other release; default: a copy of this one
     checkers: tuple[str, ...] = ()  # default: all
@@ -46,10 +51,18 @@ class RunSection(Section):
     @field_validator("checkers")
     @classmethod
     def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+        known = CHECKERS | GATEWAY_CHECKERS
         for name in names:
-            if name not in CHECKERS:
-                raise ValueError(f"no checker named {name!r}; choose from {', '.join(CHECKERS)}")
+            if name not in known:
+                raise ValueError(f"no checker named {name!r}; choose from {', '.join(known)}")
         return names
+
+    @field_validator("group")
+    @classmethod
+    def _check_group(cls, group: GroupOptions | None) -> GroupOptions | None:
+        if group and (len(group.members) < 2 or "a1" in group.members):
+            raise ValueError("it needs two members; a1 cannot be one, since devices talk to it")
+        return group
 
 
 class LoadSection(Section):
@@ -96,6 +109,7 @@ class BoundsSection(Section):
     push_s: Seconds = 5.0  # from a change until all subscribers are notified
     data_grace_s: Seconds = 15.0  # packet loss after a fault of the data plane
     rotation_gap_s: Seconds = 0.5  # packet loss while the key of one end rotates
+    failover_s: Seconds = 3.0  # packet loss of devices after the group's address has moved
     grown_mb: Annotated[float, Field(gt=0)] = 64.0
     grown_fds: Annotated[int, Field(gt=0)] = 64
 

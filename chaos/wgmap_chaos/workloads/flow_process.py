@@ -7,13 +7,17 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
+from wgmap.addresses import IPAddress
 from wgmap.clock import now
 from wgmap_chaos.history import file, records
 from wgmap_chaos.lab.lab import Lab
+from wgmap_chaos.lab.ping import first_reply_ms
+from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads import first_packet, worker
 from wgmap_chaos.workloads.flow import FLOW_PORT, Flow, FlowRecord
 
@@ -51,6 +55,29 @@ def pairs(agents: list[str]) -> list[Pair]:
     ][:4]
 
 
+def all_pairs(lab: Lab) -> list[Pair]:
+    """Return the flows between agents, and those of two devices. No two have one destination."""
+    between_agents = pairs(lab.agent_names)
+    if not lab.devices:
+        return between_agents
+    host = lab.agent_names[0]
+    first, second = (device.name for device in lab.devices[:2])
+    return [
+        *between_agents,
+        Pair(first, host, 0),
+        Pair(host, first, 1),
+        Pair(second, host, 1),
+        Pair(host, second, 0),
+        Pair(second, first, 0),
+    ]
+
+
+def ends(lab: Lab, pair: Pair) -> tuple[str, str, IPAddress]:
+    """Return the namespaces of a pair's source and target, and the destination address."""
+    destination = lab.overlay_addresses(pair.target)[pair.family]
+    return lab.netns(pair.source), lab.netns(pair.target), destination
+
+
 @asynccontextmanager
 async def flows(
     lab: Lab, rate: float, out: Path, record: Callable[[records.Record], None]
@@ -62,7 +89,7 @@ async def flows(
     """
     courses = [
         await _establish(lab, pair, FLOW_PORT + number)
-        for number, pair in enumerate(pairs(lab.agent_names))
+        for number, pair in enumerate(all_pairs(lab))
     ]
     running, _ = await worker.Worker.start(__name__, [str(out), rate, courses])
     try:
@@ -74,10 +101,13 @@ async def flows(
 
 
 async def _establish(lab: Lab, pair: Pair, port: int) -> Course:
-    source = lab.agent(pair.source)
-    target = lab.agent(pair.target)
-    await asyncio.to_thread(first_packet.probe, source, target)
-    return Course(pair, (source.netns, target.netns), str(target.eids[pair.family]), port)
+    source_netns, target_netns, destination = ends(lab, pair)
+    if {pair.source, pair.target} <= {*lab.agent_names}:
+        await asyncio.to_thread(first_packet.probe, lab.agent(pair.source), lab.agent(pair.target))
+    else:
+        ping = partial(asyncio.to_thread, first_reply_ms, source_netns, str(destination), 1.0)
+        await until(ping, f"a reply for {pair.name}")
+    return Course(pair, (source_netns, target_netns), str(destination), port)
 
 
 # In the worker process

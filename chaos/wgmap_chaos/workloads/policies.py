@@ -2,6 +2,7 @@
 
 Every policy allows what the other workloads need. The port that changes concerns only the agents:
 a notification to the simulated clients at each change would hide those that they have missed.
+The first device counts as an agent. The second does not, so its gateway must tell the two apart.
 """
 
 import asyncio
@@ -17,7 +18,8 @@ from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.waiting import until
 from wgmap_chaos.workloads.flow import FLOW_PORT, FlowRecord, OneWayFlow
-from wgmap_chaos.workloads.flow_process import Pair, pairs
+from wgmap_chaos.workloads.flow_process import Pair, all_pairs, ends
+from wgmap_chaos.workloads.gateways import PROBE_PORT
 from wgmap_chaos.workloads.operators import RETRY_S, operate
 from wgmap_cluster.cli.client import Client
 
@@ -30,6 +32,7 @@ FIRST_OPEN_S = 2.0  # One closing falls into the warm-up, where no fault excuses
 OPEN_S = (1.0, 5.0)
 CLOSED_S = (8.0, 15.0)  # longer than the bound for a notification
 SILENCE_S = 3.0  # without an arrival, after which the port counts as closed at the end of a run
+SPREAD_S = 5.0  # the bound for a notification
 POLL_S = 0.5
 
 
@@ -63,7 +66,8 @@ class Policies:
         self._rate = rate
         self._rng = rng
         self._record = record
-        self._pairs = pairs(lab.agent_names) if rate else []
+        self._pairs = all_pairs(lab) if rate else []
+        self._tagged = [*lab.agent_names, *(device.name for device in lab.devices[:1])]
         self._probes: dict[tuple[Pair, int], FlowRecord] = {}
         self._serials = itertools.count()
         self._stopped = asyncio.Event()
@@ -75,16 +79,19 @@ class Policies:
         Enter it before the agents have tunnels, so that not even the first probe has an excuse.
         """
         if self._pairs:
-            for name in self._lab.agent_names:
+            for name in self._tagged:
                 await self._lab.change("PATCH", f"/v1/peers/{name}", {"tags": [TAG]})
             await apply_everywhere(self._lab, self._text(Op.OPEN))
+            if self._lab.devices:
+                await asyncio.sleep(SPREAD_S)  # Gateways have had tunnels since before the policy.
         async with AsyncExitStack() as stack:
             for pair, port in itertools.product(self._pairs, (FORBIDDEN_PORT, TOGGLED_PORT)):
                 flow = await stack.enter_async_context(self._flow(pair, port))
                 self._probes[pair, port] = flow.record
             yield
         for (pair, port), probes in self._probes.items():
-            self._record(_to_record(pair, port, probes))
+            is_toggled = port == TOGGLED_PORT and {pair.source, pair.target} <= {*self._tagged}
+            self._record(_to_record(pair, port, probes, is_toggled=is_toggled))
 
     async def run(self) -> None:
         """Close and open the port until stopped, and leave it closed. Raises LabError."""
@@ -112,12 +119,7 @@ class Policies:
         return max(arrivals, default=float("-inf"))
 
     def _flow(self, pair: Pair, port: int) -> OneWayFlow:
-        source = self._lab.agent(pair.source)
-        target = self._lab.agent(pair.target)
-        address = target.eids[pair.family]
-        return OneWayFlow(
-            source.netns, target.netns, address, rate=self._rate, port=port, linger_s=0.0
-        )
+        return OneWayFlow(*ends(self._lab, pair), rate=self._rate, port=port, linger_s=0.0)
 
     async def _pause(self, seconds: float) -> bool:
         """Sleep unless stopped, and return whether the workload goes on."""
@@ -127,7 +129,7 @@ class Policies:
 
     def _text(self, op: Op) -> str:
         """Return a policy with a new ETag, in which the port is open or closed."""
-        flow_ports = f"udp/{FLOW_PORT}-{FLOW_PORT + len(self._pairs)}"
+        flow_ports = f"udp/{PROBE_PORT}-{FLOW_PORT + len(self._pairs)}"
         text = f"# Number {next(self._serials)}\n"
         text += rule("workloads", EVERYBODY, EVERYBODY, ["icmp", flow_ports])
         if op is Op.OPEN:
@@ -153,11 +155,11 @@ class Policies:
             await asyncio.sleep(RETRY_S)
 
 
-def _to_record(pair: Pair, port: int, probes: FlowRecord) -> PortProbes:
+def _to_record(pair: Pair, port: int, probes: FlowRecord, *, is_toggled: bool) -> PortProbes:
     return PortProbes(
         name=pair.name,
         port=port,
-        is_toggled=port == TOGGLED_PORT,
+        is_toggled=is_toggled,
         sent=tuple(probes.sent),
         arrived=tuple((probes.sent[number], at) for number, at in probes.echoed.items()),
     )

@@ -48,7 +48,8 @@ def test_kinds_are_chosen_by_name_and_size() -> None:
 
 def test_each_engine_has_its_own_faults_and_the_common_ones() -> None:
     embedded, etcd = (
-        {kind.name for kind in catalogue.choose([], 5, 3, 2, engine)} for engine in Engine
+        {kind.name for kind in catalogue.choose([], 5, 3, 2, engine, device_count=3)}
+        for engine in Engine
     )
     assert embedded | etcd == {kind.name for kind in catalogue.KINDS}
     assert {"a torn tail", "ring of servers"} <= embedded - etcd

@@ -1,0 +1,131 @@
+"""The checkers of gateways, with histories that keep each promise and histories that break it."""
+
+from typing import Any
+
+import pytest
+
+from wgmap_chaos.checkers import all as checkers
+from wgmap_chaos.checkers import dataflow, failover, holding, revoked_devices
+from wgmap_chaos.faults import catalogue, gateways
+from wgmap_chaos.history.history import History
+from wgmap_chaos.history.records import DeviceProbes, Fault, Flow, Holding, Record, Run
+from wgmap_chaos.run import scenario
+
+RUN = Run(
+    command="make chaos",
+    commit="",
+    seed=1,
+    servers=3,
+    agents=3,
+    devices=("d1", "d3"),
+    clients=2,
+    minutes=1,
+    begun=0,
+    staleness_s=1,
+    converge_s=30,
+    push_s=2,
+    data_grace_s=5,
+    failover_s=3,
+    grown_mb=50,
+    grown_fds=20,
+)
+
+
+def history(*records: Record, run: Run = RUN) -> History:
+    made = History()
+    for record in (run, *records):
+        made.add(record)
+    return made
+
+
+def fault(target: str, begun: float = 10, healed: float = 20, **fields: Any) -> Fault:
+    fields |= {"begun": begun, "effective": begun + 1, "healing": healed, "healed": healed}
+    return Fault(name="fault", targets=(target,), **fields)
+
+
+def flow(*lost: float, source: str = "d1") -> Flow:
+    return Flow(
+        name="flow", source=source, target="a1", begun=0, ended=99, interval_s=1, sent=99, lost=lost
+    )
+
+
+def sample(at: float, holder: str, owners: tuple[str, ...] = ("a3",)) -> Holding:
+    return Holding(begun=at, ended=at + 0.1, owners=owners, holders={"ms1": "a3", "ms2": holder})
+
+
+def probes(*arrived: float) -> DeviceProbes:
+    return DeviceProbes(name="a1>d3", device="d3", sent=tuple(range(99)), arrived=arrived)
+
+
+FAILOVER = fault("a2", data=True, is_failover=True)  # complete at 14
+REVOCATION = fault("d3", revokes_device=True)  # in force at 13
+
+
+@pytest.mark.parametrize(
+    ("records", "word"),
+    [
+        ((FAILOVER, flow(11, 13.9)), "held"),
+        ((FAILOVER, flow(14.1)), "BROKEN"),
+        ((FAILOVER, flow(), flow(15, source="a2")), "held"),
+        ((FAILOVER, fault("ms1"), flow(15)), "not tested"),
+        ((FAILOVER, fault("ms1", 2, 8), flow(15)), "not tested"),
+        ((FAILOVER, fault("ms1", 2, 4), flow(15)), "BROKEN"),
+        ((fault("a2", data=True), flow(15)), "not tested"),
+    ],
+)
+def test_devices_flow_soon_after_a_failover(records: tuple[Record, ...], word: str) -> None:
+    assert failover.check(history(*records)).word == word
+
+
+@pytest.mark.parametrize(("lost", "word"), [(24, "held"), (26, "BROKEN"), (45, "BROKEN")])
+def test_devices_flow_after_a_fault_and_during_a_flood(lost: float, word: str) -> None:
+    flood = fault("a2", 40, 50)
+    assert dataflow.check(history(FAILOVER, flood, flow(lost))).word == word
+
+
+@pytest.mark.parametrize(
+    ("records", "word"),
+    [
+        ((sample(5, "a3"),), "held"),
+        ((sample(5, "a2"),), "BROKEN"),
+        ((sample(5, ""),), "BROKEN"),
+        ((sample(5, "a3", owners=("a2", "a3")),), "BROKEN"),
+        ((fault("ms1"), sample(15, "a2")), "BROKEN"),
+        ((FAILOVER, sample(13, "a2")), "not tested"),
+        ((FAILOVER, sample(15, "a2")), "BROKEN"),
+        ((fault("a2", data=True), sample(24, "a2")), "not tested"),
+        ((fault("a2", data=True), sample(26, "a2")), "BROKEN"),
+    ],
+)
+def test_the_member_with_the_address_holds(records: tuple[Record, ...], word: str) -> None:
+    assert holding.check(history(*records)).word == word
+
+
+@pytest.mark.parametrize(
+    ("records", "word"),
+    [
+        ((REVOCATION, probes(5, 12, 21)), "held"),
+        ((REVOCATION, probes(5, 14)), "BROKEN"),
+        ((REVOCATION, probes()), "not tested"),
+        ((REVOCATION, fault("ms1"), probes(5, 14)), "not tested"),
+        ((fault("d1", revokes_device=True), probes(5, 14)), "not tested"),
+    ],
+)
+def test_a_revoked_device_gets_nothing(records: tuple[Record, ...], word: str) -> None:
+    assert revoked_devices.check(history(*records)).word == word
+
+
+def test_only_a_run_with_devices_has_their_checkers() -> None:
+    def names(run: Run) -> set[str]:
+        return {result.checker for result in checkers.check(history(run=run))}
+
+    without = names(RUN.model_copy(update={"devices": ()}))
+    assert names(RUN) - without == set(checkers.GATEWAY_CHECKERS)
+
+
+def test_the_scenario_has_every_fault_of_gateways_and_other_runs_have_none() -> None:
+    loaded = scenario.load("gateways")
+    assert scenario.Scenario.model_validate(loaded.model_dump()) == loaded
+    chosen = catalogue.choose(loaded.faults.kinds, 3, 3, device_count=gateways.DEVICES)
+    assert set(gateways.KINDS) <= set(chosen)
+    assert not set(gateways.KINDS) & set(catalogue.choose([], 3, 3))
