@@ -26,6 +26,7 @@ NAMES = (
     "roaming",
     "throughput",
     "policy",
+    "devices",
     "agent_scale",
     "server_scale",
     "growth",

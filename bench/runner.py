@@ -18,7 +18,7 @@ from wgmap_chaos.lab import priority, shell
 from wgmap_chaos.lab.errors import LabError
 from wgmap_chaos.lab.lab import Lab
 from wgmap_chaos.lab.namespace import Namespace
-from wgmap_chaos.lab.topology import Engine, Nat, NatGroup
+from wgmap_chaos.lab.topology import Engine, GroupOptions, Nat, NatGroup
 
 ROOT = Path(__file__).resolve().parent.parent
 T = TypeVar("T")
@@ -57,6 +57,7 @@ class Run:
         agents: int | Sequence[Nat | None],
         delay_ms: float = 0.0,
         engine: Engine = Engine.EMBEDDED,
+        group: GroupOptions | None = None,
     ) -> Iterator[Lab]:
         """Provide a lab. ``agents`` is their number, or the NAT in front of each.
 
@@ -65,7 +66,12 @@ class Run:
         kinds = [None] * agents if isinstance(agents, int) else agents
         nats = [NatGroup(kind, (f"a{number}",)) for number, kind in enumerate(kinds, 1) if kind]
         with Lab(
-            servers=servers, agents=len(kinds), nats=nats, engine=engine, delay_ms=delay_ms
+            servers=servers,
+            agents=len(kinds),
+            nats=nats,
+            engine=engine,
+            group=group,
+            delay_ms=delay_ms,
         ) as lab:
             self.prioritize(lab)
             yield lab

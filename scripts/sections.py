@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.append(str(ROOT))  # The package bench is not installed.
 
 from bench import sizing  # noqa: E402
-from bench.samples import group, read_published  # noqa: E402
+from bench.samples import RESULTS, group, read_published  # noqa: E402
 
 
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
@@ -239,6 +239,29 @@ def _engines() -> str:
     return results.table(("measure", "on etcd", "compared with", "ratio"), rows)
 
 
+def _devices() -> str:
+    if not (RESULTS / "devices.csv").exists():
+        return "Not measured yet.\n"
+    results = _Results("devices")
+    rows = []
+    for case in results.cases:
+        kind, *parts = case.split("/")
+        if kind == "first reply" and parts[1] == "just in time":
+            reply_ms = results.median(case, "first reply")
+            ratio = reply_ms / results.median(f"{kind}/{parts[0]}/by hand", "first reply")
+            rows.append((f"first reply, {parts[0]}", f"{reply_ms:.0f} ms, ratio {ratio:.2f}"))
+        elif case == "flood/flooded":
+            rate, lost, sent = (results.median(case, m) for m in ("initiations", "lost", "sent"))
+            rows.append(
+                (f"{rate:,.0f} false initiations a second", f"{lost:.0f} of {sent:,.0f} lost")
+            )
+        elif kind == "failover":
+            pauses = results.values(case, "first reply")
+            text = f"{median(pauses):,.0f} ms, at worst {max(pauses):,.0f} ms"
+            rows.append((f"failover, {parts[0]} one way, {parts[1]}", text))
+    return results.table(("measure", "result"), rows)
+
+
 def _throughput(prefix: str) -> str:
     results = _Results("throughput", prefix)
     rows = ((case, f"{results.median(case, 'throughput'):.0f} Mbit/s") for case in results.cases)
@@ -328,6 +351,7 @@ SECTIONS: dict[str, Callable[[], str]] = {
     "engines": _engines,
     "policy": _policy,
     "policy-change": _policy_change,
+    "devices": _devices,
     "throughput": partial(_throughput, "direct/"),
     "relay": partial(_throughput, "relay/"),
     "sizing": _sizing,
