@@ -37,6 +37,7 @@ nav:
   - Operate:
       - peers.md
       - enrolment.md
+      - devices.md
       - tenants.md
       - access-rules.md
       - provisioning.md

@@ -8,12 +8,14 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from support import qr_codes
 from support.processes.api_server import serving
 from support.processes.browser import Browser, browser, needs_browser
 from support.processes.ui_cluster import UiServer, ui_server
 from support.processes.ui_proxy import proxied
 from support.processes.ui_server import HOSTILE_TAG, LONG_NAME
 from wgmap.protocol import joining
+from wgmap.wg.keys import PrivateKey
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.cli.main import main as wgmap
 from wgmap_cluster.state.rows import Role
@@ -52,6 +54,20 @@ SELECTED_TEXT = """
 const { value, selectionStart, selectionEnd } = document.getElementById("draft");
 return value.slice(selectionStart, selectionEnd);
 """
+# Records each request, and loses the answer to the first change after the server has made it.
+LOSE_AN_ANSWER = """
+const original = window.fetch;
+let isLost = false;
+window.sent = [];
+window.fetch = async (path, options) => {
+  window.sent.push(JSON.stringify([path, options]));
+  const response = await original(path, options);
+  if (options.method !== "POST" || isLost) return response;
+  isLost = true;
+  throw new TypeError("lost");
+};
+"""
+WITHOUT_X25519 = "crypto.subtle.generateKey = () => Promise.reject(new DOMException())"
 ENROL = ("peer", "add", "a1", "--prefix", "10.66.1.0/24", "--control-address", "127.0.0.31")
 
 pytestmark = [needs_browser, pytest.mark.slow]
@@ -506,11 +522,73 @@ def test_a_tenant_changes_only_its_own_policy(window: Browser, tmp_path: Path) -
             window.open("about:blank")
 
 
+def scan(window: Browser, client: Client, folder: Path) -> str:
+    """Compare the code on the screen with the text and the server; return the private key."""
+    window.wait_for("#code")
+    window.shot(folder / "screen.png")
+    file = qr_codes.decode(folder / "screen.png")
+    assert file == window.text("#file")
+    (secret,) = re.findall(r"PrivateKey = (.*)", file)
+    device = client.get("/v1/devices/phone1")
+    assert file.replace(f"PrivateKey = {secret}\n", "") == device["config"]
+    assert str(PrivateKey.parse(secret).public) == device["device_key"]
+    window.click("#done")
+    window.wait_for_no("#file")
+    sent = " ".join(window.run("return window.sent"))
+    assert device["device_key"] in sent
+    assert secret not in sent + window.run("return document.body.outerHTML")
+    return str(secret)
+
+
+@qr_codes.needs_decoder
+def test_a_device_gets_a_file_whose_key_stays_in_the_browser(
+    window: Browser, tmp_path: Path
+) -> None:
+    client = Client(tmp_path / "admin.sock")
+
+    with opened(window, tmp_path, 0):
+        window.go("peers")
+        window.click("#add-device")
+        window.says("dialog", "there is none")
+        window.click("#done")
+        group = {"name": "access", "prefixes": ["10.66.128.0/24"], "address": "192.0.2.100"}
+        gateway_key = str(PrivateKey.generate().public)
+        client.change("POST", "/v1/groups", group | {"gateway_key": gateway_key, "exit": True})
+        window.run(LOSE_AN_ANSWER)
+        window.click("#add-device")
+        window.type("#name", "phone1")
+        window.click("#exit")
+        window.click("#submit")
+        window.says("dialog", "may or may not have been made")
+        window.click("#submit")
+        window.says("#file", "AllowedIPs = 0.0.0.0/0, ::/0")
+        first = scan(window, client, tmp_path)
+
+        window.click(row("access"))
+        window.says("#panel", "252 of 254")
+        window.keys(ESCAPE)
+        window.choose("#kind", "devices")
+        wait_for_rows(window, "phone1,0")
+        assert "offline" not in window.text(row("phone1"))
+        window.click(row("phone1"))
+        window.click("#rekey")
+        window.click("#submit")
+        assert scan(window, client, tmp_path) != first
+
+        window.run(WITHOUT_X25519)
+        window.click("#rekey")
+        window.click("#submit")
+        window.says("dialog", "This browser cannot make a WireGuard key")
+        window.type("#key", str(PrivateKey.generate().public))
+        window.click("#submit")
+        window.says("dialog", "lacks the line PrivateKey")
+
+
 def test_a_page_that_may_only_look(window: Browser, tmp_path: Path) -> None:
     with opened(window, tmp_path, 5, "--read-only"):
         open_berlin(window)
         assert window.attributes("#panel .actions button", "id") == ["contacts"]
-        assert not window.count("#invite")
+        assert not window.count("#invite, #add-device")
         window.go("rules")
         window.says("#policy", "There is no policy")
         assert not window.count("#policy button")

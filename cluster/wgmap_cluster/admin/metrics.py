@@ -290,13 +290,13 @@ def families(
 
 
 def _fleet_families(fleet: Fleet | None) -> Iterator[Metric]:
-    for facet, text in (
-        (ONLINE, "Hosts that were heard within the last three minutes."),
-        ("suspended", "Suspended peers."),
-        (DEVICES, "Devices that are not revoked. They count as peers, but never as online."),
-        (UNHELD, "Groups with members, of which none holds the group's prefixes."),
+    for name, facet, text in (
+        ("peers_online", ONLINE, "Hosts that were heard within the last three minutes."),
+        ("peers_suspended", "suspended", "Suspended peers."),
+        ("devices", DEVICES, "Devices that are not revoked. They are peers, but never online."),
+        ("groups_unheld", UNHELD, "Groups with members, of which none holds the prefixes."),
     ):
-        yield gauge(f"{PREFIX}_peers_{facet}", text, fleet.count(facet) if fleet else None)
+        yield gauge(f"{PREFIX}_{name}", text, fleet.count(facet) if fleet else None)
     low = fleet.low_pools()[:MAX_INSTANCES] if fleet else []
     yield gauge(
         f"{PREFIX}_low_pool_free_addresses",

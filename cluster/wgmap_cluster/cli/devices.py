@@ -178,12 +178,16 @@ def _issue_file(
 
     Every failure that may leave a new key enrolled but unprinted says so, and names ``rekey``.
     """
-    from wgmap.wg.keys import PrivateKey  # noqa: PLC0415  # slow to import
+    from wgmap.wg.keys import PrivateKey, PublicKey  # noqa: PLC0415  # slow to import
 
     if own_key is not None:
         if qr is not None:
             raise ConfigError("--qr: the apps scan only files with a private key; leave out --key")
-        view = enrol(own_key)
+        try:
+            public_key = PublicKey.parse(own_key)
+        except ValueError as error:
+            raise ConfigError(f"--key: {error}") from error
+        view = enrol(str(public_key))
         client.progress.stop()
         click.echo(f"wgmap: {NO_PRIVATE_KEY}", err=True)
         print_result(view, view["config"].rstrip("\n"), indent=2)

@@ -4,7 +4,7 @@ import { make } from "./dom.js";
 import * as session from "./session.js";
 
 const dialog = document.getElementById("dialog");
-// What a closed dialog showed must not stay in the page: it may be an invitation.
+// What a closed dialog showed must not stay in the page: it may be an invitation or a private key.
 dialog.addEventListener("close", () => dialog.open || dialog.replaceChildren());
 
 export function isOpen() {

@@ -17,6 +17,7 @@ const FIGURES = [
   ["suspended", { state: "suspended" }],
   ["revoked", { state: "revoked" }],
 ];
+const DEVICES = ["devices", { kind: "device" }];
 const COLUMNS = [
   ["Instance", (row) => session.label(row.instance), "name line"],
   ["Peers", peers, "short"],
@@ -68,8 +69,8 @@ export class Fleet {
       return;
     }
     const [fleet] = answer;
-    this.headline.textContent = fleet.peers ? `${number(fleet.online)} of ${counted(fleet.peers, "peer")} online` : "No peers yet";
-    const figures = FIGURES.map(([name, filters]) =>
+    this.headline.textContent = fleet.peers ? `${number(fleet.online)} of ${counted(fleet.peers, fleet.devices ? "host" : "peer")} online` : `No ${fleet.devices ? "hosts" : "peers"} yet`;
+    const figures = (fleet.devices ? [...FIGURES, DEVICES] : FIGURES).map(([name, filters]) =>
       make("a", { href: "#peers", "data-figure": name, onclick: () => this.showPeers(filters) }, make("b", {}, number(fleet[name])), make("span", { class: "soft" }, name)),
     );
     update(this.summary, [make("div", { class: "notices", id: "warnings" }, fleet.warnings.map(warning)), make("div", { class: "figures" }, figures)]);
@@ -92,7 +93,9 @@ export class Fleet {
 }
 
 function warning({ what, fix }) {
-  const advice = session.isTenant() ? "Ask the cluster's operator for more." : `To do: ${fix}`;
+  // A tenant can repair its own groups, but cannot change its instance.
+  const needsOperator = session.isTenant() && fix.includes("wgmap instance");
+  const advice = needsOperator ? "Ask the cluster's operator for more." : `To do: ${fix}`;
   return outcome("warn", [make("b", {}, `${what[0].toUpperCase()}${what.slice(1)}. `), advice]);
 }
 

@@ -16,7 +16,7 @@ export class Invitations extends List {
       ...instanceColumn((row) => (row.for_server ? null : row.instance)),
       ["State", (row) => chip(row.state, row.state === "open" ? "good" : ""), "bare"],
       ["ID", (row) => mono(row.id), "short"],
-      ["Gives", (row) => words([...row.prefixes, ...row.tags, ...(row.ephemeral ? ["(ephemeral)"] : [])], "tag"), "bare line"],
+      ["Gives", (row) => words([...row.prefixes, ...row.tags, ...(row.group ? [`(group ${row.group})`] : []), ...(row.exit ? ["(exit)"] : []), ...(row.ephemeral ? ["(ephemeral)"] : [])], "tag"), "bare line"],
       ["Joined", (row) => (row.state === "withdrawn" ? row.joined : `${row.joined} of ${row.uses}`), "short"],
       ["Last host", (row) => row.last],
       ["Expires", (row) => (row.expires_s === null ? null : `in ${duration(row.expires_s)}`), "short"],

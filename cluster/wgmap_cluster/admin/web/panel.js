@@ -1,8 +1,9 @@
 // The side panel with a peer's details. A peer is given as an object with `name` and `instance`.
 
 import { get, peerPath } from "./api.js";
+import { rekey, showFile } from "./devices.js";
 import { outcome } from "./dialogs.js";
-import { ago, facts, make, mono, update, words } from "./dom.js";
+import { ago, facts, make, mono, number, update, words } from "./dom.js";
 import { endpoints } from "./mappings.js";
 import { confirm, edit } from "./peer_changes.js";
 import { CONNECTIONS, presenceChip, stateChip } from "./peers.js";
@@ -39,11 +40,18 @@ export async function open(peer) {
 export async function refresh() {
   if (shown === null) return;
   const request = ++asked;
-  const answer = await get(peerPath(shown)).catch((error) => error);
+  const answer = await fetchDetails(shown).catch((error) => error);
   if (shown === null || request !== asked) return;
   details = answer;
   update(panel, answer instanceof Error ? [top(shown.name), outcome("bad", answer.message)] : content(answer));
   panel.hidden = false;
+}
+
+// Return a peer. A group also has `asGroup`, with its members and its pool.
+async function fetchDetails({ name, instance }) {
+  const peer = await get(peerPath({ name, instance }));
+  if (peer.kind !== "group") return peer;
+  return { ...peer, asGroup: await get(`/v1/groups/${encodeURIComponent(name)}?instance=${instance}`) };
 }
 
 function top(name) {
@@ -54,14 +62,18 @@ function top(name) {
 function content(peer) {
   const seen = make("span", { class: "soft" }, peer.last_seen_s === null ? "never seen" : `seen ${ago(peer.last_seen_s)}`);
   const alarms = [peer.refusal && `Its host refuses the settings: ${peer.refusal}`, peer.cloned && `Two hosts use its keys: ${peer.cloned}`];
+  if (peer.state === "active" && peer.asGroup?.members.length && !peer.asGroup.holder) alarms.push("No member holds this group, so it gets no traffic.");
+  const isHost = peer.kind === "host";
   const unusual = [
+    ["group", peer.group],
+    ["exit", peer.exit ? (peer.kind === "device" ? "sends all traffic through its gateway" : "forwards to the Internet") : null],
     ["offered routes", words(peer.offered_routes ?? [], "mono")],
     ["allowed endpoints", words(peer.allowed_endpoints, "mono")],
     ["ephemeral", peer.ephemeral ? "deleted when its host has gone" : null],
   ];
   return [
     top(peer.name),
-    make("div", { class: "status" }, presenceChip(peer), stateChip(peer), seen),
+    make("div", { class: "status" }, presenceChip(peer), stateChip(peer), isHost ? seen : null),
     make("div", { class: "actions" }, buttons(peer)),
     make("div", { class: "notices" }, alarms.filter(Boolean).map((text) => outcome("bad", text))),
     facts([
@@ -70,14 +82,33 @@ function content(peer) {
       ["tags", words(peer.tags, "tag")],
       ...unusual.filter(([, value]) => value !== null),
       ["settings", settings(peer)],
-      ["agent", peer.version],
-      ["connection", CONNECTIONS[peer.connection]],
-      ["control address", mono(peer.control_address)],
-      ["control key", mono(peer.control_key)],
+      ...{ host: hostFacts, group: groupFacts, device: deviceFacts }[peer.kind](peer),
     ]),
-    make("h2", {}, "Mappings"),
-    make("div", { class: "notices" }, mappings(peer)),
+    ...(isHost ? [make("h2", {}, "Mappings"), make("div", { class: "notices" }, mappings(peer))] : []),
   ];
+}
+
+function hostFacts(peer) {
+  return [
+    ["agent", peer.version],
+    ["connection", CONNECTIONS[peer.connection]],
+    ["control address", mono(peer.control_address)],
+    ["control key", mono(peer.control_key)],
+  ];
+}
+
+function groupFacts({ asGroup: group }) {
+  const gateway = [
+    ["devices", number(group.devices)],
+    ["free addresses", `${number(group.pool_free)} of ${number(group.pool_size)}`],
+    ["port", String(group.port)],
+    ["gateway key", mono(group.gateway_key)],
+  ];
+  return [["address", mono(group.address)], ["members", words(group.members, "tag")], ["holder", group.holder], ...(group.gateway_key ? gateway : [])];
+}
+
+function deviceFacts(peer) {
+  return [["public key", mono(peer.device_key)]];
 }
 
 function settings(peer) {
@@ -93,12 +124,14 @@ function buttons(peer) {
   if (session.mayOperate()) {
     if (!peer.revoked) {
       list.push(button("edit", "Edit", () => edit(details, changed)));
+      if (peer.kind === "device") list.push(button("rekey", "New key", () => rekey(details, changed)));
       list.push(peer.suspended ? step("resume", "Resume") : step("suspend", "Suspend"));
       list.push(step("revoke", "Revoke", "danger"));
     }
     list.push(step("delete", "Delete", "danger"));
   }
-  if (!session.isTenant() && !peer.revoked) list.push(button("contacts", "Contacts", () => showContacts(details)));
+  if (peer.kind === "device" && !peer.revoked) list.push(button("show-file", "File", () => showFile(details)));
+  if (peer.kind === "host" && !session.isTenant() && !peer.revoked) list.push(button("contacts", "Contacts", () => showContacts(details)));
   return list;
 }
 

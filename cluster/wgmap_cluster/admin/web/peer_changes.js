@@ -44,6 +44,22 @@ const STEPS = {
   },
 };
 
+// The effects on peers without an agent, for which the texts above would be wrong.
+const STEPS_OF_KIND = {
+  device: {
+    suspend: ["Its gateway drops it. It keeps its name, its addresses and its key, and you can resume it."],
+    resume: ["It can connect again, with the same file."],
+    revoke: ["Its gateway drops it, and its key is barred. This cannot be undone. Its name and addresses become free."],
+    delete: ["Its gateway drops it, and its name and addresses become free. If it was stolen, revoke it instead."],
+  },
+  group: {
+    suspend: ["Its prefixes get no traffic, and its devices cannot connect, until you resume it."],
+    resume: ["A member holds its prefixes again."],
+    revoke: ["It must have neither members nor devices. Its gateway key is barred, and its name and prefixes become free."],
+    delete: ["It must have neither members nor devices. Its name and prefixes become free."],
+  },
+};
+
 function fullName(peer) {
   return session.instances.size > 1 ? `${peer.name} in instance ${session.label(peer.instance)}` : peer.name;
 }
@@ -54,7 +70,7 @@ export function confirm(action, peer, done) {
   const [method, path] = action === "delete" ? ["DELETE", peerPath(peer)] : ["POST", peerPath(peer, `/${action}`)];
   ask({
     title: `${verb} ${fullName(peer)}?`,
-    parts: effects(peer).map((text) => make("p", { class: "soft" }, text)),
+    parts: ((!peer.revoked && STEPS_OF_KIND[peer.kind]?.[action]) || effects(peer)).map((text) => make("p", { class: "soft" }, text)),
     verb,
     isDangerous: isFinal,
     confirmation: isFinal ? peer.name : null,
@@ -72,11 +88,16 @@ export function edit(peer, done) {
   const prefixes = make("textarea", { id: "prefixes", class: "mono", rows: 3, required: true, spellcheck: "false" }, peer.prefixes.join("\n"));
   const tags = textInput("tags", { value: peer.tags.join(" ") });
   const offered = peer.offered_routes?.length ? ` It offers ${peer.offered_routes.join(", ")}.` : "";
+  const hints = {
+    host: `Its addresses, and the networks that it routes. A host routes only networks that it has offered, unless it joined with --managed-routes.${offered}`,
+    group: "With a gateway key, its widest network of each family is the pool for devices.",
+    device: "Its addresses, and the networks behind it, inside its gateway's pools. A new address must be written into its file too.",
+  };
   ask({
     title: `Edit ${fullName(peer)}`,
     parts: [
       field("Name", name),
-      field("Prefixes", prefixes, `Its addresses, and the networks that it routes. A host routes only networks that it has offered, unless it joined with --managed-routes.${offered}`),
+      field("Prefixes", prefixes, hints[peer.kind]),
       field("Tags", tags, "WORD or KEY=VALUE, with spaces between them."),
     ],
     verb: "Save",

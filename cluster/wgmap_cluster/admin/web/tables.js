@@ -59,7 +59,7 @@ export class List {
     return [];
   }
 
-  // Return the button beside the heading, or null.
+  // Return the button or buttons beside the heading, or null.
   action() {
     return null;
   }

@@ -19,6 +19,7 @@ from support.processes.terminal import terminal
 from wgmap.errors import UnavailableError
 from wgmap.protocol.devices import DEVICE_PORT
 from wgmap.wg.keys import PrivateKey, PublicKey
+from wgmap_cluster.admin import metrics
 from wgmap_cluster.cli.client import Client
 from wgmap_cluster.state.commands import Expire
 
@@ -172,6 +173,8 @@ async def test_a_tenants_group_that_nobody_holds_is_only_a_warning(cluster: Clus
     member = f"--prefix 10.66.1.1/32 --control-key {key(2)} --group lan --instance acme"
     await run(cluster, f"peer add r1 {member}")
     status = await json_of(cluster, "status --check")
+    families = {family.name: family for family in metrics._fleet_families(cluster.api.fleet)}
+    assert families["wgmap_server_groups_unheld"].samples[0].value == 1
     assert "holds the group lan of instance acme" in status["warnings"][0]["what"]
 
 
@@ -250,6 +253,8 @@ async def test_each_refusal_names_its_cause(cluster: Cluster) -> None:
         "device add phone1": "its file is lost: wgmap device rekey phone1",
         "device show gw1": "no device named 'gw1'",
         "device show stolen": "the peer is revoked",
+        "device rekey phone1 --key short": "--key: a WireGuard key is 44 characters of base64",
+        f"device rekey phone1 --key {key(1)}": "the key is taken: by peer gw1",
         "device rekey gw1": "no device named 'gw1'",
         "group show gw1": "no group named 'gw1'",
         "group set gw1 --exit": "no group named 'gw1'",

@@ -1,0 +1,135 @@
+// The dialogs that add a device, replace its key and show its file.
+//
+// The key pair is made here. Only the public key is sent; the private key leaves the page with the dialog.
+
+import { change, get, peerPath } from "./api.js";
+import { ask, field, outcome, tell, textInput } from "./dialogs.js";
+import { draw, make, select, splitWords } from "./dom.js";
+import * as session from "./session.js";
+import { encode } from "./uqr.js";
+
+const QUIET_ZONE = 4; // modules around a QR code (ISO/IEC 18004)
+const NO_X25519 =
+  "This browser cannot make a WireGuard key, because it lacks X25519 in WebCrypto. Use a current browser or the" +
+  " command wgmap device, or let the device make a key pair and enter its public key.";
+
+// Return the button that adds a device, or null if the caller may not.
+export function addDeviceButton() {
+  return session.mayOperate() ? make("button", { type: "button", id: "add-device", onclick: add }, "Add device") : null;
+}
+
+async function add() {
+  const groups = await get(`/v1/groups?${session.query()}`).catch((error) => error);
+  if (groups instanceof Error) return tell("Add a device", outcome("bad", groups.message));
+  const gateways = groups.filter((group) => group.gateway_key && group.state !== "revoked");
+  if (!gateways.length) {
+    return tell("Add a device", make("p", {}, "Devices connect through a gateway, and there is none. Set one up with ", make("code", {}, "wgmap group add"), "."));
+  }
+  // With several tenants there is no default: a device in the wrong one would reach that tenant's hosts.
+  const hasTenants = session.chosen === null && session.instances.size > 1;
+  const choices = gateways.map((group, index) => [index, hasTenants ? `${group.name} in ${session.title(group.instance)}` : group.name]);
+  const gateway = select({ id: "gateway", required: true }, hasTenants || gateways.length > 1 ? [["", "Choose…"], ...choices] : choices);
+  const name = textInput("name", { required: true });
+  const tags = textInput("tags", { placeholder: "owner=ada" });
+  const prefixes = textInput("prefixes", { placeholder: "none" });
+  const exit = make("input", { id: "exit", type: "checkbox" });
+  const key = keyField();
+  ask({
+    title: "Add a device",
+    parts: [
+      make("div", { class: "pair" }, field("Name", name), field("Gateway", gateway)),
+      make("div", { class: "pair" }, field("Tags", tags), field("Networks behind it", prefixes)),
+      key.element,
+      make("label", { class: "check" }, exit, "Exit: send all of its traffic through the gateway"),
+    ],
+    verb: "Add",
+    submit: async () => {
+      const group = gateways[gateway.value];
+      const { publicKey, privateKey } = await key.pair();
+      const body = {
+        name: name.value.trim(),
+        key: publicKey,
+        group: group.name,
+        instance: group.instance,
+        tags: splitWords(tags.value),
+        prefixes: splitWords(prefixes.value),
+        exit: exit.checked,
+      };
+      reveal(await change("POST", "/v1/devices", body), privateKey);
+    },
+  });
+}
+
+// Ask whether to replace a device's key, and call `done` after the change.
+export function rekey(device, done) {
+  const key = keyField();
+  ask({
+    title: `Replace the key of ${device.name}?`,
+    parts: [make("p", { class: "soft" }, "Whoever has its present key is cut off. The device keeps its name, addresses and tags."), key.element],
+    verb: "Replace",
+    isDangerous: true,
+    submit: async () => {
+      // The file is fetched first, so that no request can fail after the key has changed.
+      const shown = await get(devicePath(device));
+      const { publicKey, privateKey } = await key.pair();
+      await change("PATCH", peerPath(device), { device_key: publicKey });
+      reveal(shown, privateKey);
+      done();
+    },
+  });
+}
+
+export async function showFile(device) {
+  const answer = await get(devicePath(device)).catch((error) => error);
+  if (answer instanceof Error) tell(device.name, outcome("bad", answer.message));
+  else reveal(answer, null);
+}
+
+function devicePath({ name, instance }) {
+  return `/v1/devices/${encodeURIComponent(name)}?instance=${instance}`;
+}
+
+// Return the field for a device's own public key, and a function that returns that key or else a new pair.
+// The new pair is the same in each call, so a request whose answer was lost can simply be repeated.
+function keyField() {
+  const input = textInput("key", { class: "mono", placeholder: "made in this browser" });
+  let generated = null;
+  return {
+    element: field("Public key", input, "Only if the device has made its own key pair."),
+    pair: () => (input.value.trim() ? { publicKey: input.value.trim(), privateKey: null } : (generated ??= generateKeyPair())),
+  };
+}
+
+// Return both keys in WireGuard's base64.
+async function generateKeyPair() {
+  try {
+    const { privateKey } = await crypto.subtle.generateKey("X25519", true, ["deriveBits"]);
+    const { d, x } = await crypto.subtle.exportKey("jwk", privateKey); // RFC 8037
+    const [secret, publicKey] = [d, x].map((base64url) => `${base64url.replaceAll("-", "+").replaceAll("_", "/")}=`);
+    return { publicKey, privateKey: secret };
+  } catch {
+    throw new Error(NO_X25519);
+  }
+}
+
+function reveal({ name, config }, privateKey) {
+  const file = privateKey === null ? config : config.replace("\n", `\nPrivateKey = ${privateKey}\n`);
+  const text = make("textarea", { id: "file", class: "mono", rows: 4, wrap: "off", readonly: true, "aria-label": "The file for wg-quick" }, file);
+  // The apps name the tunnel after the file, and an interface's name has 15 characters at most.
+  const download = `${name.slice(0, 15)}.conf`;
+  const link = make("a", { id: "download", download, href: `data:application/octet-stream,${encodeURIComponent(file)}` }, `Save as ${download}`);
+  if (privateKey === null) {
+    text.rows = 10;
+    tell(name, link, text, make("p", { class: "soft" }, "The file lacks the line PrivateKey, which only the device has."));
+    return;
+  }
+  const warning = outcome("warn", "The private key is shown only this once. Whoever has the file or the code can connect.");
+  tell(name, warning, qrCode(file), link, text);
+}
+
+function qrCode(text) {
+  const { data, size } = encode(text, { border: QUIET_ZONE });
+  const squares = data.flatMap((row, y) => row.map((isDark, x) => (isDark ? `M${x} ${y}h1v1h-1z` : "")));
+  const attributes = { id: "code", viewBox: `0 0 ${size} ${size}`, role: "img", "aria-label": "QR code for the WireGuard app", "shape-rendering": "crispEdges" };
+  return draw("svg", attributes, draw("rect", { width: size, height: size, fill: "white" }), draw("path", { d: squares.join(""), fill: "black" }));
+}
