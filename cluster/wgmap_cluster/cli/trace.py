@@ -63,7 +63,11 @@ def trace(client: Client, eid: str, source: str | None, instance: str | None) ->
     eid = resolved["eid"]
     number = resolved["instance"]
     peer = resolved["peer"]
-    steps = [_enrolment_step(client, resolved), _mapping_step(resolved), _quorum_step(resolved)]
+    steps = [
+        _enrolment_step(client, resolved),
+        _mapping_step(client, resolved),
+        _quorum_step(resolved),
+    ]
     contacts: ContactsView | None = None
     agent_trace: Row | None = None
     if source is not None and "/" in source:
@@ -168,8 +172,11 @@ def _describe_last_seen(peer: "PeerView") -> str:
     return f"{peer['name']}, {last_seen}"
 
 
-def _mapping_step(view: "ResolveView") -> Step:
+def _mapping_step(client: Client, view: "ResolveView") -> Step:
     if not view["found"]:
+        name = view["peer"]
+        if name and fetch_peer(client, name, view["instance"])["kind"] == "group":
+            return Step("mapping", False, f"none: no member holds the group {name}")
         return Step("mapping", False, "none: its agent is not registered, or expired")
     endpoints = format_value("endpoints", view["endpoints"])
     detail = f"{view['prefix']} of {view['peer']}, version {view['version']}, at {endpoints}"

@@ -393,7 +393,7 @@ async def test_an_address_leads_to_its_device_and_its_gateway(cluster: Cluster) 
         return {step["step"]: (step["ok"], step["detail"]) for step in steps}
 
     await run(cluster, "device add phone1")
-    assert (await trace("phone1"))["mapping"][0] is False
+    assert (await trace("phone1"))["mapping"] == (False, "none: no member holds the group access")
     await hold(cluster)
     shown = await run(cluster, "peer show 10.66.128.2")
     assert ("phone1" in shown, "online" in shown) == (True, False)
